@@ -1,0 +1,48 @@
+//! Search indexes: schemas, the query language, and indexes of text, tags, numbers, places and vectors.
+//!
+//! Nothing here knows the keyspace, a client or a clock. One thread changes an [`Index`]; queries only read it.
+//!
+//! ```
+//! use holdfast_index::{Document, Index, Query, Schema, Scratch, Search, Syntax, Value};
+//!
+//! let schema = Schema::parse(&["SCHEMA", "title", "TEXT", "price", "NUMERIC"])?;
+//! let mut index = Index::new(schema, 0x5eed);
+//! let values = [Value::from("Running shoes"), Value::from("80")];
+//! index.put(b"item:1", &Document::new(&values)).unwrap();
+//!
+//! let query = Query::parse(index.schema(), b"run @price:[0 100]", &Syntax::default())?;
+//! let found = index.search(&query, &Search::default(), &mut Scratch::default())?;
+//! assert_eq!(index.key(found.hits[0].doc), b"item:1");
+//! # Ok::<(), holdfast_index::Error>(())
+//! ```
+
+#![forbid(unsafe_code)]
+
+mod api;
+mod language;
+mod schema;
+
+use std::fmt;
+
+pub use api::*;
+pub use holdfast_vector::Metric;
+pub use language::Language;
+pub use schema::{Algorithm, Element, Field, Kind, Schema, Source, VectorOptions};
+
+/// Why a schema or a query is refused: the text of the error reply, which has no code in front.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Error(pub String);
+
+impl Error {
+    pub(crate) fn new(message: impl Into<String>) -> Error {
+        Error(message.into())
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Error {}

@@ -1,0 +1,213 @@
+//! What an index holds: the definition that `FT.CREATE` and `FT.ALTER` give it.
+
+use holdfast_vector::Metric;
+
+use crate::{Error, Language};
+
+/// The type of the keys that an index follows.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub enum Source {
+    #[default]
+    Hash,
+    Json,
+}
+
+/// The definition of an index, without its name.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Schema {
+    pub on: Source,
+    /// At least one. The empty prefix stands for all keys.
+    pub prefixes: Vec<Vec<u8>>,
+    /// An expression that the caller checks and evaluates.
+    pub filter: Option<Vec<u8>>,
+    pub language: Language,
+    pub language_field: Option<Vec<u8>>,
+    /// The score of documents that have none of their own.
+    pub score: f64,
+    pub score_field: Option<Vec<u8>>,
+    pub payload_field: Option<Vec<u8>>,
+    /// Sorted and in lower case. `None` stands for the default list.
+    pub stopwords: Option<Vec<Vec<u8>>>,
+    /// Seconds of `TEMPORARY`.
+    pub temporary: Option<u64>,
+    pub max_text_fields: bool,
+    pub no_offsets: bool,
+    /// `NOHL`, which `NOOFFSETS` implies.
+    pub no_highlight: bool,
+    pub no_fields: bool,
+    pub no_freqs: bool,
+    pub skip_initial_scan: bool,
+    /// Everywhere in this crate, a field's number is its position here.
+    pub fields: Vec<Field>,
+}
+
+/// One attribute of a schema.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Field {
+    /// The field of the hash, or a JSON path, which the caller checks.
+    pub path: Vec<u8>,
+    /// What queries call it: the name after `AS`, or else the path.
+    pub name: Vec<u8>,
+    pub kind: Kind,
+    pub sortable: bool,
+    /// `UNF`: sorted as it is written, not in lower case.
+    pub unnormalized: bool,
+    pub no_index: bool,
+    pub index_missing: bool,
+    pub index_empty: bool,
+    pub suffix_trie: bool,
+}
+
+/// The type of a field, with its options.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Kind {
+    Text {
+        weight: f64,
+        no_stem: bool,
+    },
+    /// Without a separator, as is the default for JSON, a string is one tag.
+    Tag {
+        separator: Option<u8>,
+        case_sensitive: bool,
+    },
+    Numeric,
+    Geo,
+    Vector(VectorOptions),
+}
+
+impl Kind {
+    /// The type as `FT.CREATE` spells it.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Kind::Text { .. } => "TEXT",
+            Kind::Tag { .. } => "TAG",
+            Kind::Numeric => "NUMERIC",
+            Kind::Geo => "GEO",
+            Kind::Vector(_) => "VECTOR",
+        }
+    }
+}
+
+/// The options of a vector field.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct VectorOptions {
+    pub algorithm: Algorithm,
+    pub element: Element,
+    pub dims: usize,
+    pub metric: Metric,
+    /// `M`. This and the following options only concern HNSW.
+    pub links: usize,
+    pub ef_construction: usize,
+    pub ef_runtime: usize,
+    pub epsilon: f64,
+}
+
+impl VectorOptions {
+    /// The metric as `FT.CREATE` spells it.
+    pub fn metric_name(&self) -> &'static str {
+        match self.metric {
+            Metric::L2 => "L2",
+            Metric::InnerProduct => "IP",
+            Metric::Cosine => "COSINE",
+        }
+    }
+
+    /// Bytes of one vector.
+    pub fn size(&self) -> usize {
+        self.dims * self.element.size()
+    }
+}
+
+/// How the nearest vectors are found.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Algorithm {
+    Flat,
+    Hnsw,
+}
+
+impl Algorithm {
+    pub fn name(self) -> &'static str {
+        match self {
+            Algorithm::Flat => "FLAT",
+            Algorithm::Hnsw => "HNSW",
+        }
+    }
+}
+
+/// The type of a vector's numbers, which are little-endian.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Element {
+    Float32,
+    Float64,
+    Float16,
+    BFloat16,
+    Int8,
+    Uint8,
+}
+
+impl Element {
+    pub fn name(self) -> &'static str {
+        match self {
+            Element::Float32 => "FLOAT32",
+            Element::Float64 => "FLOAT64",
+            Element::Float16 => "FLOAT16",
+            Element::BFloat16 => "BFLOAT16",
+            Element::Int8 => "INT8",
+            Element::Uint8 => "UINT8",
+        }
+    }
+
+    /// Bytes of one number.
+    pub fn size(self) -> usize {
+        match self {
+            Element::Float64 => 8,
+            Element::Float32 => 4,
+            Element::Float16 | Element::BFloat16 => 2,
+            Element::Int8 | Element::Uint8 => 1,
+        }
+    }
+}
+
+/// Sorted.
+const STOPWORDS: [&str; 33] = [
+    "a", "an", "and", "are", "as", "at", "be", "but", "by", "for", "if", "in", "into", "is", "it",
+    "no", "not", "of", "on", "or", "such", "that", "the", "their", "then", "there", "these",
+    "they", "this", "to", "was", "will", "with",
+];
+
+impl Schema {
+    /// The number of the field that queries call so.
+    pub fn field(&self, name: &[u8]) -> Option<usize> {
+        self.fields.iter().position(|field| field.name == name)
+    }
+
+    /// Whether the key has one of the prefixes.
+    pub fn covers(&self, key: &[u8]) -> bool {
+        self.prefixes.iter().any(|prefix| key.starts_with(prefix))
+    }
+
+    /// Whether a word in lower case is left out of documents and queries.
+    pub fn is_stopword(&self, word: &[u8]) -> bool {
+        match &self.stopwords {
+            Some(words) => words.binary_search_by(|own| own[..].cmp(word)).is_ok(),
+            None => word.len() <= 5 && STOPWORDS.iter().any(|own| own.as_bytes() == word),
+        }
+    }
+}
+
+// PENDING
+#[allow(unused_variables)]
+impl Schema {
+    /// Reads the arguments of `FT.CREATE` that follow the name of the index.
+    pub fn parse(args: &[impl AsRef<[u8]>]) -> Result<Schema, Error> {
+        todo!()
+    }
+    /// Reads the arguments of `FT.ALTER` that follow `SCHEMA ADD`: fields that can be added to this schema.
+    pub fn parse_fields(&self, args: &[impl AsRef<[u8]>]) -> Result<Vec<Field>, Error> {
+        todo!()
+    }
+    /// Arguments from which [`parse`](Self::parse) makes an equal schema.
+    pub fn to_args(&self) -> Vec<Vec<u8>> {
+        todo!()
+    }
+}
