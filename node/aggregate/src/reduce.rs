@@ -1,0 +1,263 @@
+//! The functions of `REDUCE`. All are exact: `COUNT_DISTINCTISH` and `QUANTILE` too.
+
+use std::hash::RandomState;
+
+use indexmap::IndexSet;
+
+use crate::Result;
+use crate::args::{Args, shown};
+use crate::run::{Budget, Row};
+use crate::sort::compare_cells;
+use crate::steps::{Reduce, without_at};
+use crate::value::Value;
+
+const SAMPLE_MAX: usize = 1000;
+
+#[derive(Debug)]
+pub(crate) struct Reducer {
+    function: Function,
+    /// What it reads. `COUNT` reads nothing.
+    column: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Function {
+    Count,
+    Sum,
+    Average,
+    Min,
+    Max,
+    Deviation,
+    Quantile(f64),
+    CountDistinct,
+    List,
+    /// With the column to sort by, and whether its order is descending.
+    First(Option<(usize, bool)>),
+    Sample(usize),
+}
+
+/// What a reducer keeps for one group.
+#[derive(Debug)]
+pub(crate) enum State {
+    Count(usize),
+    /// The sum, the least or the greatest of the numbers so far.
+    Folded {
+        count: usize,
+        value: f64,
+    },
+    /// Welford's method: `squares` sums the squared distances from the mean.
+    Spread {
+        count: usize,
+        mean: f64,
+        squares: f64,
+    },
+    Numbers(Vec<f64>),
+    Distinct(Box<IndexSet<Value, RandomState>>),
+    /// The value, and what it is sorted by.
+    First(Option<Box<(Value, Option<Value>)>>),
+    Sample {
+        seen: usize,
+        kept: Vec<Value>,
+    },
+}
+
+impl Reducer {
+    /// `input` gives the column of a property.
+    pub fn new(reduce: &Reduce<'_>, input: &mut dyn FnMut(&[u8]) -> Result<usize>) -> Result<Self> {
+        let name = shown(reduce.function);
+        let mut function = match name.to_ascii_uppercase().as_str() {
+            "COUNT" if reduce.args.is_empty() => {
+                let (function, column) = (Function::Count, 0);
+                return Ok(Reducer { function, column });
+            }
+            "COUNT" => return Err("Count accepts 0 values only".into()),
+            "SUM" => Function::Sum,
+            "AVG" => Function::Average,
+            "MIN" => Function::Min,
+            "MAX" => Function::Max,
+            "STDDEV" => Function::Deviation,
+            "QUANTILE" => Function::Quantile(0.0),
+            "COUNT_DISTINCT" | "COUNT_DISTINCTISH" => Function::CountDistinct,
+            "TOLIST" => Function::List,
+            "FIRST_VALUE" => Function::First(None),
+            "RANDOM_SAMPLE" => Function::Sample(0),
+            _ => return Err(format!("No such reducer: {name}")),
+        };
+        let mut args = Args::new(reduce.args);
+        let mut property = |args: &mut Args<'_>| match args.word() {
+            Ok(word) => input(without_at(word)),
+            Err(_) => Err(format!("Missing arguments for {name}")),
+        };
+        let column = property(&mut args)?;
+        match &mut function {
+            Function::Quantile(fraction) => *fraction = quantile_args(&mut args, &name)?,
+            Function::First(order) if args.take("BY") => {
+                let by = property(&mut args)?;
+                *order = Some((by, !args.take("ASC") && args.take("DESC")));
+            }
+            Function::Sample(size) => {
+                *size = args.count().map_err(|it| it.of("<sample size>"))?;
+                if *size > SAMPLE_MAX {
+                    return Err("Sample size too large".into());
+                }
+            }
+            _ => {}
+        }
+        match args.is_done() {
+            true => Ok(Reducer { function, column }),
+            false => Err(args.unknown(&name)),
+        }
+    }
+
+    pub fn start(&self) -> State {
+        match self.function {
+            Function::Count => State::Count(0),
+            Function::Sum | Function::Average | Function::Min | Function::Max => State::Folded {
+                count: 0,
+                value: 0.0,
+            },
+            Function::Deviation => State::Spread {
+                count: 0,
+                mean: 0.0,
+                squares: 0.0,
+            },
+            Function::Quantile(_) => State::Numbers(Vec::new()),
+            Function::CountDistinct | Function::List => State::Distinct(Box::default()),
+            Function::First(_) => State::First(None),
+            Function::Sample(_) => State::Sample {
+                seen: 0,
+                kept: Vec::new(),
+            },
+        }
+    }
+
+    /// `random` gives a number below its argument.
+    pub fn add(
+        &self,
+        state: &mut State,
+        row: &Row,
+        budget: &mut Budget,
+        random: &mut dyn FnMut(usize) -> usize,
+    ) -> Result<()> {
+        let cell = row.cell(self.column);
+        let items = cell.map_or(&[][..], Value::items);
+        let numbers = items.iter().filter_map(Value::to_number);
+        match state {
+            State::Count(count) => *count += 1,
+            State::Folded { count, value } => numbers.for_each(|number| {
+                *count += 1;
+                *value = match self.function {
+                    Function::Min if *count > 1 => value.min(number),
+                    Function::Max if *count > 1 => value.max(number),
+                    _ => *value + number,
+                };
+            }),
+            State::Spread {
+                count,
+                mean,
+                squares,
+            } => numbers.for_each(|number| {
+                let before = number - *mean;
+                *count += 1;
+                *mean += before / *count as f64;
+                *squares += before * (number - *mean);
+            }),
+            State::Numbers(all) => {
+                budget.spend(items.len() * size_of::<f64>())?;
+                all.extend(numbers);
+            }
+            State::Distinct(set) => {
+                let values = match self.function {
+                    Function::List => items,
+                    _ => (cell.filter(|it| !it.is_null())).map_or(&[][..], std::slice::from_ref),
+                };
+                for value in values {
+                    if set.insert(value.clone()) {
+                        budget.spend(value.memory() + 2 * size_of::<usize>())?;
+                    }
+                }
+            }
+            State::First(best) => self.keep_first(best, row, budget)?,
+            State::Sample { seen, kept } => {
+                if let (Function::Sample(size), Some(value)) = (self.function, cell) {
+                    *seen += 1;
+                    if kept.len() < size {
+                        budget.spend(value.memory())?;
+                        kept.push(value.clone());
+                    } else if let Some(replaced) = kept.get_mut(random(*seen)) {
+                        budget.refund(replaced.memory());
+                        budget.spend(value.memory())?;
+                        *replaced = value.clone();
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn keep_first(
+        &self,
+        best: &mut Option<Box<(Value, Option<Value>)>>,
+        row: &Row,
+        budget: &mut Budget,
+    ) -> Result<()> {
+        let cell = row.cell(self.column);
+        let key = match self.function {
+            Function::First(Some((by, descending))) => {
+                let key = row.cell(by).filter(|it| !it.is_null());
+                let order = |best: &(_, Option<_>)| compare_cells(key, best.1.as_ref(), descending);
+                if cell.is_none() || best.as_deref().is_some_and(|it| order(it).is_ge()) {
+                    return Ok(());
+                }
+                key
+            }
+            _ if best.is_some() => return Ok(()),
+            _ => None,
+        };
+        let memory =
+            |it: &(Value, Option<_>)| it.0.memory() + it.1.as_ref().map_or(0, Value::memory);
+        let new = (cell.cloned().unwrap_or(Value::Null), key.cloned());
+        budget.refund(best.as_deref().map_or(0, memory));
+        budget.spend(memory(&new))?;
+        *best = Some(Box::new(new));
+        Ok(())
+    }
+
+    /// A statistic of no numbers is zero.
+    pub fn finish(&self, state: State) -> Value {
+        Value::Number(match (state, self.function) {
+            (State::Count(count), _) => count as f64,
+            (State::Folded { count, value }, Function::Average) => value / count.max(1) as f64,
+            (State::Folded { value, .. }, _) => value,
+            (State::Spread { count: 0 | 1, .. }, _) => 0.0,
+            (State::Spread { count, squares, .. }, _) => (squares / (count - 1) as f64).sqrt(),
+            (State::Numbers(mut all), Function::Quantile(fraction)) if !all.is_empty() => {
+                let rank = (fraction * all.len() as f64).ceil() as usize;
+                let at = rank.clamp(1, all.len()) - 1;
+                *all.select_nth_unstable_by(at, f64::total_cmp).1
+            }
+            (State::Numbers(_), _) => 0.0,
+            (State::Distinct(set), Function::List) => {
+                return Value::List(set.into_iter().collect());
+            }
+            (State::Distinct(set), _) => set.len() as f64,
+            (State::First(best), _) => return best.map_or(Value::Null, |it| it.0),
+            (State::Sample { kept, .. }, _) => return Value::List(kept.into()),
+        })
+    }
+}
+
+/// The fraction. A resolution may follow, which an exact quantile does not need.
+fn quantile_args(args: &mut Args<'_>, name: &str) -> Result<f64> {
+    let fraction = args.float().map_err(|it| it.of(name))?;
+    if !(0.0..=1.0).contains(&fraction) {
+        return Err("Percentage must be between 0.0 and 1.0".into());
+    }
+    if !args.is_done() {
+        let resolution = args.count().map_err(|it| it.of("<resolution>"))?;
+        if !(1..=SAMPLE_MAX).contains(&resolution) {
+            return Err("Invalid resolution".into());
+        }
+    }
+    Ok(fraction)
+}

@@ -1,0 +1,254 @@
+//! A running pipeline. Each row goes through the stages until one drops it or holds it back.
+
+use crate::Result;
+use crate::plan::{Columns, Plan, Source, Stage};
+use crate::value::{Text, Value};
+
+/// The documents that a query has found, by the numbers given to [`Run::add`].
+pub trait Documents {
+    fn load(&mut self, document: usize, source: &Source) -> Result<Option<Value>>;
+
+    /// What `LOAD *` gives.
+    fn load_all(&mut self, document: usize) -> Result<Vec<(Text, Value)>>;
+
+    /// A random number below the bound.
+    fn random(&mut self, bound: usize) -> usize;
+}
+
+/// The memory that a pipeline may hold.
+#[derive(Debug)]
+pub struct Budget {
+    bytes_max: usize,
+    used: usize,
+}
+
+impl Budget {
+    pub fn new(bytes_max: usize) -> Self {
+        Budget { bytes_max, used: 0 }
+    }
+
+    pub fn spend(&mut self, bytes: usize) -> Result<()> {
+        self.check(bytes)?;
+        self.used += bytes;
+        Ok(())
+    }
+
+    pub fn refund(&mut self, bytes: usize) {
+        self.used -= bytes;
+    }
+
+    fn check(&self, bytes: usize) -> Result<()> {
+        match bytes > self.bytes_max - self.used {
+            true => Err(format!(
+                "The query needs more than {} bytes of memory",
+                self.bytes_max
+            )),
+            false => Ok(()),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Row {
+    /// It means nothing after a grouping.
+    document: usize,
+    /// The documents that had been read, or the groups that had been found, when this row was complete.
+    pub counted: usize,
+    cells: Vec<Option<Value>>,
+    /// The fields from `LOAD *` that had no column then.
+    others: Vec<(Text, Value)>,
+}
+
+impl Row {
+    pub(crate) fn of(values: impl Iterator<Item = Value>) -> Row {
+        Row {
+            cells: values.map(Some).collect(),
+            ..Row::default()
+        }
+    }
+
+    pub(crate) fn cell(&self, column: usize) -> Option<&Value> {
+        self.cells.get(column)?.as_ref()
+    }
+
+    fn set(&mut self, column: usize, value: Value) {
+        if self.cells.len() <= column {
+            self.cells.resize(column + 1, None);
+        }
+        self.cells[column] = Some(value);
+    }
+
+    pub fn memory(&self) -> usize {
+        let cell = |it: &Option<Value>| it.as_ref().map_or(size_of::<Value>(), Value::memory);
+        let other = |(name, value): &(Text, Value)| 32 + name.len() + value.memory();
+        let cells: usize = self.cells.iter().map(cell).sum();
+        size_of::<Row>() + cells + self.others.iter().map(other).sum::<usize>()
+    }
+}
+
+/// What a pipeline has produced.
+#[derive(Debug)]
+pub struct Output {
+    pub rows: std::collections::VecDeque<Row>,
+    /// As [`Row::counted`], at the end.
+    pub counted: usize,
+    /// The name of each stage, and the rows that it has passed on.
+    pub stages: Vec<(&'static str, usize)>,
+    columns: Columns,
+}
+
+impl Output {
+    /// The names and values that a reply shows of a row.
+    pub fn fields<'a>(
+        &'a self,
+        row: &'a Row,
+    ) -> impl Iterator<Item = (&'a [u8], &'a Value)> + Clone {
+        let cells = self.columns.iter().zip(&row.cells);
+        let cells = cells.filter(|((_, column), _)| !column.hidden);
+        let cells = cells.filter_map(|((name, _), cell)| Some((&name[..], cell.as_ref()?)));
+        let others = row.others.iter().map(|(name, value)| (&name[..], value));
+        cells.chain(others.filter(|(name, _)| !self.columns.contains_key(*name)))
+    }
+}
+
+#[derive(Debug)]
+pub struct Run {
+    stages: Vec<Stage>,
+    counts_only: bool,
+    /// The stages before this one need no more rows.
+    satisfied: usize,
+    /// The first stage that holds rows back.
+    first_holding: usize,
+    budget: Budget,
+    output: Output,
+}
+
+impl Run {
+    pub fn new(plan: Plan, budget: Budget) -> Run {
+        let is_holding = |it: &Stage| matches!(it, Stage::Group(_) | Stage::Sort(_));
+        Run {
+            counts_only: plan.counts_only,
+            satisfied: 0,
+            first_holding: (plan.stages.iter().position(is_holding)).unwrap_or(plan.stages.len()),
+            budget,
+            output: Output {
+                rows: Default::default(),
+                counted: 0,
+                stages: plan.stages.iter().map(|it| (name(it), 0)).collect(),
+                columns: plan.columns,
+            },
+            stages: plan.stages,
+        }
+    }
+
+    /// Whether further documents can change the output.
+    pub fn wants_more(&self) -> bool {
+        self.satisfied == 0 || self.satisfied > self.first_holding
+    }
+
+    pub fn add(&mut self, document: usize, documents: &mut dyn Documents) -> Result<()> {
+        self.output.counted += 1;
+        let row = Row {
+            document,
+            ..Row::default()
+        };
+        self.pass(row, 0, documents)
+    }
+
+    /// Lets the rows go on that stages have held back.
+    pub fn finish(mut self, documents: &mut dyn Documents) -> Result<Output> {
+        for at in 0..self.stages.len() {
+            let rows = match &mut self.stages[at] {
+                Stage::Sort(sorting) => sorting.finish(&mut self.budget),
+                Stage::Group(grouping) => {
+                    let rows = grouping.finish();
+                    self.output.counted = rows.len();
+                    rows
+                }
+                _ => continue,
+            };
+            for row in rows {
+                if self.satisfied > at + 1 {
+                    break;
+                }
+                self.output.stages[at].1 += 1;
+                self.pass(row, at + 1, documents)?;
+            }
+        }
+        Ok(self.output)
+    }
+
+    fn pass(&mut self, mut row: Row, from: usize, documents: &mut dyn Documents) -> Result<()> {
+        let budget = &mut self.budget;
+        // What this row has gained here. It is not held yet, but it must fit.
+        let mut gained = 0;
+        for (at, stage) in self.stages.iter_mut().enumerate().skip(from) {
+            match stage {
+                Stage::Load(loads) => {
+                    for (column, source) in loads {
+                        if let Some(value) = documents.load(row.document, source)? {
+                            gained += value.memory();
+                            budget.check(gained)?;
+                            row.set(*column, value);
+                        }
+                    }
+                }
+                Stage::LoadAll(targets) => {
+                    row.others.clear();
+                    for (name, value) in documents.load_all(row.document)? {
+                        match targets.get(&name) {
+                            Some(Some(column)) => row.set(*column, value),
+                            Some(None) => {}
+                            None => row.others.push((name, value)),
+                        }
+                    }
+                }
+                Stage::Apply(expression, inputs, column) => {
+                    let value = expression.evaluate(&|it| row.cell(inputs[it]).cloned())?;
+                    gained += value.memory();
+                    budget.check(gained)?;
+                    row.set(*column, value);
+                }
+                Stage::Filter(expression, inputs) => {
+                    if !expression.holds(&|it| row.cell(inputs[it]).cloned())? {
+                        return Ok(());
+                    }
+                }
+                Stage::Group(grouping) => {
+                    return grouping.add(&row, budget, &mut |it| documents.random(it));
+                }
+                Stage::Sort(sorting) => return sorting.add(row, budget),
+                Stage::Page { take: 0, .. } => return Ok(()),
+                Stage::Page { skip: 0, take } => {
+                    *take -= 1;
+                    if *take == 0 {
+                        self.satisfied = self.satisfied.max(at + 1);
+                    }
+                }
+                Stage::Page { skip, .. } => {
+                    *skip -= 1;
+                    return Ok(());
+                }
+            }
+            self.output.stages[at].1 += 1;
+        }
+        if !self.counts_only {
+            budget.spend(row.memory())?;
+            row.counted = self.output.counted;
+            self.output.rows.push_back(row);
+        }
+        Ok(())
+    }
+}
+
+/// As `FT.PROFILE` calls it.
+fn name(stage: &Stage) -> &'static str {
+    match stage {
+        Stage::Load(_) | Stage::LoadAll(_) => "Loader",
+        Stage::Apply(..) => "Projector",
+        Stage::Filter(..) => "Filter",
+        Stage::Group(_) => "Grouper",
+        Stage::Sort(_) => "Sorter",
+        Stage::Page { .. } => "Pager/Limiter",
+    }
+}

@@ -1,0 +1,114 @@
+//! `SORTBY`: keeps the first rows of an order, in memory for twice as many.
+
+use std::cmp::Ordering;
+
+use crate::Result;
+use crate::run::{Budget, Row};
+use crate::value::Value;
+
+/// The least items of all that are offered. Each call gets the same total order.
+#[derive(Debug)]
+pub struct Top<T> {
+    items: Vec<T>,
+    limit: usize,
+    /// Whether the item at `limit - 1` is the greatest of the first `limit`.
+    has_bound: bool,
+}
+
+impl<T> Top<T> {
+    pub fn new(limit: usize) -> Self {
+        Top {
+            items: Vec::new(),
+            limit,
+            has_bound: false,
+        }
+    }
+
+    /// `dropped` gets each item that turns out not to be among the least.
+    #[inline]
+    pub fn offer(
+        &mut self,
+        item: T,
+        order: impl Fn(&T, &T) -> Ordering,
+        mut dropped: impl FnMut(T),
+    ) {
+        let Some(last) = self.limit.checked_sub(1) else {
+            return dropped(item);
+        };
+        if self.has_bound && order(&item, &self.items[last]).is_ge() {
+            return dropped(item);
+        }
+        self.items.push(item);
+        if self.items.len() / 2 >= self.limit {
+            self.items.select_nth_unstable_by(last, order);
+            self.items.drain(self.limit..).for_each(dropped);
+            self.has_bound = true;
+        }
+    }
+
+    /// Takes the items out, in order.
+    pub fn take(&mut self, order: impl Fn(&T, &T) -> Ordering, dropped: impl FnMut(T)) -> Vec<T> {
+        self.has_bound = false;
+        self.items.sort_unstable_by(order);
+        let end = self.limit.min(self.items.len());
+        self.items.drain(end..).for_each(dropped);
+        std::mem::take(&mut self.items)
+    }
+}
+
+/// Absent values come last in both directions.
+pub fn compare_cells(a: Option<&Value>, b: Option<&Value>, descending: bool) -> Ordering {
+    match (a, b) {
+        (Some(a), Some(b)) if descending => b.order(a),
+        (Some(a), Some(b)) => a.order(b),
+        _ => a.is_none().cmp(&b.is_none()),
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Sorting {
+    /// Columns, and whether their order is descending.
+    keys: Vec<(usize, bool)>,
+    /// Rows, numbered as they arrive.
+    top: Top<(usize, Row)>,
+    arrived: usize,
+}
+
+impl Sorting {
+    pub fn new(keys: Vec<(usize, bool)>, limit: usize) -> Self {
+        Sorting {
+            keys,
+            top: Top::new(limit),
+            arrived: 0,
+        }
+    }
+
+    pub fn add(&mut self, row: Row, budget: &mut Budget) -> Result<()> {
+        budget.spend(row.memory())?;
+        self.arrived += 1;
+        let dropped = |(_, row): (usize, Row)| budget.refund(row.memory());
+        let order = |a: &_, b: &_| order(&self.keys, a, b);
+        self.top.offer((self.arrived, row), order, dropped);
+        Ok(())
+    }
+
+    pub fn finish(&mut self, budget: &mut Budget) -> Vec<Row> {
+        let mut refund = |(_, row): (usize, Row)| {
+            budget.refund(row.memory());
+            row
+        };
+        let order = |a: &_, b: &_| order(&self.keys, a, b);
+        let rows = self.top.take(order, |it| drop(refund(it)));
+        rows.into_iter().map(refund).collect()
+    }
+}
+
+/// Ties are in the order of arrival, reversed if the last key is descending.
+fn order(keys: &[(usize, bool)], a: &(usize, Row), b: &(usize, Row)) -> Ordering {
+    let by = |(at, descending): &_| compare_cells(a.1.cell(*at), b.1.cell(*at), *descending);
+    let differing = keys.iter().map(by).find(|it| it.is_ne());
+    differing.unwrap_or_else(|| match keys.last() {
+        Some((_, true)) => b.0.cmp(&a.0),
+        _ => a.0.cmp(&b.0),
+    })
+}
