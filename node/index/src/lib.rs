@@ -18,16 +18,32 @@
 
 #![forbid(unsafe_code)]
 
-mod api;
+mod document;
+mod explain;
+mod fields;
+mod highlight;
+mod index;
 mod language;
+mod pattern;
+mod query;
+mod run;
 mod schema;
+mod spelling;
+mod store;
+mod synonyms;
+mod words;
 
 use std::fmt;
 
-pub use api::*;
+pub use document::{DocId, Document, Rejected, Sortable, Stats, Value};
+pub use highlight::{Highlighter, Summary};
 pub use holdfast_vector::Metric;
+pub use index::Index;
 pub use language::Language;
+pub use query::{Query, Syntax};
+pub use run::{Found, Hit, Order, Scorer, Scratch, Search};
 pub use schema::{Algorithm, Element, Field, Kind, Schema, Source, VectorOptions};
+pub use spelling::Misspelled;
 
 /// Why a schema or a query is refused: the text of the error reply, which has no code in front.
 #[derive(Clone, Debug, Eq, PartialEq)]

@@ -1,8 +1,11 @@
 //! What an index holds: the definition that `FT.CREATE` and `FT.ALTER` give it.
 
+mod parse;
+mod write;
+
 use holdfast_vector::Metric;
 
-use crate::{Error, Language};
+use crate::Language;
 
 /// The type of the keys that an index follows.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -193,21 +196,20 @@ impl Schema {
             None => word.len() <= 5 && STOPWORDS.iter().any(|own| own.as_bytes() == word),
         }
     }
+
+    /// The numbers of the text fields. Their positions among these are the bits of a [`Mask`].
+    pub(crate) fn text_fields(&self) -> impl Iterator<Item = usize> {
+        (0..self.fields.len()).filter(|at| matches!(self.fields[*at].kind, Kind::Text { .. }))
+    }
+
+    /// The mask of the text field of this name. It is empty if there is none.
+    pub(crate) fn mask(&self, name: &[u8]) -> Mask {
+        let bit = self
+            .text_fields()
+            .position(|at| self.fields[at].name == name);
+        bit.map_or(0, |bit| 1 << bit)
+    }
 }
 
-// PENDING
-#[allow(unused_variables)]
-impl Schema {
-    /// Reads the arguments of `FT.CREATE` that follow the name of the index.
-    pub fn parse(args: &[impl AsRef<[u8]>]) -> Result<Schema, Error> {
-        todo!()
-    }
-    /// Reads the arguments of `FT.ALTER` that follow `SCHEMA ADD`: fields that can be added to this schema.
-    pub fn parse_fields(&self, args: &[impl AsRef<[u8]>]) -> Result<Vec<Field>, Error> {
-        todo!()
-    }
-    /// Arguments from which [`parse`](Self::parse) makes an equal schema.
-    pub fn to_args(&self) -> Vec<Vec<u8>> {
-        todo!()
-    }
-}
+/// A set of text fields.
+pub(crate) type Mask = u128;

@@ -1,0 +1,295 @@
+//! The text fields of an index: the documents of each word and stem, and the tokens of each document.
+//!
+//! Lists of documents have no positions. A document's tokens give them, and they also say which lists it has to leave.
+//! Tokens are varints: [`FIELD`] and the field's bit, [`GAP`], or [`FIRST_TOKEN`] plus a [`Token`].
+
+use crate::schema::Mask;
+use crate::store::{Column, Occurrence, Postings, Terms, varint};
+use crate::words::{normalize, split};
+use crate::{Field, Kind, Language, Schema, Stats, Value};
+
+const FIELD: u64 = 0;
+const GAP: u64 = 1;
+const FIRST_TOKEN: u64 = 2;
+
+/// Positions between two strings of a JSON array, so that phrases do not span them.
+const GAP_LEN: u32 = 99;
+
+/// Shorter words, in bytes, are not stemmed.
+const SHORTEST_STEMMED: usize = 4;
+
+/// The number of a word or of a stem, above a bit that is set for stems. A stem has the position of the word before it.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) struct Token(pub(crate) u64);
+
+impl Token {
+    pub(crate) fn word(id: u32) -> Token {
+        Token(u64::from(id) << 1)
+    }
+
+    pub(crate) fn stem(id: u32) -> Token {
+        Token(u64::from(id) << 1 | 1)
+    }
+
+    pub(crate) fn is_stem(self) -> bool {
+        self.0 & 1 == 1
+    }
+
+    fn id(self) -> u32 {
+        (self.0 >> 1) as u32
+    }
+}
+
+/// What is known of a word's stem in the schema's language. Most stems are the beginning of their word.
+#[derive(Clone, Copy, Default)]
+pub(crate) enum StemHint {
+    #[default]
+    Unknown,
+    Prefix(u8),
+}
+
+struct TextField {
+    /// Its number in the schema.
+    number: usize,
+    /// What a word adds to its frequency.
+    weight: u32,
+    is_stemmed: bool,
+    is_indexed: bool,
+    keeps_empty: bool,
+}
+
+/// What scores need of a document's text.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Counts {
+    pub(crate) top_frequency: u32,
+    pub(crate) len: u32,
+}
+
+pub(crate) struct Text {
+    pub(crate) words: Terms<StemHint>,
+    /// Only stems that differ from their words.
+    pub(crate) stems: Terms,
+    fields: Vec<TextField>,
+    tokens: Column<Box<[u8]>>,
+    tokens_size: usize,
+    positions: usize,
+}
+
+/// The different tokens of a document in their order, and its number of words.
+#[derive(Default)]
+struct Tally {
+    tokens: Vec<(Token, Occurrence)>,
+    positions: usize,
+}
+
+impl Text {
+    pub(crate) fn new(seed: u64) -> Text {
+        Text {
+            words: Terms::sorted(seed),
+            stems: Terms::unsorted(seed),
+            fields: Vec::new(),
+            tokens: Column::default(),
+            tokens_size: 0,
+            positions: 0,
+        }
+    }
+
+    pub(crate) fn add_field(&mut self, number: usize, field: &Field) {
+        if let Kind::Text { weight, no_stem } = field.kind {
+            self.fields.push(TextField {
+                number,
+                weight: (weight as u32).max(1),
+                is_stemmed: !no_stem,
+                is_indexed: !field.no_index,
+                keeps_empty: field.index_empty,
+            });
+        }
+    }
+
+    pub(crate) fn postings(&self, token: Token) -> &Postings {
+        if token.is_stem() {
+            self.stems.postings(token.id())
+        } else {
+            self.words.postings(token.id())
+        }
+    }
+
+    pub(crate) fn name(&self, token: Token) -> &[u8] {
+        if token.is_stem() {
+            self.stems.name(token.id())
+        } else {
+            self.words.name(token.id())
+        }
+    }
+
+    /// Replaces the text of a document, and changes only the lists whose entries differ.
+    pub(crate) fn set(
+        &mut self,
+        doc: u32,
+        schema: &Schema,
+        language: Language,
+        values: &[Value<'_>],
+    ) -> Counts {
+        let tokens = self.tokenize(schema, language, values);
+        let new = self.tally(&tokens);
+        let old_tokens = self.tokens.get(doc).map_or(&[][..], |tokens| tokens);
+        if *old_tokens != *tokens {
+            let old = self.tally(old_tokens);
+            self.tokens_size = self.tokens_size + tokens.len() - old_tokens.len();
+            self.positions = self.positions + new.positions - old.positions;
+            self.tokens
+                .replace(doc, (!tokens.is_empty()).then(|| tokens[..].into()));
+            self.change(doc, &old, &new);
+        }
+        let mut counts = Counts::default();
+        for (token, Occurrence { frequency, .. }) in &new.tokens {
+            counts.top_frequency = counts.top_frequency.max(*frequency);
+            counts.len = counts
+                .len
+                .saturating_add(if token.is_stem() { 0 } else { *frequency });
+        }
+        counts
+    }
+
+    fn change(&mut self, doc: u32, old: &Tally, new: &Tally) {
+        let mut set = |token: Token, occurrence| match token.is_stem() {
+            true => self.stems.set(token.id(), doc, occurrence),
+            false => self.words.set(token.id(), doc, occurrence),
+        };
+        let mut old = old.tokens.iter().peekable();
+        for entry @ (token, occurrence) in &new.tokens {
+            while let Some((gone, _)) = old.next_if(|(other, _)| other < token) {
+                set(*gone, None);
+            }
+            if old.next_if(|(other, _)| other == token) != Some(entry) {
+                set(*token, Some(*occurrence));
+            }
+        }
+        old.for_each(|(gone, _)| set(*gone, None));
+    }
+
+    /// The tokens of a document. Words and stems that are new join the dictionaries.
+    fn tokenize(&mut self, schema: &Schema, language: Language, values: &[Value<'_>]) -> Vec<u8> {
+        let (mut tokens, mut buffer) = (Vec::new(), Vec::new());
+        for bit in 0..self.fields.len() {
+            let TextField {
+                number,
+                is_stemmed,
+                is_indexed,
+                keeps_empty,
+                ..
+            } = self.fields[bit];
+            let strings = values
+                .get(number)
+                .filter(|_| is_indexed)
+                .map_or(&[][..], Value::strings);
+            for (at, text) in strings.iter().enumerate() {
+                tokens.reserve(text.len() / 2 + 2);
+                match at {
+                    0 => tokens.extend([FIELD as u8, bit as u8]),
+                    _ => tokens.push(GAP as u8),
+                }
+                if text.is_empty() && keeps_empty {
+                    varint::write(
+                        &mut tokens,
+                        FIRST_TOKEN + Token::word(self.words.intern(b"")).0,
+                    );
+                }
+                for range in split(text) {
+                    let word = normalize(&text[range], &mut buffer);
+                    if word.is_empty() || schema.is_stopword(word) {
+                        continue;
+                    }
+                    let id = self.words.intern(word);
+                    varint::write(&mut tokens, FIRST_TOKEN + Token::word(id).0);
+                    if is_stemmed
+                        && let Some(stem) =
+                            self.stem(id, word, language, language == schema.language)
+                    {
+                        varint::write(&mut tokens, FIRST_TOKEN + stem.0);
+                    }
+                }
+            }
+        }
+        tokens
+    }
+
+    /// A word's stem, if it differs from the word.
+    fn stem(&mut self, id: u32, word: &[u8], language: Language, is_usual: bool) -> Option<Token> {
+        if word.len() < SHORTEST_STEMMED {
+            return None;
+        }
+        let hint = self.words.note(id);
+        let stem = match *hint {
+            StemHint::Prefix(len) if is_usual => word[..usize::from(len)].into(),
+            _ => language.stem(word),
+        };
+        if is_usual
+            && word.starts_with(&stem)
+            && let Ok(len) = u8::try_from(stem.len())
+        {
+            *hint = StemHint::Prefix(len);
+        }
+        (*stem != *word).then(|| Token::stem(self.stems.intern(&stem)))
+    }
+
+    fn tally(&self, tokens: &[u8]) -> Tally {
+        let mut all = Vec::with_capacity(tokens.len());
+        walk(tokens, |token, bit, _| {
+            all.push(token.0 << 8 | u64::from(bit))
+        });
+        all.sort_unstable();
+        let mut tally = Tally {
+            tokens: Vec::with_capacity(all.len()),
+            positions: 0,
+        };
+        for same in all.chunk_by(|a, b| a >> 8 == b >> 8) {
+            let (token, mut frequency, mut fields): (_, u32, Mask) = (Token(same[0] >> 8), 0, 0);
+            for bit in same.iter().map(|packed| *packed as u8) {
+                let weight = self.fields[usize::from(bit)].weight;
+                // A stem counts a fifth, but at least once.
+                frequency = frequency.saturating_add(if token.is_stem() {
+                    (weight / 5).max(1)
+                } else {
+                    weight
+                });
+                fields |= 1 << bit;
+            }
+            tally.positions += if token.is_stem() { 0 } else { same.len() };
+            tally.tokens.push((token, Occurrence { frequency, fields }));
+        }
+        tally
+    }
+
+    /// Visits the tokens of a document, each with the bit of its field and its position. Returns their size.
+    #[inline]
+    pub(crate) fn visit(&self, doc: u32, visit: impl FnMut(Token, u8, u32)) -> usize {
+        let tokens = self.tokens.get(doc).map_or(&[][..], |tokens| tokens);
+        walk(tokens, visit);
+        tokens.len()
+    }
+
+    pub(crate) fn count(&self, stats: &mut Stats) {
+        stats.terms += self.words.len() + self.stems.len();
+        stats.records += self.words.records() + self.stems.records();
+        stats.positions += self.positions;
+        stats.inverted_size += self.words.memory() + self.stems.memory();
+        stats.positions_size += self.tokens.memory() + self.tokens_size;
+    }
+}
+
+#[inline]
+fn walk(tokens: &[u8], mut visit: impl FnMut(Token, u8, u32)) {
+    let (mut at, mut bit, mut position) = (0, 0, 0_u32);
+    while at < tokens.len() {
+        match varint::read(tokens, &mut at) {
+            FIELD => bit = varint::read(tokens, &mut at) as u8,
+            GAP => position = position.saturating_add(GAP_LEN),
+            number => {
+                let token = Token(number - FIRST_TOKEN);
+                position = position.saturating_add(u32::from(!token.is_stem()));
+                visit(token, bit, position);
+            }
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! `HIGHLIGHT` and `SUMMARIZE`: finds the words of a query in a text, marks them, and cuts out what surrounds them.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use crate::run::Run;
+use crate::words::{is_separator, is_space, normalize, split};
+use crate::{Error, Index, Kind, Language, Query, Schema, Scratch, Search};
+
+/// The bytes that a word is taken to have, where a length is given in words.
+const WORD: usize = 6;
+
+/// Matches that are more words apart belong to different fragments.
+const FARTHEST: usize = 8;
+
+/// The options of `SUMMARIZE`.
+#[derive(Clone, Copy, Debug)]
+pub struct Summary<'a> {
+    /// `FRAGS`, by default 3.
+    pub fragments: usize,
+    /// `LEN`, in words, by default 20.
+    pub len: usize,
+    /// By default `... `.
+    pub separator: &'a [u8],
+}
+
+/// An opening and a closing tag.
+type Tags<'a> = (&'a [u8], &'a [u8]);
+
+/// The words that a query matches.
+pub struct Highlighter {
+    schema: Schema,
+    language: Language,
+    /// Each with how rare it is.
+    words: BTreeMap<Vec<u8>, u32>,
+    stems: BTreeMap<Vec<u8>, u32>,
+}
+
+/// A word of a text that the query matches.
+struct Match<'a> {
+    bytes: Range<usize>,
+    /// Counts the words that are not stop words.
+    position: usize,
+    term: &'a [u8],
+    rarity: u32,
+}
+
+impl Index {
+    /// Finds the words of a query in the texts of its hits.
+    pub fn highlighter(&self, query: &Query, search: &Search<'_>) -> Result<Highlighter, Error> {
+        let (mut words, mut stems) = (BTreeMap::new(), BTreeMap::new());
+        if let Some(filter) = &query.filter {
+            Run::new(self, search, &mut Scratch::default()).visit_tokens(
+                filter,
+                !search.verbatim,
+                &mut |token| {
+                    let rarity = (1 + (self.len() + 1) / self.text.postings(token).len()).ilog2();
+                    let terms = if token.is_stem() {
+                        &mut stems
+                    } else {
+                        &mut words
+                    };
+                    terms.insert(self.text.name(token).to_vec(), rarity);
+                },
+            )?;
+        }
+        let language = search.language.unwrap_or(self.schema.language);
+        Ok(Highlighter {
+            schema: self.schema.clone(),
+            language,
+            words,
+            stems,
+        })
+    }
+}
+
+impl Highlighter {
+    /// Where they are in the text of a field.
+    pub fn matches(&self, field: usize, text: &[u8]) -> Vec<Range<usize>> {
+        self.find(field, text)
+            .into_iter()
+            .map(|found| found.bytes)
+            .collect()
+    }
+
+    fn find(&self, field: usize, text: &[u8]) -> Vec<Match<'_>> {
+        let field = self
+            .schema
+            .fields
+            .get(field)
+            .filter(|field| !field.no_index);
+        let Some(Kind::Text { no_stem, .. }) = field.map(|field| &field.kind) else {
+            return Vec::new();
+        };
+        let (mut matches, mut buffer, mut position) = (Vec::new(), Vec::new(), 0);
+        for bytes in split(text) {
+            let word = normalize(&text[bytes.clone()], &mut buffer);
+            if word.is_empty() || self.schema.is_stopword(word) {
+                continue;
+            }
+            position += 1;
+            let by_stem = || {
+                let can_match = !no_stem && !self.stems.is_empty();
+                can_match.then(|| self.stems.get_key_value(&*self.language.stem(word)))?
+            };
+            if let Some((term, &rarity)) = self.words.get_key_value(word).or_else(by_stem) {
+                matches.push(Match {
+                    bytes,
+                    position,
+                    term,
+                    rarity,
+                });
+            }
+        }
+        matches
+    }
+
+    /// A field's text after `HIGHLIGHT` with an opening and a closing tag, `SUMMARIZE`, or both.
+    pub fn render(
+        &self,
+        field: usize,
+        text: &[u8],
+        tags: Option<Tags<'_>>,
+        summary: Option<&Summary<'_>>,
+    ) -> Vec<u8> {
+        let matches = self.find(field, text);
+        match summary {
+            Some(summary) if !matches.is_empty() => {
+                summarize(text, &matches, tags.unwrap_or_default(), summary)
+            }
+            Some(summary) if tags.is_none() => beginning(text, summary),
+            _ => mark(text, 0..text.len(), &matches, tags.unwrap_or_default()),
+        }
+    }
+}
+
+/// A part of a text, with tags around the matches in it.
+fn mark(
+    text: &[u8],
+    mut part: Range<usize>,
+    matches: &[Match<'_>],
+    (open, close): Tags<'_>,
+) -> Vec<u8> {
+    let mut marked = Vec::with_capacity(part.len());
+    for Match { bytes, .. } in matches {
+        for piece in [
+            &text[part.start..bytes.start],
+            open,
+            &text[bytes.clone()],
+            close,
+        ] {
+            marked.extend_from_slice(piece);
+        }
+        part.start = bytes.end;
+    }
+    marked.extend_from_slice(&text[part]);
+    marked
+}
+
+/// Makes one space of each run of white space.
+fn squeeze(mut text: Vec<u8>) -> Vec<u8> {
+    text.iter_mut()
+        .filter(|byte| is_space(**byte))
+        .for_each(|byte| *byte = b' ');
+    text.dedup_by(|a, b| *a == b' ' && *b == b' ');
+    text
+}
+
+/// The summary of a text without matches.
+fn beginning(text: &[u8], summary: &Summary<'_>) -> Vec<u8> {
+    let len = summary
+        .len
+        .saturating_mul(summary.fragments)
+        .saturating_add(1)
+        .saturating_mul(WORD);
+    let mut head = squeeze(text[..len.min(text.len())].to_vec());
+    if len < text.len() {
+        head.truncate(
+            head.iter()
+                .rposition(|byte| is_separator(*byte))
+                .map_or(0, |at| at + 1),
+        );
+    }
+    head.trim_ascii_end().to_vec()
+}
+
+/// The fragments with the most and the rarest terms, in the order of the text.
+fn summarize(text: &[u8], matches: &[Match<'_>], tags: Tags<'_>, summary: &Summary<'_>) -> Vec<u8> {
+    let mut fragments: Vec<_> = matches
+        .chunk_by(|a, b| b.position - a.position <= FARTHEST)
+        .collect();
+    fragments.sort_by_cached_key(|fragment| {
+        let terms: BTreeMap<_, _> = fragment
+            .iter()
+            .map(|found| (found.term, u64::from(found.rarity)))
+            .collect();
+        std::cmp::Reverse(terms.values().sum::<u64>())
+    });
+    fragments.truncate(summary.fragments);
+    fragments.sort_by_key(|fragment| fragment[0].position);
+
+    let span =
+        |fragment: &[Match<'_>]| fragment[0].bytes.start..fragment[fragment.len() - 1].bytes.end;
+    let mut summarized = Vec::new();
+    for (at, fragment) in fragments.iter().enumerate() {
+        let between =
+            fragment[fragment.len() - 1].position - fragment[0].position + 1 - fragment.len();
+        let context = (summary.len.saturating_sub(between) / 2).saturating_mul(WORD);
+        let start = at
+            .checked_sub(1)
+            .map_or(0, |before| span(fragments[before]).end);
+        let end = fragments
+            .get(at + 1)
+            .map_or(text.len(), |after| span(after).start);
+        let part = widen(text, span(fragment), context, start..end);
+        summarized.extend(squeeze(mark(text, part, fragment, tags)));
+        summarized.extend_from_slice(summary.separator);
+    }
+    summarized
+}
+
+/// A part with whole words added on each side, of up to `context` bytes and within bounds.
+fn widen(text: &[u8], part: Range<usize>, context: usize, bounds: Range<usize>) -> Range<usize> {
+    let is_edge = |at: &usize| {
+        *at == 0 || *at == text.len() || is_separator(text[*at - 1]) != is_separator(text[*at])
+    };
+    let mut starts = part.start.saturating_sub(context).max(bounds.start)..part.start;
+    let ends = part.end..=part.end.saturating_add(context).min(bounds.end);
+    let start = starts.find(|at| is_edge(at) && !is_separator(text[*at]));
+    let end = ends
+        .rev()
+        .find(|at| is_edge(at) && !is_separator(text[*at - 1]));
+    start.unwrap_or(part.start)..end.unwrap_or(part.end)
+}

@@ -1,0 +1,228 @@
+//! Cuts a query into tokens. Punctuation without a meaning separates tokens as a space does.
+
+use crate::Error;
+use crate::pattern::Shape;
+use crate::words::{is_escapable, is_space};
+
+/// Tokens of a query at most.
+const MOST_TOKENS: usize = 1 << 17;
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Comparison {
+    Equal,
+    Unequal,
+    Less,
+    AtMost,
+    Greater,
+    AtLeast,
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Kind {
+    Word,
+    Number,
+    /// Text in quotes, from dialect 2 on.
+    Quoted,
+    /// `@name`
+    Field,
+    /// `$name`
+    Param,
+    /// The flag says whether the text is the name of a parameter.
+    Pattern(Shape, bool),
+    Compare(Comparison),
+    Arrow,
+    Mark(u8),
+    End,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Token<'a> {
+    pub(super) kind: Kind,
+    pub(super) offset: usize,
+    /// Without sigils, quotes and stars. Marks and the end have the text of the token before them, for errors.
+    pub(super) text: &'a [u8],
+}
+
+/// A token's kind, its text if it has any, and its length.
+type Lexed<'a> = (Kind, Option<&'a [u8]>, usize);
+
+/// The tokens of a query, the last of which is [`Kind::End`].
+pub(super) fn tokens(query: &[u8], is_modern: bool) -> Result<Vec<Token<'_>>, Error> {
+    let mut tokens = Vec::with_capacity(16);
+    let mut last = Token {
+        kind: Kind::End,
+        offset: 0,
+        text: b"",
+    };
+    let mut lexer = Lexer {
+        is_modern,
+        unclosed: [false; 2],
+    };
+    let mut offset = 0;
+    while offset < query.len() {
+        let Some((kind, text, len)) = lexer.next(&query[offset..], last.kind) else {
+            offset += 1;
+            continue;
+        };
+        if tokens.len() == MOST_TOKENS {
+            return Err(Error(format!(
+                "The query has more than {MOST_TOKENS} tokens"
+            )));
+        }
+        last = Token {
+            kind,
+            offset,
+            text: text.unwrap_or(last.text),
+        };
+        tokens.push(last);
+        offset += len;
+    }
+    tokens.push(Token {
+        kind: Kind::End,
+        ..last
+    });
+    Ok(tokens)
+}
+
+struct Lexer {
+    /// Dialect 2 or later.
+    is_modern: bool,
+    /// Whether a single or a double quote has had no end, so that none is searched for again.
+    unclosed: [bool; 2],
+}
+
+impl Lexer {
+    fn next<'a>(&mut self, rest: &'a [u8], last: Kind) -> Option<Lexed<'a>> {
+        if self.is_modern
+            && last == Kind::Field
+            && let Some(comparison) = comparison(rest)
+        {
+            return Some(comparison);
+        }
+        if self.is_modern
+            && rest.starts_with(b"w'")
+            && let Some((_, Some(text), len)) = self.quoted(&rest[1..])
+        {
+            let name = text.strip_prefix(b"$");
+            return Some((
+                Kind::Pattern(Shape::Wildcard, name.is_some()),
+                name.or(Some(text)),
+                len + 1,
+            ));
+        }
+        let before = usize::from(rest[0] == b'*');
+        if let Some((kind, text, len)) = self.operand(&rest[before..]) {
+            let after = rest.get(before + len) == Some(&b'*');
+            let pattern = |shape| Kind::Pattern(shape, kind == Kind::Param);
+            let kind = match (before == 1, after) {
+                (false, false) => kind,
+                (false, true) => pattern(Shape::Prefix),
+                (true, false) => pattern(Shape::Suffix),
+                (true, true) => pattern(Shape::Infix),
+            };
+            return Some((kind, text, before + len + usize::from(after)));
+        }
+        match rest {
+            [b'@', name @ ..] => named(Kind::Field, name),
+            [b'$', name @ ..] => named(Kind::Param, name),
+            [b'=', b'>', ..] => Some((Kind::Arrow, Some(&rest[1..rest.len().min(3)]), 2)),
+            [mark, ..] if b"\"|(){}:;-~*%[]".contains(mark) => Some((Kind::Mark(*mark), None, 1)),
+            _ => None,
+        }
+    }
+
+    /// What stars can make a pattern of.
+    fn operand<'a>(&mut self, rest: &'a [u8]) -> Option<Lexed<'a>> {
+        match rest {
+            [b'"' | b'\'', ..] if self.is_modern => self.quoted(rest),
+            [b'$', name @ ..] if self.is_modern => named(Kind::Param, name),
+            _ => match (number_len(rest), word_len(rest)) {
+                (0, 0) => None,
+                (number, word) if number >= word => {
+                    Some((Kind::Number, Some(&rest[..number]), number))
+                }
+                (_, word) => Some((Kind::Word, Some(&rest[..word]), word)),
+            },
+        }
+    }
+
+    fn quoted<'a>(&mut self, rest: &'a [u8]) -> Option<Lexed<'a>> {
+        let unclosed = &mut self.unclosed[usize::from(rest[0] == b'"')];
+        let mut at = 1;
+        while !*unclosed && at < rest.len() {
+            if rest[at] == rest[0] {
+                let kind = if at == 1 { Kind::Word } else { Kind::Quoted };
+                return Some((kind, Some(&rest[1..at]), at + 1));
+            }
+            at += 1 + usize::from(rest[at] == b'\\');
+        }
+        *unclosed = true;
+        None
+    }
+}
+
+/// The name behind a sigil.
+fn named(kind: Kind, rest: &[u8]) -> Option<Lexed<'_>> {
+    let len = word_len(rest);
+    (len > 0).then(|| (kind, Some(&rest[..len]), len + 1))
+}
+
+fn comparison(rest: &[u8]) -> Option<Lexed<'_>> {
+    let (comparison, len) = match rest {
+        [b'=', b'=', ..] => (Comparison::Equal, 2),
+        [b'!', b'=', ..] => (Comparison::Unequal, 2),
+        [b'<', b'=', ..] => (Comparison::AtMost, 2),
+        [b'>', b'=', ..] => (Comparison::AtLeast, 2),
+        [b'<', ..] => (Comparison::Less, 1),
+        [b'>', ..] => (Comparison::Greater, 1),
+        _ => return None,
+    };
+    let operand = rest[len..].trim_ascii_start();
+    let is_param = matches!(operand, [b'$', ..] | [b'+' | b'-', b'$', ..]);
+    (is_param || number_len(operand) > 0).then_some((Kind::Compare(comparison), None, len))
+}
+
+fn word_len(rest: &[u8]) -> usize {
+    let mut len = 0;
+    loop {
+        len += match rest[len..] {
+            [b'\\', byte, ..] if is_escapable(byte) => 2,
+            [byte, ..]
+                if byte == b'_'
+                    || !(is_escapable(byte) || is_space(byte) || byte.is_ascii_control()) =>
+            {
+                1
+            }
+            _ => return len,
+        };
+    }
+}
+
+fn number_len(rest: &[u8]) -> usize {
+    let sign = |at: usize| at + usize::from(matches!(rest.get(at), Some(b'+' | b'-')));
+    // The end of the digits that begin there, if any do.
+    let digits = |at: usize| {
+        let count = rest
+            .get(at..)?
+            .iter()
+            .take_while(|byte| byte.is_ascii_digit())
+            .count();
+        (count > 0).then_some(at + count)
+    };
+    let start = sign(0);
+    let Some(mut end) = digits(start) else {
+        let word = &rest[start..];
+        let is_infinity = word
+            .get(..3)
+            .is_some_and(|word| word.eq_ignore_ascii_case(b"inf"))
+            && word_len(word) == 3;
+        return if is_infinity { start + 3 } else { 0 };
+    };
+    if rest.get(end) == Some(&b'.') {
+        end = digits(end + 1).unwrap_or(end);
+    }
+    if matches!(rest.get(end), Some(b'e' | b'E')) {
+        end = digits(sign(end + 1)).unwrap_or(end);
+    }
+    end
+}

@@ -1,0 +1,258 @@
+//! The query language: a query's text becomes a tree of expressions.
+
+mod lexer;
+mod parser;
+mod ranges;
+mod vector;
+
+use std::ops::RangeInclusive;
+
+pub(crate) use vector::{Effort, Goal, VectorQuery};
+
+use crate::fields::geo::Circle;
+use crate::fields::numbers::key;
+use crate::pattern::Shape;
+use crate::schema::Mask;
+use crate::words::{number, shown};
+use crate::{Error, Schema};
+
+/// How the text of a query is read.
+#[derive(Clone, Copy, Debug)]
+pub struct Syntax<'a> {
+    /// 1 to 4. The default is 1.
+    pub dialect: u8,
+    /// Names and values of `PARAMS`.
+    pub params: &'a [(&'a [u8], &'a [u8])],
+    pub no_stopwords: bool,
+}
+
+impl Default for Syntax<'_> {
+    fn default() -> Self {
+        Syntax {
+            dialect: 1,
+            params: &[],
+            no_stopwords: false,
+        }
+    }
+}
+
+/// A parsed query, with the values of its parameters.
+#[derive(Clone, Debug)]
+pub struct Query {
+    /// What documents have to match. It is `None` only if KNN has no filter.
+    pub(crate) filter: Option<Expr>,
+    pub(crate) nearest: Option<VectorQuery>,
+    distance_names: Vec<Vec<u8>>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Expr {
+    pub(crate) form: Form,
+    /// The text fields in which its words are looked for.
+    pub(crate) fields: Mask,
+    pub(crate) weight: f64,
+    pub(crate) slop: Option<u32>,
+    pub(crate) in_order: bool,
+}
+
+/// Words are in lower case, tags as they were written. Fields have their names, and unknown ones match nothing.
+#[derive(Clone, Debug)]
+pub(crate) enum Form {
+    Nothing,
+    All,
+    Word { word: Vec<u8>, is_verbatim: bool },
+    Pattern(Shape, Vec<u8>),
+    Phrase(Vec<Expr>),
+    And(Vec<Expr>),
+    Or(Vec<Expr>),
+    Not(Box<Expr>),
+    Optional(Box<Expr>),
+    Tags(Vec<u8>, Vec<Tag>),
+    Range(Vec<u8>, Interval),
+    Circle(Vec<u8>, Box<Circle>),
+    Missing(Vec<u8>),
+    Near(Box<VectorQuery>),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Tag {
+    /// A tag that has these words, with a space between two.
+    Words(Vec<Vec<u8>>),
+    Pattern(Shape, Vec<u8>),
+}
+
+/// One end of an interval.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limit {
+    pub(crate) value: f64,
+    pub(crate) is_exclusive: bool,
+}
+
+impl Limit {
+    /// A number, which `(` may precede.
+    fn parse(text: &[u8]) -> Option<Limit> {
+        let rest = text.strip_prefix(b"(");
+        Some(Limit {
+            value: number(rest.unwrap_or(text))?,
+            is_exclusive: rest.is_some(),
+        })
+    }
+
+    fn bad(side: &str, text: &[u8]) -> Error {
+        Error(format!(
+            "Bad {side} range: {}",
+            shown(text.strip_prefix(b"(").unwrap_or(text))
+        ))
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Interval(pub(crate) Limit, pub(crate) Limit);
+
+impl Interval {
+    pub(crate) fn keys(self) -> RangeInclusive<u64> {
+        let Interval(low, high) = self;
+        key(low.value) + u64::from(low.is_exclusive)
+            ..=key(high.value) - u64::from(high.is_exclusive)
+    }
+}
+
+impl From<Form> for Expr {
+    fn from(form: Form) -> Expr {
+        Expr {
+            form,
+            fields: Mask::MAX,
+            weight: 1.0,
+            slop: None,
+            in_order: false,
+        }
+    }
+}
+
+impl Expr {
+    pub(crate) fn children(&self) -> &[Expr] {
+        match &self.form {
+            Form::Phrase(children) | Form::And(children) | Form::Or(children) => children,
+            Form::Not(child) | Form::Optional(child) => std::slice::from_ref(child),
+            _ => &[],
+        }
+    }
+
+    /// Visits itself and then all that it contains.
+    fn visit_mut(&mut self, visit: &mut impl FnMut(&mut Expr)) {
+        visit(self);
+        match &mut self.form {
+            Form::Phrase(children) | Form::And(children) | Form::Or(children) => {
+                children.iter_mut().for_each(|child| child.visit_mut(visit));
+            }
+            Form::Not(child) | Form::Optional(child) => child.visit_mut(visit),
+            _ => {}
+        }
+    }
+
+    /// Whether it has neither fields nor attributes, so that more operands can join its own.
+    fn is_plain(&self) -> bool {
+        self.fields == Mask::MAX && self.weight == 1.0 && self.slop.is_none() && !self.in_order
+    }
+}
+
+impl Query {
+    pub fn parse(schema: &Schema, text: &[u8], syntax: &Syntax<'_>) -> Result<Query, Error> {
+        let (mut filter, mut nearest) = parser::parse(schema, text, syntax)?;
+        let mut names = Vec::new();
+        let mut register = |vector: &mut VectorQuery| {
+            vector.slot = vector.distance_name.as_ref().map(|_| names.len());
+            names.extend(vector.distance_name.clone());
+        };
+        nearest.iter_mut().for_each(&mut register);
+        if let Some(filter) = &mut filter {
+            filter.visit_mut(&mut |expr| {
+                if let Form::Near(vector) = &mut expr.form {
+                    register(vector);
+                }
+            });
+        }
+        for (at, name) in names.iter().enumerate() {
+            if schema.field(name).is_some() {
+                return Err(Error(format!(
+                    "Property `{}` already exists in schema",
+                    shown(name)
+                )));
+            } else if names[..at].contains(name) {
+                return Err(Error(format!(
+                    "Property `{}` specified more than once",
+                    shown(name)
+                )));
+            }
+        }
+        Ok(Query {
+            filter,
+            nearest,
+            distance_names: names,
+        })
+    }
+
+    /// Adds the argument `FILTER field min max`.
+    pub fn filter_numeric(
+        &mut self,
+        _: &Schema,
+        field: &[u8],
+        min: &[u8],
+        max: &[u8],
+    ) -> Result<(), Error> {
+        let low = Limit::parse(min).ok_or_else(|| Limit::bad("lower", min))?;
+        let high = Limit::parse(max).ok_or_else(|| Limit::bad("upper", max))?;
+        self.require(Form::Range(field.to_vec(), Interval(low, high)).into());
+        Ok(())
+    }
+
+    /// Adds the argument `GEOFILTER field longitude latitude radius unit`.
+    pub fn filter_geo(
+        &mut self,
+        _: &Schema,
+        field: &[u8],
+        circle: [&[u8]; 4],
+    ) -> Result<(), Error> {
+        let read = |at: usize, what: &str| {
+            let bad = || {
+                Error(format!(
+                    "Bad arguments for <{what}>: Could not convert argument to expected type"
+                ))
+            };
+            number(circle[at]).ok_or_else(bad)
+        };
+        let numbers = [read(0, "lon")?, read(1, "lat")?, read(2, "radius")?];
+        if Circle::unit(circle[3]).is_none() {
+            return Err(Error(format!("Unknown distance unit {}", shown(circle[3]))));
+        }
+        self.require(ranges::circle(field.to_vec(), numbers, circle[3])?.into());
+        Ok(())
+    }
+
+    fn require(&mut self, condition: Expr) {
+        match &mut self.filter {
+            Some(Expr {
+                form: Form::And(children),
+                ..
+            }) => children.insert(0, condition),
+            Some(other) => {
+                let own = std::mem::replace(other, Form::Nothing.into());
+                other.form = Form::And(vec![condition, own]);
+            }
+            None => self.filter = Some(condition),
+        }
+    }
+
+    /// The names under which it yields distances, such as `__v_score`. That of KNN is the first.
+    pub fn distance_names(&self) -> &[Vec<u8>] {
+        &self.distance_names
+    }
+
+    /// The K of a KNN query.
+    pub fn knn(&self) -> Option<usize> {
+        match self.nearest.as_ref()?.goal {
+            Goal::Nearest(count) => Some(count),
+            Goal::Within(_) => None,
+        }
+    }
+}

@@ -1,0 +1,570 @@
+//! Builds expressions from tokens by precedence climbing. The dialects differ in how strongly operators bind.
+//!
+//! A stop word is no expression, and neither is an operator that has only stop words as operands: they are `None`.
+
+use super::lexer::{Kind, Token, tokens};
+use super::{Expr, Form, Syntax, Tag, VectorQuery};
+use crate::pattern::{LONGEST, Shape};
+use crate::schema::Mask;
+use crate::words::{is_separator, lower, number, shown, unescape};
+use crate::{Error, Schema};
+
+/// Levels of nesting at most.
+const DEEPEST: usize = 128;
+
+/// Words of a phrase at most.
+const LONGEST_PHRASE: usize = 1024;
+
+/// Bytes that the values of parameters may add to a query.
+const MOST_SUBSTITUTED: usize = 64 << 20;
+
+/// How strongly operators hold their operand, and how strongly a token continues the expression before it.
+/// An operand extends over all tokens that are stronger than its operator.
+struct Strengths {
+    or: u8,
+    and: u8,
+    not: u8,
+    optional: u8,
+    field: u8,
+    arrow: u8,
+    /// A word, a bracket or a field that follows without an operator.
+    next: u8,
+    next_quote: u8,
+    /// A number, a pattern or a parameter that does so.
+    next_pattern: u8,
+}
+
+/// In `-a b` and `@f:a|b`, the first operator applies to all the rest.
+const DIALECT_1: Strengths = Strengths {
+    optional: 1,
+    next_quote: 2,
+    not: 3,
+    next: 4,
+    next_pattern: 4,
+    field: 5,
+    and: 6,
+    or: 7,
+    arrow: 8,
+};
+
+/// In both, it only applies to `a`. It applies to both words of `@f:a b*`.
+const DIALECT_2: Strengths = Strengths {
+    or: 1,
+    next: 2,
+    next_quote: 2,
+    not: 3,
+    optional: 3,
+    and: 4,
+    arrow: 5,
+    field: 6,
+    next_pattern: 7,
+};
+
+pub(super) struct Parser<'a> {
+    pub(super) schema: &'a Schema,
+    syntax: &'a Syntax<'a>,
+    /// Dialect 2 or later.
+    pub(super) is_modern: bool,
+    strengths: &'static Strengths,
+    tokens: Vec<Token<'a>>,
+    at: usize,
+    depth: usize,
+    substituted: usize,
+    /// The text fields that enclosing modifiers name, if there are any.
+    scope: Option<Mask>,
+}
+
+/// The filter and the KNN clause of a query.
+pub(super) fn parse(
+    schema: &Schema,
+    text: &[u8],
+    syntax: &Syntax<'_>,
+) -> Result<(Option<Expr>, Option<VectorQuery>), Error> {
+    let is_modern = syntax.dialect >= 2;
+    let mut parser = Parser {
+        schema,
+        syntax,
+        is_modern,
+        strengths: if is_modern { &DIALECT_2 } else { &DIALECT_1 },
+        tokens: tokens(text, is_modern)?,
+        at: 0,
+        depth: 0,
+        substituted: 0,
+        scope: None,
+    };
+    let is_all = parser.star()?;
+    let filter = if is_all || parser.peek(0) == Kind::End {
+        None
+    } else {
+        parser.expression(0)?
+    };
+    let nearest = if is_modern && parser.take(Kind::Arrow) {
+        Some(parser.nearest()?)
+    } else {
+        None
+    };
+    parser.expect(Kind::End)?;
+    let otherwise = if is_all { Form::All } else { Form::Nothing };
+    Ok((
+        filter.or(nearest.is_none().then(|| otherwise.into())),
+        nearest,
+    ))
+}
+
+impl<'a> Parser<'a> {
+    pub(super) fn token(&self) -> Token<'a> {
+        self.tokens[self.at.min(self.tokens.len() - 1)]
+    }
+
+    pub(super) fn peek(&self, ahead: usize) -> Kind {
+        self.tokens
+            .get(self.at + ahead)
+            .map_or(Kind::End, |token| token.kind)
+    }
+
+    pub(super) fn take(&mut self, kind: Kind) -> bool {
+        let is_next = self.peek(0) == kind;
+        self.at += usize::from(is_next);
+        is_next
+    }
+
+    /// The text of the next token, which has to be of this kind.
+    pub(super) fn expect(&mut self, kind: Kind) -> Result<&'a [u8], Error> {
+        let text = self.token().text;
+        if self.take(kind) {
+            Ok(text)
+        } else {
+            Err(self.unexpected())
+        }
+    }
+
+    pub(super) fn unexpected(&self) -> Error {
+        let Token { offset, text, .. } = self.token();
+        Error(format!(
+            "Syntax error at offset {offset} near {}",
+            shown(text)
+        ))
+    }
+
+    pub(super) fn param(&mut self, name: &[u8]) -> Result<&'a [u8], Error> {
+        let param = self.syntax.params.iter().find(|(own, _)| *own == name);
+        let (_, value) =
+            param.ok_or_else(|| Error(format!("No such parameter `{}`", shown(name))))?;
+        self.substituted += value.len();
+        if self.substituted > MOST_SUBSTITUTED {
+            return Err(Error::new(
+                "The query is too long with the values of its parameters",
+            ));
+        }
+        Ok(value)
+    }
+
+    /// Whether a word, a number, text in quotes or a parameter follows.
+    pub(super) fn has_value(&self) -> bool {
+        matches!(self.peek(0), Kind::Word | Kind::Number | Kind::Quoted)
+            || self.is_modern && self.peek(0) == Kind::Param
+    }
+
+    /// Reads that, without its escapes.
+    pub(super) fn value(&mut self) -> Result<Vec<u8>, Error> {
+        if !self.has_value() {
+            return Err(self.unexpected());
+        }
+        let Token { kind, text, .. } = self.token();
+        self.at += 1;
+        Ok(if kind == Kind::Param {
+            self.param(text)?.to_vec()
+        } else {
+            unescape(text)
+        })
+    }
+
+    /// Reads a star that is the whole filter, in any number of brackets.
+    fn star(&mut self) -> Result<bool, Error> {
+        let is_open = |token: &&Token<'_>| self.is_modern && token.kind == Kind::Mark(b'(');
+        let brackets = self.tokens.iter().take_while(is_open).count();
+        if self.peek(brackets) != Kind::Mark(b'*') {
+            return Ok(false);
+        }
+        self.at = brackets + 1;
+        for _ in 0..brackets {
+            self.expect(Kind::Mark(b')'))?;
+        }
+        Ok(true)
+    }
+
+    /// An expression that extends over all tokens that are stronger than `floor`.
+    fn expression(&mut self, floor: u8) -> Result<Option<Expr>, Error> {
+        if self.depth == DEEPEST {
+            return Err(Error(format!(
+                "Parser stack overflow: the query is nested more than {DEEPEST} levels deep"
+            )));
+        }
+        self.depth += 1;
+        let strengths = self.strengths;
+        let mut left = self.operand()?;
+        loop {
+            let next = match self.peek(0) {
+                Kind::Mark(b'|') if strengths.or > floor => {
+                    self.at += 1;
+                    left = join(left, self.expression(strengths.or)?, false);
+                    continue;
+                }
+                Kind::Arrow if strengths.arrow > floor && self.peek(1) == Kind::Mark(b'{') => {
+                    self.at += 1;
+                    self.attributes(left.as_mut())?;
+                    continue;
+                }
+                Kind::Word | Kind::Field | Kind::Mark(b'(') => strengths.next,
+                Kind::Quoted | Kind::Mark(b'"') => strengths.next_quote,
+                Kind::Mark(b'-') => strengths.not,
+                Kind::Mark(b'~') => strengths.optional,
+                Kind::Number | Kind::Param | Kind::Pattern(..) | Kind::Mark(b'%') => {
+                    strengths.next_pattern
+                }
+                _ => break,
+            };
+            // The operands of an intersection are read by one loop.
+            if next <= floor || floor == strengths.and {
+                break;
+            }
+            left = join(left, self.expression(strengths.and)?, true);
+        }
+        self.depth -= 1;
+        Ok(left)
+    }
+
+    fn operand(&mut self) -> Result<Option<Expr>, Error> {
+        let form = match self.peek(0) {
+            Kind::Mark(b'(') => {
+                self.at += 1;
+                let inner = self.expression(0)?;
+                return self.expect(Kind::Mark(b')')).map(|_| inner);
+            }
+            Kind::Mark(b'-') => {
+                self.at += 1;
+                self.expression(self.strengths.not)?
+                    .map(|inner| Form::Not(Box::new(inner)))
+            }
+            Kind::Mark(b'~') => {
+                self.at += 1;
+                self.expression(self.strengths.optional)?
+                    .map(|inner| Form::Optional(Box::new(inner)))
+            }
+            Kind::Field if !(self.is_modern && self.scope.is_some()) => return self.field(),
+            _ => return self.leaf(),
+        };
+        Ok(form.map(Expr::from))
+    }
+
+    fn leaf(&mut self) -> Result<Option<Expr>, Error> {
+        let Token { kind, text, .. } = self.token();
+        let form = match kind {
+            Kind::Word
+                if self.is_modern
+                    && text.eq_ignore_ascii_case(b"ismissing")
+                    && self.peek(1) == Kind::Mark(b'(') =>
+            {
+                self.missing()?
+            }
+            Kind::Word | Kind::Number if !self.is_modern => return self.words(),
+            Kind::Word | Kind::Number | Kind::Param => return self.word(),
+            Kind::Quoted => {
+                self.at += 1;
+                return self.phrase(phrase_words(text));
+            }
+            Kind::Mark(b'"') if !self.is_modern => return self.old_phrase(),
+            Kind::Mark(b'%') => self.fuzzy()?,
+            _ => {
+                let (shape, text) = self.pattern()?;
+                Form::Pattern(shape, lower(&text))
+            }
+        };
+        Ok(Some(form.into()))
+    }
+
+    fn is_stopword(&self, word: &[u8]) -> bool {
+        !self.syntax.no_stopwords && self.schema.is_stopword(word)
+    }
+
+    fn word(&mut self) -> Result<Option<Expr>, Error> {
+        let is_param = self.peek(0) == Kind::Param;
+        let word = lower(&self.value()?);
+        if word.is_empty()
+            && let Some(scope) = self.scope.filter(|scope| *scope != 0)
+        {
+            let mut fields = self
+                .schema
+                .text_fields()
+                .enumerate()
+                .filter(|(bit, _)| scope >> bit & 1 == 1);
+            if !fields.any(|(_, field)| self.schema.fields[field].index_empty) {
+                return Err(empty_is_not_indexed());
+            }
+        }
+        let is_verbatim = word.is_empty() || is_param && number(&word).is_some();
+        Ok((is_param || !self.is_stopword(&word)).then(|| Form::Word { word, is_verbatim }.into()))
+    }
+
+    /// In dialect 1, words in a row are one operand.
+    fn words(&mut self) -> Result<Option<Expr>, Error> {
+        let mut all = None;
+        while self.has_value() {
+            all = join(all, self.word()?, true);
+        }
+        Ok(all)
+    }
+
+    /// Documents have no stop words, so phrases lose theirs too.
+    fn phrase(&self, words: impl IntoIterator<Item = Vec<u8>>) -> Result<Option<Expr>, Error> {
+        let words = words
+            .into_iter()
+            .filter(|word| !self.is_stopword(word))
+            .take(LONGEST_PHRASE + 1);
+        let mut words: Vec<Expr> = words
+            .map(|word| {
+                Form::Word {
+                    word,
+                    is_verbatim: true,
+                }
+                .into()
+            })
+            .collect();
+        match words.len() {
+            0 => Ok(None),
+            1 if !self.is_modern => Ok(words.pop()),
+            1..=LONGEST_PHRASE => Ok(Some(Form::Phrase(words).into())),
+            _ => Err(Error(format!(
+                "A phrase has more than {LONGEST_PHRASE} words"
+            ))),
+        }
+    }
+
+    fn old_phrase(&mut self) -> Result<Option<Expr>, Error> {
+        self.at += 1;
+        let mut words = vec![lower(&self.value()?)];
+        while !self.take(Kind::Mark(b'"')) {
+            words.push(lower(&self.value()?));
+        }
+        self.phrase(words)
+    }
+
+    fn fuzzy(&mut self) -> Result<Form, Error> {
+        let mut edits = 0;
+        while edits < 3 && self.take(Kind::Mark(b'%')) {
+            edits += 1;
+        }
+        let word = short(lower(&self.value()?))?;
+        for _ in 0..edits {
+            self.expect(Kind::Mark(b'%'))?;
+        }
+        Ok(Form::Pattern(Shape::Fuzzy(edits), word))
+    }
+
+    fn pattern(&mut self) -> Result<(Shape, Vec<u8>), Error> {
+        let Token {
+            kind: Kind::Pattern(shape, is_param),
+            text,
+            ..
+        } = self.token()
+        else {
+            return Err(self.unexpected());
+        };
+        self.at += 1;
+        let text = if is_param { self.param(text)? } else { text };
+        Ok(match shape {
+            Shape::Wildcard => (shape, short(text.to_vec())?),
+            _ if is_param => (shape, text.to_vec()),
+            _ => (shape, unescape(text)),
+        })
+    }
+
+    fn missing(&mut self) -> Result<Form, Error> {
+        self.at += 2;
+        let name = unescape(self.expect(Kind::Field)?);
+        self.expect(Kind::Mark(b')'))?;
+        if self
+            .schema
+            .field(&name)
+            .is_some_and(|field| !self.schema.fields[field].index_missing)
+        {
+            let name = shown(&name);
+            return Err(Error(format!(
+                "'ismissing' requires field '{name}' to be defined with 'INDEXMISSING'"
+            )));
+        }
+        Ok(Form::Missing(name))
+    }
+
+    /// What begins with `@name`.
+    fn field(&mut self) -> Result<Option<Expr>, Error> {
+        let name = unescape(self.expect(Kind::Field)?);
+        let form = match (self.peek(0), self.peek(1)) {
+            (Kind::Compare(comparison), _) => {
+                self.at += 1;
+                self.comparison(name, comparison)?
+            }
+            (Kind::Mark(b':'), Kind::Mark(b'{')) => {
+                self.at += 2;
+                self.tags(name)?
+            }
+            (Kind::Mark(b':'), Kind::Mark(b'[')) => {
+                self.at += 2;
+                self.range(name)?
+            }
+            _ => return self.text_field(&name),
+        };
+        Ok(Some(form.into()))
+    }
+
+    fn text_field(&mut self, name: &[u8]) -> Result<Option<Expr>, Error> {
+        let mut fields = self.schema.mask(name);
+        while self.take(Kind::Mark(b'|')) {
+            if self.peek(0) == Kind::Param || self.token().text.is_empty() {
+                return Err(self.unexpected());
+            }
+            fields |= self.schema.mask(&self.value()?);
+        }
+        self.expect(Kind::Mark(b':'))?;
+        let outer = self.scope.replace(fields);
+        let mut inner = self.expression(self.strengths.field)?;
+        self.scope = outer;
+        if let Some(inner) = &mut inner {
+            inner.visit_mut(&mut |expr| expr.fields &= fields);
+        }
+        Ok(inner)
+    }
+
+    fn tags(&mut self, name: Vec<u8>) -> Result<Form, Error> {
+        let mut tags = Vec::new();
+        while tags.is_empty() || self.take(Kind::Mark(b'|')) {
+            if !self.has_value() {
+                let (shape, text) = self.pattern()?;
+                tags.push(Tag::Pattern(shape, text));
+                continue;
+            }
+            let mut words = Vec::new();
+            while self.has_value() {
+                words.push(self.value()?);
+            }
+            if words == [b""]
+                && self
+                    .schema
+                    .field(&name)
+                    .is_some_and(|field| !self.schema.fields[field].index_empty)
+            {
+                return Err(empty_is_not_indexed());
+            }
+            tags.push(Tag::Words(words));
+        }
+        if self.is_modern {
+            self.expect(Kind::Mark(b'}'))?;
+        }
+        // Dialect 1 takes any number of them.
+        while !self.is_modern && self.take(Kind::Mark(b'}')) {}
+        Ok(Form::Tags(name, tags))
+    }
+
+    /// Reads `{$name: value; ...}`.
+    pub(super) fn attribute_list(&mut self) -> Result<Vec<(&'a [u8], Vec<u8>)>, Error> {
+        self.expect(Kind::Mark(b'{'))?;
+        let mut attributes = Vec::new();
+        while self.peek(0) == Kind::Param {
+            let name = self.expect(Kind::Param)?;
+            self.expect(Kind::Mark(b':'))?;
+            attributes.push((name, self.value()?));
+            if !self.take(Kind::Mark(b';')) {
+                break;
+            }
+            while self.take(Kind::Mark(b';')) {}
+        }
+        self.expect(Kind::Mark(b'}'))?;
+        Ok(attributes)
+    }
+
+    fn attributes(&mut self, expr: Option<&mut Expr>) -> Result<(), Error> {
+        let attributes = self.attribute_list()?;
+        let Some(expr) = expr else {
+            return Ok(());
+        };
+        attributes
+            .into_iter()
+            .try_for_each(|(name, value)| apply(expr, name, value))
+    }
+}
+
+/// Gives an expression an attribute.
+pub(super) fn apply(expr: &mut Expr, name: &[u8], value: Vec<u8>) -> Result<(), Error> {
+    let invalid = || {
+        Error(format!(
+            "Invalid value ({}) for `{}`",
+            shown(&value),
+            shown(name)
+        ))
+    };
+    let flag = || match &value.to_ascii_lowercase()[..] {
+        b"true" | b"1" => Ok(true),
+        b"false" | b"0" => Ok(false),
+        _ => Err(invalid()),
+    };
+    match (&name.to_ascii_lowercase()[..], &mut expr.form) {
+        _ if value.is_empty() => return Err(invalid()),
+        (b"weight", _) => {
+            expr.weight = number(&value)
+                .filter(|weight| (0.0..f64::INFINITY).contains(weight))
+                .ok_or_else(invalid)?;
+        }
+        (b"slop", _) if value == b"-1" => expr.slop = None,
+        (b"slop", _) => expr.slop = Some(shown(&value).parse().map_err(|_| invalid())?),
+        (b"inorder", _) => expr.in_order = flag()?,
+        (b"phonetic", _) => return flag().and(Err(Error::new("field does not support phonetics"))),
+        (b"yield_distance_as", Form::Near(vector)) => vector.name_distance(value)?,
+        (b"ef_runtime" | b"epsilon" | b"hybrid_policy" | b"batch_size", Form::Near(vector)) => {
+            vector.options.push((name.to_vec(), value));
+        }
+        _ => return Err(Error(format!("Invalid attribute {}", shown(name)))),
+    }
+    Ok(())
+}
+
+/// The intersection or the union of two operands.
+fn join(left: Option<Expr>, right: Option<Expr>, is_and: bool) -> Option<Expr> {
+    let (mut left, right) = match (left, right) {
+        (Some(left), Some(right)) => (left, right),
+        (left, right) => return left.or(right),
+    };
+    match (left.is_plain(), &mut left.form, is_and) {
+        (true, Form::And(operands), true) | (true, Form::Or(operands), false) => {
+            operands.push(right)
+        }
+        (_, _, true) => left = Form::And(vec![left, right]).into(),
+        (_, _, false) => left = Form::Or(vec![left, right]).into(),
+    }
+    Some(left)
+}
+
+/// The words between quotes, cut as those of documents are. A dollar sign stays, since it is no parameter here.
+fn phrase_words(text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+    let mut is_escaped = false;
+    let words = text.split(move |byte| {
+        let ends = is_separator(*byte) && *byte != b'$' && !is_escaped;
+        is_escaped = *byte == b'\\' && !is_escaped;
+        ends
+    });
+    words
+        .filter(|word| !word.is_empty())
+        .map(|word| lower(&unescape(word)))
+}
+
+fn short(pattern: Vec<u8>) -> Result<Vec<u8>, Error> {
+    if pattern.len() > LONGEST {
+        return Err(Error(format!(
+            "A wildcard pattern or fuzzy word is longer than {LONGEST} bytes"
+        )));
+    }
+    Ok(pattern)
+}
+
+fn empty_is_not_indexed() -> Error {
+    Error::new("Use `INDEXEMPTY` in field creation in order to index and query for empty strings")
+}

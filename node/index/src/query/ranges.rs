@@ -1,0 +1,162 @@
+//! Reads what a field is compared with: numbers, intervals and circles.
+
+use super::lexer::{Comparison, Kind};
+use super::parser::Parser;
+use super::{Form, Interval, Limit};
+use crate::Error;
+use crate::fields::geo::Circle;
+use crate::words::{number, shown};
+
+/// A number of the query, with the name and the value of the parameter that stands for it.
+struct Operand<'a> {
+    /// `None` if the value is no number.
+    limit: Option<Limit>,
+    param: (&'a [u8], &'a [u8]),
+}
+
+impl Operand<'_> {
+    fn limit(&self, side: &str) -> Result<Limit, Error> {
+        self.limit.ok_or_else(|| Limit::bad(side, self.param.1))
+    }
+
+    fn number(&self) -> Result<f64, Error> {
+        let limit = self.limit.filter(|_| !self.param.1.starts_with(b"("));
+        limit
+            .map(|limit| limit.value)
+            .ok_or_else(|| not_numeric(self.param))
+    }
+}
+
+pub(super) fn not_numeric((name, value): (&[u8], &[u8])) -> Error {
+    Error(format!(
+        "Invalid numeric value ({}) for parameter `{}`",
+        shown(value),
+        shown(name)
+    ))
+}
+
+pub(super) fn circle(
+    field: Vec<u8>,
+    [longitude, latitude, radius]: [f64; 3],
+    unit: &[u8],
+) -> Result<Form, Error> {
+    let unit = Circle::unit(unit).ok_or_else(|| Error::new("Invalid GeoFilter unit"))?;
+    if longitude.abs() > 180.0 || latitude.abs() > 90.0 {
+        return Err(Error::new("Invalid GeoFilter lat/lon"));
+    } else if radius <= 0.0 {
+        return Err(Error::new("Invalid GeoFilter radius"));
+    }
+    Ok(Form::Circle(
+        field,
+        Box::new(Circle {
+            longitude,
+            latitude,
+            radius,
+            unit,
+        }),
+    ))
+}
+
+impl<'a> Parser<'a> {
+    fn number_operand(&mut self) -> Result<Operand<'a>, Error> {
+        let (mut is_exclusive, mut sign) = (self.take(Kind::Mark(b'(')), 1.0);
+        loop {
+            if self.take(Kind::Mark(b'-')) {
+                sign = -sign;
+            } else if !self.is_modern && self.take(Kind::Mark(b'(')) {
+                is_exclusive = true;
+            } else {
+                break;
+            }
+        }
+        let (limit, param) = if self.is_modern && self.peek(0) == Kind::Param {
+            let name = self.expect(Kind::Param)?;
+            let value = self.param(name)?;
+            (Limit::parse(value), (name, value))
+        } else {
+            let value = number(self.expect(Kind::Number)?);
+            (
+                value.map(|value| Limit {
+                    value,
+                    is_exclusive,
+                }),
+                Default::default(),
+            )
+        };
+        let signed = |own: Limit| Limit {
+            value: own.value * sign,
+            is_exclusive: own.is_exclusive || is_exclusive,
+        };
+        Ok(Operand {
+            limit: limit.map(signed),
+            param,
+        })
+    }
+
+    pub(super) fn number(&mut self) -> Result<f64, Error> {
+        if self.peek(0) == Kind::Mark(b'(') {
+            return Err(self.unexpected());
+        }
+        self.number_operand()?.number()
+    }
+
+    /// Reads what follows an operator such as `>=`.
+    pub(super) fn comparison(
+        &mut self,
+        field: Vec<u8>,
+        comparison: Comparison,
+    ) -> Result<Form, Error> {
+        let is_exclusive = matches!(comparison, Comparison::Less | Comparison::Greater);
+        let limit = Limit {
+            value: self.number()?,
+            is_exclusive,
+        };
+        let end = |value| Limit {
+            value,
+            is_exclusive: false,
+        };
+        let range = |low, high| Form::Range(field, Interval(low, high));
+        Ok(match comparison {
+            Comparison::Equal => range(limit, limit),
+            Comparison::Unequal => Form::Not(Box::new(range(limit, limit).into())),
+            Comparison::Less | Comparison::AtMost => range(end(f64::NEG_INFINITY), limit),
+            Comparison::Greater | Comparison::AtLeast => range(limit, end(f64::INFINITY)),
+        })
+    }
+
+    /// Reads what follows `@field:[`.
+    pub(super) fn range(&mut self, field: Vec<u8>) -> Result<Form, Error> {
+        let form = if self.is_modern && self.peek(0) == Kind::Word {
+            Form::Near(Box::new(self.within(field)?))
+        } else {
+            self.numbers(field)?
+        };
+        self.expect(Kind::Mark(b']'))?;
+        Ok(form)
+    }
+
+    fn numbers(&mut self, field: Vec<u8>) -> Result<Form, Error> {
+        let is_inclusive = self.peek(0) != Kind::Mark(b'(');
+        let first = self.number_operand()?;
+        if self.is_modern && is_inclusive && self.peek(0) == Kind::Mark(b']') {
+            let only = Limit {
+                value: first.number()?,
+                is_exclusive: false,
+            };
+            return Ok(Form::Range(field, Interval(only, only)));
+        }
+        let second = self.number_operand()?;
+        if self.peek(0) == Kind::Mark(b']') {
+            return Ok(Form::Range(
+                field,
+                Interval(first.limit("lower")?, second.limit("upper")?),
+            ));
+        }
+        let radius = self.number()?;
+        let unit = self.value()?;
+        if self.peek(0) != Kind::Mark(b']') {
+            return Err(self.unexpected());
+        }
+        circle(field, [first.number()?, second.number()?, radius], &unit)
+    }
+}

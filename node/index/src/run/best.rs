@@ -1,0 +1,125 @@
+//! Keeps the first hits in the order that was asked for.
+
+use std::cmp::Ordering;
+
+use super::Hit;
+use crate::fields::numbers;
+use crate::{DocId, Sortable};
+
+/// A hit with what it is sorted by.
+#[derive(Clone, Copy)]
+pub(super) struct Ranked<'a> {
+    /// Lower ones come first. Of text it has the first bytes.
+    rank: u64,
+    text: &'a [u8],
+    tie: u64,
+    pub(super) hit: Hit,
+}
+
+pub(super) struct Best<'a> {
+    limit: usize,
+    ascending: bool,
+    /// Up to twice the limit. Cutting them down now and then takes constant time for each.
+    kept: Vec<Ranked<'a>>,
+    /// The first hit that has been cut off. No later one is needed.
+    bar: Option<Ranked<'a>>,
+}
+
+impl<'a> Best<'a> {
+    /// The limit is at least 1.
+    pub(super) fn new(limit: usize, ascending: bool) -> Best<'a> {
+        Best {
+            limit,
+            ascending,
+            kept: Vec::new(),
+            bar: None,
+        }
+    }
+
+    /// A hit that is sorted by its score, the highest first.
+    #[inline]
+    pub(super) fn by_score(doc: u32, score: f64, written: u64) -> Ranked<'a> {
+        Ranked {
+            rank: !numbers::key(score),
+            text: &[],
+            tie: written,
+            hit: Hit {
+                doc: DocId(doc),
+                score,
+            },
+        }
+    }
+
+    #[inline]
+    pub(super) fn by_value(
+        &self,
+        doc: u32,
+        value: Option<Sortable<'a>>,
+        written: u64,
+    ) -> Ranked<'a> {
+        let turn = if self.ascending { 0 } else { u64::MAX };
+        // No number has the highest rank, and the shift keeps text from it.
+        let (rank, text) = match value {
+            None => (u64::MAX, &[][..]),
+            Some(Sortable::Number(number)) => (numbers::key(number) ^ turn, &[][..]),
+            Some(Sortable::Text(text)) => {
+                let mut first = [0; 8];
+                first
+                    .iter_mut()
+                    .zip(text)
+                    .for_each(|(own, byte)| *own = *byte);
+                ((u64::from_be_bytes(first) ^ turn) >> 1, text)
+            }
+        };
+        Ranked {
+            rank,
+            text,
+            tie: written ^ turn,
+            hit: Hit {
+                doc: DocId(doc),
+                score: 0.0,
+            },
+        }
+    }
+
+    #[inline]
+    fn order(ascending: bool, a: &Ranked<'_>, b: &Ranked<'_>) -> Ordering {
+        let texts = || match (a.text, b.text) {
+            ([], []) => Ordering::Equal,
+            (a, b) if ascending => a.cmp(b),
+            (a, b) => b.cmp(a),
+        };
+        a.rank.cmp(&b.rank).then_with(texts).then(a.tie.cmp(&b.tie))
+    }
+
+    #[inline]
+    pub(super) fn admits(&self, hit: &Ranked<'a>) -> bool {
+        self.bar
+            .as_ref()
+            .is_none_or(|bar| Self::order(self.ascending, hit, bar).is_lt())
+    }
+
+    pub(super) fn push(&mut self, hit: Ranked<'a>) {
+        self.kept.push(hit);
+        if self.kept.len() / 2 > self.limit {
+            self.cut();
+        }
+    }
+
+    fn cut(&mut self) {
+        if self.kept.len() > self.limit {
+            let (_, bar, _) = self
+                .kept
+                .select_nth_unstable_by(self.limit, |a, b| Self::order(self.ascending, a, b));
+            self.bar = Some(*bar);
+            self.kept.truncate(self.limit);
+        }
+    }
+
+    pub(super) fn finish(mut self) -> Vec<Hit> {
+        self.cut();
+        self.kept
+            .sort_unstable_by(|a, b| Self::order(self.ascending, a, b));
+        self.kept.iter().map(|ranked| ranked.hit).collect()
+    }
+}

@@ -1,0 +1,327 @@
+//! Runs a query: finds its matches, scores them, and keeps the first ones.
+
+mod best;
+mod nearest;
+mod node;
+mod options;
+mod plan;
+mod positions;
+mod score;
+mod set;
+
+pub use options::{Order, Scorer, Search};
+
+use best::Best;
+use nearest::Distances;
+use node::Node;
+use positions::Positions;
+use score::Scoring;
+use set::{Combine, Set};
+
+use crate::schema::Mask;
+use crate::store::END;
+use crate::{DocId, Error, Index, Language, Query, Sortable};
+
+/// Steps between two questions whether the time is over. A step takes some nanoseconds.
+const STEPS: usize = 16_384;
+
+/// Bytes of sets that a query may collect: so many, and some more for each document.
+const SETS_SIZE: usize = 64 << 20;
+const SETS_SIZE_PER_DOC: usize = 128;
+
+/// Terms that all words and patterns of a query may stand for, unless a single pattern may have more.
+const MOST_TERMS: usize = 1 << 20;
+
+/// The memory of searches. Each thread has one, and uses it for all indexes.
+#[derive(Default)]
+pub struct Scratch {
+    graph: holdfast_vector::Scratch,
+}
+
+/// A document that matches.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Hit {
+    pub doc: DocId,
+    pub score: f64,
+}
+
+/// The answer to a query.
+#[derive(Clone, Debug, Default)]
+pub struct Found {
+    /// All matches, whatever the limit. For KNN at most K.
+    pub total: usize,
+    pub hits: Vec<Hit>,
+    distances: Vec<Distances>,
+}
+
+impl Found {
+    /// A hit's distance for this position of [`Query::distance_names`].
+    pub fn distance(&self, doc: DocId, at: usize) -> Option<f64> {
+        distance(&self.distances, doc.0, at)
+    }
+}
+
+fn distance(distances: &[Distances], doc: u32, at: usize) -> Option<f64> {
+    let distances = distances.get(at)?;
+    Some(distances[distances.binary_search_by_key(&doc, |(doc, _)| *doc).ok()?].1)
+}
+
+impl Index {
+    /// Runs a query that was parsed with this index's schema.
+    pub fn search(
+        &self,
+        query: &Query,
+        search: &Search<'_>,
+        scratch: &mut Scratch,
+    ) -> Result<Found, Error> {
+        let mut run = Run::new(self, search, scratch);
+        run.distances
+            .resize(query.distance_names().len(), Vec::new());
+        let (total, hits) = run.answer(query)?;
+        run.outcome()?;
+        Ok(Found {
+            total,
+            hits,
+            distances: run.distances,
+        })
+    }
+}
+
+/// The state of one search.
+pub(crate) struct Run<'a> {
+    index: &'a Index,
+    search: &'a Search<'a>,
+    scratch: &'a mut Scratch,
+    /// Those of `INFIELDS`.
+    fields: Mask,
+    /// The only documents that can match, sorted.
+    keys: Option<Vec<u32>>,
+    is_scored: bool,
+    scoring: Scoring,
+    positions: Positions,
+    /// For each name of a distance, sorted by document.
+    distances: Vec<Distances>,
+    /// What is left of the bounds.
+    steps: usize,
+    sets_size: usize,
+    terms: usize,
+    /// Once it is set, iterators end early and their answers mean nothing.
+    failure: Option<Error>,
+}
+
+impl<'a> Run<'a> {
+    pub(crate) fn new(
+        index: &'a Index,
+        search: &'a Search<'a>,
+        scratch: &'a mut Scratch,
+    ) -> Run<'a> {
+        let mask = |names: &[&[u8]]| {
+            names
+                .iter()
+                .fold(0, |mask, name| mask | index.schema.mask(name))
+        };
+        let keys = search.in_keys.map(|keys| {
+            let mut docs: Vec<u32> = keys.iter().filter_map(|key| index.docs.find(key)).collect();
+            docs.sort_unstable();
+            docs.dedup();
+            docs
+        });
+        Run {
+            index,
+            search,
+            scratch,
+            fields: search
+                .in_fields
+                .filter(|names| !names.is_empty())
+                .map_or(Mask::MAX, mask),
+            keys,
+            is_scored: search.limit > 0 && (search.scores || search.order == Order::Score),
+            scoring: Scoring::new(index, search.scorer),
+            positions: Positions::default(),
+            distances: Vec::new(),
+            steps: STEPS,
+            sets_size: SETS_SIZE + SETS_SIZE_PER_DOC * index.len(),
+            terms: MOST_TERMS.max(search.max_expansions),
+            failure: None,
+        }
+    }
+
+    fn language(&self) -> Language {
+        self.search.language.unwrap_or(self.index.schema.language)
+    }
+
+    /// Counts work, and returns whether the search goes on.
+    #[inline]
+    fn spend(&mut self, steps: usize) -> bool {
+        if steps < self.steps {
+            self.steps -= steps;
+            return true;
+        }
+        if self.failure.is_none() && self.search.timed_out.is_some_and(|timed_out| timed_out()) {
+            self.failure = Some(Error::new("Timeout limit was reached"));
+        }
+        self.steps = if self.failure.is_none() { STEPS } else { 0 };
+        self.failure.is_none()
+    }
+
+    /// Counts memory, and returns whether the search goes on.
+    fn reserve(&mut self, size: usize) -> bool {
+        match self.sets_size.checked_sub(size) {
+            Some(left) => self.sets_size = left,
+            None => {
+                (self.failure, self.steps) =
+                    (Some(Error::new("The query needs too much memory")), 0)
+            }
+        }
+        self.failure.is_none()
+    }
+
+    fn count_terms(&mut self, terms: usize) -> Result<(), Error> {
+        self.terms = self
+            .terms
+            .checked_sub(terms)
+            .ok_or_else(|| Error::new("The query expands to too many terms"))?;
+        Ok(())
+    }
+
+    fn outcome(&self) -> Result<(), Error> {
+        self.failure.clone().map_or(Ok(()), Err)
+    }
+
+    /// A set for about so many additions, unless the search has failed.
+    fn set(&mut self, expected: usize, combine: Combine) -> Option<Set> {
+        let set = Set::new(expected, self.index.docs.ids().end(), combine);
+        (self.spend(expected) && self.reserve(set.memory())).then_some(set)
+    }
+
+    fn try_set(&mut self, expected: usize, combine: Combine) -> Result<Set, Error> {
+        let set = self.set(expected, combine);
+        self.outcome()
+            .map(|()| set.expect("a set unless the search has failed"))
+    }
+
+    /// Visits the matches that `INKEYS` and the caller accept.
+    #[inline]
+    fn each_match(
+        &mut self,
+        root: &mut Node<'a>,
+        mut visit: impl FnMut(&mut Self, &Node<'a>, u32),
+    ) {
+        let keys = self.keys.take();
+        let (mut listed, mut from) = (keys.as_ref().map(|keys| keys.iter()), 0);
+        loop {
+            let doc = match &mut listed {
+                Some(keys) => keys
+                    .copied()
+                    .find(|doc| root.probe(*doc, self) == *doc)
+                    .unwrap_or(END),
+                None => root.seek(from, self),
+            };
+            if doc == END || !self.spend(1) {
+                break;
+            }
+            if self
+                .search
+                .accept
+                .is_none_or(|accept| accept(self.index.docs.name(doc)))
+            {
+                visit(self, root, doc);
+            }
+            from = doc + 1;
+        }
+        self.keys = keys;
+    }
+
+    /// The number of matches, and the first ones.
+    fn answer(&mut self, query: &Query) -> Result<(usize, Vec<Hit>), Error> {
+        let expands = !self.search.verbatim;
+        let plan = |run: &mut Self| {
+            query
+                .filter
+                .as_ref()
+                .map(|filter| run.plan(filter, expands))
+                .transpose()
+        };
+        let Some(nearest) = &query.nearest else {
+            let root = plan(self)?.unwrap_or_else(Node::nothing);
+            return Ok(self.rank(root, self.scoring.prefers_near_terms()));
+        };
+        let is_scored = std::mem::replace(&mut self.is_scored, false);
+        let filter = plan(self)?;
+        let found = self.nearest(nearest, filter)?;
+        self.keys = Some(found.iter().map(|(doc, _)| *doc).collect());
+        self.distances[0] = found;
+        // The filter runs again for the scores of just these documents.
+        self.is_scored = is_scored;
+        let scored = if is_scored { plan(self)? } else { None };
+        let unscored = || Node::new(node::Op::Docs(self.index.docs.ids()), self.index.len());
+        Ok(self.rank(scored.unwrap_or_else(unscored), false))
+    }
+
+    /// With `divides`, the distance between terms lowers scores.
+    fn rank(&mut self, mut root: Node<'a>, divides: bool) -> (usize, Vec<Hit>) {
+        let (index, Search { limit, order, .. }) = (self.index, *self.search);
+        let mut total = 0;
+        if limit == 0 {
+            match root
+                .count()
+                .filter(|_| self.keys.is_none() && self.search.accept.is_none())
+            {
+                Some(count) => total = count,
+                None => self.each_match(&mut root, |_, _, _| total += 1),
+            }
+            return (total, Vec::new());
+        }
+        let is_descending = matches!(
+            order,
+            Order::Field {
+                ascending: false,
+                ..
+            } | Order::Distance {
+                ascending: false,
+                ..
+            }
+        );
+        let mut best = Best::new(limit, !is_descending);
+        self.each_match(&mut root, |run, root, doc| {
+            total += 1;
+            let meta = index.docs.value(doc);
+            let score = |run: &Run<'_>| run.scoring.total(root.score(doc, meta, run), meta);
+            let mut hit = match order {
+                Order::Score => Best::by_score(doc, score(run), meta.written),
+                Order::Written => best.by_value(doc, None, meta.written),
+                Order::Field { field, .. } => {
+                    best.by_value(doc, index.sortable(DocId(doc), field), meta.written)
+                }
+                Order::Distance { at, .. } => best.by_value(
+                    doc,
+                    distance(&run.distances, doc, at).map(Sortable::Number),
+                    meta.written,
+                ),
+            };
+            // Positions only lower a score, so they are not read for a hit that is too weak anyway.
+            if !best.admits(&hit) {
+                return;
+            }
+            if run.is_scored {
+                let undivided = if order == Order::Score {
+                    hit.hit.score
+                } else {
+                    score(run)
+                };
+                hit.hit.score = if divides {
+                    undivided / root.divisor(doc, run)
+                } else {
+                    undivided
+                };
+            }
+            if order == Order::Score {
+                hit = Best::by_score(doc, hit.hit.score, meta.written);
+            }
+            if best.admits(&hit) {
+                best.push(hit);
+            }
+        });
+        (total, best.finish())
+    }
+}

@@ -1,0 +1,251 @@
+//! Finds the nearest vectors, among all documents or among the matches of a filter.
+//!
+//! A graph only proposes documents. Their distances are calculated from the vectors as they were written.
+
+use holdfast_vector::Query as Walk;
+
+use super::Run;
+use super::node::Node;
+use super::plan::collected;
+use super::set::Combine;
+use crate::Error;
+use crate::fields::{Store, Target, Vectors};
+use crate::query::{Effort, Goal, VectorQuery};
+use crate::store::END;
+
+/// Documents with their distances.
+pub(super) type Distances = Vec<(u32, f64)>;
+
+/// Numbers of all vectors that are compared directly, whatever a graph would cost.
+const ALWAYS_COMPARED: usize = 1 << 16;
+
+/// Documents that are tried to learn how many a filter accepts.
+const SAMPLE: usize = 128;
+
+/// If a filter accepts so many of them, it is asked during the walk and its matches are not listed.
+const ENOUGH_OF_SAMPLE: usize = 12;
+
+/// A vector query on a field.
+struct Quest<'a> {
+    vectors: &'a Vectors,
+    target: Target,
+    effort: Effort,
+}
+
+impl Quest<'_> {
+    /// The walk for the nearest `count` documents. It asks for more, since the graph's distances are not exact.
+    fn walk(&self, count: usize) -> Walk {
+        let count = count + count.clamp(8, 32).max(count / 8);
+        Walk {
+            width: self
+                .effort
+                .width
+                .max(count)
+                .min(self.vectors.len().max(count)),
+            ..Walk::new(count)
+        }
+    }
+
+    /// Whether so many documents are compared more quickly than a walk finds its way among the others. A walk takes
+    /// `width` steps for each share of accepted documents, and a step costs as much as four comparisons.
+    fn is_scan_quicker(&self, docs: usize, walk: Walk) -> bool {
+        let is_few = docs.saturating_mul(self.vectors.options.dims) <= ALWAYS_COMPARED;
+        self.effort.is_exact
+            || is_few
+            || docs.saturating_mul(docs) <= walk.width.saturating_mul(4 * self.vectors.len())
+    }
+}
+
+impl<'a> Run<'a> {
+    /// It is `None` if the schema has no such vector field.
+    fn quest(&self, query: &VectorQuery, has_filter: bool) -> Result<Option<Quest<'a>>, Error> {
+        let Some(vectors) = self.index.store(&query.field).and_then(Store::vectors) else {
+            return Ok(None);
+        };
+        let effort = query.effort(&vectors.options, has_filter)?;
+        Ok(Some(Quest {
+            vectors,
+            target: Target::new(vectors.options, &query.vector),
+            effort,
+        }))
+    }
+
+    fn measure(
+        &mut self,
+        quest: &Quest<'_>,
+        docs: impl IntoIterator<Item = u32>,
+        mut visit: impl FnMut(u32, f64),
+    ) {
+        let steps = 1 + quest.vectors.options.dims / 32;
+        for doc in docs.into_iter().take_while(|_| self.spend(steps)) {
+            if let Some(distance) = quest.vectors.distance(&quest.target, doc) {
+                visit(doc, distance);
+            }
+        }
+    }
+
+    /// The iterator of `VECTOR_RANGE`.
+    pub(super) fn within(&mut self, query: &VectorQuery) -> Result<Node<'a>, Error> {
+        let (Some(quest), Goal::Within(radius)) = (self.quest(query, false)?, query.goal) else {
+            return Ok(Node::nothing());
+        };
+        let mut found = Distances::new();
+        let mut keep =
+            |doc, distance| found.extend((distance <= radius).then_some((doc, distance)));
+        match self.surrounding(&quest, radius) {
+            Some(docs) => self.measure(&quest, docs, &mut keep),
+            None => self.measure(&quest, quest.vectors.docs().iter(0), &mut keep),
+        }
+        let mut set = self.try_set(found.len(), Combine::Ignore)?;
+        found.iter().for_each(|(doc, _)| set.add(*doc, 0.0));
+        if let Some(slot) = query.slot
+            && self.reserve(size_of_val(&found[..]))
+        {
+            self.distances[slot] = found;
+        }
+        Ok(collected(set))
+    }
+
+    /// The documents of ever wider walks, once a quarter of them lie outside the radius.
+    fn surrounding(&mut self, quest: &Quest<'_>, radius: f64) -> Option<Vec<u32>> {
+        let outside = radius * (1.0 + quest.effort.epsilon);
+        let mut walk = quest.walk(32);
+        while !quest.is_scan_quicker(quest.vectors.len() / 2, walk) && self.spend(walk.width * 64) {
+            let docs =
+                quest
+                    .vectors
+                    .candidates(&mut self.scratch.graph, &quest.target, walk, |_| true)?;
+            let mut beyond = 0;
+            self.measure(quest, docs.iter().copied(), |_, distance| {
+                beyond += usize::from(distance > outside)
+            });
+            if beyond * 4 >= docs.len() {
+                return Some(docs);
+            }
+            walk = quest.walk(walk.count * 3);
+        }
+        None
+    }
+
+    /// The K nearest of the documents that match, sorted by their numbers.
+    pub(super) fn nearest(
+        &mut self,
+        query: &VectorQuery,
+        filter: Option<Node<'a>>,
+    ) -> Result<Distances, Error> {
+        let has_filter = filter.is_some() || self.keys.is_some();
+        let (Some(quest), Goal::Nearest(count @ 1..)) =
+            (self.quest(query, has_filter)?, query.goal)
+        else {
+            return Ok(Vec::new());
+        };
+        let count = count.min(quest.vectors.len());
+        let mut found = Distances::new();
+        let index = self.index;
+        let order = |a: &(u32, f64), b: &(u32, f64)| {
+            let written = |doc| index.docs.value(doc).written;
+            a.1.total_cmp(&b.1)
+                .then_with(|| written(a.0).cmp(&written(b.0)))
+        };
+        let trim = |found: &mut Distances| {
+            if found.len() > count {
+                found.select_nth_unstable_by(count, order);
+                found.truncate(count);
+            }
+        };
+        let keep = |doc, distance| {
+            found.push((doc, distance));
+            if found.len() >= count * 2 + 256 {
+                trim(&mut found);
+            }
+        };
+        match self.propose(&quest, count, filter)? {
+            Some(docs) => self.measure(&quest, docs, keep),
+            None => {
+                let search = self.search;
+                let accepted = |doc: &u32| {
+                    search
+                        .accept
+                        .is_none_or(|accept| accept(index.docs.name(*doc)))
+                };
+                self.measure(&quest, quest.vectors.docs().iter(0).filter(accepted), keep);
+            }
+        }
+        trim(&mut found);
+        found.sort_unstable_by_key(|(doc, _)| *doc);
+        Ok(found)
+    }
+
+    /// Documents that match, among which the nearest are. `None` stands for all that the caller accepts.
+    fn propose(
+        &mut self,
+        quest: &Quest<'_>,
+        count: usize,
+        filter: Option<Node<'a>>,
+    ) -> Result<Option<Vec<u32>>, Error> {
+        let (index, search, walk) = (self.index, self.search, quest.walk(count));
+        let accepted = |doc| {
+            search
+                .accept
+                .is_none_or(|accept| accept(index.docs.name(doc)))
+        };
+        let can_walk = !quest.is_scan_quicker(quest.vectors.len(), walk);
+        if filter.is_none() && self.keys.is_none() {
+            return Ok(can_walk
+                .then(|| self.walk(quest, count, accepted))
+                .flatten());
+        }
+        let mut filter = filter.unwrap_or_else(|| Node::new(super::node::Op::All, index.len()));
+        if can_walk && self.keys.is_none() {
+            let holds = |doc| filter.holds(doc) == Some(true) && accepted(doc);
+            let all = quest.vectors.docs();
+            let sample = (0..SAMPLE)
+                .map(|at| all.next(scatter(at, all.end())))
+                .filter(|doc| *doc != END);
+            let share = sample.filter(|doc| holds(*doc)).count();
+            if share >= ENOUGH_OF_SAMPLE
+                && !quest.is_scan_quicker(quest.vectors.len() * share / SAMPLE, walk)
+                && let Some(docs) = self.walk(quest, count, holds)
+            {
+                return Ok(Some(docs));
+            }
+        }
+        let mut matches = Vec::new();
+        self.each_match(&mut filter, |_, _, doc| matches.push(doc));
+        if quest.is_scan_quicker(matches.len(), walk) {
+            return Ok(Some(matches));
+        }
+        let mut set = self.try_set(index.len(), Combine::Ignore)?;
+        matches.iter().for_each(|doc| set.add(*doc, 0.0));
+        Ok(Some(
+            self.walk(quest, count, |doc| set.has(doc))
+                .unwrap_or(matches),
+        ))
+    }
+
+    /// At least `count` accepted documents from the graph. A walk is repeated if it finds too many vectors of the same ones.
+    fn walk(
+        &mut self,
+        quest: &Quest<'_>,
+        count: usize,
+        accept: impl Fn(u32) -> bool,
+    ) -> Option<Vec<u32>> {
+        let mut walk = quest.walk(count);
+        while self.spend(walk.width * 64) {
+            let docs =
+                quest
+                    .vectors
+                    .candidates(&mut self.scratch.graph, &quest.target, walk, &accept)?;
+            if docs.len() >= count {
+                return Some(docs);
+            }
+            walk = quest.walk(walk.count * 2);
+        }
+        None
+    }
+}
+
+/// Numbers below `end` that are spread evenly but follow no period: multiples of the golden ratio.
+fn scatter(at: usize, end: usize) -> u32 {
+    ((u64::from((at as u32).wrapping_mul(0x9e37_79b9)) * end as u64) >> 32) as u32
+}

@@ -1,0 +1,347 @@
+//! Reads a schema from the arguments of `FT.CREATE` and `FT.ALTER`.
+
+use holdfast_vector::Metric;
+
+use super::{Algorithm, Element, Field, Kind, Mask, Schema, Source, VectorOptions};
+use crate::words::{lower, number, shown};
+use crate::{Error, Language};
+
+const MOST_FIELDS: usize = 1024;
+const MOST_STOPWORDS: usize = 1024;
+const MOST_DIMS: u64 = 32_768;
+const MOST_LINKS: u64 = 512;
+/// Bounds the time that one insertion into a graph takes.
+const MOST_EF_CONSTRUCTION: u64 = 4096;
+
+const MISSING: &str = "Expected an argument, but none provided";
+const MALFORMED: &str = "Could not convert argument to expected type";
+const OUT_OF_BOUNDS: &str = "Value is outside acceptable bounds";
+const UNKNOWN: &str = "Unknown argument";
+
+fn bad(what: &str, why: &str) -> Error {
+    Error(format!("Bad arguments for {what}: {why}"))
+}
+
+/// The arguments that have not been read.
+struct Args<'a>(&'a [&'a [u8]]);
+
+impl<'a> Args<'a> {
+    fn next(&mut self) -> Option<&'a [u8]> {
+        self.0.split_off_first().copied()
+    }
+
+    /// Reads the next argument if it is this keyword.
+    fn take(&mut self, keyword: &str) -> bool {
+        let is_next = self
+            .0
+            .first()
+            .is_some_and(|next| next.eq_ignore_ascii_case(keyword.as_bytes()));
+        is_next && self.next().is_some()
+    }
+
+    fn value(&mut self, what: &str) -> Result<&'a [u8], Error> {
+        self.next().ok_or_else(|| bad(what, MISSING))
+    }
+
+    fn integer(&mut self, what: &str, least: u64, most: u64) -> Result<u64, Error> {
+        let value: i64 = shown(self.value(what)?)
+            .parse()
+            .map_err(|_| bad(what, MALFORMED))?;
+        let allowed = u64::try_from(value)
+            .ok()
+            .filter(|value| (least..=most).contains(value));
+        allowed.ok_or_else(|| bad(what, OUT_OF_BOUNDS))
+    }
+
+    fn float(&mut self, what: &str) -> Result<f64, Error> {
+        number(self.value(what)?).ok_or_else(|| bad(what, MALFORMED))
+    }
+
+    /// A count, and as many arguments.
+    fn list(&mut self, what: &str) -> Result<&'a [&'a [u8]], Error> {
+        let count = self.integer(what, 0, u64::MAX)? as usize;
+        self.0.split_off(..count).ok_or_else(|| bad(what, MISSING))
+    }
+
+    fn choice<T: Copy>(&mut self, what: &str, choices: &[(&str, T)]) -> Result<T, Error> {
+        let value = self.value(what)?;
+        let chosen = choices
+            .iter()
+            .find(|(name, _)| value.eq_ignore_ascii_case(name.as_bytes()));
+        chosen
+            .map(|(_, choice)| *choice)
+            .ok_or_else(|| bad(what, UNKNOWN))
+    }
+}
+
+impl Schema {
+    /// Reads the arguments of `FT.CREATE` that follow the name of the index.
+    pub fn parse(args: &[impl AsRef<[u8]>]) -> Result<Schema, Error> {
+        let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
+        let mut args = Args(&args);
+        let mut schema = Schema {
+            score: 1.0,
+            ..Schema::default()
+        };
+        while !args.take("SCHEMA") {
+            let option = args.next().ok_or_else(|| Error::new("No schema found"))?;
+            schema.read_option(option, &mut args)?;
+        }
+        if schema.prefixes.is_empty() {
+            schema.prefixes.push(Vec::new());
+        }
+        schema.no_highlight |= schema.no_offsets;
+        schema.fields = schema.parse_fields(args.0)?;
+        Ok(schema)
+    }
+
+    fn read_option(&mut self, option: &[u8], args: &mut Args<'_>) -> Result<(), Error> {
+        let name = shown(option).to_ascii_uppercase();
+        match name.as_str() {
+            "ON" => {
+                let source = args.value(&name)?;
+                self.on = match &source.to_ascii_uppercase()[..] {
+                    b"HASH" => Source::Hash,
+                    b"JSON" => Source::Json,
+                    _ => return Err(Error(format!("Invalid rule type: {}", shown(source)))),
+                };
+            }
+            "PREFIX" => {
+                self.prefixes = args
+                    .list(&name)?
+                    .iter()
+                    .map(|prefix| prefix.to_vec())
+                    .collect()
+            }
+            "FILTER" => self.filter = Some(args.value(&name)?.to_vec()),
+            "LANGUAGE" => {
+                let language = Language::parse(args.value(&name)?);
+                self.language = language.ok_or_else(|| Error::new("Invalid language"))?;
+            }
+            "SCORE" => {
+                let score = number(args.value(&name)?).filter(|score| (0.0..=1.0).contains(score));
+                self.score = score.ok_or_else(|| Error::new("Invalid score"))?;
+            }
+            "LANGUAGE_FIELD" => self.language_field = Some(args.value(&name)?.to_vec()),
+            "SCORE_FIELD" => self.score_field = Some(args.value(&name)?.to_vec()),
+            "PAYLOAD_FIELD" => self.payload_field = Some(args.value(&name)?.to_vec()),
+            "STOPWORDS" => {
+                let mut words: Vec<_> = args.list(&name)?.iter().map(|word| lower(word)).collect();
+                if words.len() > MOST_STOPWORDS {
+                    return Err(bad(&name, OUT_OF_BOUNDS));
+                }
+                words.sort();
+                words.dedup();
+                self.stopwords = Some(words);
+            }
+            "TEMPORARY" => self.temporary = Some(args.integer(&name, 0, u64::MAX)?),
+            "MAXTEXTFIELDS" => self.max_text_fields = true,
+            "NOOFFSETS" => self.no_offsets = true,
+            "NOHL" => self.no_highlight = true,
+            "NOFIELDS" => self.no_fields = true,
+            "NOFREQS" => self.no_freqs = true,
+            "SKIPINITIALSCAN" => self.skip_initial_scan = true,
+            // Indexes are always built in the background.
+            "ASYNC" => {}
+            _ => return Err(Error(format!("Unknown argument `{}`", shown(option)))),
+        }
+        Ok(())
+    }
+
+    /// Reads the arguments of `FT.ALTER` that follow `SCHEMA ADD`: fields that can be added to this schema.
+    pub fn parse_fields(&self, args: &[impl AsRef<[u8]>]) -> Result<Vec<Field>, Error> {
+        let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
+        if args.is_empty() {
+            return Err(Error::new("Fields arguments are missing"));
+        }
+        let mut args = Args(&args);
+        let mut fields: Vec<Field> = Vec::new();
+        let mut texts = self.text_fields().count();
+        while let Some(path) = args.next() {
+            if self.fields.len() + fields.len() == MOST_FIELDS {
+                return Err(Error(format!("Schema is limited to {MOST_FIELDS} fields")));
+            }
+            let name = if args.take("AS") {
+                args.next()
+                    .ok_or_else(|| Error::new("AS requires an argument"))?
+            } else {
+                path
+            };
+            if self
+                .fields
+                .iter()
+                .chain(&fields)
+                .any(|field| field.name == name)
+            {
+                return Err(Error(format!(
+                    "Duplicate field in schema - {}",
+                    shown(name)
+                )));
+            }
+            let field = read_field(self.on, path, name, &mut args)?;
+            texts += usize::from(matches!(field.kind, Kind::Text { .. }));
+            if texts > Mask::BITS as usize {
+                return Err(Error(format!(
+                    "Schema is limited to {} TEXT fields",
+                    Mask::BITS
+                )));
+            }
+            fields.push(field);
+        }
+        Ok(fields)
+    }
+}
+
+fn read_field(on: Source, path: &[u8], name: &[u8], args: &mut Args<'_>) -> Result<Field, Error> {
+    let shown_name = shown(name);
+    let kind = args
+        .next()
+        .ok_or_else(|| Error(format!("Field `{shown_name}` does not have a type")))?;
+    let kind = match &kind.to_ascii_uppercase()[..] {
+        b"TEXT" => Kind::Text {
+            weight: 1.0,
+            no_stem: false,
+        },
+        b"TAG" => Kind::Tag {
+            separator: (on == Source::Hash).then_some(b','),
+            case_sensitive: false,
+        },
+        b"NUMERIC" => Kind::Numeric,
+        b"GEO" => Kind::Geo,
+        b"VECTOR" => Kind::Vector(read_vector(args)?),
+        b"GEOSHAPE" => return Err(Error::new("GEOSHAPE fields are not supported")),
+        _ => {
+            return Err(Error(format!(
+                "Invalid field type for field `{shown_name}`"
+            )));
+        }
+    };
+    let mut field = Field {
+        path: path.to_vec(),
+        name: name.to_vec(),
+        kind,
+        sortable: false,
+        unnormalized: false,
+        no_index: false,
+        index_missing: false,
+        index_empty: false,
+        suffix_trie: false,
+    };
+    while read_field_option(&mut field, args)? {}
+    let is_never_folded = matches!(
+        field.kind,
+        Kind::Numeric
+            | Kind::Tag {
+                case_sensitive: true,
+                ..
+            }
+    );
+    field.unnormalized |= field.sortable && (is_never_folded || on == Source::Json);
+    if field.no_index && field.index_missing {
+        return Err(Error(format!(
+            "'Field `{shown_name}` cannot be defined with both `NOINDEX` and `INDEXMISSING`'"
+        )));
+    }
+    Ok(field)
+}
+
+/// Returns whether the next argument was an option of this field.
+fn read_field_option(field: &mut Field, args: &mut Args<'_>) -> Result<bool, Error> {
+    let has_words = matches!(field.kind, Kind::Text { .. } | Kind::Tag { .. });
+    let is_vector = matches!(field.kind, Kind::Vector(_));
+    match &mut field.kind {
+        Kind::Text { no_stem, .. } if args.take("NOSTEM") => *no_stem = true,
+        Kind::Text { weight, .. } if args.take("WEIGHT") => *weight = args.float("weight")?,
+        Kind::Text { .. } if args.take("PHONETIC") => {
+            return Err(Error::new("PHONETIC is not supported"));
+        }
+        Kind::Tag { case_sensitive, .. } if args.take("CASESENSITIVE") => *case_sensitive = true,
+        Kind::Tag { separator, .. } if args.take("SEPARATOR") => match args.next() {
+            Some([byte]) => *separator = Some(*byte),
+            Some(other) => {
+                return Err(Error(format!(
+                    "Tag separator must be a single character. Got `{}`",
+                    shown(other)
+                )));
+            }
+            None => return Err(Error::new("SEPARATOR requires an argument")),
+        },
+        _ if has_words && args.take("WITHSUFFIXTRIE") => field.suffix_trie = true,
+        _ if has_words && args.take("INDEXEMPTY") => field.index_empty = true,
+        _ if args.take("INDEXMISSING") => field.index_missing = true,
+        _ if !is_vector && args.take("NOINDEX") => field.no_index = true,
+        _ if !is_vector && args.take("SORTABLE") => {
+            field.sortable = true;
+            field.unnormalized = args.take("UNF");
+        }
+        _ => return Ok(false),
+    }
+    Ok(true)
+}
+
+fn read_vector(args: &mut Args<'_>) -> Result<VectorOptions, Error> {
+    use Element::{BFloat16, Float16, Float32, Float64, Int8, Uint8};
+    let algorithms =
+        [Algorithm::Flat, Algorithm::Hnsw].map(|algorithm| (algorithm.name(), algorithm));
+    let elements =
+        [Float32, Float64, Float16, BFloat16, Int8, Uint8].map(|element| (element.name(), element));
+    let metrics = [
+        ("L2", Metric::L2),
+        ("IP", Metric::InnerProduct),
+        ("COSINE", Metric::Cosine),
+    ];
+
+    let algorithm = args.choice("vector similarity algorithm", &algorithms)?;
+    let (name, is_graph) = (algorithm.name(), algorithm == Algorithm::Hnsw);
+    let count = args.integer("vector similarity number of parameters", 0, u64::MAX)?;
+    if count % 2 == 1 {
+        return Err(Error(format!(
+            "Bad number of arguments for vector similarity index: got {count} but expected even number"
+        )));
+    }
+    let what = |option: &str| format!("vector similarity {name} index {option}");
+    let (mut element, mut dims, mut metric) = (None, None, None);
+    let (mut links, mut ef_construction, mut ef_runtime, mut epsilon) = (16, 200, 10, 0.01);
+    for read in (0..count).step_by(2) {
+        let option = args
+            .next()
+            .ok_or_else(|| Error(format!("Expected {count} parameters but got {read}")))?;
+        match &option.to_ascii_uppercase()[..] {
+            b"TYPE" => element = Some(args.choice(&what("type"), &elements)?),
+            b"DIM" => dims = Some(args.integer(&what("dim"), 1, MOST_DIMS)?),
+            b"DISTANCE_METRIC" => metric = Some(args.choice(&what("metric"), &metrics)?),
+            // Memory is taken as vectors arrive, so these two have no effect.
+            b"INITIAL_CAP" => _ = args.integer(&what("initial cap"), 0, u64::MAX)?,
+            b"BLOCK_SIZE" if !is_graph => _ = args.integer(&what("blocksize"), 1, u64::MAX)?,
+            b"M" if is_graph => links = args.integer(&what("m"), 1, MOST_LINKS)?,
+            b"EF_CONSTRUCTION" if is_graph => {
+                ef_construction = args.integer(&what("efConstruction"), 1, MOST_EF_CONSTRUCTION)?;
+            }
+            b"EF_RUNTIME" if is_graph => {
+                ef_runtime = args.integer(&what("efRuntime"), 1, u64::MAX)?
+            }
+            b"EPSILON" if is_graph => {
+                epsilon = args.float(&what("epsilon"))?;
+                if epsilon < 0.0 {
+                    return Err(bad(&what("epsilon"), OUT_OF_BOUNDS));
+                }
+            }
+            _ => return Err(bad(&format!("algorithm {name}"), &shown(option))),
+        }
+    }
+    let missing = |option: &str| {
+        Error(format!(
+            "Missing mandatory parameter: cannot create {name} index without specifying {option} argument"
+        ))
+    };
+    Ok(VectorOptions {
+        algorithm,
+        element: element.ok_or_else(|| missing("TYPE"))?,
+        dims: dims.ok_or_else(|| missing("DIM"))? as usize,
+        metric: metric.ok_or_else(|| missing("DISTANCE_METRIC"))?,
+        links: links as usize,
+        ef_construction: ef_construction as usize,
+        ef_runtime: ef_runtime as usize,
+        epsilon,
+    })
+}

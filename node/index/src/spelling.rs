@@ -1,0 +1,93 @@
+//! Suggestions for the words of a query that no document has.
+
+use std::collections::BTreeMap;
+
+use crate::pattern::{self, LONGEST, Likeness, Shape, Speller};
+use crate::query::{Expr, Form};
+use crate::schema::Mask;
+use crate::store::END;
+use crate::words::lower;
+use crate::{Index, Query};
+
+/// Words of a query that are checked at most: each one may be compared with the whole dictionary.
+const MOST_CHECKED: usize = 256;
+
+/// A word of a query that no document has.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Misspelled {
+    pub word: Vec<u8>,
+    /// Words with the share of the documents that have them, the most frequent first.
+    pub suggestions: Vec<(f64, Vec<u8>)>,
+}
+
+impl Index {
+    /// The first 256 words of a query that no document has, each with words at most `distance` edits away.
+    /// Words of `include` are suggested too, and those of `exclude` count as correct.
+    pub fn spellcheck(
+        &self,
+        query: &Query,
+        distance: usize,
+        include: &[&[u8]],
+        exclude: &[&[u8]],
+    ) -> Vec<Misspelled> {
+        let mut exclude: Vec<_> = exclude.iter().map(|word| lower(word)).collect();
+        exclude.sort_unstable();
+        let include: Vec<_> = include.iter().map(|word| (lower(word), *word)).collect();
+        let mut pending: Vec<&Expr> = query.filter.iter().collect();
+        let mut misspelled = Vec::new();
+        while let Some(expr) = pending.pop().filter(|_| misspelled.len() < MOST_CHECKED) {
+            pending.extend(expr.children().iter().rev());
+            if let Form::Word { word, .. } = &expr.form
+                && self.text.words.find(word).is_none()
+                && exclude.binary_search(word).is_err()
+            {
+                let is_short = word.len() <= LONGEST;
+                let suggestions = if is_short {
+                    self.suggest(word, expr.fields, distance, &include)
+                } else {
+                    Vec::new()
+                };
+                misspelled.push(Misspelled {
+                    word: word.clone(),
+                    suggestions,
+                });
+            }
+        }
+        misspelled
+    }
+
+    /// `include` has each word in lower case and as it was written.
+    fn suggest(
+        &self,
+        word: &[u8],
+        fields: Mask,
+        distance: usize,
+        include: &[(Vec<u8>, &[u8])],
+    ) -> Vec<(f64, Vec<u8>)> {
+        let words = &self.text.words;
+        let share = |id: u32| {
+            let postings = words.postings(id);
+            let is_in_fields = postings.cursor().advance_in(0, fields) != END;
+            is_in_fields.then(|| postings.len() as f64 / self.len() as f64)
+        };
+        let mut found = BTreeMap::new();
+        let edits = u8::try_from(distance).unwrap_or(u8::MAX);
+        let mut speller = Speller::new(word, edits.into());
+        for (lowered, written) in include {
+            if matches!(speller.compare(lowered), Likeness::Similar) {
+                found.insert(*written, 0.0);
+            }
+        }
+        // The visitor never fails.
+        _ = pattern::search(words, Shape::Fuzzy(edits), word, |_, id: Option<u32>| {
+            found.extend(id.and_then(|id| Some((words.name(id), share(id)?))));
+            Ok(())
+        });
+        let mut suggestions: Vec<_> = found
+            .into_iter()
+            .map(|(word, share)| (share, word.to_vec()))
+            .collect();
+        suggestions.sort_by(|a, b| b.0.total_cmp(&a.0));
+        suggestions
+    }
+}

@@ -1,0 +1,486 @@
+//! The documents that have a term, in the order of their numbers.
+//!
+//! A list is cut into blocks that are decoded and changed independently. An entry is a varint with the distance from
+//! the document before it in its block, or from 0, above a bit that says whether an [`Occurrence`] follows. That is one
+//! byte for small frequencies in the first four fields; otherwise a length with the high bit set, and varints.
+
+use super::{END, varint};
+use crate::schema::Mask;
+
+/// A block with more bytes is split.
+const BLOCK: usize = 160;
+
+/// Bytes by which a block's capacity changes.
+const STEP: usize = 32;
+
+/// Bytes of a list that needs no allocation.
+const INLINE: usize = 21;
+
+/// How a document has a term.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) struct Occurrence {
+    /// How often, with the weights of the fields.
+    pub(crate) frequency: u32,
+    pub(crate) fields: Mask,
+}
+
+impl Occurrence {
+    /// Once, in the first field. It takes no space.
+    pub(crate) const PLAIN: Occurrence = Occurrence {
+        frequency: 1,
+        fields: 1,
+    };
+
+    fn write(self, bytes: &mut Piece) {
+        if self.frequency < 8 && self.fields < 16 {
+            return bytes.extend([(self.frequency as u8) << 4 | self.fields as u8]);
+        }
+        let start = bytes.len;
+        bytes.extend([0]);
+        for number in [
+            self.frequency.into(),
+            self.fields as u64,
+            (self.fields >> 64) as u64,
+        ] {
+            varint::write(bytes, number);
+        }
+        bytes.bytes[start] = 0x80 | (bytes.len - start - 1) as u8;
+    }
+
+    #[inline]
+    fn read(bytes: &[u8]) -> Occurrence {
+        match *bytes {
+            [] => Occurrence::PLAIN,
+            [byte] => Occurrence {
+                frequency: u32::from(byte >> 4),
+                fields: Mask::from(byte & 15),
+            },
+            _ => {
+                let mut at = 1;
+                let [frequency, low, high] = [(); 3].map(|()| varint::read(bytes, &mut at));
+                Occurrence {
+                    frequency: frequency as u32,
+                    fields: Mask::from(high) << 64 | Mask::from(low),
+                }
+            }
+        }
+    }
+}
+
+/// Room for one entry and the beginning of the next.
+struct Piece {
+    bytes: [u8; 40],
+    len: usize,
+}
+
+impl Piece {
+    fn new() -> Piece {
+        Piece {
+            bytes: [0; 40],
+            len: 0,
+        }
+    }
+
+    fn head(&mut self, distance: u32, has_occurrence: bool) {
+        varint::write(self, u64::from(distance) << 1 | u64::from(has_occurrence));
+    }
+
+    fn entry(&mut self, distance: u32, occurrence: Occurrence) {
+        self.head(distance, occurrence != Occurrence::PLAIN);
+        if occurrence != Occurrence::PLAIN {
+            occurrence.write(self);
+        }
+    }
+}
+
+impl Extend<u8> for Piece {
+    fn extend<I: IntoIterator<Item = u8>>(&mut self, bytes: I) {
+        for byte in bytes {
+            self.bytes[self.len] = byte;
+            self.len += 1;
+        }
+    }
+}
+
+/// An entry of a block.
+#[derive(Clone, Copy, Default)]
+struct Entry {
+    doc: u32,
+    /// Where its occurrence begins and ends. The next entry begins there.
+    middle: usize,
+    end: usize,
+}
+
+impl Entry {
+    /// The entry after this one. The default entry precedes the first.
+    #[inline(always)]
+    fn next(self, bytes: &[u8]) -> Option<Entry> {
+        let mut middle = self.end;
+        if middle >= bytes.len() {
+            return None;
+        }
+        let head = varint::read(bytes, &mut middle);
+        let mut end = middle + (head & 1) as usize;
+        if head & 1 == 1 && bytes[middle] >= 0x80 {
+            end += usize::from(bytes[middle] & 0x7f);
+        }
+        Some(Entry {
+            doc: self.doc + (head >> 1) as u32,
+            middle,
+            end,
+        })
+    }
+
+    /// The last entry of a block for which the condition holds, or the default entry.
+    fn last_with(bytes: &[u8], holds: impl Fn(&Entry) -> bool) -> Entry {
+        let mut last = Entry::default();
+        while let Some(next) = last.next(bytes).filter(&holds) {
+            last = next;
+        }
+        last
+    }
+}
+
+/// A change to the bytes of a block.
+struct Edit {
+    replaced: std::ops::Range<usize>,
+    piece: Piece,
+    /// How the number of entries changes.
+    added: i32,
+    /// The last document afterwards, if the edit reaches the end.
+    last: Option<u32>,
+}
+
+impl Edit {
+    /// Sets or removes the entry of a document, which belongs right behind `before`.
+    fn new(bytes: &[u8], before: Entry, doc: u32, occurrence: Option<Occurrence>) -> Edit {
+        let (mut end, mut after, mut added) = (before.end, before.next(bytes), 0);
+        if let Some(own) = after.filter(|entry| entry.doc == doc) {
+            (end, after, added) = (own.end, own.next(bytes), -1);
+        }
+        let (mut piece, mut previous) = (Piece::new(), before.doc);
+        if let Some(occurrence) = occurrence {
+            piece.entry(doc - previous, occurrence);
+            (previous, added) = (doc, added + 1);
+        }
+        if let Some(after) = after {
+            piece.head(after.doc - previous, after.end > after.middle);
+            end = after.middle;
+        }
+        Edit {
+            replaced: before.end..end,
+            piece,
+            added,
+            last: after.is_none().then_some(previous),
+        }
+    }
+
+    /// The length of a block afterwards.
+    fn len(&self, before: usize) -> usize {
+        before + self.piece.len - self.replaced.len()
+    }
+
+    /// Changes the first `len` bytes, behind which there is enough room.
+    fn apply(&self, bytes: &mut [u8], len: usize) {
+        let (start, piece) = (self.replaced.start, &self.piece.bytes[..self.piece.len]);
+        bytes.copy_within(self.replaced.end..len, start + piece.len());
+        bytes[start..][..piece.len()].copy_from_slice(piece);
+    }
+}
+
+pub(crate) struct Block {
+    last: u32,
+    bytes: Vec<u8>,
+}
+
+impl Block {
+    fn edit(&mut self, edit: &Edit) {
+        let (before, after) = (self.bytes.len(), edit.len(self.bytes.len()));
+        if after > self.bytes.capacity() {
+            self.bytes
+                .reserve_exact(after.next_multiple_of(STEP) - before);
+        }
+        self.bytes.resize(before.max(after), 0);
+        edit.apply(&mut self.bytes, before);
+        self.bytes.truncate(after);
+        if self.bytes.capacity() - after > 2 * STEP {
+            self.bytes.shrink_to(after.next_multiple_of(STEP));
+        }
+        self.last = edit.last.unwrap_or(self.last);
+    }
+
+    /// Appends the entries of other bytes that follow `before`.
+    fn append(&mut self, bytes: &[u8], before: Entry, last: u32) {
+        if let Some(first) = before.next(bytes) {
+            let mut piece = Piece::new();
+            piece.head(first.doc - self.last, first.end > first.middle);
+            self.bytes
+                .reserve_exact(piece.len + bytes.len() - first.middle);
+            self.bytes.extend_from_slice(&piece.bytes[..piece.len]);
+            self.bytes.extend_from_slice(&bytes[first.middle..]);
+            self.last = last;
+        }
+    }
+
+    /// Keeps the entries that end within `len` bytes, and returns the others.
+    fn split(&mut self, len: usize) -> Block {
+        let kept = Entry::last_with(&self.bytes, |entry| entry.end <= len);
+        let mut upper = Block {
+            last: 0,
+            bytes: Vec::new(),
+        };
+        upper.append(&self.bytes, kept, self.last);
+        self.bytes.truncate(kept.end);
+        self.bytes.shrink_to(kept.end.next_multiple_of(STEP));
+        self.last = kept.doc;
+        upper
+    }
+}
+
+pub(crate) struct Blocks {
+    /// At least one, and none is empty.
+    blocks: Vec<Block>,
+    count: u32,
+    /// The capacity of the blocks' bytes.
+    size: usize,
+}
+
+impl Blocks {
+    fn set(&mut self, doc: u32, occurrence: Option<Occurrence>) {
+        let tail = self.blocks.len() - 1;
+        let is_appended = doc > self.blocks[tail].last;
+        let at = if is_appended {
+            tail
+        } else {
+            self.blocks.partition_point(|block| block.last < doc)
+        };
+        let block = &mut self.blocks[at];
+        let before = if is_appended {
+            Entry {
+                doc: block.last,
+                middle: 0,
+                end: block.bytes.len(),
+            }
+        } else {
+            Entry::last_with(&block.bytes, |entry| entry.doc < doc)
+        };
+        let mut edit = Edit::new(&block.bytes, before, doc, occurrence);
+        self.count = self.count.wrapping_add_signed(edit.added);
+        if is_appended && edit.len(block.bytes.len()) > BLOCK {
+            edit = Edit::new(&[], Entry::default(), doc, occurrence);
+            self.blocks.push(Block {
+                last: doc,
+                bytes: Vec::new(),
+            });
+            return self.change(at + 1, |block| block.edit(&edit));
+        }
+        self.change(at, |block| block.edit(&edit));
+        self.balance(at, edit.added < 0);
+    }
+
+    fn change<T>(&mut self, at: usize, change: impl FnOnce(&mut Block) -> T) -> T {
+        let block = &mut self.blocks[at];
+        self.size -= block.bytes.capacity();
+        let result = change(block);
+        self.size += block.bytes.capacity();
+        result
+    }
+
+    /// Splits a block that is too long, and joins one that has shrunk with a short neighbour.
+    fn balance(&mut self, at: usize, has_shrunk: bool) {
+        let len = self.blocks[at].bytes.len();
+        if len > BLOCK {
+            let upper = self.change(at, |block| block.split(BLOCK / 2));
+            self.size += upper.bytes.capacity();
+            self.blocks.insert(at + 1, upper);
+        } else if has_shrunk
+            && at > 0
+            && (len == 0 || self.blocks[at - 1].bytes.len() + len <= BLOCK * 3 / 4)
+        {
+            let upper = self.take(at);
+            self.change(at - 1, |block| {
+                block.append(&upper.bytes, Entry::default(), upper.last)
+            });
+        } else if len == 0 {
+            self.take(at);
+        }
+    }
+
+    fn take(&mut self, at: usize) -> Block {
+        let block = self.blocks.remove(at);
+        self.size -= block.bytes.capacity();
+        if self.blocks.len() <= self.blocks.capacity() / 4 {
+            self.blocks.shrink_to_fit();
+        }
+        block
+    }
+}
+
+pub(crate) enum Postings {
+    Inline {
+        count: u8,
+        len: u8,
+        bytes: [u8; INLINE],
+    },
+    Blocks(Box<Blocks>),
+}
+
+impl Default for Postings {
+    fn default() -> Postings {
+        Postings::Inline {
+            count: 0,
+            len: 0,
+            bytes: [0; INLINE],
+        }
+    }
+}
+
+impl Postings {
+    /// The number of documents.
+    pub(crate) fn len(&self) -> usize {
+        match self {
+            Postings::Inline { count, .. } => usize::from(*count),
+            Postings::Blocks(list) => list.count as usize,
+        }
+    }
+
+    /// Bytes that it has allocated.
+    pub(crate) fn heap(&self) -> usize {
+        match self {
+            Postings::Inline { .. } => 0,
+            Postings::Blocks(list) => {
+                size_of::<Blocks>() + list.blocks.capacity() * size_of::<Block>() + list.size
+            }
+        }
+    }
+
+    /// Adds, changes or removes the entry of a document.
+    pub(crate) fn set(&mut self, doc: u32, occurrence: Option<Occurrence>) {
+        match self {
+            Postings::Inline { count, len, bytes } => {
+                let used = &bytes[..usize::from(*len)];
+                let edit = Edit::new(
+                    used,
+                    Entry::last_with(used, |entry| entry.doc < doc),
+                    doc,
+                    occurrence,
+                );
+                let (before, after) = (used.len(), edit.len(used.len()));
+                *count = count.wrapping_add_signed(edit.added as i8);
+                if after <= INLINE {
+                    edit.apply(bytes, before);
+                    *len = after as u8;
+                } else {
+                    let mut block = Block {
+                        last: Entry::last_with(used, |_| true).doc,
+                        bytes: used.to_vec(),
+                    };
+                    block.edit(&edit);
+                    let (count, size) = (u32::from(*count), block.bytes.capacity());
+                    *self = Postings::Blocks(Box::new(Blocks {
+                        blocks: vec![block],
+                        count,
+                        size,
+                    }));
+                }
+            }
+            Postings::Blocks(list) => {
+                list.set(doc, occurrence);
+                match &list.blocks[..] {
+                    [] => *self = Postings::default(),
+                    [only] if only.bytes.len() <= INLINE / 2 => {
+                        let mut bytes = [0; INLINE];
+                        bytes[..only.bytes.len()].copy_from_slice(&only.bytes);
+                        *self = Postings::Inline {
+                            count: list.count as u8,
+                            len: only.bytes.len() as u8,
+                            bytes,
+                        };
+                    }
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    /// A cursor before the first entry.
+    pub(crate) fn cursor(&self) -> Cursor<'_> {
+        let (bytes, last, later) = match self {
+            Postings::Inline { len, bytes, .. } => (&bytes[..usize::from(*len)], END, &[][..]),
+            Postings::Blocks(list) => (
+                &list.blocks[0].bytes[..],
+                list.blocks[0].last,
+                &list.blocks[1..],
+            ),
+        };
+        Cursor {
+            bytes,
+            last,
+            later,
+            entry: Entry::default(),
+        }
+    }
+}
+
+/// Reads a list forwards.
+pub(crate) struct Cursor<'a> {
+    bytes: &'a [u8],
+    /// No document of the current block is higher.
+    last: u32,
+    later: &'a [Block],
+    entry: Entry,
+}
+
+impl Cursor<'_> {
+    /// Moves on to the first document from `target` on, and returns it or [`END`]. It never stays where it is.
+    #[inline]
+    pub(crate) fn advance(&mut self, target: u32) -> u32 {
+        if target > self.last && !self.skip(target) {
+            return END;
+        }
+        let mut entry = self.entry;
+        while let Some(next) = entry.next(self.bytes) {
+            entry = next;
+            if entry.doc >= target {
+                self.entry = entry;
+                return entry.doc;
+            }
+        }
+        END
+    }
+
+    /// Moves to the block that would have a document, if there is one.
+    fn skip(&mut self, target: u32) -> bool {
+        let mut reach = 1;
+        while self
+            .later
+            .get(reach - 1)
+            .is_some_and(|block| block.last < target)
+        {
+            reach *= 2;
+        }
+        let at =
+            self.later[..reach.min(self.later.len())].partition_point(|block| block.last < target);
+        let Some(block) = self.later.get(at) else {
+            return false;
+        };
+        (self.bytes, self.last, self.entry) = (&block.bytes, block.last, Entry::default());
+        self.later = &self.later[at + 1..];
+        true
+    }
+
+    /// As [`advance`](Self::advance), among the documents that have the term in one of these fields.
+    #[inline]
+    pub(crate) fn advance_in(&mut self, target: u32, fields: Mask) -> u32 {
+        let mut doc = self.advance(target);
+        while fields != Mask::MAX && doc != END && self.occurrence().fields & fields == 0 {
+            doc = self.advance(doc + 1);
+        }
+        doc
+    }
+
+    #[inline]
+    pub(crate) fn occurrence(&self) -> Occurrence {
+        Occurrence::read(&self.bytes[self.entry.middle..self.entry.end])
+    }
+}

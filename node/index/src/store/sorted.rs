@@ -1,0 +1,92 @@
+//! A sorted list in chunks. The caller knows the order, so items can be numbers of names that are kept elsewhere.
+
+/// Items of a chunk at most.
+const CHUNK: usize = 256;
+
+/// Items by which a chunk's capacity changes.
+const STEP: usize = 16;
+
+#[derive(Default)]
+pub(crate) struct Sorted<T> {
+    /// None is empty.
+    chunks: Vec<Vec<T>>,
+    len: usize,
+}
+
+/// A position in a [`Sorted`]: a chunk, and an item of it or its end.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) struct Position(usize, usize);
+
+impl<T: Copy> Sorted<T> {
+    /// The position of the first item that is not before what the caller looks for.
+    pub(crate) fn locate(&self, is_before: impl Fn(&T) -> bool) -> Position {
+        let Some((_, earlier)) = self.chunks.split_last() else {
+            return Position(0, 0);
+        };
+        let chunk = earlier.partition_point(|chunk| is_before(&chunk[chunk.len() - 1]));
+        Position(chunk, self.chunks[chunk].partition_point(is_before))
+    }
+
+    pub(crate) fn insert(&mut self, Position(chunk, at): Position, item: T) {
+        self.len += 1;
+        // Items that arrive in order leave full chunks behind.
+        if self.chunks.is_empty() || at == CHUNK {
+            return self.chunks.push(vec![item]);
+        }
+        let items = &mut self.chunks[chunk];
+        if items.len() == items.capacity() {
+            items.reserve_exact(STEP);
+        }
+        items.insert(at, item);
+        if items.len() > CHUNK {
+            let upper = items.split_off(CHUNK / 2);
+            items.shrink_to_fit();
+            self.chunks.insert(chunk + 1, upper);
+        }
+    }
+
+    pub(crate) fn remove(&mut self, Position(chunk, at): Position) {
+        self.len -= 1;
+        let items = &mut self.chunks[chunk];
+        items.remove(at);
+        if items.capacity() - items.len() > 2 * STEP {
+            items.shrink_to_fit();
+        }
+        let left = items.len();
+        if left == 0 {
+            self.chunks.remove(chunk);
+        } else if chunk > 0 && self.chunks[chunk - 1].len() + left <= CHUNK / 2 {
+            let items = self.chunks.remove(chunk);
+            self.chunks[chunk - 1].reserve_exact(left);
+            self.chunks[chunk - 1].extend(items);
+        }
+        if self.chunks.len() <= self.chunks.capacity() / 4 {
+            self.chunks.shrink_to_fit();
+        }
+    }
+
+    pub(crate) fn iter(&self, Position(chunk, at): Position) -> impl Iterator<Item = &T> {
+        let first = self.chunks.get(chunk).map_or(&[][..], |items| &items[at..]);
+        first
+            .iter()
+            .chain(self.chunks.iter().skip(chunk + 1).flatten())
+    }
+
+    /// About how many items lie between two positions.
+    pub(crate) fn estimate(&self, from: Position, to: Position) -> usize {
+        match to.0.checked_sub(from.0) {
+            None => 0,
+            Some(0) => to.1.saturating_sub(from.1),
+            Some(chunks) => {
+                self.chunks[from.0].len() - from.1
+                    + (chunks - 1) * self.len / self.chunks.len()
+                    + to.1
+            }
+        }
+    }
+
+    pub(crate) fn memory(&self) -> usize {
+        let spare = self.chunks.len() * STEP / 2;
+        self.chunks.capacity() * size_of::<Vec<T>>() + (self.len + spare) * size_of::<T>()
+    }
+}
