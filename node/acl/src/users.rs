@@ -127,14 +127,14 @@ impl Users {
         user.accepts(&password).then_some(id)
     }
 
-    /// Which keys a user may read. `None` if it is all.
-    pub fn readable(&self, id: UserId) -> Option<KeyFilter> {
+    /// With which keys a user may do this. `None` if it is all.
+    pub fn permitted_keys(&self, id: UserId, flags: Key) -> Option<KeyFilter> {
         if self.is_plain {
             return None;
         }
         match self.get(id).cloned() {
             Some(user) if user.is_unrestricted() => None,
-            Some(user) => Some(Box::new(move |key| user.permits_key(key, Key::ACCESS))),
+            Some(user) => Some(Box::new(move |key| user.permits_key(key, flags))),
             None => Some(Box::new(|_| false)),
         }
     }

@@ -294,7 +294,11 @@ pub fn modules() -> &'static [&'static Module] {
 /// their commands: `libvalkey_bloom.so`, `redisbloom.so`.
 pub fn module_in(path: &str) -> Option<&'static Module> {
     let file = path.rsplit('/').next()?.strip_suffix(".so")?;
-    let wanted = file.strip_prefix("lib").unwrap_or(file);
+    let wanted = match file.strip_prefix("lib").unwrap_or(file) {
+        // Its maker and its category share a letter.
+        "redisearch" => "search",
+        other => other,
+    };
     let mut makers = ["valkey_", "valkey-", "redis"].iter();
     let category = makers.find_map(|maker| wanted.strip_prefix(maker));
     let is_it = |module: &&Module| {

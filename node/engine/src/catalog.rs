@@ -4,12 +4,15 @@
 //! A new kind is a variant of [`Kind`] and its row. Files need a record for it: see `RdbWriter::definition`.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 /// What definitions there are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Of functions. The first line names it: `#!lua name=mylib`.
     Library,
+    /// Of search: an index, an alias, a synonym or a word of a dictionary. The text is a [`Scoped`].
+    Search,
 }
 
 struct Row {
@@ -21,7 +24,7 @@ struct Row {
 }
 
 impl Kind {
-    pub const ALL: [Kind; 1] = [Kind::Library];
+    pub const ALL: [Kind; 2] = [Kind::Library, Kind::Search];
 
     const fn row(self) -> Row {
         match self {
@@ -29,6 +32,11 @@ impl Kind {
                 title: "library of functions",
                 command: "FUNCTION",
                 name_of: name_of_library,
+            },
+            Kind::Search => Row {
+                title: "definition for search",
+                command: "FT._DEFINE",
+                name_of: |text| Scoped::parse(text).map(|it| Scoped::full_name(it.db, it.name)),
             },
         }
     }
@@ -48,6 +56,11 @@ impl Kind {
         [self.row().command.as_bytes(), b"LOAD", b"REPLACE", text]
     }
 
+    /// The effect that removes a definition.
+    pub fn delete(self, name: &[u8]) -> [&[u8]; 3] {
+        [self.row().command.as_bytes(), b"DELETE", name]
+    }
+
     /// The effect that removes all.
     pub fn flush(self) -> [&'static [u8]; 2] {
         [self.row().command.as_bytes(), b"FLUSH"]
@@ -57,6 +70,37 @@ impl Kind {
     pub(crate) fn of_command(name: &[u8]) -> Option<Kind> {
         let is_it = |kind: &Kind| name.eq_ignore_ascii_case(kind.row().command.as_bytes());
         Kind::ALL.into_iter().find(is_it)
+    }
+}
+
+/// A definition that belongs to a database: it goes with `FLUSHDB`, and moves with `SWAPDB`.
+///
+/// Its text is the database in two bytes and the name's length in four, both big-endian, then the
+/// name and the body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Scoped<'a> {
+    pub db: u16,
+    pub name: &'a [u8],
+    pub body: &'a [u8],
+}
+
+impl<'a> Scoped<'a> {
+    pub fn parse(text: &'a [u8]) -> Option<Scoped<'a>> {
+        let (db, rest) = text.split_first_chunk()?;
+        let (len, rest) = rest.split_first_chunk()?;
+        let (name, body) = rest.split_at_checked(u32::from_be_bytes(*len) as usize)?;
+        let db = u16::from_be_bytes(*db);
+        Some(Scoped { db, name, body })
+    }
+
+    pub fn to_text(&self) -> Vec<u8> {
+        let len = (self.name.len() as u32).to_be_bytes();
+        [&self.db.to_be_bytes()[..], &len, self.name, self.body].concat()
+    }
+
+    /// The name under which the catalog lists it.
+    pub fn full_name(db: u16, name: &[u8]) -> Vec<u8> {
+        [&db.to_be_bytes()[..], name].concat()
     }
 }
 
@@ -108,6 +152,40 @@ impl Catalog {
         Kind::ALL.into_iter().for_each(|kind| self.clear(kind));
     }
 
+    /// Takes out the texts of a database's definitions.
+    fn take_database(&mut self, db: u16) -> Vec<Box<[u8]>> {
+        let found = self.of(Kind::Search).with_prefix(db.to_be_bytes());
+        let names: Vec<Box<[u8]>> = found.map(|(name, _)| name.into()).collect();
+        let names = names.iter();
+        names
+            .filter_map(|name| self.change(Kind::Search).remove(name))
+            .collect()
+    }
+
+    /// Removes the definitions that belong to a database. `None`: to any.
+    pub(crate) fn clear_database(&mut self, db: Option<u16>) {
+        match db {
+            Some(db) => drop(self.take_database(db)),
+            None => self.clear(Kind::Search),
+        }
+    }
+
+    pub(crate) fn swap_databases(&mut self, a: u16, b: u16) {
+        for (texts, db) in [(self.take_database(a), b), (self.take_database(b), a)] {
+            for old in texts.iter().filter_map(|text| Scoped::parse(text)) {
+                let text = Scoped { db, ..old }.to_text();
+                let name = Scoped::full_name(db, old.name);
+                self.change(Kind::Search).insert(name.into(), text.into());
+            }
+        }
+    }
+
+    /// How often any definitions have been changed.
+    #[inline]
+    pub fn changes(&self) -> u64 {
+        self.all.iter().map(Definitions::changes).sum()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.iter().next().is_none()
     }
@@ -119,7 +197,7 @@ impl Catalog {
     }
 
     /// Applies an effect. `None` if it is none that changes definitions, or malformed.
-    pub(crate) fn apply(&mut self, argv: &[&[u8]]) -> Option<()> {
+    pub fn apply(&mut self, argv: &[&[u8]]) -> Option<()> {
         let kind = Kind::of_command(argv.first()?)?;
         let is = |at: usize, word: &str| {
             let arg = argv.get(at);
@@ -147,6 +225,19 @@ impl Definitions {
     /// Whether there is one of this name.
     pub fn has(&self, name: &[u8]) -> bool {
         self.texts.contains_key(name)
+    }
+
+    /// The text of the one with this name.
+    pub fn get(&self, name: &[u8]) -> Option<&[u8]> {
+        self.texts.get(name).map(|text| &**text)
+    }
+
+    /// Names and texts of those whose names begin so, in order.
+    pub fn with_prefix<P: AsRef<[u8]>>(&self, prefix: P) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let from = (Bound::Included(prefix.as_ref()), Bound::Unbounded);
+        let all = self.texts.range::<[u8], _>(from);
+        let all = all.map(|(name, text)| (&**name, &**text));
+        all.take_while(move |(name, _)| name.starts_with(prefix.as_ref()))
     }
 
     /// Their texts, in the order of their names.

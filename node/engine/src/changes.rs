@@ -10,7 +10,9 @@
 //!   old value there.
 //! - What concerns many keys is one entry: a database, some slots, or all. An entry of this kind
 //!   also takes the place of a list that has grown too long.
+//! - [Derived state](crate::derived) gets each change at once, and needs no list.
 
+use crate::derived::States;
 use crate::effects::{Effects, KeyList};
 use crate::engine::Engine;
 use crate::slots::key_slot;
@@ -139,6 +141,9 @@ impl Changes {
 #[derive(Debug, Default)]
 pub(crate) struct Feed {
     listening: Listening,
+    pub derived: States,
+    /// Listeners or derived state need each key.
+    lists_keys: bool,
     /// A command is being executed. It reports what it changes.
     in_command: bool,
     has_any: bool,
@@ -148,7 +153,12 @@ pub(crate) struct Feed {
 impl Feed {
     #[inline]
     pub fn lists_keys(&self) -> bool {
-        self.listening == Listening::All
+        self.lists_keys
+    }
+
+    /// To be called when listeners or derived state have changed.
+    pub fn update(&mut self) {
+        self.lists_keys = self.listening == Listening::All || self.derived.is_active();
     }
 
     /// A command begins. To be called if keys are listed.
@@ -176,7 +186,8 @@ impl Feed {
     /// The time of a key has passed, which is noted while a command looks for it.
     #[inline]
     pub fn expired(&mut self, db: u16, key: &[u8]) {
-        if self.lists_keys() && self.in_command && self.list.expired.len() < KEYS_MAX {
+        if self.in_command && self.listening == Listening::All && self.list.expired.len() < KEYS_MAX
+        {
             self.list.expired.push(db, key);
         }
     }
@@ -191,8 +202,11 @@ impl Feed {
 
     #[cold]
     fn add_key(&mut self, db: u16, key: &[u8], is_loaded: bool) {
-        self.has_any = true;
-        self.list.add_key(db, key, is_loaded);
+        self.derived.on_key(db, key);
+        if self.listening == Listening::All {
+            self.has_any = true;
+            self.list.add_key(db, key, is_loaded);
+        }
     }
 
     fn add_span(&mut self, add: impl FnOnce(&mut Changes)) {
@@ -204,6 +218,7 @@ impl Feed {
 
     /// Any key of a database may have changed. `None`: of all.
     pub fn database(&mut self, db: Option<u16>) {
+        self.derived.on_database(db);
         self.add_span(|list| list.add_database(db));
     }
 
@@ -223,8 +238,10 @@ impl Engine {
     pub fn listen(&mut self, to: Listening) {
         self.feed.listening = to;
         if to == Listening::Nothing && self.feed.has_any {
-            self.feed = Feed::default();
+            self.feed.has_any = false;
+            self.feed.list = Changes::default();
         }
+        self.feed.update();
     }
 
     /// Whether changed keys are listed.
@@ -268,6 +285,8 @@ impl Engine {
     pub fn succeed(&mut self, before: &Engine) {
         self.stats = before.stats;
         self.feed.listening = before.feed.listening;
+        self.feed.derived = before.feed.derived.successor();
+        self.feed.update();
         self.feed.replaced();
     }
 }
@@ -280,6 +299,7 @@ mod tests {
     fn a_list_that_is_too_long_becomes_one_of_databases() {
         let mut feed = Feed {
             listening: Listening::All,
+            lists_keys: true,
             ..Feed::default()
         };
         feed.changed(3, b"first");
@@ -298,6 +318,7 @@ mod tests {
     fn few_long_keys_are_too_many_as_well() {
         let mut feed = Feed {
             listening: Listening::All,
+            lists_keys: true,
             ..Feed::default()
         };
         let key = vec![b'k'; KEY_BYTES_MAX / 4];

@@ -247,6 +247,8 @@ pub struct Engine {
     pub(crate) in_script: bool,
     /// Which keys the command under way may find: see [`show_only`](Self::show_only).
     pub(crate) shown: Option<KeyFilter>,
+    /// Set before each such command, like `shown`.
+    pub finding: crate::derived::Finding,
     /// Memory that is taken over if it becomes a value: see [`offer`](Self::offer).
     offered: Vec<Arc<Vec<u8>>>,
     /// The database that had a key evicted at random last.
@@ -295,6 +297,7 @@ impl Engine {
             no_touch: false,
             in_script: false,
             shown: None,
+            finding: Default::default(),
             offered: Vec::new(),
             evict_db: 0,
             chunk: None,
@@ -442,7 +445,8 @@ impl Engine {
         };
         let writes = command.spec.flags.has(Flags::WRITE);
         self.snapshots.on_command(writes);
-        if self.feed.lists_keys() {
+        let lists_keys = self.feed.lists_keys();
+        if lists_keys {
             self.feed.begin_command(call.fx);
         }
         let reply_start = call.reply.len();
@@ -479,8 +483,11 @@ impl Engine {
         if is_unit {
             call.fx.end_unit();
         }
-        if self.feed.lists_keys() {
+        if lists_keys {
             self.feed.end_command(call.fx);
+            if writes && self.feed.derived.is_active() {
+                self.derive_after_command(call.now_ms);
+            }
         }
         outcome
     }

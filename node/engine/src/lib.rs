@@ -60,6 +60,7 @@ pub mod changes;
 pub mod commands;
 pub mod decimal;
 mod defrag;
+pub mod derived;
 pub mod digest;
 pub mod docs;
 pub mod effects;

@@ -39,7 +39,7 @@ pub(crate) struct Garbage {
     fields: Vec<SlotFields>,
     pub values: Vec<Value>,
     /// Keys were flushed since [`Engine::has_more_to_free`] was asked last.
-    has_more: bool,
+    pub has_more: bool,
 }
 
 /// Pages given back to the system in one step.
@@ -395,7 +395,7 @@ impl Engine {
     }
 
     /// Empties one database or all of them, at once for every observer; the memory is freed by [`free_step`](Self::free_step).
-    /// No effects. Returns the number of keys that were there.
+    /// Their definitions in the catalog go, too. No effects. Returns the number of keys that were there.
     pub fn flush(&mut self, db: Option<u16>) -> usize {
         let mut gone = 0;
         for (number, space) in self.dbs.iter_mut().enumerate() {
@@ -406,6 +406,7 @@ impl Engine {
             }
         }
         self.garbage.has_more |= gone > 0;
+        self.catalog.clear_database(db);
         self.feed.database(db);
         gone
     }
@@ -420,6 +421,7 @@ impl Engine {
         self.expiry_resume.swap(a_at, b_at);
         self.snapshots.swap_databases(a, b);
         if a != b {
+            self.catalog.swap_databases(a, b);
             self.feed.database(Some(a));
             self.feed.database(Some(b));
         }
@@ -450,6 +452,7 @@ impl Engine {
         }
         if gone > 0 {
             self.garbage.has_more = true;
+            self.feed.derived.on_database(None);
             self.feed.slots(slots);
         }
         gone

@@ -4,6 +4,9 @@ use std::ops::RangeInclusive;
 
 use crc::{Algorithm, Crc, Table};
 
+/// The auxiliary field that holds one definition for search. Other servers skip it.
+pub(crate) const AUX_SEARCH: &str = "holdfast-search";
+
 /// Opcodes that stand where a value's type may stand.
 pub(crate) mod op {
     pub const SLOT_IMPORT: u8 = 243;

@@ -640,9 +640,10 @@ impl Draft<'_> {
         let event = match record {
             op::AUX => {
                 *self.doing = "read-aux";
-                Event::Aux {
-                    name: input.string()?,
-                    value: input.string()?,
+                let (name, value) = (input.string()?, input.string()?);
+                match name == crate::format::AUX_SEARCH.as_bytes() {
+                    true => Event::Definition(Kind::Search, value),
+                    false => Event::Aux { name, value },
                 }
             }
             op::SELECTDB => {

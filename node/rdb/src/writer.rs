@@ -76,10 +76,13 @@ impl RdbWriter {
 
     /// A definition beside keys.
     pub fn definition(&mut self, kind: Kind, text: &[u8]) {
-        self.out.push(match kind {
-            Kind::Library => op::FUNCTION2,
-        });
-        self.out.string(text);
+        match kind {
+            Kind::Library => {
+                self.out.push(op::FUNCTION2);
+                self.out.string(text);
+            }
+            Kind::Search => self.aux(crate::format::AUX_SEARCH, text),
+        }
     }
 
     /// The database of the keys that follow. [`RdbWriter::key`] does this by itself where it is missing.

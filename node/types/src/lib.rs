@@ -4,5 +4,6 @@
 #![forbid(unsafe_code)]
 
 use holdfast_json_commands as _;
+use holdfast_search as _;
 use holdfast_series as _;
 use holdfast_sketches as _;

@@ -308,6 +308,8 @@ impl Calls {
                     _ => IDS,
                 }
             }
+            (_, "index" | "alias") if self.family.1 == "search" => &["i", "j"],
+            (_, "query") => &["*", "a", "@a:b", "-@b:[0 5]", "@c:{a|b}", "ab* | %abc%"],
             (_, "group") => &["g", "h"],
             (_, "encoding") => &["u8", "i5", "u1", "i64", "u63"],
             (_, "serialized-value") => &["Sdump", "S7", "Ndump"],

@@ -105,6 +105,9 @@ impl Executor {
         if self.upkeep.expires_more() || self.caching.has_work() || self.gives_huge_values() {
             at = at.min(self.now.mono_ms());
         }
+        if self.deriving.is_busy() {
+            at = at.min(self.now.mono_ms());
+        }
         let goes_on = self.postponed.has_retries() || self.postponed.has_unblocked();
         if (goes_on || self.is_serving()) && self.may_go_on() {
             at = self.now.mono_ms();
@@ -156,6 +159,7 @@ impl Executor {
         self.upkeep.expires_more()
             || self.memory.evicts_more()
             || self.defrag.effort > 0
+            || self.deriving.is_busy()
             || self.persist.saving().is_some()
             || self.log.rewriting().is_some()
             || self.persist.loading().is_some()
@@ -219,6 +223,7 @@ impl Executor {
         }
         self.evict_keys();
         self.defrag_turn();
+        self.derive_turn();
         if self.persist.take_flushed() {
             self.persistence_on_flushall();
         }

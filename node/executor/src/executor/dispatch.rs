@@ -366,6 +366,9 @@ impl Executor {
         if self.engine.has_snapshots() && self.waits_for_snapshot(id, entry, argv) {
             return;
         }
+        if self.engine.derives() && self.waits_for_derived(id, entry, argv) {
+            return;
+        }
         if self.gated && self.logs_first(id, entry, argv) {
             return;
         }
@@ -531,12 +534,12 @@ impl Executor {
         } else {
             Mode::Primary
         };
+        if super::derived::finds_keys(&command.spec) {
+            self.prepare_finding(id, &command.spec);
+        }
         let Some(c) = self.conns.get_mut(id) else {
             return;
         };
-        if command.spec.group == Group::Module && command.spec.has_unknown_keys() {
-            self.engine.show_only(self.access.users.readable(c.user));
-        }
         let start = c.out.buf.len();
         let now_ms = self.now.unix_ms();
         if self.gated

@@ -86,6 +86,7 @@ fn a_module_and_its_commands_are_known() {
         ("bf", 20802),
         ("json", 10010),
         ("ReJSON", 20803),
+        ("search", 21005),
         ("timeseries", 11202),
         ("trail", 1),
     ];

@@ -32,6 +32,7 @@ mod copies_tests;
 mod cron;
 mod current;
 pub mod defrag;
+mod derived;
 mod dirty;
 mod dispatch;
 #[cfg(test)]
@@ -294,6 +295,7 @@ pub struct Executor {
     /// Commands wait until snapshots have huge values. When there was room for these last, by the
     /// monotonic clock.
     huge_values_ms: Option<u64>,
+    deriving: derived::Deriving,
     /// `CLIENT PAUSE`
     pause: Option<pause::Pause>,
     /// Streams, links and pauses of slot migrations.
@@ -401,6 +403,7 @@ impl Executor {
             postponed: Postponed::default(),
             large_writes: Default::default(),
             huge_values_ms: None,
+            deriving: derived::Deriving::default(),
             pause: None,
             migrate: Default::default(),
             ending: Ending::Running,

@@ -20,6 +20,7 @@ use crate::move_in::peer::{PATIENCE, Peer, Trouble};
 use crate::move_in::screen::Screen;
 use answer::Answer;
 use batch::{Aim, Batch, Entry};
+use holdfast_engine::catalog::Kind;
 use holdfast_rdb::{DumpCodec, RdbVersion, crc64};
 use options::{Options, Request};
 use queue::Queue;
@@ -83,8 +84,9 @@ struct Contents {
 struct Libraries {
     /// Checksums of their code. Each file of a cluster has the same ones.
     seen: HashSet<u64>,
-    loaded: u64,
-    kept: u64,
+    /// For each kind of definition.
+    loaded: [u64; Kind::ALL.len()],
+    kept: [u64; Kind::ALL.len()],
     refused: Vec<String>,
 }
 
@@ -236,8 +238,8 @@ impl Restore {
         loop {
             let key = match items.next() {
                 Ok(Some(Item::Key(key))) => key,
-                Ok(Some(Item::Function(code))) => {
-                    load_library(&self.to, code, libraries)?;
+                Ok(Some(Item::Definition(kind, text))) => {
+                    load_definition(&self.to, kind, text, libraries)?;
                     continue;
                 }
                 Ok(Some(Item::Arriving(slots))) => {
@@ -325,11 +327,14 @@ impl Restore {
              file of the node that gave them away has them",
             tally.arriving,
         );
-        line("Function libraries loaded", libraries.loaded);
-        line(
-            "Function libraries that are there already, and stay as they are",
-            libraries.kept,
-        );
+        for (kind, title) in [
+            (Kind::Library, "Function libraries"),
+            (Kind::Search, "Definitions for search"),
+        ] {
+            line(&format!("{title} loaded"), libraries.loaded[kind as usize]);
+            let kept = format!("{title} that are there already, and stay as they are");
+            line(&kept, libraries.kept[kind as usize]);
+        }
         for text in lines {
             self.screen.line(&text);
         }
@@ -365,7 +370,12 @@ fn send(to: &Destination, queue: &Queue) {
     }
 }
 
-fn load_library(to: &Destination, code: Vec<u8>, libraries: &mut Libraries) -> Result<(), String> {
+fn load_definition(
+    to: &Destination,
+    kind: Kind,
+    code: Vec<u8>,
+    libraries: &mut Libraries,
+) -> Result<(), String> {
     if !libraries.seen.insert(crc64(&code)) {
         return Ok(());
     }
@@ -373,15 +383,21 @@ fn load_library(to: &Destination, code: Vec<u8>, libraries: &mut Libraries) -> R
     if to.aim == Aim::Look {
         return Ok(());
     }
-    match Sender::new(to).load_library(&code)? {
-        Answer::Kept => libraries.kept += 1,
+    match Sender::new(to).load_definition(kind, &code)? {
+        Answer::Kept => libraries.kept[kind as usize] += 1,
+        Answer::Refused(reason) if kind == Kind::Search => {
+            let text = format!("a {}: {reason}", kind.title());
+            if !libraries.refused.contains(&text) {
+                libraries.refused.push(text);
+            }
+        }
         Answer::Refused(reason) => {
             let head = code.split(|byte| *byte == b'\n').next().unwrap_or_default();
             let head = String::from_utf8_lossy(head);
             let text = format!("the function library '{head}': {reason}");
             libraries.refused.push(text);
         }
-        _ => libraries.loaded += 1,
+        _ => libraries.loaded[kind as usize] += 1,
     }
     Ok(())
 }

@@ -8,6 +8,7 @@ use super::batch::{Aim, Batch, Entry};
 use super::tally::Tally;
 use holdfast_bench::cluster::Topology;
 use holdfast_bench::net::{Address, Link, Target};
+use holdfast_engine::catalog::Kind;
 use holdfast_resp::reply::Reply;
 use std::collections::HashMap;
 use std::io::{BufWriter, Write};
@@ -286,11 +287,11 @@ impl<'a> Sender<'a> {
         }
     }
 
-    /// Loads a function library on all primaries. The answer is [`Answer::Done`], `Kept` or `Refused`.
+    /// Loads a function library or another definition on all primaries. The answer is [`Answer::Done`], `Kept` or `Refused`.
     ///
     /// # Errors
     /// Why nothing more can be restored, for the user.
-    pub fn load_library(&mut self, code: &[u8]) -> Result<Answer, String> {
+    pub fn load_definition(&mut self, kind: Kind, code: &[u8]) -> Result<Answer, String> {
         let mut delay = Delay::new();
         // Its own earlier attempt may be why a library is there.
         let mut is_loaded = false;
@@ -301,7 +302,7 @@ impl<'a> Sender<'a> {
                 None => vec![self.to.target.address.clone()],
             };
             for node in nodes {
-                let trouble = match self.load_at(&node, code) {
+                let trouble = match self.load_at(&node, kind, code) {
                     Ok(Answer::Done) => {
                         is_loaded = true;
                         continue;
@@ -338,12 +339,13 @@ impl<'a> Sender<'a> {
         }
     }
 
-    fn load_at(&mut self, node: &Address, code: &[u8]) -> Result<Answer, Trouble> {
+    fn load_at(&mut self, node: &Address, kind: Kind, code: &[u8]) -> Result<Answer, Trouble> {
         let mut link = self.to.target.at(node.clone()).connect();
         let link = link.as_mut().map_err(|e| e.to_string())?;
-        let mut args: Vec<&[u8]> = vec![b"FUNCTION", b"LOAD"];
+        let [command, load, replace, _] = kind.load(code);
+        let mut args = vec![command, load];
         if self.to.aim == Aim::Replace {
-            args.push(b"REPLACE");
+            args.push(replace);
         }
         args.push(code);
         let reply = link.call(&args).map_err(|e| e.to_string())?;

@@ -50,8 +50,8 @@ pub fn open(paths: &[PathBuf]) -> Result<Vec<Source>, String> {
 /// What a file holds.
 #[derive(Debug)]
 pub enum Item {
-    /// The code of a function library.
-    Function(Vec<u8>),
+    /// The code of a function library, or a definition for search.
+    Definition(Kind, Vec<u8>),
     /// Data of this module, which nobody else can read.
     Module(String),
     /// Slots that were on their way to the file's node, first and last. The node that they came
@@ -136,8 +136,8 @@ impl Items<'_> {
         loop {
             match reader.poll().map_err(damaged)? {
                 Some(Event::End) => return Ok(None),
-                Some(Event::Definition(Kind::Library, code)) => {
-                    return Ok(Some(Item::Function(code)));
+                Some(Event::Definition(kind, text)) => {
+                    return Ok(Some(Item::Definition(kind, text)));
                 }
                 Some(Event::Module(name)) => return Ok(Some(Item::Module(name))),
                 Some(Event::SlotImport { ranges, .. }) => return Ok(Some(Item::Arriving(ranges))),

@@ -52,6 +52,8 @@ fn only_modules_that_the_server_has_may_be_loaded() {
         "enable-module-command yes",
         "loadmodule /usr/lib/valkey/libjson.so",
         "loadmodule /opt/redis-stack/lib/rejson.so",
+        "loadmodule /usr/lib/valkey/libsearch.so",
+        "loadmodule /opt/redis-stack/lib/redisearch.so",
         "loadmodule /opt/redis-stack/lib/redistimeseries.so RETENTION_POLICY 5 DUPLICATE_POLICY last",
         "json.max-path-limit 2",
     ]);

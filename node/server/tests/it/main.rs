@@ -43,6 +43,7 @@ mod released;
 mod replication;
 mod restore;
 mod scripts;
+mod search;
 mod sentinel;
 mod sentinel_port;
 mod succession;

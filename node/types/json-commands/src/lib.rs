@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use holdfast_engine::boxed::{BoxedType, Item, LoadItems, SaveItems};
 use holdfast_engine::digest::ValueDigest;
 use holdfast_engine::{
-    Call, CmdError, CmdResult, Content, DONE, DataType, Engine, EventClass, Mode, Ttl,
+    Call, CmdError, CmdResult, Content, DONE, DataType, Engine, EventClass, Mode, Ttl, ValueRef,
 };
 use holdfast_json::rdb::{self, FileItem, FileItems};
 use holdfast_json::{
@@ -44,6 +44,11 @@ impl Json {
         let document = self.document.as_ref();
         document.expect("no command is at this document")
     }
+}
+
+/// The document in a value, if it is one.
+pub fn document_of(value: ValueRef<'_>) -> Option<&Document> {
+    Json::from_ref(value).map(Json::document)
 }
 
 impl Content for Json {

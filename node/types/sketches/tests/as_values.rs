@@ -371,7 +371,7 @@ fn the_module_has_other_names_in_files() {
         let module = module_in(&format!("/opt/lib/{file}")).expect(file);
         assert_eq!(module.names[0].0, "bf");
     }
-    assert!(module_in("/opt/lib/redisearch.so").is_none());
+    assert!(module_in("/opt/lib/redisgears.so").is_none());
 }
 
 /// A value of each type, with more than one layer where it has layers.

@@ -1,0 +1,116 @@
+//! The executor's part in [derived state](holdfast_engine::derived), such as search indexes.
+//!
+//! The state gets a slice of each turn to catch up. A command that needs it complete waits
+//! meanwhile, and other clients go on.
+
+use super::{ConnId, Executor};
+use crate::commands::{Entry, Special};
+use holdfast_engine::{CommandSpec, Group};
+use smallvec::SmallVec;
+
+/// Steps in a turn, and how long they may take.
+const STEPS_A_TURN: usize = 8;
+const TURN_US: u64 = 500;
+/// Commands that wait are tried again so often, even if work is left: it may be for others.
+const RETRY_MS: u64 = 10;
+/// After so long a command is executed anyway, and tells its client how far the work is.
+const WAIT_MS: u64 = 30_000;
+
+/// How far the derived state is.
+#[derive(Debug, Default)]
+pub(super) struct Deriving {
+    /// The last turn has left work.
+    has_more: bool,
+    /// When commands that wait are tried again, by the monotonic clock.
+    retry_at_ms: Option<u64>,
+}
+
+impl Deriving {
+    /// Whether the next turn should begin at once.
+    pub fn is_busy(&self) -> bool {
+        self.has_more || self.retry_at_ms.is_some()
+    }
+}
+
+/// Whether a command of a module finds keys that it does not name.
+#[inline]
+pub(super) fn finds_keys(spec: &CommandSpec) -> bool {
+    spec.group == Group::Module && spec.has_unknown_keys()
+}
+
+impl Executor {
+    /// Tells the engine which keys such a command may find, and whether other shards have more.
+    #[cold]
+    pub(super) fn prepare_finding(&mut self, id: ConnId, spec: &CommandSpec) {
+        let (Some(c), Some(keys)) = (self.conns.get(id), spec.keys.first()) else {
+            return;
+        };
+        let permitted = self.access.users.permitted_keys(c.user, keys.flags);
+        self.engine.show_only(permitted);
+        // A durable server is one shard, whatever its routing says.
+        let routing = self.routing.as_deref().filter(|_| !self.passing.is_on);
+        let has_all = routing.is_none_or(|routing| {
+            self.engine.has_one_slot_run()
+                && routing.owner(0).is_some()
+                && !routing.is_elsewhere(0)
+                && routing.migrating.is_empty()
+        });
+        let finding = &mut self.engine.finding;
+        finding.is_partial = !has_all;
+        let user = self.access.users.get(c.user);
+        let name = user.map_or(&[][..], |user| user.name());
+        name.clone_into(&mut finding.user);
+    }
+
+    /// Has a command wait if it, or one in the transaction that it ends, needs state that is far behind.
+    pub(super) fn waits_for_derived(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
+        let (unix_ms, mono_ms) = (self.now.unix_ms(), self.now.mono_ms());
+        let Some(c) = self.conns.get_mut(id) else {
+            return false;
+        };
+        let (engine, db) = (&mut self.engine, c.db);
+        let mut is_early = |entry: &Entry, argv: &[&[u8]]| {
+            finds_keys(entry.spec) && engine.derived_holds_back((entry.spec, argv), db, unix_ms)
+        };
+        let waits = match c.multi.as_ref().filter(|_| entry.special == Special::Exec) {
+            Some(multi) => multi.queue.iter().any(|argv| {
+                let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+                self.table.find(&argv).is_some_and(|it| is_early(it, &argv))
+            }),
+            None => is_early(entry, argv),
+        };
+        // A write whose arguments are in the log must follow them.
+        if !waits
+            || self.large_writes.executing().is_some()
+            || mono_ms >= *c.waits_since_ms.get_or_insert(mono_ms) + WAIT_MS
+        {
+            return false;
+        }
+        self.deriving.retry_at_ms.get_or_insert(mono_ms + RETRY_MS);
+        self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
+        true
+    }
+
+    /// Lets derived state catch up for a moment.
+    pub(super) fn derive_turn(&mut self) {
+        // A load would only add to what it has to read.
+        let is_awaited = self.deriving.retry_at_ms.is_some();
+        let may_work = self.engine.derives() && (is_awaited || !self.is_loading());
+        let now_ms = self.now.unix_ms();
+        let mut has_more = may_work && self.engine.derive_step(now_ms);
+        if has_more {
+            let until_us = self.host.thread_cpu_us() + TURN_US;
+            for _ in 1..STEPS_A_TURN {
+                has_more = self.engine.derive_step(now_ms);
+                if !has_more || self.host.thread_cpu_us() >= until_us {
+                    break;
+                }
+            }
+        }
+        self.deriving.has_more = has_more;
+        let is_due = |at_ms: &mut u64| !has_more || *at_ms <= self.now.mono_ms();
+        if self.deriving.retry_at_ms.take_if(is_due).is_some() {
+            self.retry_parked_later();
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Second names of indexes.
+
+use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine};
+
+use crate::definitions::{self, Definitions, Name};
+use crate::rows::{GROW, SHRINK, row};
+
+/// What happens if the alias is, or is not, there already.
+#[derive(Clone, Copy, PartialEq)]
+enum Conflict {
+    Fail,
+    Ignore,
+    Replace,
+}
+
+fn add(engine: &mut Engine, call: &mut Call<'_>, conflict: Conflict) -> CmdResult {
+    let (alias, index) = (Name::alias(call.arg(1)), call.arg(2));
+    let definitions = Definitions::of(engine, call.db);
+    if !definitions.has(&Name::index(index)) {
+        return Err(CmdError::Static(
+            "Unknown index name (or name is an alias itself)",
+        ));
+    }
+    match conflict {
+        Conflict::Fail if definitions.has(&alias) => {
+            return Err(CmdError::Static("Alias already exists"));
+        }
+        Conflict::Ignore if definitions.has(&alias) => {}
+        _ => definitions::define(engine, call, &alias, index),
+    }
+    call.reply_ok();
+    DONE
+}
+
+fn delete(engine: &mut Engine, call: &mut Call<'_>, conflict: Conflict) -> CmdResult {
+    let alias = Name::alias(call.arg(1));
+    if Definitions::of(engine, call.db).has(&alias) {
+        definitions::remove(engine, call, &alias);
+    } else if conflict == Conflict::Fail {
+        return Err(CmdError::Static("Alias does not exist"));
+    }
+    call.reply_ok();
+    DONE
+}
+
+pub(crate) const COMMANDS: &[Command] = &[
+    row(
+        ("ft.aliasadd", 3),
+        GROW,
+        "alias index",
+        ("O(1)", "Gives an index a second name."),
+        |engine, call| add(engine, call, Conflict::Fail),
+    ),
+    row(
+        ("ft._aliasaddifnx", 3),
+        GROW,
+        "alias index",
+        ("O(1)", "Adds an alias unless it exists."),
+        |engine, call| add(engine, call, Conflict::Ignore),
+    ),
+    row(
+        ("ft.aliasupdate", 3),
+        GROW,
+        "alias index",
+        ("O(1)", "Adds an alias, or points it to another index."),
+        |engine, call| add(engine, call, Conflict::Replace),
+    ),
+    row(
+        ("ft.aliasdel", 2),
+        SHRINK,
+        "alias",
+        ("O(1)", "Removes an alias."),
+        |engine, call| delete(engine, call, Conflict::Fail),
+    ),
+    row(
+        ("ft._aliasdelifx", 2),
+        SHRINK,
+        "alias",
+        ("O(1)", "Removes an alias if it exists."),
+        |engine, call| delete(engine, call, Conflict::Ignore),
+    ),
+];

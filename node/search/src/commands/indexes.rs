@@ -1,0 +1,283 @@
+//! Creating, changing and dropping indexes.
+//!
+//! Commands such as `FT._CREATEIFNX` are what a Redis primary sends to its replicas.
+
+use holdfast_engine::catalog::{Kind, Scoped};
+use holdfast_engine::{Acl, Call, CmdError, CmdResult, Command, DONE, Engine, Mode};
+use holdfast_index::{DocId, Schema};
+
+use super::{UNKNOWN, UNKNOWN_CAPITAL, named_index};
+use crate::definitions::{self, Definitions, Name, body_of, index_in, schema_in};
+use crate::reader::Reader;
+use crate::rows::{CREATE, DROP, GROW, SHRINK, row};
+use crate::state::State;
+use crate::view::{SEVERAL_SHARDS, live, with_index};
+
+/// In one database. Each write of a key looks at the prefixes of all.
+const INDEXES_MAX: usize = 1000;
+/// A new index is filled for so long at once. That completes it in a small database.
+const FIRST_STEP_US: usize = 500;
+
+fn ok(call: &mut Call<'_>) -> CmdResult {
+    call.reply_ok();
+    DONE
+}
+
+fn refused(error: holdfast_index::Error) -> CmdError {
+    CmdError::text(error.0)
+}
+
+/// Puts a schema into the catalog.
+fn store(engine: &mut Engine, call: &mut Call<'_>, name: &[u8], schema: &Schema) -> CmdResult {
+    Reader::new(schema).map_err(CmdError::text)?;
+    definitions::define(engine, call, &Name::index(name), &body_of(schema));
+    ok(call)
+}
+
+/// Starts to fill an index that has just been defined.
+fn start(engine: &mut Engine, db: u16, name: &[u8], now_ms: u64) {
+    State::with(engine, |state, engine| {
+        if let Some(live) = state.indexes.get(db, name) {
+            if live.index.schema().skip_initial_scan {
+                live.skip_backfill();
+            }
+            live.advance(engine, now_ms, &mut { FIRST_STEP_US });
+        }
+    });
+}
+
+fn create(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let (name, is_client) = (call.arg(1), call.mode != Mode::Apply);
+    let definitions = Definitions::of(engine, call.db);
+    if is_client && engine.finding.is_partial {
+        return Err(SEVERAL_SHARDS);
+    }
+    if definitions.has(&Name::index(name)) {
+        return Err(CmdError::Static("Index already exists"));
+    }
+    let schema = Schema::parse(&call.argv[2..]).map_err(refused)?;
+    if is_client && schema.temporary.is_some() {
+        return Err(CmdError::Static("ERR TEMPORARY is not supported"));
+    }
+    if is_client && definitions.list(&Name::indexes()).count() >= INDEXES_MAX {
+        let text = format!("ERR A database can have at most {INDEXES_MAX} indexes");
+        return Err(CmdError::text(text));
+    }
+    store(engine, call, name, &schema)?;
+    start(engine, call.db, name, call.now_ms);
+    DONE
+}
+
+fn create_if_absent(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    match Definitions::of(engine, call.db).has(&Name::index(call.arg(1))) {
+        true => ok(call),
+        false => create(engine, call),
+    }
+}
+
+fn alter_with(engine: &mut Engine, call: &mut Call<'_>, if_absent: bool) -> CmdResult {
+    let name = named_index(engine, call).ok_or(UNKNOWN)?;
+    // The new fields are filled in any case.
+    let at = 2 + usize::from(call.arg_is(2, "SKIPINITIALSCAN"));
+    if !call.arg_is(at, "SCHEMA") {
+        return Err(CmdError::Static("ALTER must be followed by SCHEMA"));
+    }
+    if !call.arg_is(at + 1, "ADD") {
+        return Err(CmdError::Static("Unknown action passed to ALTER SCHEMA"));
+    }
+    let args = call.argv.get(at + 2..).filter(|args| !args.is_empty());
+    let args = args.ok_or(CmdError::Static("No fields provided"))?;
+    let mut schema = State::with(engine, |state, _| {
+        live(&mut state.indexes, call.db, &name).map(|it| it.index.schema().clone())
+    })?;
+    if if_absent && schema.fields.iter().any(|field| field.path == args[0]) {
+        return ok(call);
+    }
+    let added = schema.parse_fields(args).map_err(refused)?;
+    schema.fields.extend(added);
+    store(engine, call, &name, &schema)
+}
+
+/// Removes an index with its aliases and synonyms.
+fn remove(engine: &mut Engine, call: &mut Call<'_>, name: &[u8]) {
+    let definitions = Definitions::of(engine, call.db);
+    let (aliases, synonyms) = (Name::aliases(), Name::synonyms(name));
+    let own = definitions.list(&aliases).filter(|it| it.1 == name);
+    let mut names: Vec<Name> = own.map(|(alias, _)| aliases.with(alias)).collect();
+    names.extend(definitions.list(&synonyms).map(|it| synonyms.with(it.0)));
+    names.push(Name::index(name));
+    for name in &names {
+        definitions::remove(engine, call, name);
+    }
+    // Its cursors go now, before another index can take the name.
+    State::with(engine, |_, _| {});
+}
+
+fn drop_with(engine: &mut Engine, call: &mut Call<'_>, with_documents: bool) -> CmdResult {
+    let name = named_index(engine, call).ok_or(UNKNOWN_CAPITAL)?;
+    let mut keys: Vec<Vec<u8>> = Vec::new();
+    if with_documents {
+        keys = with_index(engine, call, &name, |view, _| {
+            view.require_all_keys()?;
+            let docs = view.index.docs(DocId(0));
+            Ok(docs.map(|doc| view.index.key(doc).to_vec()).collect())
+        })?;
+        // Each node numbers documents in its own way.
+        keys.sort_unstable();
+    }
+    remove(engine, call, &name);
+    for key in &keys {
+        if engine.delete(call, key) {
+            call.rewrite(&[b"UNLINK", key]);
+            call.notify_del(key);
+            call.modified(key, 1);
+        }
+    }
+    ok(call)
+}
+
+fn drop_index(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    match call.argv.len() {
+        2 => drop_with(engine, call, false),
+        3 if call.arg_is(2, "DD") => drop_with(engine, call, true),
+        3 if call.arg(2).is_empty() || call.arg_is(2, "_FORCEKEEPDOCS") => {
+            drop_with(engine, call, false)
+        }
+        3 => Err(CmdError::SYNTAX),
+        _ => Err(CmdError::wrong_arity("ft.dropindex")),
+    }
+}
+
+/// The older command deletes documents by default. Clients send an empty word for "no option".
+fn drop_old(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    match call.argv.len() {
+        2 | 3 if call.arg(2).is_empty() => drop_with(engine, call, true),
+        3 if call.arg_is(2, "KEEPDOCS") || call.arg_is(2, "_FORCEKEEPDOCS") => {
+            drop_with(engine, call, false)
+        }
+        3 => Err(CmdError::SYNTAX),
+        _ => Err(CmdError::wrong_arity("ft.drop")),
+    }
+}
+
+fn if_present(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    run: holdfast_engine::CommandFn,
+) -> CmdResult {
+    match named_index(engine, call) {
+        Some(_) => run(engine, call),
+        None => ok(call),
+    }
+}
+
+/// The effect of all commands that change definitions. `holdfast restore` sends it, too.
+fn define(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let mut effect = call.argv.to_vec();
+    if effect.len() == 3 && call.arg_is(1, "LOAD") {
+        let name = Kind::Search.name_of(effect[2]).ok_or(CmdError::SYNTAX)?;
+        if engine.catalog.of(Kind::Search).has(&name) {
+            return Err(CmdError::Static("ERR The definition already exists"));
+        }
+        effect.insert(2, b"REPLACE");
+    }
+    // The command may have been renamed.
+    effect[0] = Kind::Search.flush()[0];
+    let text = effect.get(3).and_then(|text| Scoped::parse(text));
+    let new_index = text.and_then(|text| {
+        let name = index_in(&text)?;
+        let is_new = !Definitions::of(engine, text.db).has(&Name::index(name));
+        (is_new && schema_in(text.body)?.skip_initial_scan).then_some((text.db, name))
+    });
+    if !definitions::apply(engine, call, &effect) {
+        return Err(CmdError::SYNTAX);
+    }
+    // Other indexes are started by the next step, so that replaying a log builds none.
+    if let Some((db, name)) = new_index {
+        start(engine, db, name, call.now_ms);
+    }
+    ok(call)
+}
+
+const CREATE_ARGS: &str = "index [ON=(HASH | JSON)<data-type>] [PREFIX={numprefixes:int prefix...}<prefixes>] \
+     [FILTER=expression] [LANGUAGE=default-language] [LANGUAGE_FIELD=language-field] [SCORE=default-score:double] \
+     [SCORE_FIELD=score-field] [PAYLOAD_FIELD=payload-field] [MAXTEXTFIELDS] [NOOFFSETS] [NOHL] [NOFIELDS] [NOFREQS] \
+     [STOPWORDS={numstopwords:int stopword...}<stopwords>] [SKIPINITIALSCAN] \
+     SCHEMA={field [AS=alias] (TEXT | TAG | NUMERIC | GEO | VECTOR={(FLAT | HNSW)<algorithm> numoptions:int option...}<vector>)<field-type> \
+     [SORTABLE] [NOINDEX]}<fields>...";
+const ALTER_ARGS: &str = "index [SKIPINITIALSCAN] SCHEMA ADD field (TEXT | TAG | NUMERIC | GEO | VECTOR)<field-type> [option...]";
+const PER_DOCUMENT: &str = "O(N) in the number of deleted documents";
+
+pub(crate) const COMMANDS: &[Command] = &[
+    row(
+        ("ft.create", -5),
+        CREATE,
+        CREATE_ARGS,
+        ("O(1)", "Creates an index, and fills it in the background."),
+        create,
+    ),
+    row(
+        ("ft._createifnx", -5),
+        CREATE,
+        CREATE_ARGS,
+        ("O(1)", "Creates an index unless it exists."),
+        create_if_absent,
+    ),
+    row(
+        ("ft.alter", -5),
+        GROW,
+        ALTER_ARGS,
+        ("O(1)", "Adds fields to an index."),
+        |engine, call| alter_with(engine, call, false),
+    ),
+    row(
+        ("ft._alterifnx", -5),
+        GROW,
+        ALTER_ARGS,
+        ("O(1)", "Adds fields to an index unless it has the first."),
+        |engine, call| alter_with(engine, call, true),
+    ),
+    row(
+        ("ft.dropindex", -2),
+        DROP,
+        "index [DD]",
+        (PER_DOCUMENT, "Drops an index, and with DD its documents."),
+        drop_index,
+    ),
+    row(
+        ("ft._dropindexifx", -2),
+        DROP,
+        "index [DD]",
+        (PER_DOCUMENT, "Drops an index if it exists."),
+        |engine, call| if_present(engine, call, drop_index),
+    ),
+    row(
+        ("ft.drop", -2),
+        DROP,
+        "index [KEEPDOCS]",
+        (PER_DOCUMENT, "Drops an index and its documents."),
+        drop_old,
+    ),
+    row(
+        ("ft._dropifx", -2),
+        DROP,
+        "index [KEEPDOCS]",
+        (
+            PER_DOCUMENT,
+            "Drops an index that exists, and its documents.",
+        ),
+        |engine, call| if_present(engine, call, drop_old),
+    ),
+    {
+        let mut command = row(
+            ("ft._define", -2),
+            SHRINK,
+            "(LOAD={[REPLACE] definition}<load> | DELETE=name | FLUSH)<change>",
+            ("O(1)", "Changes definitions as logs and replicas get them."),
+            define,
+        );
+        command.spec.categories = Acl::ADMIN.and(Acl::DANGEROUS);
+        command.spec.syscmd = true;
+        command
+    },
+];

@@ -1,0 +1,296 @@
+//! `FT.INFO` and `FT._LIST`.
+
+use holdfast_engine::{Call, CmdResult, Command, DONE, Engine};
+use holdfast_index::{Algorithm, Field, Kind, Language, Schema, Source};
+use holdfast_resp::{Proto, write};
+
+use super::{UNKNOWN, named_index};
+use crate::definitions::{Definitions, Name};
+use crate::live::{Failures, Live};
+use crate::rows::{QUERY, READ, row};
+use crate::state::State;
+use crate::view::live;
+
+/// A part of a reply.
+enum Part<'a> {
+    Text(&'a [u8]),
+    Count(u64),
+    Real(f64),
+    List(Vec<Part<'a>>),
+    Map(Pairs<'a>),
+    /// A map with flags. In RESP2 they follow the pairs, in RESP3 they are a list under `flags`.
+    Flagged(Pairs<'a>, Vec<Part<'a>>),
+}
+
+type Pairs<'a> = Vec<(&'static str, Part<'a>)>;
+
+use Part::{Count, Flagged, List, Map, Real, Text};
+
+fn word(text: &str) -> Part<'_> {
+    Text(text.as_bytes())
+}
+
+fn texts(all: &[Vec<u8>]) -> Part<'_> {
+    List(all.iter().map(|it| Text(it)).collect())
+}
+
+/// The words of the flags that are set.
+fn flags(all: &[(bool, &'static str)]) -> Vec<Part<'static>> {
+    all.iter().filter(|it| it.0).map(|it| word(it.1)).collect()
+}
+
+impl Part<'_> {
+    fn write(&self, out: &mut Vec<u8>, proto: Proto) {
+        let write_pairs = |out: &mut Vec<u8>, pairs: &Pairs<'_>| {
+            for (name, value) in pairs {
+                write::simple(out, name);
+                value.write(out, proto);
+            }
+        };
+        match self {
+            Text(text) => write::bulk(out, text),
+            Count(count) => write::int(out, *count as i64),
+            Real(value) => write::double(out, proto, *value),
+            List(items) => {
+                write::array(out, items.len());
+                items.iter().for_each(|item| item.write(out, proto));
+            }
+            Map(pairs) => {
+                write::map(out, proto, pairs.len());
+                write_pairs(out, pairs);
+            }
+            Flagged(pairs, flags) => {
+                if proto == Proto::Resp3 {
+                    write::map(out, proto, pairs.len() + 1);
+                    write_pairs(out, pairs);
+                    write::simple(out, "flags");
+                    write::array(out, flags.len());
+                } else {
+                    write::array(out, 2 * pairs.len() + flags.len());
+                    write_pairs(out, pairs);
+                }
+                flags.iter().for_each(|flag| flag.write(out, proto));
+            }
+        }
+    }
+}
+
+fn options(schema: &Schema) -> Part<'_> {
+    List(flags(&[
+        (schema.no_freqs, "NOFREQS"),
+        (schema.no_fields, "NOFIELDS"),
+        (schema.no_offsets, "NOOFFSETS"),
+        (schema.no_highlight, "NOHL"),
+        (schema.max_text_fields, "MAXTEXTFIELDS"),
+    ]))
+}
+
+fn definition<'a>(schema: &'a Schema) -> Part<'a> {
+    let key_type = match schema.on {
+        Source::Hash => "HASH",
+        Source::Json => "JSON",
+    };
+    let given = |text: &'a Option<Vec<u8>>| text.as_deref().map(Text);
+    let language = Some(schema.language).filter(|it| *it != Language::default());
+    let all = [
+        ("key_type", Some(word(key_type))),
+        ("prefixes", Some(texts(&schema.prefixes))),
+        ("filter", given(&schema.filter)),
+        ("default_language", language.map(|it| word(it.name()))),
+        ("language_field", given(&schema.language_field)),
+        ("default_score", Some(Real(schema.score))),
+        ("score_field", given(&schema.score_field)),
+        ("payload_field", given(&schema.payload_field)),
+    ];
+    let all = all.into_iter();
+    Map(all.filter_map(|(name, it)| Some((name, it?))).collect())
+}
+
+fn names(field: &Field) -> Pairs<'_> {
+    vec![
+        ("identifier", Text(&field.path)),
+        ("attribute", Text(&field.name)),
+    ]
+}
+
+fn attribute(field: &Field) -> Part<'_> {
+    let mut pairs = names(field);
+    pairs.push(("type", word(field.kind.name())));
+    let (mut keeps_case, mut skips_stems) = (false, false);
+    match &field.kind {
+        Kind::Text { weight, no_stem } => {
+            pairs.push(("WEIGHT", Real(*weight)));
+            skips_stems = *no_stem;
+        }
+        Kind::Tag {
+            separator,
+            case_sensitive,
+        } => {
+            pairs.push(("SEPARATOR", Text(separator.as_slice())));
+            keeps_case = *case_sensitive;
+        }
+        Kind::Vector(options) => {
+            pairs.extend([
+                ("algorithm", word(options.algorithm.name())),
+                ("data_type", word(options.element.name())),
+                ("dim", Count(options.dims as u64)),
+                ("distance_metric", word(options.metric_name())),
+            ]);
+            if options.algorithm == Algorithm::Hnsw {
+                pairs.push(("M", Count(options.links as u64)));
+                pairs.push(("ef_construction", Count(options.ef_construction as u64)));
+            }
+        }
+        Kind::Numeric | Kind::Geo => {}
+    }
+    let flags = flags(&[
+        (keeps_case, "CASESENSITIVE"),
+        (field.sortable, "SORTABLE"),
+        (field.unnormalized, "UNF"),
+        (skips_stems, "NOSTEM"),
+        (field.no_index, "NOINDEX"),
+        (field.suffix_trie, "WITHSUFFIXTRIE"),
+        (field.index_empty, "INDEXEMPTY"),
+        (field.index_missing, "INDEXMISSING"),
+    ]);
+    Flagged(pairs, flags)
+}
+
+fn sizes(live: &Live) -> Pairs<'_> {
+    let stats = live.index.stats();
+    let megabytes = |bytes: usize| Real(bytes as f64 / f64::from(1 << 20));
+    let average = |sum: usize, count: usize| Real(sum as f64 / count.max(1) as f64);
+    let (records, positions) = (stats.records, stats.positions);
+    vec![
+        ("num_docs", Count(stats.docs as u64)),
+        ("max_doc_id", Count(stats.puts)),
+        ("num_terms", Count(stats.terms as u64)),
+        ("num_records", Count(records as u64)),
+        ("inverted_sz_mb", megabytes(stats.inverted_size)),
+        ("vector_index_sz_mb", megabytes(stats.vector_size)),
+        ("offset_vectors_sz_mb", megabytes(stats.positions_size)),
+        ("doc_table_size_mb", megabytes(stats.doc_table_size)),
+        ("sortable_values_size_mb", megabytes(stats.sortable_size)),
+        ("key_table_size_mb", megabytes(stats.key_table_size)),
+        ("total_index_memory_sz_mb", megabytes(live.index.memory())),
+        ("records_per_doc_avg", average(records, stats.docs)),
+        (
+            "bytes_per_record_avg",
+            average(stats.inverted_size, records),
+        ),
+        ("offsets_per_term_avg", average(positions, records)),
+        (
+            "offset_bits_per_record_avg",
+            average(8 * stats.positions_size, positions),
+        ),
+    ]
+}
+
+fn errors<'a>(failures: &'a Failures, engine: &Engine) -> (&'static str, Part<'a>) {
+    let last = failures.last.as_ref().filter(|it| engine.may_show(&it.1));
+    let (message, key) = last.map_or(("N/A", &b"N/A"[..]), |it| (&it.0, &it.1));
+    let pairs = vec![
+        ("indexing failures", Count(failures.count)),
+        ("last indexing error", word(message)),
+        ("last indexing error key", Text(key)),
+    ];
+    ("Index Errors", Map(pairs))
+}
+
+fn field_errors<'a>(live: &'a Live, engine: &Engine) -> Part<'a> {
+    let fields = live.index.schema().fields.iter().zip(&live.field_failures);
+    let each = fields.map(|(field, failures)| {
+        let mut pairs = names(field);
+        pairs.push(errors(failures, engine));
+        Map(pairs)
+    });
+    List(each.collect())
+}
+
+fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let name = named_index(engine, call).ok_or(UNKNOWN)?;
+    let (db, now_ms) = (call.db, call.now_ms);
+    State::with(engine, |state, engine| {
+        let live = live(&mut state.indexes, db, &name)?;
+        // Clients poll this while an index is built, so then it does a single step's work.
+        let mut budget_us = if live.is_behind(now_ms) {
+            500
+        } else {
+            usize::MAX
+        };
+        live.advance(engine, now_ms, &mut budget_us);
+        live.uses += 1;
+        let (schema, progress) = (live.index.schema(), live.progress(engine, now_ms));
+        let cursors = vec![
+            ("global_total", Count(state.cursors.len() as u64)),
+            ("index_total", Count(state.cursors.count(db, &name) as u64)),
+        ];
+        let mut pairs = vec![
+            ("index_name", Text(&name)),
+            ("index_options", options(schema)),
+            ("index_definition", definition(schema)),
+            (
+                "attributes",
+                List(schema.fields.iter().map(attribute).collect()),
+            ),
+        ];
+        pairs.extend(sizes(live));
+        let is_building = progress < 1.0;
+        pairs.extend([
+            ("hash_indexing_failures", Count(live.failures.count)),
+            ("indexing", Count(is_building.into())),
+            ("percent_indexed", Real(progress)),
+            ("number_of_uses", Count(live.uses)),
+            ("cursor_stats", Map(cursors)),
+        ]);
+        pairs.extend(
+            schema
+                .stopwords
+                .iter()
+                .map(|it| ("stopwords_list", texts(it))),
+        );
+        pairs.push(errors(&live.failures, engine));
+        pairs.push(("field statistics", field_errors(live, engine)));
+        // The same progress in the words of valkey-search.
+        let state = if is_building {
+            "backfill_in_progress"
+        } else {
+            "ready"
+        };
+        pairs.extend([
+            (
+                "backfill_in_progress",
+                word(if is_building { "1" } else { "0" }),
+            ),
+            ("backfill_complete_percent", Real(progress)),
+            ("state", word(state)),
+        ]);
+        Map(pairs).write(call.reply, call.proto);
+        DONE
+    })
+}
+
+fn list(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let indexes = Definitions::of(engine, call.db).list(&Name::indexes());
+    let names: Vec<&[u8]> = indexes.map(|(name, _)| name).collect();
+    call.reply_set(names.len());
+    names.iter().for_each(|name| call.reply_bulk(name));
+    DONE
+}
+
+pub(crate) const COMMANDS: &[Command] = &[
+    row(
+        ("ft.info", -2),
+        QUERY,
+        "index",
+        ("O(1)", "Describes an index, and says how complete it is."),
+        info,
+    ),
+    row(
+        ("ft._list", 1),
+        READ,
+        "",
+        ("O(N)", "Lists the indexes of the database."),
+        list,
+    ),
+];

@@ -1,0 +1,31 @@
+//! The commands that manage indexes and other definitions.
+
+pub(crate) mod aliases;
+pub(crate) mod indexes;
+pub(crate) mod info;
+pub(crate) mod words;
+
+use holdfast_engine::{Call, CmdError, CommandSpec, Engine, Flags};
+
+use crate::definitions::Definitions;
+use crate::rows::CATEGORY;
+
+/// Clients know both spellings.
+const UNKNOWN: CmdError = CmdError::Static("Unknown index name");
+const UNKNOWN_CAPITAL: CmdError = CmdError::Static("Unknown Index name");
+
+/// The index that the first argument names, directly or by an alias.
+fn named_index(engine: &Engine, call: &Call<'_>) -> Option<Vec<u8>> {
+    Definitions::of(engine, call.db).resolve(call.arg(1))
+}
+
+/// Whether a command needs all documents of the index in its first argument.
+pub(crate) fn needs_documents(spec: &CommandSpec, argv: &[&[u8]]) -> bool {
+    match spec.name {
+        _ if spec.module_category != Some(CATEGORY) => false,
+        "ft.info" | "ft.cursor" => false,
+        "ft.drop" | "ft._dropifx" => argv.get(2).is_none_or(|word| word.is_empty()),
+        "ft.dropindex" | "ft._dropindexifx" => argv.len() > 2,
+        _ => spec.flags.has(Flags::READONLY),
+    }
+}

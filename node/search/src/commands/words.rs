@@ -1,0 +1,145 @@
+//! Synonyms, dictionaries, and the tags of an index.
+
+use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine};
+use holdfast_index::Kind;
+
+use super::{UNKNOWN, UNKNOWN_CAPITAL, named_index};
+use crate::definitions::{self, Definitions, Name};
+use crate::rows::{GROW, QUERY, READ, SHRINK, row};
+use crate::state::State;
+use crate::view::{live, with_index};
+
+/// Adds definitions without a body. Returns how many are new.
+fn add_all(engine: &mut Engine, call: &mut Call<'_>, names: impl Iterator<Item = Name>) -> usize {
+    let mut added = 0;
+    for name in names {
+        if !Definitions::of(engine, call.db).has(&name) {
+            definitions::define(engine, call, &name, b"");
+            added += 1;
+        }
+    }
+    added
+}
+
+fn reply_words(call: &mut Call<'_>, words: &[&[u8]]) -> CmdResult {
+    call.reply_set(words.len());
+    words.iter().for_each(|word| call.reply_bulk(word));
+    DONE
+}
+
+fn synupdate(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let index = named_index(engine, call).ok_or(UNKNOWN)?;
+    // Queries expand synonyms, so they apply to old documents without a scan.
+    let first = 3 + usize::from(call.arg_is(3, "SKIPINITIALSCAN"));
+    let (group, words) = (call.arg(2), call.argv[first..].iter());
+    let names = words.map(|word| Name::synonym(&index, group, word));
+    add_all(engine, call, names);
+    call.reply_ok();
+    DONE
+}
+
+fn syndump(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let name = named_index(engine, call).ok_or(UNKNOWN)?;
+    State::with(engine, |state, _| {
+        let index = &live(&mut state.indexes, call.db, &name)?.index;
+        // Sorted, because nodes add them in different orders.
+        let mut all: Vec<_> = index.synonyms().collect();
+        all.sort_unstable();
+        call.reply_map(all.len());
+        for (word, groups) in all {
+            let mut groups: Vec<_> = groups.iter().collect();
+            groups.sort_unstable();
+            call.reply_bulk(word);
+            call.reply_array(groups.len());
+            groups.iter().for_each(|group| call.reply_bulk(group));
+        }
+        DONE
+    })
+}
+
+fn dictadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let (dictionary, words) = (call.arg(1), call.argv[2..].iter());
+    let added = add_all(engine, call, words.map(|it| Name::word(dictionary, it)));
+    call.reply_len(added);
+    DONE
+}
+
+fn dictdel(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let mut removed = 0;
+    for word in &call.argv[2..] {
+        let name = Name::word(call.arg(1), word);
+        if Definitions::of(engine, call.db).has(&name) {
+            definitions::remove(engine, call, &name);
+            removed += 1;
+        }
+    }
+    call.reply_len(removed);
+    DONE
+}
+
+fn dictdump(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let words = Definitions::of(engine, call.db).list(&Name::words(call.arg(1)));
+    reply_words(call, &words.map(|(word, _)| word).collect::<Vec<_>>())
+}
+
+fn tagvals(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let name = named_index(engine, call).ok_or(UNKNOWN_CAPITAL)?;
+    with_index(engine, call, &name, |view, call| {
+        let schema = view.index.schema();
+        let field = schema.field(call.arg(2));
+        let field = field.ok_or(CmdError::Static("No such field"))?;
+        if !matches!(schema.fields[field].kind, Kind::Tag { .. }) {
+            return Err(CmdError::Static("Not a tag field"));
+        }
+        view.require_all_keys()?;
+        reply_words(call, &view.index.tag_values(field).collect::<Vec<_>>())
+    })
+}
+
+pub(crate) const COMMANDS: &[Command] = &[
+    row(
+        ("ft.synupdate", -4),
+        GROW,
+        "index synonym-group [SKIPINITIALSCAN] term...",
+        (
+            "O(N) in the number of synonyms",
+            "Adds words to a group of synonyms.",
+        ),
+        synupdate,
+    ),
+    row(
+        ("ft.syndump", 2),
+        READ,
+        "index",
+        ("O(N)", "Lists words that have synonyms, with their groups."),
+        syndump,
+    ),
+    row(
+        ("ft.dictadd", -3),
+        GROW,
+        "dictionary term...",
+        ("O(log N) for each word", "Adds words to a dictionary."),
+        dictadd,
+    ),
+    row(
+        ("ft.dictdel", -3),
+        SHRINK,
+        "dictionary term...",
+        ("O(log N) for each word", "Removes words from a dictionary."),
+        dictdel,
+    ),
+    row(
+        ("ft.dictdump", 2),
+        READ,
+        "dictionary",
+        ("O(N)", "Lists the words of a dictionary."),
+        dictdump,
+    ),
+    row(
+        ("ft.tagvals", 3),
+        QUERY,
+        "index field",
+        ("O(N)", "Lists the tags in a field of an index."),
+        tagvals,
+    ),
+];

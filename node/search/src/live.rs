@@ -1,0 +1,273 @@
+//! One index as it follows the keyspace: what it has yet to read, and the work of reading it.
+//!
+//! Work is counted in estimated microseconds, because the engine has no clock.
+
+use holdfast_engine::Engine;
+use holdfast_engine::derived::WalkCursor;
+use holdfast_index::{Algorithm, Document, Index, Kind, Rejected, Schema, Value};
+
+use crate::backlog::{Expiring, Key, Pending};
+use crate::reader::Reader;
+use crate::source::Source;
+
+/// With more changed keys, writes index at once. So this limits what a query has to read first.
+const PENDING_MAX: usize = 1024;
+/// The same for an index with a graph of vectors.
+const PENDING_GRAPH_MAX: usize = 64;
+const PENDING_BYTES_MAX: usize = 16 << 20;
+/// Keys that are loaded or expire can exceed those limits. Beyond these, the index is built anew.
+const OVERFLOW_KEYS: usize = 1 << 20;
+const OVERFLOW_BYTES: usize = 256 << 20;
+
+const KEY_US: usize = 2;
+const VALUE_BYTES_PER_US: usize = 16;
+const GRAPH_US: usize = 300;
+const WALKED_KEYS_PER_US: usize = 8;
+
+/// Documents that could not be indexed.
+#[derive(Clone, Default)]
+pub(crate) struct Failures {
+    pub count: u64,
+    /// The reason and the key.
+    pub last: Option<(String, Key)>,
+}
+
+impl Failures {
+    fn add(&mut self, message: &str, key: &Key) {
+        self.count += 1;
+        self.last = Some((message.into(), key.clone()));
+    }
+}
+
+/// A walk through the keys that were there before the index.
+#[derive(Default)]
+struct Backfill {
+    /// `None` when all are pending or read.
+    next: Option<WalkCursor>,
+    walked: usize,
+}
+
+/// See the module's description.
+pub(crate) struct Live {
+    db: u16,
+    pub index: Index,
+    reader: Reader,
+    pending: Pending,
+    pending_max: usize,
+    /// Keys that have become pending since the last command or step.
+    added: usize,
+    expiring: Expiring,
+    backfill: Option<Backfill>,
+    /// Changes were not noted: nothing in the index can be trusted.
+    is_lost: bool,
+    pub failures: Failures,
+    pub field_failures: Vec<Failures>,
+    /// Commands that have used it.
+    pub uses: u64,
+}
+
+fn has_graph(kind: &Kind) -> bool {
+    matches!(kind, Kind::Vector(options) if options.algorithm == Algorithm::Hnsw)
+}
+
+fn work_of(kind: &Kind, value: &Value<'_>) -> usize {
+    let (count, bytes) = match value {
+        Value::Missing => (0, 0),
+        Value::Bytes(bytes) => (1, bytes.len()),
+        Value::Strings(all) => (all.len(), all.iter().map(|it| it.len()).sum()),
+        Value::Numbers(all) => (all.len(), 0),
+        Value::Vectors(all) => (all.len(), all.iter().map(Vec::len).sum()),
+    };
+    match kind {
+        _ if has_graph(kind) => count * GRAPH_US,
+        Kind::Vector(_) => count + bytes / 1024,
+        _ => count + bytes / VALUE_BYTES_PER_US,
+    }
+}
+
+impl Live {
+    /// `None` if the schema has a malformed path or filter.
+    pub fn new(db: u16, schema: Schema, seed: u64) -> Option<Live> {
+        let mut live = Live {
+            db,
+            reader: Reader::new(&schema).ok()?,
+            index: Index::new(schema, seed),
+            pending: Pending::default(),
+            pending_max: 0,
+            added: 0,
+            expiring: Expiring::default(),
+            backfill: None,
+            is_lost: false,
+            failures: Failures::default(),
+            field_failures: Vec::new(),
+            uses: 0,
+        };
+        live.begin_backfill();
+        Some(live)
+    }
+
+    fn begin_backfill(&mut self) {
+        let fields = &self.index.schema().fields;
+        self.pending_max = match fields.iter().any(|field| has_graph(&field.kind)) {
+            true => PENDING_GRAPH_MAX,
+            false => PENDING_MAX,
+        };
+        self.field_failures
+            .resize(fields.len(), Failures::default());
+        let next = Some(WalkCursor::default());
+        self.backfill = Some(Backfill { next, walked: 0 });
+    }
+
+    /// Leaves out the keys that exist now.
+    pub fn skip_backfill(&mut self) {
+        self.backfill = None;
+    }
+
+    /// Changes to a schema that only has more fields. Returns false if it differs otherwise.
+    pub fn extend(&mut self, schema: &Schema) -> bool {
+        let mut before = schema.clone();
+        let known = self.index.schema().fields.len();
+        let added = before.fields.split_off(known.min(schema.fields.len()));
+        let Some(reader) = (before == *self.index.schema())
+            .then(|| Reader::new(schema).ok())
+            .flatten()
+        else {
+            return false;
+        };
+        self.reader = reader;
+        self.index.add_fields(added);
+        self.begin_backfill();
+        true
+    }
+
+    /// Whether it holds nothing, and will walk through all keys anyway.
+    fn is_fresh(&self) -> bool {
+        let start = Some(WalkCursor::default());
+        self.backfill.as_ref().is_some_and(|it| it.next == start) && self.index.is_empty()
+    }
+
+    pub fn on_key(&mut self, key: &[u8]) {
+        if self.is_lost || !self.index.schema().covers(key) || self.is_fresh() {
+            return;
+        }
+        self.added += usize::from(self.pending.push(key));
+        self.is_lost = self.pending.len() > OVERFLOW_KEYS || self.pending.bytes() > OVERFLOW_BYTES;
+    }
+
+    /// Any key may have changed.
+    pub fn lose(&mut self) {
+        self.is_lost = true;
+    }
+
+    /// Whether it must be replaced by a new one.
+    pub fn is_lost(&self) -> bool {
+        self.is_lost
+    }
+
+    fn is_full(&self) -> bool {
+        self.pending.len() > self.pending_max || self.pending.bytes() > PENDING_BYTES_MAX
+    }
+
+    /// Whether more is left to read than a query reads without asking.
+    pub fn is_behind(&self, now_ms: u64) -> bool {
+        self.backfill.is_some() || self.is_full() || self.due(now_ms).count() > self.pending_max
+    }
+
+    /// Some of the hashes whose documents have a field that has expired: all, unless it is behind.
+    pub fn due(&self, now_ms: u64) -> impl Iterator<Item = &Key> {
+        self.expiring.due(now_ms).take(self.pending_max + 1)
+    }
+
+    /// About which part of the keys it has read, from 0 to 1. Only a complete index has 1.
+    pub fn progress(&self, engine: &Engine, now_ms: u64) -> f64 {
+        if !self.is_behind(now_ms) {
+            return 1.0;
+        }
+        let all = engine.dbsize(self.db).max(1);
+        let walked = self.backfill.as_ref().map_or(all, |it| it.walked);
+        (walked.saturating_sub(self.pending.len()) as f64 / all as f64).min(0.99)
+    }
+
+    /// After a write: reads as many keys as it has added beyond the limit.
+    pub fn relieve(&mut self, engine: &Engine, now_ms: u64) {
+        for _ in 0..std::mem::take(&mut self.added) {
+            if self.is_full()
+                && !self.is_lost
+                && let Some(key) = self.pending.pop()
+            {
+                self.read(engine, &key, now_ms);
+            }
+        }
+    }
+
+    /// Works until the budget is spent. Returns whether the index is up to date.
+    pub fn advance(&mut self, engine: &Engine, now_ms: u64, budget_us: &mut usize) -> bool {
+        self.added = 0;
+        loop {
+            if self.pending.len() == 0 {
+                self.backfill.take_if(|it| it.next.is_none());
+                if self.backfill.is_none() && self.due(now_ms).next().is_none() {
+                    return true;
+                }
+            }
+            if *budget_us == 0 {
+                return false;
+            }
+            let next = self.pending.pop();
+            let work_us = match next.or_else(|| self.due(now_ms).next().cloned()) {
+                Some(key) => self.read(engine, &key, now_ms),
+                None => self.walk(engine),
+            };
+            *budget_us = budget_us.saturating_sub(work_us);
+        }
+    }
+
+    /// Makes the next few keys of the back-fill pending. Returns the work.
+    fn walk(&mut self, engine: &Engine) -> usize {
+        let Some(Backfill { next, walked }) = &mut self.backfill else {
+            return 1;
+        };
+        let before = *walked;
+        let mut each = |key: &[u8]| {
+            *walked += 1;
+            if self.index.schema().covers(key) {
+                self.pending.push(key);
+            }
+        };
+        *next = next.and_then(|from| engine.walk_stored(self.db, from, &mut each));
+        1 + (*walked - before) / WALKED_KEYS_PER_US
+    }
+
+    /// Brings one key's document up to date. Returns the work.
+    fn read(&mut self, engine: &Engine, key: &Key, now_ms: u64) -> usize {
+        let stored = engine.stored(self.db, key);
+        let source = stored.and_then(|(value, _)| Source::of(value, now_ms));
+        let expiry = source.and_then(|source| self.reader.first_expiry(source));
+        self.expiring.set(key, expiry);
+        let Some(source) = source.filter(|source| self.reader.accepts(key, *source)) else {
+            let was_indexed = self.index.remove(key);
+            let is_linked = was_indexed && self.pending_max == PENDING_GRAPH_MAX;
+            return if is_linked { GRAPH_US } else { KEY_US };
+        };
+        let mut work_us = KEY_US;
+        let values = self.reader.values(self.index.schema(), source);
+        let put = values.and_then(|values| {
+            let fields = self.index.schema().fields.iter().zip(&values);
+            work_us += fields.map(|(it, v)| work_of(&it.kind, v)).sum::<usize>();
+            let document = Document {
+                values: &values,
+                score: self.reader.score(source),
+                language: self.reader.language(source),
+            };
+            self.index.put(key, &document)
+        });
+        if let Err(Rejected { field, message }) = put {
+            self.index.remove(key);
+            self.failures.add(&message, key);
+            if let Some(failures) = self.field_failures.get_mut(field) {
+                failures.add(&message, key);
+            }
+        }
+        work_us
+    }
+}

@@ -1,0 +1,3 @@
+//! `FT.SEARCH`.
+
+pub(crate) const COMMANDS: &[holdfast_engine::Command] = &[];

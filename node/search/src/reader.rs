@@ -1,0 +1,210 @@
+//! Reads from a hash or a JSON document what a schema asks for.
+
+use std::borrow::Cow;
+
+use holdfast_aggregate::{Expression, Value as Operand};
+use holdfast_index::{Kind, Language, Rejected, Schema, Source as On, Value};
+use holdfast_json::{Node, Path, Value as Json};
+
+use crate::source::{Source, follow, parse_path};
+
+/// A field of a hash, or a path into a JSON document.
+struct Place {
+    text: Vec<u8>,
+    path: Option<Path>,
+}
+
+impl Place {
+    fn new(on: On, text: &[u8]) -> Result<Place, String> {
+        let shown = String::from_utf8_lossy(text);
+        let invalid = |_| format!("Invalid JSONPath '{shown}'");
+        let path = (on == On::Json).then(|| parse_path(text).map_err(invalid));
+        Ok(Place {
+            text: text.to_vec(),
+            path: path.transpose()?,
+        })
+    }
+
+    fn nodes<'a>(&self, source: Source<'a>) -> Vec<Node<'a>> {
+        match (source, &self.path) {
+            (Source::Json(document), Some(path)) => follow(document, path),
+            _ => Vec::new(),
+        }
+    }
+
+    /// The first value, as text.
+    fn text<'a>(&self, source: Source<'a>) -> Option<Cow<'a, [u8]>> {
+        if let Source::Hash(fields) = source {
+            return fields.get(&self.text);
+        }
+        let node = *self.nodes(source).first()?;
+        match node.value() {
+            Json::Null => None,
+            Json::String(text) => Some(text.into()),
+            Json::Bool(value) => Some(vec![b'0' + u8::from(value)].into()),
+            _ => Some(node.to_text().into()),
+        }
+    }
+
+    fn number(&self, source: Source<'_>) -> Option<f64> {
+        std::str::from_utf8(&self.text(source)?).ok()?.parse().ok()
+    }
+}
+
+/// What a property of `FILTER` stands for.
+enum Property {
+    Key,
+    Text(Place),
+    Number(Place),
+}
+
+/// The compiled paths and filter of a schema.
+pub(crate) struct Reader {
+    on: On,
+    fields: Vec<Place>,
+    score: Option<Place>,
+    language: Option<Place>,
+    filter: Option<(Expression, Vec<Property>)>,
+}
+
+impl Reader {
+    /// # Errors
+    /// The reply to a schema with a malformed path or filter.
+    pub fn new(schema: &Schema) -> Result<Reader, String> {
+        let place = |text: &[u8]| Place::new(schema.on, text);
+        let property = |name: &Vec<u8>| match schema.field(name).map(|at| &schema.fields[at]) {
+            _ if name == b"__key" => Ok(Property::Key),
+            Some(field) if field.kind == Kind::Numeric => place(&field.path).map(Property::Number),
+            Some(field) => place(&field.path).map(Property::Text),
+            None => place(name).map(Property::Text),
+        };
+        let filter = |text: &[u8]| -> Result<_, String> {
+            let expression = Expression::parse(text)?;
+            let properties = expression.properties().iter().map(property);
+            let properties = properties.collect::<Result<_, _>>()?;
+            Ok((expression, properties))
+        };
+        let fields = schema.fields.iter().map(|field| place(&field.path));
+        Ok(Reader {
+            on: schema.on,
+            fields: fields.collect::<Result<_, _>>()?,
+            score: schema.score_field.as_deref().map(place).transpose()?,
+            language: schema.language_field.as_deref().map(place).transpose()?,
+            filter: schema.filter.as_deref().map(filter).transpose()?,
+        })
+    }
+
+    /// Whether the key has the schema's type and passes its filter.
+    pub fn accepts(&self, key: &[u8], source: Source<'_>) -> bool {
+        if matches!(source, Source::Json(_)) != (self.on == On::Json) {
+            return false;
+        }
+        self.filter.as_ref().is_none_or(|(expression, properties)| {
+            let operand = |at: usize| match &properties[at] {
+                Property::Key => Some(Operand::text(key)),
+                Property::Text(place) => place.text(source).map(|it| Operand::text(&it)),
+                Property::Number(place) => place.number(source).map(Operand::Number),
+            };
+            expression.holds(&operand).unwrap_or(false)
+        })
+    }
+
+    /// The values of all fields of the schema.
+    ///
+    /// # Errors
+    /// A JSON value does not suit its field.
+    pub fn values<'a>(
+        &self,
+        schema: &Schema,
+        from: Source<'a>,
+    ) -> Result<Vec<Value<'a>>, Rejected> {
+        let value = |(field, place): (usize, &Place)| match from {
+            Source::Hash(hash) => Ok(hash.get(&place.text).map_or(Value::Missing, Value::Bytes)),
+            Source::Json(_) => {
+                let kind = &schema.fields[field].kind;
+                json_value(kind, &place.nodes(from)).ok_or_else(|| Rejected {
+                    field,
+                    message: format!("Invalid JSON type for a {} field", kind.name()),
+                })
+            }
+        };
+        self.fields.iter().enumerate().map(value).collect()
+    }
+
+    pub fn score(&self, source: Source<'_>) -> Option<f64> {
+        let score = self.score.as_ref()?.number(source);
+        score.filter(|score| score.is_finite())
+    }
+
+    pub fn language(&self, source: Source<'_>) -> Option<Language> {
+        Language::parse(&self.language.as_ref()?.text(source)?)
+    }
+
+    /// When the first field expires that is read from a hash.
+    pub fn first_expiry(&self, source: Source<'_>) -> Option<u64> {
+        let Source::Hash(hash) = source else {
+            return None;
+        };
+        let properties = self.filter.iter().flat_map(|(_, properties)| properties);
+        let filtered = properties.filter_map(|property| match property {
+            Property::Key => None,
+            Property::Text(place) | Property::Number(place) => Some(place),
+        });
+        let places = self.fields.iter().chain(&self.score).chain(&self.language);
+        hash.first_expiry(places.chain(filtered).map(|place| &place.text[..]))
+    }
+}
+
+/// The items of an array, or the value itself; without `null`.
+fn items(node: Node<'_>) -> impl Iterator<Item = Node<'_>> {
+    let (list, single) = match node.value() {
+        Json::Array(list) => (Some(list), None),
+        _ => (None, Some(node)),
+    };
+    let listed = list.into_iter().flatten().map(|(_, item)| item);
+    listed.chain(single).filter(|it| !is_null(*it))
+}
+
+fn is_null(node: Node<'_>) -> bool {
+    matches!(node.value(), Json::Null)
+}
+
+fn number(node: Node<'_>) -> Option<f64> {
+    match node.value() {
+        Json::Int(value) => Some(value as f64),
+        Json::Number(value) => Some(value.to_double()),
+        _ => None,
+    }
+}
+
+fn vector(node: Node<'_>) -> Option<Vec<f64>> {
+    match node.value() {
+        Json::Array(list) => list.iter().map(|(_, item)| number(item)).collect(),
+        _ => None,
+    }
+}
+
+/// What a field gets of the values that its path names. `None` if one has the wrong type.
+fn json_value<'a>(kind: &Kind, nodes: &[Node<'a>]) -> Option<Value<'a>> {
+    let is_tag = matches!(kind, Kind::Tag { .. });
+    let text = |node: Node<'a>| match node.value() {
+        Json::String(text) => Some(Cow::Borrowed(text)),
+        Json::Bool(_) if is_tag => Some(Cow::Owned(node.to_text())),
+        _ => None,
+    };
+    let all = nodes.iter().flat_map(|node| items(*node));
+    match (kind, nodes) {
+        (_, []) => Some(Value::Missing),
+        (Kind::Numeric, _) => all.map(number).collect::<Option<_>>().map(Value::Numbers),
+        (Kind::Vector(_), [list]) if items(*list).next().is_some_and(Node::is_container) => {
+            all.map(vector).collect::<Option<_>>().map(Value::Vectors)
+        }
+        (Kind::Vector(_), _) => {
+            let present = nodes.iter().copied().filter(|node| !is_null(*node));
+            let vectors = present.map(vector).collect::<Option<_>>();
+            vectors.map(Value::Vectors)
+        }
+        (_, [one]) if !one.is_container() && !is_null(*one) => text(*one).map(Value::Bytes),
+        _ => all.map(text).collect::<Option<_>>().map(Value::Strings),
+    }
+}

@@ -1,0 +1,157 @@
+//! `FT.CONFIG`: settings for queries. They belong to one node, and last until it stops.
+
+use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine, Flags};
+use holdfast_resp::{Proto, parse_i64};
+
+use crate::rows::row;
+use crate::state::State;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Settings {
+    pub default_dialect: u64,
+    pub max_search_results: u64,
+    pub max_aggregate_results: u64,
+    pub max_expansions: u64,
+    pub min_prefix: u64,
+    pub cursor_max_idle_ms: u64,
+    /// For queries without `TIMEOUT`; 0 for none.
+    pub timeout_ms: u64,
+}
+
+/// Set as -1.
+const UNLIMITED: u64 = u64::MAX;
+
+impl Default for Settings {
+    fn default() -> Self {
+        Settings {
+            default_dialect: 1,
+            max_search_results: 1_000_000,
+            max_aggregate_results: UNLIMITED,
+            max_expansions: 100_000,
+            min_prefix: 2,
+            cursor_max_idle_ms: 300_000,
+            timeout_ms: 0,
+        }
+    }
+}
+
+struct Setting {
+    name: &'static str,
+    help: &'static str,
+    range: (i64, i64),
+    value: fn(&mut Settings) -> &mut u64,
+}
+
+const EXPANSIONS: Setting = Setting {
+    name: "MAXEXPANSIONS",
+    help: "The most words that a prefix, pattern or fuzzy word may match",
+    range: (1, i64::MAX),
+    value: |it| &mut it.max_expansions,
+};
+
+const SETTINGS: &[Setting] = &[
+    Setting {
+        name: "CURSOR_MAX_IDLE",
+        help: "Milliseconds after which an unused cursor is deleted",
+        range: (1, u32::MAX as i64),
+        value: |it| &mut it.cursor_max_idle_ms,
+    },
+    Setting {
+        name: "DEFAULT_DIALECT",
+        help: "The dialect of queries that name none",
+        range: (1, 4),
+        value: |it| &mut it.default_dialect,
+    },
+    Setting {
+        name: "MAXAGGREGATERESULTS",
+        help: "The most rows that FT.AGGREGATE may be asked for",
+        range: (-1, i64::MAX),
+        value: |it| &mut it.max_aggregate_results,
+    },
+    EXPANSIONS,
+    Setting {
+        name: "MAXPREFIXEXPANSIONS",
+        ..EXPANSIONS
+    },
+    Setting {
+        name: "MAXSEARCHRESULTS",
+        help: "The most documents that FT.SEARCH may be asked for",
+        range: (-1, i64::MAX),
+        value: |it| &mut it.max_search_results,
+    },
+    Setting {
+        name: "MINPREFIX",
+        help: "The length of the shortest prefix that matches anything",
+        range: (1, u32::MAX as i64),
+        value: |it| &mut it.min_prefix,
+    },
+    Setting {
+        name: "TIMEOUT",
+        help: "Milliseconds after which a query fails; 0 for no limit",
+        range: (0, i64::MAX),
+        value: |it| &mut it.timeout_ms,
+    },
+];
+
+fn set(settings: &mut Settings, call: &mut Call<'_>) -> CmdResult {
+    let setting = SETTINGS.iter().find(|it| call.arg_is(2, it.name));
+    let setting = setting.ok_or(CmdError::Static("Invalid option"))?;
+    if call.argv.len() != 4 {
+        return Err(CmdError::wrong_arity("ft.config"));
+    }
+    let number = parse_i64(call.arg(3)).ok_or(CmdError::Static(
+        "Could not convert argument to expected type",
+    ))?;
+    if !(setting.range.0..=setting.range.1).contains(&number) {
+        return Err(CmdError::Static("Value is outside acceptable bounds"));
+    }
+    *(setting.value)(settings) = u64::try_from(number).unwrap_or(UNLIMITED);
+    call.reply_ok();
+    DONE
+}
+
+fn show(settings: &mut Settings, call: &mut Call<'_>, with_help: bool) -> CmdResult {
+    let is_wanted = |it: &&Setting| call.arg(2) == b"*" || call.arg_is(2, it.name);
+    let wanted: Vec<&Setting> = SETTINGS.iter().filter(is_wanted).collect();
+    let is_map = call.proto == Proto::Resp3;
+    match is_map {
+        true => call.reply_map(wanted.len()),
+        false => call.reply_array(wanted.len()),
+    }
+    for setting in wanted {
+        if !is_map {
+            call.reply_array(if with_help { 5 } else { 2 });
+        }
+        call.reply_simple(setting.name);
+        if with_help {
+            if is_map {
+                call.reply_map(2);
+            }
+            for word in ["Description", setting.help, "Value"] {
+                call.reply_simple(word);
+            }
+        }
+        match *(setting.value)(settings) {
+            UNLIMITED => call.reply_bulk(b"unlimited"),
+            number => call.reply_bulk(number.to_string().as_bytes()),
+        }
+    }
+    DONE
+}
+
+fn config(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    State::with(engine, |state, _| match call {
+        _ if call.arg_is(1, "SET") => set(&mut state.settings, call),
+        _ if call.arg_is(1, "GET") => show(&mut state.settings, call, false),
+        _ if call.arg_is(1, "HELP") => show(&mut state.settings, call, true),
+        _ => Err(CmdError::Static("No such configuration action")),
+    })
+}
+
+pub(crate) const COMMANDS: &[Command] = &[row(
+    ("ft.config", -3),
+    (Flags::ADMIN, &[]),
+    "(GET=option | HELP=option | SET={option value}<setting>)<action>",
+    ("O(1)", "Shows or changes settings for queries."),
+    config,
+)];

@@ -1,0 +1,194 @@
+//! All indexes of an engine. They follow the catalog and the keyspace.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_engine::catalog::Kind;
+use holdfast_engine::derived::Derived;
+use holdfast_engine::{CommandSpec, Engine};
+use holdfast_index::Scratch;
+
+use crate::aggregate::Cursors;
+use crate::commands::needs_documents;
+use crate::definitions::{Definitions, Name, schema_in, split_part};
+use crate::live::Live;
+use crate::settings::Settings;
+
+/// The work of one step between commands.
+const STEP_US: usize = 100;
+
+/// An index, and what it was made from.
+struct Built {
+    live: Live,
+    body: Vec<u8>,
+    synonyms: BTreeSet<Vec<u8>>,
+}
+
+impl Built {
+    /// Takes over what has been added to the definitions. Returns false after any other change.
+    fn follow(&mut self, definitions: Definitions<'_>, name: &[u8], body: &[u8]) -> bool {
+        if self.body != body {
+            if !schema_in(body).is_some_and(|schema| self.live.extend(&schema)) {
+                return false;
+            }
+            self.body = body.to_vec();
+        }
+        let mut count = 0;
+        for (synonym, _) in definitions.list(&Name::synonyms(name)) {
+            count += 1;
+            if !self.synonyms.contains(synonym) {
+                self.synonyms.insert(synonym.to_vec());
+                if let Some((group, word)) = split_part(synonym) {
+                    self.live.index.add_synonyms(group, &[word]);
+                }
+            }
+        }
+        count == self.synonyms.len() && !self.live.is_lost()
+    }
+}
+
+/// Indexes by database and name.
+#[derive(Default)]
+pub(crate) struct Indexes(BTreeMap<u16, BTreeMap<Vec<u8>, Built>>);
+
+impl Indexes {
+    pub fn get(&mut self, db: u16, name: &[u8]) -> Option<&mut Live> {
+        Some(&mut self.0.get_mut(&db)?.get_mut(name)?.live)
+    }
+
+    /// Those of one database, or of all.
+    fn of(&mut self, db: Option<u16>) -> impl Iterator<Item = &mut Live> {
+        let dbs = self.0.range_mut(db.unwrap_or(0)..=db.unwrap_or(u16::MAX));
+        dbs.flat_map(|(_, named)| named.values_mut().map(|it| &mut it.live))
+    }
+}
+
+/// The engine's derived state for search.
+#[derive(Default)]
+pub(crate) struct State {
+    pub indexes: Indexes,
+    pub settings: Settings,
+    pub cursors: Cursors,
+    pub scratch: Scratch,
+    /// The count of the catalog's changes that the indexes agree with. `None` if one is lost.
+    synced: Option<u64>,
+    /// Indexes that are yet to be freed.
+    retired: Vec<Built>,
+    /// The index with which the next step begins, so that all get their share.
+    next: usize,
+}
+
+impl State {
+    /// Lends a command the state, in line with the catalog.
+    pub fn with<R>(engine: &mut Engine, f: impl FnOnce(&mut State, &mut Engine) -> R) -> R {
+        engine.with_derived(|state: &mut State, engine| {
+            state.sync(engine);
+            f(state, engine)
+        })
+    }
+
+    /// Creates, changes and drops indexes as the catalog says.
+    fn sync(&mut self, engine: &Engine) {
+        let changes = Some(engine.catalog.of(Kind::Search).changes());
+        if std::mem::replace(&mut self.synced, changes) == changes {
+            return;
+        }
+        let mut old = std::mem::take(&mut self.indexes).0;
+        for db in (0..=u16::MAX).take(engine.databases_len()) {
+            let definitions = Definitions::of(engine, db);
+            for (name, body) in definitions.list(&Name::indexes()) {
+                let mut built = old.get_mut(&db).and_then(|named| named.remove(name));
+                let outdated = built.take_if(|it| !it.follow(definitions, name, body));
+                self.retired.extend(outdated);
+                if let Some(built) = built.or_else(|| build(engine, db, name, body)) {
+                    let named = self.indexes.0.entry(db).or_default();
+                    named.insert(name.to_vec(), built);
+                }
+            }
+        }
+        for (db, named) in old {
+            for (name, built) in named {
+                self.cursors.drop_index(db, &name);
+                self.retired.push(built);
+            }
+        }
+    }
+}
+
+/// An empty index that is about to be filled. `None` if the definition cannot be read.
+fn build(engine: &Engine, db: u16, name: &[u8], body: &[u8]) -> Option<Built> {
+    let [seed, _] = engine.config().hash_seed;
+    let mut built = Built {
+        live: Live::new(db, schema_in(body)?, seed)?,
+        body: body.to_vec(),
+        synonyms: BTreeSet::new(),
+    };
+    built.follow(Definitions::of(engine, db), name, body);
+    Some(built)
+}
+
+impl Derived for State {
+    fn is_active(&self) -> bool {
+        !self.indexes.0.is_empty() || !self.retired.is_empty()
+    }
+
+    fn on_key(&mut self, db: u16, key: &[u8]) {
+        for live in self.indexes.of(Some(db)) {
+            live.on_key(key);
+            if live.is_lost() {
+                self.synced = None;
+            }
+        }
+    }
+
+    fn on_database(&mut self, db: Option<u16>) {
+        self.indexes.of(db).for_each(Live::lose);
+        self.synced = None;
+    }
+
+    fn after_command(&mut self, engine: &Engine, now_ms: u64) {
+        let all = self.indexes.of(None);
+        all.for_each(|live| live.relieve(engine, now_ms));
+    }
+
+    fn step(&mut self, engine: &mut Engine, now_ms: u64) -> bool {
+        self.sync(engine);
+        self.cursors.expire(now_ms);
+        if !self.retired.is_empty() {
+            engine.free_elsewhere(std::mem::take(&mut self.retired));
+        }
+        let (first, mut budget_us) = (self.next, STEP_US);
+        let mut advance =
+            |(_, live): &mut (usize, &mut Live)| !live.advance(engine, now_ms, &mut budget_us);
+        let mut unfinished_in = |from: usize, count: usize| {
+            let mut some = self.indexes.of(None).enumerate().skip(from).take(count);
+            some.find_map(|mut it| advance(&mut it).then_some(it.0))
+        };
+        let unfinished = unfinished_in(first, usize::MAX).or_else(|| unfinished_in(0, first));
+        self.next = unfinished.map_or(0, |at| at + 1);
+        unfinished.is_some()
+    }
+
+    fn holds_back(
+        &mut self,
+        engine: &Engine,
+        (spec, argv): (&CommandSpec, &[&[u8]]),
+        db: u16,
+        now_ms: u64,
+    ) -> bool {
+        if !needs_documents(spec, argv) {
+            return false;
+        }
+        self.sync(engine);
+        let definitions = Definitions::of(engine, db);
+        let name = argv.get(1).and_then(|name| definitions.resolve(name));
+        let live = name.and_then(|name| self.indexes.get(db, &name));
+        live.is_some_and(|live| live.is_behind(now_ms))
+    }
+
+    fn successor(&self) -> Box<dyn Derived> {
+        Box::new(State {
+            settings: self.settings.clone(),
+            ..State::default()
+        })
+    }
+}

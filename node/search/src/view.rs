@@ -1,0 +1,175 @@
+//! What a query works with: an index that has seen all earlier writes, and the keys behind it.
+
+use std::cell::RefCell;
+
+use holdfast_engine::{Call, CmdError, Engine, Mode};
+use holdfast_index::{DocId, Index, Scratch};
+
+use crate::aggregate::Cursors;
+use crate::definitions::{Definitions, Name};
+use crate::live::Live;
+use crate::settings::Settings;
+use crate::source::Source;
+use crate::state::{Indexes, State};
+
+/// A query that cannot wait for an index works on it this long before it gives up.
+const CATCH_UP_US: usize = 20_000;
+/// A query deletes at most so many expired keys, and so many fields of a hash.
+const EXPIRED_MAX: usize = 1000;
+
+pub(crate) const SEVERAL_SHARDS: CmdError =
+    CmdError::Static("ERR Search needs all slots on one shard, and none of them migrating");
+const UNREADABLE: CmdError =
+    CmdError::Static("ERR This version cannot read the definition of the index");
+
+/// The keys of the selected database, as the caller may see them.
+pub(crate) struct Keys<'a> {
+    engine: &'a Engine,
+    db: u16,
+    now_ms: u64,
+    may_have_expired: bool,
+    /// Keys that were left out because they have expired.
+    expired: RefCell<Vec<Vec<u8>>>,
+}
+
+impl<'a> Keys<'a> {
+    /// Whether [`shows`](Self::shows) can refuse a key of the index.
+    pub fn hides_any(&self) -> bool {
+        self.may_have_expired || self.engine.restricts_keys()
+    }
+
+    /// Whether a key of the index may be counted and returned.
+    pub fn shows(&self, key: &[u8]) -> bool {
+        let expiry = || self.engine.stored(self.db, key)?.1;
+        if self.may_have_expired && expiry().is_some_and(|at_ms| at_ms < self.now_ms) {
+            let mut expired = self.expired.borrow_mut();
+            if expired.len() < EXPIRED_MAX {
+                expired.push(key.to_vec());
+            }
+            return false;
+        }
+        self.engine.may_show(key)
+    }
+
+    /// The value of a key that [`shows`](Self::shows) has accepted.
+    pub fn document(&self, key: &[u8]) -> Option<Source<'a>> {
+        Source::of(self.engine.stored(self.db, key)?.0, self.now_ms)
+    }
+}
+
+/// See the module's description.
+pub(crate) struct View<'a> {
+    pub index: &'a Index,
+    /// Of the index, also if it was called by an alias.
+    pub name: &'a [u8],
+    /// The name of the caller's user.
+    pub user: &'a [u8],
+    pub settings: &'a Settings,
+    pub cursors: &'a mut Cursors,
+    pub scratch: &'a mut Scratch,
+    pub keys: &'a Keys<'a>,
+    pub engine: &'a Engine,
+}
+
+impl<'a> View<'a> {
+    /// The words of a dictionary, if it has any.
+    pub fn dictionary(&self, name: &[u8]) -> Option<Vec<&'a [u8]>> {
+        let words = Definitions::of(self.engine, self.keys.db).list(&Name::words(name));
+        Some(words.map(|(word, _)| word).collect::<Vec<_>>()).filter(|words| !words.is_empty())
+    }
+
+    /// For a command that concerns all documents, such as one that shows the index's words.
+    ///
+    /// # Errors
+    /// The user lacks the right to one of them.
+    pub fn require_all_keys(&self) -> Result<(), CmdError> {
+        let mut keys = self.index.docs(DocId(0)).map(|doc| self.index.key(doc));
+        match self.engine.restricts_keys() && !keys.all(|key| self.engine.may_show(key)) {
+            true => Err(CmdError::Static(
+                "NOPERM No permissions to access all keys of the index",
+            )),
+            false => Ok(()),
+        }
+    }
+}
+
+/// The index with a name that [`Definitions::resolve`] has given.
+pub(crate) fn live<'a>(
+    indexes: &'a mut Indexes,
+    db: u16,
+    name: &[u8],
+) -> Result<&'a mut Live, CmdError> {
+    indexes.get(db, name).ok_or(UNREADABLE)
+}
+
+/// Reads what is left, unless that is much. Returns whether the index is up to date.
+fn catch_up(live: &mut Live, engine: &Engine, call: &Call<'_>) -> bool {
+    // A copy must not refuse what its primary has done.
+    let mut budget_us = match live.is_behind(call.now_ms) && call.mode != Mode::Apply {
+        true => CATCH_UP_US,
+        false => usize::MAX,
+    };
+    live.advance(engine, call.now_ms, &mut budget_us)
+}
+
+/// Runs a query on the index with this name or alias.
+///
+/// # Errors
+/// There is no such index, it is incomplete, or the query has failed.
+pub(crate) fn with_index<R>(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    name: &[u8],
+    query: impl FnOnce(&mut View<'_>, &mut Call<'_>) -> Result<R, CmdError>,
+) -> Result<R, CmdError> {
+    let (db, now_ms) = (call.db, call.now_ms);
+    if engine.finding.is_partial && call.mode != Mode::Apply {
+        return Err(SEVERAL_SHARDS);
+    }
+    let name = Definitions::of(engine, db)
+        .resolve(name)
+        .ok_or_else(|| CmdError::text([name, b": no such index"].concat()))?;
+    State::with(engine, |state, engine| {
+        let live = live(&mut state.indexes, db, &name)?;
+        // What a primary no longer shows, it deletes. The next primary's clock may be behind.
+        let deletes = call.mode == Mode::Primary;
+        for key in live.due(now_ms).filter(|_| deletes) {
+            engine.expire_fields_of(db, key, None, (now_ms, EXPIRED_MAX), call.fx);
+        }
+        if !catch_up(live, engine, call) {
+            let percent = (live.progress(engine, now_ms) * 100.0).floor();
+            let text = format!("TRYAGAIN The index is being built: {percent}% done");
+            return Err(CmdError::text(text));
+        }
+        live.uses += 1;
+        let keys = Keys {
+            engine,
+            db,
+            now_ms,
+            may_have_expired: engine.may_have_expired(db, now_ms),
+            expired: RefCell::default(),
+        };
+        let mut view = View {
+            index: &live.index,
+            name: &name,
+            user: &engine.finding.user,
+            settings: &state.settings,
+            cursors: &mut state.cursors,
+            scratch: &mut state.scratch,
+            keys: &keys,
+            engine,
+        };
+        let result = query(&mut view, call);
+        for key in keys.expired.take().iter().filter(|_| deletes) {
+            engine.exists(call, key);
+        }
+        result
+    })
+}
+
+/// Lends a command with the access of a query the cursors, and the name of its user.
+pub(crate) fn with_cursors<R>(engine: &mut Engine, f: impl FnOnce(&mut Cursors, &[u8]) -> R) -> R {
+    State::with(engine, |state, engine| {
+        f(&mut state.cursors, &engine.finding.user)
+    })
+}

@@ -1,0 +1,180 @@
+//! Search indexes through restarts, replication and failover, and what limits a query.
+
+use crate::harness::client::words;
+use crate::harness::{Client, Cluster, NodeRef};
+use crate::tools;
+use std::process::Command;
+use std::time::Duration;
+
+const ALONE: [&str; 4] = [
+    "cluster-enabled no",
+    "save \"\"",
+    "enable-debug-command yes",
+    "repl-diskless-sync-delay 0",
+];
+
+fn alone<const N: usize>(more: &[&str]) -> (Cluster, [NodeRef; N]) {
+    let mut cluster = Cluster::new();
+    let nodes = [(); N].map(|()| cluster.add_node(&[&ALONE, more].concat()));
+    cluster.start_all();
+    (cluster, nodes)
+}
+
+/// One definition of each kind, and two documents.
+fn define(c: &mut Client) {
+    c.ok("FT.CREATE items PREFIX 1 item: SCHEMA name TEXT");
+    c.ok("FT.ALTER items SCHEMA ADD price NUMERIC");
+    c.ok("FT.ALIASADD shop items");
+    c.ok("FT.SYNUPDATE items feet shoe boot");
+    assert_eq!(c.ask("FT.DICTADD brands acme"), "1");
+    assert_eq!(c.ask("HSET item:1 name boot price 80"), "2");
+    assert_eq!(c.ask("HSET item:2 name shoe price 40"), "2");
+}
+
+/// The keys that a query finds which needs all of these definitions.
+fn shoes(c: &mut Client) -> String {
+    assert_eq!(words(&c.run("FT.DICTDUMP brands")), "acme");
+    words(&c.run("FT.SEARCH shop shoe NOCONTENT SORTBY price"))
+}
+
+const BOTH: &str = "2 item:2 item:1";
+
+fn fill(c: &mut Client, count: usize) {
+    let script = "for n = 1, ARGV[1] do redis.call('HSET', 'item:' .. n, 'name', 'word' .. n) end";
+    let count = count.to_string();
+    let reply = c.try_call(&[b"EVAL", script.as_bytes(), b"0", count.as_bytes()]);
+    reply.expect("an answer");
+}
+
+#[test]
+fn definitions_are_in_rdb_files_and_can_be_restored() {
+    let (mut cluster, [node, other]) = alone(&[]);
+    let mut c = cluster.client(node);
+    define(&mut c);
+    c.ok("DEBUG RELOAD");
+    assert_eq!(shoes(&mut c), BOTH);
+    cluster.kill(node);
+    cluster.start(node);
+    assert_eq!(shoes(&mut cluster.client(node)), BOTH);
+
+    let mut restore = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+    let file = cluster.node_dir(node).join("dump.rdb");
+    let to = format!("127.0.0.1:{}", cluster.port(other));
+    restore.arg("restore").arg(file).args(["--to", &to]);
+    let (success, output) = tools::run(&mut restore, Duration::from_secs(60));
+    assert!(success, "{output}");
+    assert_eq!(shoes(&mut cluster.client(other)), BOTH);
+}
+
+#[test]
+fn definitions_are_in_append_only_files() {
+    for preamble in ["aof-use-rdb-preamble yes", "aof-use-rdb-preamble no"] {
+        let (mut cluster, [node]) = alone(&["appendonly yes", "appendfsync always", preamble]);
+        define(&mut cluster.client(node));
+        cluster.kill(node);
+        cluster.start(node);
+        let mut c = cluster.client(node);
+        assert_eq!(shoes(&mut c), BOTH, "{preamble}");
+        c.run("BGREWRITEAOF");
+        cluster.wait("the rewrite", |_| {
+            let mut is_idle = |field| c.info("persistence", field).as_deref() == Some("0");
+            is_idle("aof_rewrite_in_progress") && is_idle("aof_rewrite_scheduled")
+        });
+        cluster.kill(node);
+        cluster.start(node);
+        assert_eq!(shoes(&mut cluster.client(node)), BOTH, "{preamble}");
+    }
+}
+
+#[test]
+fn a_replica_gets_definitions_with_the_file_and_the_stream() {
+    let (cluster, [primary, replica]) = alone(&[]);
+    let (mut c, mut r) = (cluster.client(primary), cluster.client(replica));
+    define(&mut c);
+    r.ok("FT.CREATE own SCHEMA name TEXT");
+    r.run(&format!("REPLICAOF 127.0.0.1 {}", cluster.port(primary)));
+    let caught_up = |c: &mut Client| {
+        c.run("INCR position");
+        assert_eq!(c.ask("WAIT 1 30000"), "1");
+    };
+    caught_up(&mut c);
+    assert_eq!(words(&r.run("FT._LIST")), "items");
+    assert_eq!(shoes(&mut r), BOTH);
+    assert!(r.error("FT.DROPINDEX items").starts_with("READONLY"));
+
+    c.ok("FT.CREATE prices SCHEMA price NUMERIC");
+    c.run("HSET other price 1");
+    c.ok("FT.DROPINDEX shop DD");
+    caught_up(&mut c);
+    assert_eq!(words(&r.run("FT._LIST")), "prices");
+    assert_eq!(words(&r.run("FT.SEARCH prices * NOCONTENT")), "1 other");
+}
+
+#[test]
+fn a_durable_server_answers_at_any_node_and_after_a_failover() {
+    let (mut cluster, nodes) = Cluster::durable_server();
+    let primary = cluster.primary();
+    // The witness has no data, and passes all commands on.
+    let mut c = cluster.client(nodes[2]);
+    define(&mut c);
+    for node in nodes {
+        assert_eq!(shoes(&mut cluster.client(node)), BOTH);
+    }
+    cluster.kill(primary);
+    let next = cluster.primary();
+    let mut c = cluster.client(next);
+    assert_eq!(shoes(&mut c), BOTH);
+    c.run("DEL item:1");
+    // It starts without data, so it needs a snapshot or the whole log.
+    cluster.wipe(primary);
+    cluster.start(primary);
+    cluster.wait_complete(3);
+    cluster.kill(next);
+    let last = cluster.primary();
+    assert_eq!(shoes(&mut cluster.client(last)), "1 item:2");
+}
+
+#[test]
+fn a_query_waits_for_the_backfill_and_transactions_see_their_writes() {
+    let (cluster, [node]) = alone(&[]);
+    let mut c = cluster.client(node);
+    fill(&mut c, 30_000);
+    c.ok("FT.CREATE items SCHEMA name TEXT");
+    assert_eq!(words(&c.run("FT.SEARCH items * LIMIT 0 0")), "30000");
+    c.ok("DEBUG RELOAD");
+    c.ok("MULTI");
+    c.run("DEL item:7");
+    c.run("FT.SEARCH items * LIMIT 0 0");
+    assert_eq!(words(&c.run("EXEC")), "1 29999");
+}
+
+#[test]
+fn a_user_finds_and_deletes_only_permitted_keys() {
+    let (cluster, [node]) = alone(&[]);
+    let mut c = cluster.client(node);
+    define(&mut c);
+    c.ok("ACL SETUSER one on >secret ~item:1 +@search");
+    c.ok("ACL SETUSER reader on >secret %R~* +@search");
+    c.ok("AUTH one secret");
+    assert_eq!(shoes(&mut c), "1 item:1");
+    assert!(c.error("FT.DROPINDEX items DD").starts_with("NOPERM"));
+    c.ok("AUTH reader secret");
+    assert!(c.error("FT.DROPINDEX items DD").starts_with("NOPERM"));
+    assert_eq!(shoes(&mut c), BOTH);
+}
+
+#[test]
+fn a_shard_searches_only_while_it_has_all_slots() {
+    let mut cluster = Cluster::new();
+    let node = cluster.add_node(&["cluster-enabled yes", "cluster-require-full-coverage no"]);
+    cluster.start_all();
+    cluster.add_slots(node, 0, 16383);
+    cluster.wait_well();
+    let mut c = cluster.client(node);
+    define(&mut c);
+    assert_eq!(shoes(&mut c), BOTH);
+    c.ok("CLUSTER DELSLOTS 100");
+    for line in ["FT.SEARCH items *", "FT.CREATE more SCHEMA name TEXT"] {
+        assert!(c.error(line).contains("all slots on one shard"), "{line}");
+    }
+}
