@@ -122,11 +122,12 @@ impl Positions {
     fn has_window(&mut self, widest: u32) -> bool {
         let heads = self.lists.iter().map(|list| self.listed[list.start]);
         let mut highest = heads.max().unwrap_or(0);
-        while let Some(lowest) = self
-            .lists
-            .iter_mut()
-            .min_by_key(|list| self.listed[list.start])
-        {
+        // Of lists at the same position, the one that continues nearest moves on.
+        let next_two = |list: &Range<usize>| {
+            let list = &self.listed[list.clone()];
+            (list[0], list.get(1).copied().unwrap_or(u32::MAX))
+        };
+        while let Some(lowest) = self.lists.iter_mut().min_by_key(|list| next_two(list)) {
             // One word does not count as all of them.
             if (1..=widest).contains(&(highest - self.listed[lowest.start])) {
                 return true;

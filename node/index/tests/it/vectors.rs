@@ -1,0 +1,171 @@
+//! Nearest neighbours, compared with exact distances.
+
+use holdfast_index::{Document, Index, Order, Search, Value};
+
+use crate::{Random, index, keys, run};
+
+const DIMS: usize = 64;
+
+const BY_DISTANCE: Order = Order::Distance {
+    at: 0,
+    ascending: true,
+};
+
+fn bytes(vector: &[f64]) -> Vec<u8> {
+    vector
+        .iter()
+        .flat_map(|number| (*number as f32).to_le_bytes())
+        .collect()
+}
+
+/// Like embeddings, vectors vary in fewer directions than they have numbers.
+fn vector(random: &mut Random) -> Vec<f64> {
+    let causes: Vec<f64> = (0..8).map(|_| random.below(201) as f64 - 100.0).collect();
+    (0..DIMS)
+        .map(|at| causes[at % 8] + causes[at / 8])
+        .collect()
+}
+
+fn put(index: &mut Index, key: usize, vectors: Vec<Vec<f64>>) {
+    let word = Value::from(["even", "odd"][key % 2]);
+    let values = [
+        Value::Vectors(vectors),
+        Value::Numbers(vec![(key % 100) as f64]),
+        word,
+    ];
+    index
+        .put(key.to_string().as_bytes(), &Document::new(&values))
+        .unwrap();
+}
+
+#[test]
+fn graphs_find_most_neighbours_and_flat_indexes_all() {
+    for (algorithm, least) in [("FLAT 6", 1.0), ("HNSW 8 EF_CONSTRUCTION 60", 0.95)] {
+        let args = format!(
+            "SCHEMA v VECTOR {algorithm} TYPE FLOAT32 DIM {DIMS} DISTANCE_METRIC L2 n NUMERIC t TEXT"
+        );
+        let (mut random, mut index, mut model) =
+            (Random(4), index(&args, &[]), vec![Vec::new(); 4000]);
+        for key in (0..4000).chain((0..4000).step_by(5)) {
+            model[key] = (0..random.pick(&[0, 1, 1, 1, 1, 2]))
+                .map(|_| vector(&mut random))
+                .collect();
+            put(&mut index, key, model[key].clone());
+        }
+        let filters: [(&str, fn(usize) -> bool); 4] = [
+            ("*", |_| true),
+            ("@n:[0 59]", |key| key % 100 < 60),
+            ("@n:[7 7]", |key| key % 100 == 7),
+            ("odd", |key| key % 2 == 1),
+        ];
+        for (filter, holds) in filters {
+            let (mut nearest, mut within) = (0, 0);
+            for _ in 0..20 {
+                let target = vector(&mut random);
+                let squares = |other: &Vec<f64>| {
+                    other
+                        .iter()
+                        .zip(&target)
+                        .map(|(a, b)| (a - b).powi(2))
+                        .sum()
+                };
+                let distance =
+                    |key: usize| model[key].iter().map(squares).fold(f64::INFINITY, f64::min);
+                let mut all: Vec<_> = (0..4000).filter(|key| holds(*key)).map(distance).collect();
+                all.sort_by(f64::total_cmp);
+                let search = Search {
+                    order: BY_DISTANCE,
+                    ..Search::default()
+                };
+                let found = run(
+                    &index,
+                    &format!("{filter}=>[KNN 10 @v $p]"),
+                    &bytes(&target),
+                    &search,
+                )
+                .unwrap();
+                assert_eq!(found.total, 10);
+                for (key, hit) in keys(&index, &found).into_iter().zip(&found.hits) {
+                    assert!(holds(key));
+                    assert_eq!(found.distance(hit.doc, 0), Some(distance(key)));
+                    nearest += usize::from(distance(key) <= all[9]);
+                }
+                let range = format!(
+                    "@v:[VECTOR_RANGE {} $p] {}",
+                    all[9],
+                    filter.trim_matches('*')
+                );
+                let found = run(&index, &range, &bytes(&target), &Search::default()).unwrap();
+                assert!(
+                    keys(&index, &found)
+                        .into_iter()
+                        .all(|key| distance(key) <= all[9])
+                );
+                within += found.total.min(10);
+            }
+            assert!(
+                nearest.min(within) as f64 >= least * 200.0,
+                "{algorithm} {filter}: {nearest} {within}"
+            );
+        }
+    }
+}
+
+#[test]
+fn each_type_and_metric_gives_exact_distances() {
+    let targets: [(&str, &[u8]); 6] = [
+        ("FLOAT32", &bytes(&[4.0, 0.0])),
+        ("FLOAT64", &[4.0_f64.to_le_bytes(), [0; 8]].concat()),
+        ("FLOAT16", &[0, 0x44, 0, 0]),
+        ("BFLOAT16", &[0x80, 0x40, 0, 0]),
+        ("INT8", &[4, 0]),
+        ("UINT8", &[4, 0]),
+    ];
+    for (element, target) in targets {
+        for (metric, expected) in [("L2", 17.0), ("IP", -11.0), ("COSINE", 0.4)] {
+            let mut index = index(
+                &format!("SCHEMA v VECTOR HNSW 6 TYPE {element} DIM 2 DISTANCE_METRIC {metric}"),
+                &[],
+            );
+            put(&mut index, 0, vec![vec![3.0, 4.0]]);
+            let found = run(
+                &index,
+                "*=>[KNN 99999999999999999999 @v $p]",
+                target,
+                &Search::default(),
+            )
+            .unwrap();
+            assert!(
+                (found.distance(found.hits[0].doc, 0).unwrap() - expected).abs() < 1e-7,
+                "{element} {metric}"
+            );
+            assert!(
+                run(&index, "*=>[KNN 1 @v $p]", b"x", &Search::default())
+                    .unwrap_err()
+                    .0
+                    .contains("blob size (1)")
+            );
+        }
+    }
+}
+
+#[test]
+fn vectors_that_a_graph_refuses_are_found() {
+    let args = format!(
+        "SCHEMA v VECTOR HNSW 8 EF_CONSTRUCTION 16 TYPE FLOAT32 DIM {DIMS} DISTANCE_METRIC IP"
+    );
+    let (mut random, mut index) = (Random(5), index(&args, &[]));
+    (2..1500).for_each(|key| put(&mut index, key, vec![vector(&mut random)]));
+    put(&mut index, 0, vec![vec![1e30; DIMS]]);
+    put(&mut index, 1, vec![vec![f64::NAN; DIMS]]);
+    for target in [1.0, 1e30] {
+        let found = run(
+            &index,
+            "*=>[KNN 1 @v $p]",
+            &bytes(&[target; DIMS]),
+            &Search::default(),
+        )
+        .unwrap();
+        assert_eq!(keys(&index, &found), [0]);
+    }
+}
