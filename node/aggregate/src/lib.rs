@@ -27,7 +27,7 @@ mod value;
 pub use args::{ArgError, Args, shown};
 pub use expression::Expression;
 pub use number::{format_general, format_number, parse_number};
-pub use plan::{Attribute, Plan, Schema, Source};
+pub use plan::{Attribute, Computed, Plan, Schema, Source};
 pub use run::{Budget, Documents, Output, Row, Run};
 pub use sort::{Top, compare_cells};
 pub use steps::{Steps, limit_args};

@@ -31,6 +31,14 @@ pub trait Schema {
     fn attribute(&self, name: &[u8]) -> Option<Attribute>;
 }
 
+/// The name of a value that the query has for each document, such as a distance or the score.
+#[derive(Clone, Copy, Debug)]
+pub enum Computed<'a> {
+    Shown(&'a [u8]),
+    /// Steps can use it, but replies have it only after a `LOAD`.
+    OnDemand(&'a [u8]),
+}
+
 /// Where the value of a column comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
@@ -89,22 +97,34 @@ struct Planner<'a> {
     /// Until the first grouping. After it, rows are no documents.
     schema: Option<&'a dyn Schema>,
     has_loaded_all: bool,
+    /// The number of computed values. They have the first columns.
+    computed: usize,
 }
 
 impl Plan {
-    /// `computed` names the values that the query has for each document, such as distances and the score.
-    pub fn new(steps: &Steps<'_>, schema: &dyn Schema, computed: &[&[u8]]) -> Result<Plan> {
+    pub fn new(steps: &Steps<'_>, schema: &dyn Schema, computed: &[Computed<'_>]) -> Result<Plan> {
         let mut planner = Planner {
             plan: Plan::default(),
             schema: Some(schema),
             has_loaded_all: false,
+            computed: computed.len(),
         };
-        for (at, name) in computed.iter().enumerate() {
+        for (at, it) in computed.iter().enumerate() {
+            let (Computed::Shown(name) | Computed::OnDemand(name)) = it;
             let column = planner.new_column(name)?;
+            planner.plan.columns[column].hidden = matches!(it, Computed::OnDemand(_));
             planner.load(column, Source::Computed(at));
         }
         steps.0.iter().try_for_each(|it| planner.step(it))?;
         Ok(planner.plan)
+    }
+
+    /// Whether it loads [`Source::MatchedTerms`].
+    pub fn needs_terms(&self) -> bool {
+        self.stages.iter().any(|stage| match stage {
+            Stage::Load(loads) => loads.iter().any(|it| it.1 == Source::MatchedTerms),
+            _ => false,
+        })
     }
 
     /// The most documents that can change the output.
@@ -182,18 +202,26 @@ impl Planner<'_> {
     }
 
     fn load_path(&mut self, path: &[u8], name: &[u8]) -> Result<()> {
-        let source = match self.documents()?.attribute(path) {
-            Some(attribute) => Source::Attribute(attribute.id),
-            None => Source::Path(path.into()),
+        let computed = self
+            .plan
+            .columns
+            .get_index_of(path)
+            .filter(|it| *it < self.computed);
+        let source = match (self.documents()?.attribute(path), computed) {
+            (Some(attribute), _) => Source::Attribute(attribute.id),
+            (None, Some(at)) => Source::Computed(at),
+            (None, None) => Source::Path(path.into()),
         };
-        if !self.plan.columns.get(name).is_some_and(|it| it.complete) {
-            let column = Column {
-                complete: true,
-                ..Column::default()
-            };
-            let column = self.put(name, column)?;
-            self.load(column, source);
+        if let Some(column) = self.plan.columns.get_mut(name).filter(|it| it.complete) {
+            column.hidden = false;
+            return Ok(());
         }
+        let column = Column {
+            complete: true,
+            ..Column::default()
+        };
+        let column = self.put(name, column)?;
+        self.load(column, source);
         Ok(())
     }
 

@@ -6,13 +6,18 @@ use crate::value::{Text, Value};
 
 /// The documents that a query has found, by the numbers given to [`Run::add`].
 pub trait Documents {
-    fn load(&mut self, document: usize, source: &Source) -> Result<Option<Value>>;
+    fn load(&mut self, document: usize, source: &Source) -> Option<Value>;
 
     /// What `LOAD *` gives.
-    fn load_all(&mut self, document: usize) -> Result<Vec<(Text, Value)>>;
+    fn load_all(&mut self, document: usize) -> Vec<(Text, Value)>;
 
     /// A random number below the bound.
     fn random(&mut self, bound: usize) -> usize;
+
+    /// Called for each row. An error ends the run.
+    fn check_time(&mut self) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// The memory that a pipeline may hold.
@@ -90,6 +95,8 @@ impl Row {
 #[derive(Debug)]
 pub struct Output {
     pub rows: std::collections::VecDeque<Row>,
+    /// The bytes of the rows.
+    pub memory: usize,
     /// As [`Row::counted`], at the end.
     pub counted: usize,
     /// The name of each stage, and the rows that it has passed on.
@@ -98,6 +105,12 @@ pub struct Output {
 }
 
 impl Output {
+    pub fn take_row(&mut self) -> Option<Row> {
+        let row = self.rows.pop_front()?;
+        self.memory -= row.memory();
+        Some(row)
+    }
+
     /// The names and values that a reply shows of a row.
     pub fn fields<'a>(
         &'a self,
@@ -133,6 +146,7 @@ impl Run {
             budget,
             output: Output {
                 rows: Default::default(),
+                memory: 0,
                 counted: 0,
                 stages: plan.stages.iter().map(|it| (name(it), 0)).collect(),
                 columns: plan.columns,
@@ -179,6 +193,7 @@ impl Run {
     }
 
     fn pass(&mut self, mut row: Row, from: usize, documents: &mut dyn Documents) -> Result<()> {
+        documents.check_time()?;
         let budget = &mut self.budget;
         // What this row has gained here. It is not held yet, but it must fit.
         let mut gained = 0;
@@ -186,7 +201,7 @@ impl Run {
             match stage {
                 Stage::Load(loads) => {
                     for (column, source) in loads {
-                        if let Some(value) = documents.load(row.document, source)? {
+                        if let Some(value) = documents.load(row.document, source) {
                             gained += value.memory();
                             budget.check(gained)?;
                             row.set(*column, value);
@@ -195,7 +210,7 @@ impl Run {
                 }
                 Stage::LoadAll(targets) => {
                     row.others.clear();
-                    for (name, value) in documents.load_all(row.document)? {
+                    for (name, value) in documents.load_all(row.document) {
                         match targets.get(&name) {
                             Some(Some(column)) => row.set(*column, value),
                             Some(None) => {}
@@ -233,7 +248,9 @@ impl Run {
             self.output.stages[at].1 += 1;
         }
         if !self.counts_only {
-            budget.spend(row.memory())?;
+            let memory = row.memory();
+            budget.spend(memory)?;
+            self.output.memory += memory;
             row.counted = self.output.counted;
             self.output.rows.push_back(row);
         }

@@ -8,8 +8,6 @@ const STEPS_MAX: usize = 256;
 /// The most properties or reducers in one step.
 const NAMES_MAX: usize = 4096;
 const SORT_KEYS_MAX: usize = 8;
-/// The most rows that one `LIMIT` may ask for.
-const LIMIT_MAX: usize = 1 << 31;
 
 #[derive(Debug, Default)]
 pub struct Steps<'a>(pub(crate) Vec<Step<'a>>);
@@ -60,9 +58,6 @@ impl<'a> Steps<'a> {
     pub fn parse(&mut self, args: &mut Args<'a>) -> Result<bool> {
         if args.take("LIMIT") {
             let (offset, limit) = limit_args(args)?;
-            if limit > LIMIT_MAX {
-                return Err(format!("LIMIT exceeds maximum of {LIMIT_MAX}"));
-            }
             let arrange = self.arrange();
             (arrange.offset, arrange.limit) = (offset, Some(limit));
         } else if args.take("SORTBY") {
@@ -88,6 +83,19 @@ impl<'a> Steps<'a> {
             true => Err(format!("Cannot have more than {STEPS_MAX} steps")),
             false => Ok(true),
         }
+    }
+
+    /// The most rows that a `LIMIT` or a `MAX` asks for.
+    pub fn largest_limit(&self) -> usize {
+        let limits = self.0.iter().filter_map(|step| match step {
+            Step::Arrange(arrange) => arrange.limit,
+            _ => None,
+        });
+        limits.max().unwrap_or(0)
+    }
+
+    pub fn groups(&self) -> bool {
+        self.0.iter().any(|it| matches!(it, Step::Group(..)))
     }
 
     fn arrange(&mut self) -> &mut Arrange<'a> {

@@ -170,28 +170,28 @@ impl Schema for Shop {
 }
 
 impl Documents for Shop {
-    fn load(&mut self, document: usize, source: &Source) -> Result<Option<Value>> {
+    fn load(&mut self, document: usize, source: &Source) -> Option<Value> {
         let (brand, price, tags) = PRODUCTS[document];
-        Ok(match source {
+        match source {
             Source::Sortable(_) => Some(Value::text(brand.to_lowercase().as_bytes())),
             Source::Attribute(0) => Some(Value::text(brand.as_bytes())),
             Source::Attribute(1) => price.map(Value::Number),
             Source::Attribute(_) => Some(Value::text(tags.as_bytes())),
             Source::Path(path) if &path[..] == b"__key" => Some(Value::Number(document as f64)),
             _ => None,
-        })
+        }
     }
 
-    fn load_all(&mut self, document: usize) -> Result<Vec<(Text, Value)>> {
+    fn load_all(&mut self, document: usize) -> Vec<(Text, Value)> {
         let field = |(id, name): (usize, &str)| {
-            let value = self.load(document, &Source::Attribute(id)).ok()??;
+            let value = self.load(document, &Source::Attribute(id))?;
             Some((name.as_bytes().into(), value))
         };
-        Ok(ATTRIBUTES
+        ATTRIBUTES
             .into_iter()
             .enumerate()
             .filter_map(field)
-            .collect())
+            .collect()
     }
 
     fn random(&mut self, bound: usize) -> usize {
