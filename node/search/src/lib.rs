@@ -27,16 +27,17 @@ mod rows;
 mod settings;
 mod source;
 mod state;
+mod suggest;
 mod view;
 
-use holdfast_engine::boxed::Module;
+use holdfast_engine::boxed::{Module, TypeRow};
 use holdfast_engine::derived::{DERIVED, Derived};
 use holdfast_engine::{linkme, register_module};
 
 register_module!(Module {
     names: &[("search", 21005)],
     info: None,
-    types: &[],
+    types: &[TypeRow::of::<suggest::Suggestions>()],
     commands: &[
         commands::indexes::COMMANDS,
         commands::info::COMMANDS,
@@ -45,6 +46,7 @@ register_module!(Module {
         settings::COMMANDS,
         query::COMMANDS,
         aggregate::COMMANDS,
+        suggest::COMMANDS,
     ],
 });
 

@@ -1,20 +1,282 @@
-//! `FT.AGGREGATE`.
+//! `FT.AGGREGATE`, `FT.CURSOR` and `FT.HYBRID`. The pipeline itself is in `holdfast_aggregate`.
 
-pub(crate) const COMMANDS: &[holdfast_engine::Command] = &[];
+mod cursors;
+mod hits;
+mod hybrid;
+
+use holdfast_aggregate::{Args, Computed, Output, Plan, Result, Row, Steps, Value};
+use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine};
+use holdfast_index::Order;
+
+use crate::query::options::{Options, Wanted};
+use crate::query::profile::Profile;
+use crate::query::reader::Format;
+use crate::query::reply::{Frame, label, reply_value};
+use crate::query::{distance_names, on_index};
+use crate::rows::{QUERY, row};
+use crate::view::{View, with_cursors};
+pub(crate) use cursors::Cursors;
+use cursors::{Cursor, Pages};
+use hits::{Attributes, Hits};
+
+/// The rows in a cursor's page without `COUNT`.
+const PAGE_ROWS: usize = 1000;
 
 #[derive(Default)]
-pub(crate) struct Cursors {}
+pub(crate) struct Request<'a> {
+    text: &'a [u8],
+    pub options: Options<'a>,
+    steps: Steps<'a>,
+    adds_scores: bool,
+    /// `COUNT` and `MAXIDLE`.
+    cursor: Option<(usize, u64)>,
+}
 
-impl Cursors {
-    pub fn expire(&mut self, _now_ms: u64) {}
-
-    pub fn drop_index(&mut self, _db: u16, _name: &[u8]) {}
-
-    pub fn count(&self, _db: u16, _name: &[u8]) -> usize {
-        0
-    }
-
-    pub fn len(&self) -> usize {
-        0
+impl<'a> Request<'a> {
+    /// `words` begin with the query.
+    pub fn parse(words: &'a [&'a [u8]]) -> Result<Request<'a>> {
+        let mut args = Args::new(words);
+        let mut request = Request {
+            text: args.word().map_err(|_| "No query string provided")?,
+            ..Request::default()
+        };
+        while !args.is_done() {
+            if args.take("ADDSCORES") {
+                request.adds_scores = true;
+            } else if args.take("WITHCURSOR") {
+                request.cursor = Some(cursor_args(&mut args)?);
+            } else if !request.steps.parse(&mut args)? && !request.options.parse(&mut args)? {
+                let mut others = ["RETURN", "SUMMARIZE", "HIGHLIGHT"].into_iter();
+                return Err(match others.find(|it| args.take(it)) {
+                    Some(option) => format!("{option} is not supported on FT.AGGREGATE"),
+                    None => args.unknown("<main>"),
+                });
+            }
+        }
+        Ok(request)
     }
 }
+
+fn cursor_args(args: &mut Args<'_>) -> Result<(usize, u64)> {
+    let (mut rows, mut idle_ms) = (PAGE_ROWS, u64::MAX);
+    loop {
+        if args.take("COUNT") {
+            rows = args.positive().map_err(|it| it.of("COUNT"))?;
+        } else if args.take("MAXIDLE") {
+            idle_ms = args.positive().map_err(|it| it.of("MAXIDLE"))? as u64;
+        } else {
+            return Ok((rows, idle_ms));
+        }
+    }
+}
+
+fn aggregate(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let request = Request::parse(&call.argv[2..]).map_err(CmdError::text)?;
+    on_index(engine, call, |view, call| {
+        run(view, call, &request, &mut Profile::default())
+    })
+}
+
+pub(crate) fn run(
+    view: &mut View<'_>,
+    call: &mut Call<'_>,
+    request: &Request<'_>,
+    profile: &mut Profile,
+) -> Result<()> {
+    if request.cursor.is_some() && profile.is_on() {
+        return Err("FT.PROFILE does not support cursor".into());
+    }
+    let format = request.options.format(view, call.proto)?;
+    let mut pages = Pages {
+        output: rows(view, call, request, format, profile)?,
+        format,
+        page_rows: request.cursor.map_or(usize::MAX, |it| it.0),
+        counted: 0,
+    };
+    let Some((_, idle_ms)) = request.cursor else {
+        let rows_max = view.settings.max_aggregate_results as usize;
+        if pages.output.rows.len() > rows_max {
+            return Err(format!(
+                "The number of results exceeds maximum of {rows_max}"
+            ));
+        }
+        reply_page(call, &mut pages, profile);
+        return Ok(());
+    };
+    let cursor = Cursor {
+        db: call.db,
+        index: view.name.to_vec(),
+        user: view.user.to_vec(),
+        idle_ms_max: idle_ms.min(view.settings.cursor_max_idle_ms),
+        pages,
+    };
+    view.cursors.expire(call.now_ms);
+    let id = view.cursors.reserve(&cursor, call.rng)?;
+    reply_cursor(call, view.cursors, id, cursor);
+    Ok(())
+}
+
+fn rows(
+    view: &mut View<'_>,
+    call: &mut Call<'_>,
+    request: &Request<'_>,
+    format: Format,
+    profile: &mut Profile,
+) -> Result<Output> {
+    let (options, schema) = (&request.options, view.index.schema());
+    let rows_max = view.settings.max_aggregate_results as usize;
+    if request.steps.largest_limit() > rows_max {
+        return Err(format!("LIMIT exceeds maximum of {rows_max}"));
+    }
+    let deadline = options.deadline(view);
+    let query = options.query(view, request.text)?;
+    profile.parsed();
+    let distances = distance_names(schema, &query)?;
+    let score = request.adds_scores.then_some(&b"__score"[..]);
+    let names = distances.iter().map(Vec::as_slice).chain(score);
+    let names: Vec<Computed<'_>> = names.map(Computed::Shown).collect();
+    let plan = Plan::new(&request.steps, &Attributes(schema), &names)?;
+    profile.planned();
+    let wanted = Wanted {
+        limit: plan.documents_wanted(),
+        order: match query.knn() {
+            Some(_) => Order::Distance {
+                at: 0,
+                ascending: true,
+            },
+            None => Order::Written,
+        },
+        scores: request.adds_scores,
+    };
+    let found = options.find(view, &query, wanted, deadline)?;
+    profile.searched(found.total);
+    let computed = |at: usize, which: usize| match which < distances.len() {
+        true => found.distance(found.hits[at].doc, which).map(Value::Number),
+        false => Some(Value::Number(found.hits[at].score)),
+    };
+    let highlighter =
+        (plan.needs_terms()).then(|| view.index.highlighter(&query, &options.matching(view)));
+    let hits = Hits {
+        view,
+        docs: &found.hits.iter().map(|it| it.doc).collect::<Vec<_>>(),
+        computed: &computed,
+        highlighter: highlighter.transpose().map_err(|it| it.0)?,
+        format,
+    };
+    let output = hits.run(plan, deadline, call.rng)?;
+    (output.stages.iter()).for_each(|(name, rows)| profile.step(name, *rows));
+    Ok(output)
+}
+
+fn reply_row(call: &mut Call<'_>, output: &Output, row: &Row, format: Format) {
+    call.reply_map(output.fields(row).count());
+    for (name, value) in output.fields(row) {
+        call.reply_bulk(name);
+        reply_value(call, value, format);
+    }
+}
+
+/// Returns whether the page was full.
+fn reply_page(call: &mut Call<'_>, pages: &mut Pages, profile: &Profile) -> bool {
+    let output = &mut pages.output;
+    // As in RediSearch, the total is what had been counted when the page's first row was complete.
+    let counted = output.rows.front().map_or(output.counted, |it| it.counted);
+    let frame = Frame {
+        total: counted.saturating_sub(pages.counted),
+        results: output.rows.len().min(pages.page_rows),
+        width: 1,
+        format: pages.format,
+    };
+    frame.open(call, profile);
+    for _ in 0..frame.results {
+        let Some(row) = output.take_row() else { break };
+        frame.open_result(call);
+        label(call, "extra_attributes");
+        reply_row(call, output, &row, pages.format);
+        frame.close_result(call);
+        pages.counted = row.counted;
+    }
+    frame.close(call, profile);
+    frame.results == pages.page_rows
+}
+
+/// Sends the next page. The cursor stays open unless the page is short.
+fn reply_cursor(call: &mut Call<'_>, cursors: &mut Cursors, id: u64, mut cursor: Cursor) {
+    call.reply_array(2);
+    if reply_page(call, &mut cursor.pages, &Profile::default()) {
+        call.reply_int(id as i64);
+        cursors.put(id, cursor, call.now_ms);
+    } else {
+        call.reply_int(0);
+    }
+}
+
+fn cursor(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let id = call
+        .int_arg(3)
+        .map_err(|_| CmdError::Static("Bad cursor ID"))? as u64;
+    let mut args = Args::new(&call.argv[4..]);
+    let count = args.take("COUNT").then(|| args.count());
+    let count = (count.transpose()).map_err(|_| CmdError::Static("Bad value for COUNT"))?;
+    if !args.is_done() {
+        return Err(CmdError::text(args.unknown("FT.CURSOR")));
+    }
+    with_cursors(engine, |cursors, user| {
+        if call.arg_is(1, "READ") {
+            let cursor = cursors.take(id, user, call.now_ms);
+            let mut cursor = cursor.ok_or(CmdError::Static("Cursor not found"))?;
+            cursor.pages.page_rows = count.filter(|it| *it > 0).unwrap_or(cursor.pages.page_rows);
+            reply_cursor(call, cursors, id, cursor);
+        } else if call.arg_is(1, "DEL") {
+            let cursor = cursors.take(id, user, call.now_ms);
+            cursors.end(cursor.ok_or(CmdError::Static("Cursor does not exist"))?);
+            call.reply_ok();
+        } else if call.arg_is(1, "GC") {
+            call.reply_len(cursors.expire(call.now_ms));
+        } else {
+            return Err(CmdError::Static("Unknown subcommand"));
+        }
+        DONE
+    })
+}
+
+pub(crate) const COMMANDS: &[Command] = &[
+    row(
+        ("ft.aggregate", -3),
+        QUERY,
+        "index query [VERBATIM] [ADDSCORES] [SCORER=scorer] [TIMEOUT=milliseconds:int] \
+         [(LOAD={numargs:int path...}<paths> | APPLY={expression AS=name}<computation> | FILTER=expression | \
+         GROUPBY={numargs:int property... [REDUCE={function numargs:int argument... [AS=name]}<reducer>...+]}<grouping> | \
+         SORTBY={numargs:int property... [MAX=max:int]}<sorting> | LIMIT={offset:int count:int}<page>)<step>...] \
+         [{WITHCURSOR [COUNT=count:int] [MAXIDLE=milliseconds:int]}<cursor>] \
+         [PARAMS={numargs:int {name value}<param>...}<params>] [DIALECT=dialect:int]",
+        (
+            "O(N) where N is the number of matches",
+            "Filters, groups, sorts and computes with the documents that match a query.",
+        ),
+        aggregate,
+    ),
+    row(
+        ("ft.cursor", -4),
+        QUERY,
+        "(READ | DEL | GC)<action> index cursor:int [COUNT=count:int]",
+        (
+            "O(N) where N is the number of rows returned",
+            "Reads the next rows of an aggregation, or ends its cursor.",
+        ),
+        cursor,
+    ),
+    row(
+        ("ft.hybrid", -7),
+        QUERY,
+        "index SEARCH={query [SCORER=scorer] [YIELD_SCORE_AS=name]}<text> \
+         VSIM={field vector [(KNN | RANGE)<method>] [argument...] [FILTER=query] [YIELD_SCORE_AS=name]}<similarity> \
+         [COMBINE={(RRF | LINEAR)<method> [argument...]}<fusion>] [NOSORT] [step...] \
+         [PARAMS={numargs:int {name value}<param>...}<params>] [TIMEOUT=milliseconds:int]",
+        (
+            "O(N) where N is the number of matches",
+            "Ranks documents by a text query and by vector similarity together.",
+        ),
+        |engine, call| on_index(engine, call, hybrid::hybrid),
+    ),
+];

@@ -1,3 +1,174 @@
-//! `FT.SEARCH`.
+//! `FT.SEARCH`, `FT.EXPLAIN`, `FT.PROFILE` and `FT.SPELLCHECK`, and what `FT.AGGREGATE` shares with them.
 
-pub(crate) const COMMANDS: &[holdfast_engine::Command] = &[];
+mod markup;
+pub(crate) mod options;
+pub(crate) mod profile;
+pub(crate) mod reader;
+pub(crate) mod reply;
+mod request;
+mod search;
+mod spellcheck;
+
+use holdfast_aggregate::{Args, Result, shown};
+use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine};
+use holdfast_index::{Query, Schema};
+
+use crate::aggregate;
+use crate::rows::{QUERY, row};
+use crate::view::{View, with_index};
+use profile::Profile;
+use request::Request;
+
+/// The most memory that one query takes for its rows, and again for its reply.
+const QUERY_BYTES_MAX: usize = 1 << 30;
+
+pub(crate) fn reply_bytes_max(view: &View<'_>) -> usize {
+    view.engine.config().reply_bytes_max.min(QUERY_BYTES_MAX)
+}
+
+/// Runs a command on the index that its first argument names.
+pub(crate) fn on_index(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    run: impl FnOnce(&mut View<'_>, &mut Call<'_>) -> Result<()>,
+) -> CmdResult {
+    with_index(engine, call, call.arg(1), |view, call| {
+        run(view, call).map_err(CmdError::text)?;
+        DONE
+    })
+}
+
+/// The names of the distances that a query yields. They must not hide attributes.
+pub(crate) fn distance_names<'a>(schema: &Schema, query: &'a Query) -> Result<&'a [Vec<u8>]> {
+    let names = query.distance_names();
+    match names.iter().find(|it| schema.field(it).is_some()) {
+        Some(name) => Err(format!(
+            "Property `{}` already exists in schema",
+            shown(name)
+        )),
+        None => Ok(names),
+    }
+}
+
+fn search(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let request = Request::parse(&call.argv[2..]).map_err(CmdError::text)?;
+    on_index(engine, call, |view, call| {
+        search::search(view, call, &request, &mut Profile::default())
+    })
+}
+
+fn profile(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let mut args = Args::new(&call.argv[2..]);
+    let searches = args.take("SEARCH");
+    if !searches && !args.take("AGGREGATE") {
+        return Err(CmdError::Static("No `SEARCH` or `AGGREGATE` provided"));
+    }
+    args.take("LIMITED");
+    if !args.take("QUERY") {
+        return Err(CmdError::Static("The QUERY keyword is expected"));
+    }
+    on_index(engine, call, |view, call| {
+        let (words, profile) = (args.rest(), &mut Profile::start());
+        match searches {
+            true => search::search(view, call, &Request::parse(words)?, profile),
+            false => aggregate::run(view, call, &aggregate::Request::parse(words)?, profile),
+        }
+    })
+}
+
+/// It takes the arguments of `FT.SEARCH`, or those of `FT.AGGREGATE`.
+fn explanation(view: &View<'_>, words: &[&[u8]]) -> Result<Vec<u8>> {
+    let (query, options) = match Request::parse(words) {
+        Ok(request) => (request.query(view)?, request.options),
+        Err(error) => {
+            let options = aggregate::Request::parse(words).map_err(|_| error)?.options;
+            (options.query(view, words[0])?, options)
+        }
+    };
+    (view.index.explain(&query, &options.matching(view))).map_err(|it| it.0)
+}
+
+fn explain(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    on_index(engine, call, |view, call| {
+        call.reply_bulk(&explanation(view, &call.argv[2..])?);
+        Ok(())
+    })
+}
+
+fn explaincli(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    on_index(engine, call, |view, call| {
+        let text = explanation(view, &call.argv[2..])?;
+        let text = String::from_utf8_lossy(&text).replace('\r', "\\r");
+        call.reply_array(text.split('\n').count());
+        text.split('\n').for_each(|line| call.reply_simple(line));
+        Ok(())
+    })
+}
+
+/// Suggestions are words of any document.
+fn spellcheck(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    with_index(engine, call, call.arg(1), |view, call| {
+        view.require_all_keys()?;
+        spellcheck::spellcheck(view, call).map_err(CmdError::text)?;
+        DONE
+    })
+}
+
+pub(crate) const COMMANDS: &[Command] = &[
+    row(
+        ("ft.search", -3),
+        QUERY,
+        "index query [NOCONTENT] [VERBATIM] [NOSTOPWORDS] [WITHSCORES] [WITHPAYLOADS] [WITHSORTKEYS] \
+         [FILTER={field min:double max:double}<range>...+] \
+         [GEOFILTER={field longitude:double latitude:double radius:double unit}<circle>] \
+         [INKEYS={numkeys:int name...}<keys>] [INFIELDS={numfields:int field...}<fields>] \
+         [RETURN={numargs:int path...}<returned>] \
+         [{SUMMARIZE [FIELDS={numfields:int field...}<fields>] [FRAGS=fragments:int] [LEN=words:int] \
+         [SEPARATOR=separator]}<summary>] \
+         [{HIGHLIGHT [FIELDS={numfields:int field...}<fields>] [TAGS={open close}<tags>]}<highlighting>] \
+         [SLOP=slop:int] [INORDER] [LANGUAGE=language] [SCORER=scorer] \
+         [SORTBY={field [(ASC | DESC)<order>]}<sorting>] [LIMIT={offset:int count:int}<page>] \
+         [TIMEOUT=milliseconds:int] [PARAMS={numargs:int {name value}<param>...}<params>] \
+         [DIALECT=dialect:int]",
+        (
+            "O(N) where N is the number of matches",
+            "Returns the documents that match a query.",
+        ),
+        search,
+    ),
+    row(
+        ("ft.profile", -5),
+        QUERY,
+        "index (SEARCH | AGGREGATE)<command> [LIMITED] QUERY=query [argument...]",
+        (
+            "O(N) where N is the number of matches",
+            "Runs a query, and also returns where its time went.",
+        ),
+        profile,
+    ),
+    row(
+        ("ft.explain", -3),
+        QUERY,
+        "index query [DIALECT=dialect:int]",
+        ("O(1)", "Returns how a query is understood."),
+        explain,
+    ),
+    row(
+        ("ft.explaincli", -3),
+        QUERY,
+        "index query [DIALECT=dialect:int]",
+        ("O(1)", "Returns how a query is understood, line by line."),
+        explaincli,
+    ),
+    row(
+        ("ft.spellcheck", -3),
+        QUERY,
+        "index query [DISTANCE=distance:int] [TERMS={(INCLUDE | EXCLUDE)<use> dictionary}<terms>...+] \
+         [DIALECT=dialect:int]",
+        (
+            "O(N) where N is the number of terms in the index and the dictionaries",
+            "Suggests corrections for the words of a query that no document has.",
+        ),
+        spellcheck,
+    ),
+];

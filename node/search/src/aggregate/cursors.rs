@@ -1,0 +1,119 @@
+//! Cursors. Each holds the finished rows of one `FT.AGGREGATE`, so all its pages show the same state of the data.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use holdfast_aggregate::{Output, Result, Row};
+use holdfast_engine::Rng;
+
+use crate::query::reader::Format;
+
+const CURSORS_MAX: usize = 1024;
+const CURSORS_OF_INDEX_MAX: usize = 128;
+/// Of all cursors together.
+const BYTES_MAX: usize = 1 << 30;
+/// The rows of ended cursors that one step frees.
+const FREED_ROWS: usize = 512;
+/// If more ended cursors wait for that, the next is freed at once.
+const ENDED_MAX: usize = 8;
+
+pub(super) struct Cursor {
+    pub db: u16,
+    pub index: Vec<u8>,
+    pub user: Vec<u8>,
+    pub idle_ms_max: u64,
+    pub pages: Pages,
+}
+
+/// Rows that have not been sent yet.
+pub(super) struct Pages {
+    pub output: Output,
+    pub format: Format,
+    pub page_rows: usize,
+    /// [`Row::counted`] of the last row sent.
+    pub counted: usize,
+}
+
+#[derive(Default)]
+pub(crate) struct Cursors {
+    /// By id, with the time at which each expires.
+    open: BTreeMap<u64, (Cursor, u64)>,
+    /// No cursor expires earlier.
+    due_ms: u64,
+    ended: Vec<VecDeque<Row>>,
+}
+
+impl Cursors {
+    /// An id for a new cursor, if there is room for it.
+    pub(super) fn reserve(&self, cursor: &Cursor, rng: &mut Rng) -> Result<u64> {
+        if self.count(cursor.db, &cursor.index) >= CURSORS_OF_INDEX_MAX {
+            return Err("Too many cursors allocated for index".into());
+        }
+        if self.len() >= CURSORS_MAX {
+            return Err("Too many cursors allocated".into());
+        }
+        let all = self.open.values().map(|it| &it.0).chain([cursor]);
+        if all.map(|it| it.pages.output.memory).sum::<usize>() > BYTES_MAX {
+            return Err(format!("Cursors cannot hold more than {BYTES_MAX} bytes"));
+        }
+        let mut id = 1 + rng.below(i32::MAX as u64 - CURSORS_MAX as u64);
+        while self.open.contains_key(&id) {
+            id += 1;
+        }
+        Ok(id)
+    }
+
+    pub(super) fn put(&mut self, id: u64, cursor: Cursor, now_ms: u64) {
+        let expires_ms = now_ms.saturating_add(cursor.idle_ms_max);
+        self.due_ms = self.due_ms.min(expires_ms);
+        self.open.insert(id, (cursor, expires_ms));
+    }
+
+    /// To other users a cursor does not exist.
+    pub(super) fn take(&mut self, id: u64, user: &[u8], now_ms: u64) -> Option<Cursor> {
+        (self.open.get(&id))
+            .filter(|(cursor, expires_ms)| cursor.user == user && now_ms < *expires_ms)?;
+        Some(self.open.remove(&id)?.0)
+    }
+
+    /// Its rows are freed in steps.
+    pub(super) fn end(&mut self, cursor: Cursor) {
+        if self.ended.len() < ENDED_MAX {
+            self.ended.push(cursor.pages.output.rows);
+        }
+    }
+
+    fn end_all(&mut self, ends: impl Fn(&Cursor, u64) -> bool) -> usize {
+        let ended = self.open.extract_if(.., |_, it| ends(&it.0, it.1));
+        let ended: Vec<Cursor> = ended.map(|it| it.1.0).collect();
+        let count = ended.len();
+        ended.into_iter().for_each(|it| self.end(it));
+        count
+    }
+
+    /// Ends the cursors that have been idle for too long, and returns their number. Takes no time unless one is due.
+    pub fn expire(&mut self, now_ms: u64) -> usize {
+        if let Some(rows) = self.ended.last_mut() {
+            rows.truncate(rows.len().saturating_sub(FREED_ROWS));
+            self.ended.pop_if(|it| it.is_empty());
+        }
+        if now_ms < self.due_ms {
+            return 0;
+        }
+        let count = self.end_all(|_, expires_ms| expires_ms <= now_ms);
+        self.due_ms = self.open.values().map(|it| it.1).min().unwrap_or(u64::MAX);
+        count
+    }
+
+    pub fn drop_index(&mut self, db: u16, name: &[u8]) {
+        self.end_all(|it, _| it.db == db && it.index == name);
+    }
+
+    pub fn count(&self, db: u16, name: &[u8]) -> usize {
+        let all = self.open.values();
+        all.filter(|it| it.0.db == db && it.0.index == name).count()
+    }
+
+    pub fn len(&self) -> usize {
+        self.open.len()
+    }
+}

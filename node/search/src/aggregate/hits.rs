@@ -1,0 +1,173 @@
+//! A query's hits as the input of a pipeline.
+
+use std::collections::BTreeMap;
+
+use holdfast_aggregate::{
+    Attribute, Budget, Documents, Output, Plan, Result, Run, Schema, Source, Text, Value,
+    parse_number,
+};
+use holdfast_engine::Rng;
+use holdfast_index::{DocId, Highlighter, Kind};
+
+use crate::query::options::Deadline;
+use crate::query::reader::{self, Cell, Format, Selector};
+use crate::query::reply_bytes_max;
+use crate::source;
+use crate::view::View;
+
+pub(super) struct Attributes<'a>(pub &'a holdfast_index::Schema);
+
+impl Schema for Attributes<'_> {
+    fn attribute(&self, name: &[u8]) -> Option<Attribute> {
+        let id = self.0.field(name)?;
+        let sortable = self.0.fields[id].sortable;
+        Some(Attribute { id, sortable })
+    }
+}
+
+pub(super) struct Hits<'a> {
+    pub view: &'a View<'a>,
+    pub docs: &'a [DocId],
+    /// For a position in `docs`, and one among the plan's computed values.
+    pub computed: &'a dyn Fn(usize, usize) -> Option<Value>,
+    /// If the plan needs the matched terms.
+    pub highlighter: Option<Highlighter>,
+    pub format: Format,
+}
+
+impl Hits<'_> {
+    pub fn run(self, plan: Plan, deadline: Deadline, rng: &mut Rng) -> Result<Output> {
+        let mut run = Run::new(plan, Budget::new(reply_bytes_max(self.view)));
+        let mut loader = Loader {
+            hits: &self,
+            selectors: BTreeMap::new(),
+            current: None,
+            deadline,
+            rng,
+        };
+        for at in 0..self.docs.len() {
+            if !run.wants_more() {
+                break;
+            }
+            run.add(at, &mut loader)?;
+        }
+        run.finish(&mut loader)
+    }
+}
+
+struct Loader<'a> {
+    hits: &'a Hits<'a>,
+    /// By name or path, so that JSON paths are parsed once.
+    selectors: BTreeMap<Vec<u8>, Selector>,
+    /// The document that was read last, with its position.
+    current: Option<(usize, source::Source<'a>)>,
+    deadline: Deadline,
+    rng: &'a mut Rng,
+}
+
+impl<'a> Loader<'a> {
+    /// Makes a document the current one, if it is there, and returns its key.
+    fn open(&mut self, at: usize) -> &'a [u8] {
+        let view = self.hits.view;
+        let key = view.index.key(self.hits.docs[at]);
+        if self.current.as_ref().is_none_or(|it| it.0 != at) {
+            self.current = view.keys.document(key).map(|it| (at, it));
+        }
+        key
+    }
+
+    fn read(&mut self, at: usize, name: &[u8]) -> Option<Value> {
+        if !self.selectors.contains_key(name) {
+            let selector = Selector::new(self.hits.view.index.schema(), name);
+            self.selectors.insert(name.to_vec(), selector);
+        }
+        let key = self.open(at);
+        let cell = self.selectors[name].read(key, self.current?.1, self.hits.format);
+        cell.map(Cell::into_value)
+    }
+
+    fn sortable(&mut self, at: usize, field: usize) -> Option<Value> {
+        let index = self.hits.view.index;
+        let sorted_by = reader::sortable(index, self.hits.docs[at], field);
+        let (schema, format) = (index.schema(), self.hits.format);
+        let has_many = schema.on == holdfast_index::Source::Json && format != Format::First;
+        if sorted_by.is_some() && !has_many {
+            return sorted_by;
+        }
+        match (sorted_by, self.read(at, &schema.fields[field].name)) {
+            (Some(first), Some(Value::Dual(both))) => {
+                Some(Value::Dual((first, both.1.clone()).into()))
+            }
+            (first, read) => first.or(read),
+        }
+    }
+
+    /// The words of the document that the query matches, in lower case and each once.
+    fn matched_terms(&mut self, at: usize) -> Option<Value> {
+        const TERMS_MAX: usize = 100;
+        let (highlighter, mut terms) = (self.hits.highlighter.as_ref()?, Vec::new());
+        let fields = self.hits.view.index.schema().fields.iter().enumerate();
+        for (number, field) in fields.filter(|it| matches!(it.1.kind, Kind::Text { .. })) {
+            let value = self.read(at, &field.name);
+            let text = value.as_ref().and_then(Value::as_text).unwrap_or_default();
+            for range in highlighter.matches(number, text) {
+                let word = String::from_utf8_lossy(&text[range]).to_lowercase();
+                let word = Value::text(word.as_bytes());
+                if terms.len() < TERMS_MAX && !terms.contains(&word) {
+                    terms.push(word);
+                }
+            }
+        }
+        Some(Value::List(terms.into()))
+    }
+}
+
+impl Documents for Loader<'_> {
+    fn load(&mut self, at: usize, source: &Source) -> Option<Value> {
+        let fields = &self.hits.view.index.schema().fields;
+        match source {
+            Source::Attribute(field) => self.read(at, &fields[*field].name),
+            Source::Sortable(field) => self.sortable(at, *field),
+            Source::Path(path) => self.read(at, path),
+            Source::Computed(which) => (self.hits.computed)(at, *which),
+            Source::MatchedTerms => self.matched_terms(at),
+        }
+    }
+
+    /// Numeric fields are shown as they are written, and computed with as numbers.
+    fn load_all(&mut self, at: usize) -> Vec<(Text, Value)> {
+        self.open(at);
+        let Some((_, source)) = self.current else {
+            return Vec::new();
+        };
+        let schema = self.hits.view.index.schema();
+        let is_numeric = |name: &[u8]| {
+            schema
+                .field(name)
+                .is_some_and(|it| schema.fields[it].kind == Kind::Numeric)
+        };
+        let mut all = Vec::new();
+        for (name, cell) in reader::read_all(source, self.hits.format) {
+            let mut value = cell.into_value();
+            if let Some(number) = value
+                .as_text()
+                .filter(|_| is_numeric(&name))
+                .and_then(parse_number)
+            {
+                value = Value::Dual((Value::Number(number), value).into());
+            }
+            if !reader::is_reserved(schema, &name) {
+                all.push((Text::from(&*name), value));
+            }
+        }
+        all
+    }
+
+    fn random(&mut self, bound: usize) -> usize {
+        self.rng.index(bound)
+    }
+
+    fn check_time(&mut self) -> Result<()> {
+        self.deadline.check()
+    }
+}

@@ -1,0 +1,91 @@
+//! `HIGHLIGHT` and `SUMMARIZE`: which text fields they apply to, and with what.
+
+use holdfast_aggregate::{Result, shown};
+use holdfast_index::{Highlighter, Kind, Query, Summary};
+
+use super::request::{Names, Request};
+use crate::view::View;
+
+pub(super) struct Markup<'a> {
+    highlighter: Highlighter,
+    fields: Vec<Marked<'a>>,
+}
+
+struct Marked<'a> {
+    /// What the reply calls it.
+    name: &'a [u8],
+    field: usize,
+    tags: Option<(&'a [u8], &'a [u8])>,
+    summary: Option<Summary<'a>>,
+}
+
+/// The last setting that names the field, or else the last for all fields.
+fn setting<T: Copy>(settings: &[(Names<'_>, T)], name: &[u8]) -> Option<T> {
+    let own = settings.iter().rfind(|it| it.0.contains(&name));
+    let found = own.or_else(|| settings.iter().rfind(|it| it.0.is_empty()));
+    found.map(|it| it.1)
+}
+
+impl<'a> Markup<'a> {
+    /// `None` if the request asks for none.
+    pub fn new(view: &View<'a>, request: &Request<'a>, query: &Query) -> Result<Option<Self>> {
+        if request.highlights.is_empty() && request.summaries.is_empty() {
+            return Ok(None);
+        }
+        let schema = view.index.schema();
+        if schema.no_highlight {
+            let error =
+                "Cannot use highlight/summarize because NOOFSETS was specified at index level";
+            return Err(error.into());
+        }
+        let named = request.marked();
+        // Pairs of an attribute and its name in the reply.
+        let candidates = match &request.returned {
+            Some(returned) => returned.clone(),
+            None => {
+                if let Some(unknown) = named.iter().find(|it| schema.field(it).is_none()) {
+                    return Err(format!("No such property `{}`", shown(unknown)));
+                }
+                let all = schema.fields.iter().map(|it| (&it.name[..], &it.path[..]));
+                (all.filter(|it| named.is_empty() || named.contains(&it.0))).collect()
+            }
+        };
+        let mut fields = Vec::new();
+        for (attribute, name) in candidates {
+            let called = if named.contains(&name) {
+                name
+            } else {
+                attribute
+            };
+            let by_path = || schema.fields.iter().position(|it| it.path == attribute);
+            match schema.field(attribute).or_else(by_path) {
+                Some(field) if matches!(schema.fields[field].kind, Kind::Text { .. }) => {
+                    fields.push(Marked {
+                        name,
+                        field,
+                        tags: setting(&request.highlights, called),
+                        summary: setting(&request.summaries, called),
+                    });
+                }
+                None if named.contains(&name) => {
+                    return Err(format!("Property `{}` is not in schema", shown(name)));
+                }
+                _ => {}
+            }
+        }
+        fields.retain(|it| it.tags.is_some() || it.summary.is_some());
+        let highlighter = view
+            .index
+            .highlighter(query, &request.options.matching(view));
+        Ok(Some(Markup {
+            highlighter: highlighter.map_err(|it| it.0)?,
+            fields,
+        }))
+    }
+
+    /// `None` if the field stays as it is.
+    pub fn render(&self, name: &[u8], text: &[u8]) -> Option<Vec<u8>> {
+        let it = self.fields.iter().find(|it| it.name == name)?;
+        Some((self.highlighter).render(it.field, text, it.tags, it.summary.as_ref()))
+    }
+}

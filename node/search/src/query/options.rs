@@ -1,0 +1,200 @@
+//! The options that all queries have, and how a query is parsed and run with them.
+
+use std::time::{Duration, Instant};
+
+use holdfast_aggregate::{Args, Result, shown};
+use holdfast_index::{Found, Language, Order, Query, Scorer, Search, Source, Syntax};
+use holdfast_resp::Proto;
+
+use super::reader::Format;
+use crate::view::View;
+
+#[derive(Clone, Default)]
+pub(crate) struct Options<'a> {
+    pub dialect: Option<u8>,
+    pub params: Vec<(&'a [u8], &'a [u8])>,
+    pub scorer: Scorer,
+    no_stopwords: bool,
+    verbatim: bool,
+    in_order: bool,
+    slop: Option<u32>,
+    language: Option<Language>,
+    in_fields: Option<&'a [&'a [u8]]>,
+    in_keys: Option<&'a [&'a [u8]]>,
+    /// Zero stands for none.
+    timeout_ms: Option<u64>,
+    /// `FORMAT EXPAND`
+    expands: bool,
+}
+
+/// Which hits are needed.
+#[derive(Clone, Copy)]
+pub(crate) struct Wanted {
+    pub limit: usize,
+    pub order: Order,
+    pub scores: bool,
+}
+
+pub(crate) fn dialect(args: &mut Args<'_>) -> Result<u8> {
+    match args.count() {
+        Ok(dialect @ 1..=4) => Ok(dialect as u8),
+        _ if args.is_done() => Err("Need an argument for DIALECT".into()),
+        _ => Err("DIALECT requires a non negative integer >=1 and <= 4".into()),
+    }
+}
+
+pub(crate) fn scorer(args: &mut Args<'_>) -> Result<Scorer> {
+    let name = args.word().map_err(|it| it.of("SCORER"))?;
+    Scorer::parse(name).ok_or_else(|| format!("No such scorer {}", shown(name)))
+}
+
+impl<'a> Options<'a> {
+    /// Reads an option if one comes next, and says whether it did.
+    pub fn parse(&mut self, args: &mut Args<'a>) -> Result<bool> {
+        if args.take("DIALECT") {
+            self.dialect = Some(dialect(args)?);
+        } else if args.take("PARAMS") {
+            self.parse_params(args)?;
+        } else if args.take("SCORER") {
+            self.scorer = scorer(args)?;
+        } else if args.take("VERBATIM") {
+            self.verbatim = true;
+        } else if args.take("NOSTOPWORDS") {
+            self.no_stopwords = true;
+        } else if args.take("INORDER") {
+            self.in_order = true;
+        } else if args.take("SLOP") {
+            let slop = args.float().map_err(|it| it.of("SLOP"))?;
+            self.slop = (slop >= 0.0).then_some(slop as u32);
+        } else if args.take("LANGUAGE") {
+            let name = args.word().map_err(|it| it.of("LANGUAGE"))?;
+            self.language = Some(Language::parse(name).ok_or("No such language")?);
+        } else if args.take("INFIELDS") {
+            let fields = args.list().map_err(|it| it.of("INFIELDS"))?;
+            self.in_fields = Some(fields).filter(|it| !it.is_empty());
+        } else if args.take("INKEYS") {
+            self.in_keys = Some(args.list().map_err(|it| it.of("INKEYS"))?);
+        } else if args.take("TIMEOUT") {
+            let given = args.count().map_err(|_| match args.is_done() {
+                true => "Need argument for TIMEOUT",
+                false => "TIMEOUT requires a non negative integer",
+            })?;
+            self.timeout_ms = Some(given as u64);
+        } else if args.take("FORMAT") {
+            self.expands = args.take("EXPAND");
+            if !self.expands && !args.take("STRING") {
+                let format = args.word().map_err(|_| "Need an argument for FORMAT")?;
+                return Err(format!("FORMAT {} is not supported", shown(format)));
+            }
+        } else if args.take("EXPANDER") {
+            args.word().map_err(|it| it.of("EXPANDER"))?;
+        } else if args.take("PAYLOAD") {
+            args.word().map_err(|it| it.of("PAYLOAD"))?;
+        } else {
+            // Matches are always counted.
+            return Ok(args.take("WITHCOUNT") || args.take("WITHOUTCOUNT"));
+        }
+        Ok(true)
+    }
+
+    fn parse_params(&mut self, args: &mut Args<'a>) -> Result<()> {
+        let list = args.list().map_err(|it| it.of("PARAMS"))?;
+        if !self.params.is_empty() {
+            return Err(
+                "Multiple PARAMS are not allowed. Parameters can be defined only once".into(),
+            );
+        }
+        if list.is_empty() || !list.len().is_multiple_of(2) {
+            return Err("Parameters must be specified in PARAM VALUE pairs".into());
+        }
+        self.params = list.chunks_exact(2).map(|it| (it[0], it[1])).collect();
+        self.params.sort_unstable_by_key(|it| it.0);
+        match self.params.windows(2).find(|it| it[0].0 == it[1].0) {
+            Some(twice) => Err(format!("Duplicate parameter `{}`", shown(twice[0].0))),
+            None => Ok(()),
+        }
+    }
+
+    fn dialect_in(&self, view: &View<'_>) -> u8 {
+        self.dialect.unwrap_or(view.settings.default_dialect as u8)
+    }
+
+    pub fn format(&self, view: &View<'_>, proto: Proto) -> Result<Format> {
+        let error = match self.expands {
+            false if self.dialect_in(view) < 3 => return Ok(Format::First),
+            false => return Ok(Format::All),
+            _ if self.dialect.is_some_and(|it| it < 3) => "requires dialect 3 or greater",
+            _ if proto == Proto::Resp2 => "is only supported with RESP3",
+            _ if view.index.schema().on != Source::Json => "is only supported with JSON",
+            _ => return Ok(Format::Expanded),
+        };
+        Err(format!("EXPAND format {error}"))
+    }
+
+    pub fn query(&self, view: &View<'_>, text: &[u8]) -> Result<Query> {
+        let syntax = Syntax {
+            dialect: self.dialect_in(view),
+            params: &self.params,
+            no_stopwords: self.no_stopwords,
+        };
+        Query::parse(view.index.schema(), text, &syntax).map_err(|it| it.0)
+    }
+
+    /// What decides whether a document matches.
+    pub fn matching(&self, view: &View<'_>) -> Search<'a> {
+        Search {
+            scorer: self.scorer,
+            verbatim: self.verbatim,
+            in_fields: self.in_fields,
+            in_keys: self.in_keys,
+            slop: self.slop,
+            in_order: self.in_order,
+            language: self.language,
+            min_prefix: view.settings.min_prefix as usize,
+            max_expansions: view.settings.max_expansions as usize,
+            ..Search::default()
+        }
+    }
+
+    /// Starts the time of `TIMEOUT`.
+    pub fn deadline(&self, view: &View<'_>) -> Deadline {
+        let timeout_ms = self.timeout_ms.unwrap_or(view.settings.timeout_ms);
+        let timeout = (timeout_ms > 0).then_some(Duration::from_millis(timeout_ms));
+        Deadline(timeout.and_then(|it| Instant::now().checked_add(it)))
+    }
+
+    /// Finds the matches that the caller may see.
+    pub fn find(
+        &self,
+        view: &mut View<'_>,
+        query: &Query,
+        wanted: Wanted,
+        deadline: Deadline,
+    ) -> Result<Found> {
+        let keys = view.keys;
+        let shows = |key: &[u8]| keys.shows(key);
+        let has_passed = || deadline.check().is_err();
+        let search = Search {
+            limit: wanted.limit,
+            order: wanted.order,
+            scores: wanted.scores,
+            accept: keys.hides_any().then_some(&shows),
+            timed_out: deadline.0.is_some().then_some(&has_passed),
+            ..self.matching(view)
+        };
+        (view.index.search(query, &search, view.scratch)).map_err(|it| it.0)
+    }
+}
+
+/// When a query fails for its `TIMEOUT`. Without one, no clock is read.
+#[derive(Clone, Copy)]
+pub(crate) struct Deadline(Option<Instant>);
+
+impl Deadline {
+    pub fn check(self) -> Result<()> {
+        match self.0.is_some_and(|it| Instant::now() > it) {
+            true => Err("Timeout limit was reached".into()),
+            false => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! What `FT.PROFILE` measures: the time of a query's phases, and the rows that each step passes on.
+
+use std::time::Instant;
+
+use holdfast_engine::Call;
+use holdfast_resp::Proto;
+
+use super::reply::label;
+
+/// A query that is not profiled has the default, which reads no clock.
+#[derive(Default)]
+pub(crate) struct Profile {
+    /// When the command began, and when the last phase ended.
+    clock: Option<(Instant, Instant)>,
+    parsing_ms: f64,
+    planning_ms: f64,
+    searching_ms: f64,
+    matches: usize,
+    steps: Vec<(&'static str, usize)>,
+}
+
+impl Profile {
+    pub fn start() -> Profile {
+        let now = Instant::now();
+        Profile {
+            clock: Some((now, now)),
+            ..Profile::default()
+        }
+    }
+
+    pub fn is_on(&self) -> bool {
+        self.clock.is_some()
+    }
+
+    fn end_phase(&mut self) -> f64 {
+        let Some((_, last)) = &mut self.clock else {
+            return 0.0;
+        };
+        let began = std::mem::replace(last, Instant::now());
+        (*last - began).as_micros() as f64 / 1000.0
+    }
+
+    pub fn parsed(&mut self) {
+        self.parsing_ms = self.end_phase();
+    }
+
+    pub fn planned(&mut self) {
+        self.planning_ms = self.end_phase();
+    }
+
+    pub fn searched(&mut self, matches: usize) {
+        (self.searching_ms, self.matches) = (self.end_phase(), matches);
+        self.step("Index", matches);
+    }
+
+    pub fn step(&mut self, name: &'static str, rows: usize) {
+        if self.is_on() {
+            self.steps.push((name, rows));
+        }
+    }
+
+    /// Follows the results.
+    pub fn reply(&self, call: &mut Call<'_>) {
+        let Some((began, _)) = self.clock else {
+            return;
+        };
+        label(call, "profile");
+        match call.proto {
+            Proto::Resp2 => call.reply_array(6),
+            Proto::Resp3 => call.reply_map(6),
+        }
+        for (name, ms) in [
+            (
+                "Total profile time",
+                began.elapsed().as_micros() as f64 / 1000.0,
+            ),
+            ("Parsing time", self.parsing_ms),
+            ("Pipeline creation time", self.planning_ms),
+        ] {
+            entry(call, name, 1);
+            call.reply_double(ms);
+        }
+        entry(call, "Warning", 0);
+        label(call, "None");
+        list(call, "Iterators profile", 1);
+        counter(call, "QUERY", Some(self.searching_ms), self.matches);
+        list(call, "Result processors profile", self.steps.len());
+        for (name, rows) in &self.steps {
+            counter(call, name, None, *rows);
+        }
+    }
+}
+
+/// In RESP2 an entry is an array of its name and so many values.
+fn entry(call: &mut Call<'_>, name: &str, values: usize) {
+    if call.proto == Proto::Resp2 {
+        call.reply_array(1 + values);
+    }
+    call.reply_simple(name);
+}
+
+fn list(call: &mut Call<'_>, name: &str, len: usize) {
+    entry(call, name, len);
+    if call.proto == Proto::Resp3 {
+        call.reply_array(len);
+    }
+}
+
+fn counter(call: &mut Call<'_>, name: &str, ms: Option<f64>, rows: usize) {
+    call.reply_map(2 + usize::from(ms.is_some()));
+    call.reply_simple("Type");
+    call.reply_simple(name);
+    if let Some(ms) = ms {
+        call.reply_simple("Time");
+        call.reply_double(ms);
+    }
+    call.reply_simple("Counter");
+    call.reply_len(rows);
+}

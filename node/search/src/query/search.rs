@@ -1,0 +1,312 @@
+//! `FT.SEARCH`. The index finds the best hits, and only the page's documents are read, straight into the reply.
+
+use std::borrow::Cow;
+
+use holdfast_aggregate::{Result, Top, Value, compare_cells, format_general, shown};
+use holdfast_engine::Call;
+use holdfast_index::{Found, Hit, Index, Kind, Order, Query};
+
+use super::markup::Markup;
+use super::options::{Deadline, Wanted};
+use super::profile::Profile;
+use super::reader::{self, Cell, Format, Selector};
+use super::reply::{Frame, label, reply_value};
+use super::request::Request;
+use super::{distance_names, reply_bytes_max};
+use crate::source::Source;
+use crate::view::View;
+
+/// A value of each hit.
+enum Column {
+    /// By its position among the query's distances.
+    Distance(usize),
+    /// A field whose value the index has.
+    Sortable(usize),
+    Read(Selector),
+}
+
+/// What is shown of each hit.
+struct Page<'a> {
+    request: &'a Request<'a>,
+    index: &'a Index,
+    format: Format,
+    sort: Option<Column>,
+    /// They come first. Without `RETURN`, the whole document follows.
+    columns: Vec<(&'a [u8], Column)>,
+    payload: Option<Selector>,
+    markup: Option<Markup<'a>>,
+}
+
+pub(super) fn search(
+    view: &mut View<'_>,
+    call: &mut Call<'_>,
+    request: &Request<'_>,
+    profile: &mut Profile,
+) -> Result<()> {
+    let results_max = view.settings.max_search_results as usize;
+    for (name, value) in [("LIMIT", request.count), ("OFFSET", request.offset)] {
+        if value > results_max {
+            return Err(format!("{name} exceeds maximum of {results_max}"));
+        }
+    }
+    let deadline = request.options.deadline(view);
+    let query = request.query(view)?;
+    profile.parsed();
+    let page = Page::new(
+        view,
+        request,
+        &query,
+        request.options.format(view, call.proto)?,
+    )?;
+    profile.planned();
+    let found = page.find(view, &query, deadline)?;
+    profile.searched(found.total);
+    let hits = found.hits.get(request.offset..).unwrap_or_default();
+    profile.step("Sorter", found.hits.len());
+    let parts = [
+        request.scores,
+        request.payloads,
+        request.sort_keys,
+        !request.no_content,
+    ];
+    let frame = Frame {
+        total: found.total,
+        results: hits.len(),
+        width: 1 + parts.into_iter().filter(|it| *it).count(),
+        format: page.format,
+    };
+    let end_max = call.reply.len().saturating_add(reply_bytes_max(view));
+    frame.open(call, profile);
+    for hit in hits {
+        deadline.check()?;
+        frame.open_result(call);
+        page.reply_hit(view, call, &found, hit, end_max)?;
+        frame.close_result(call);
+    }
+    if !request.no_content {
+        profile.step("Loader", hits.len());
+    }
+    frame.close(call, profile);
+    Ok(())
+}
+
+impl<'a> Page<'a> {
+    fn new(
+        view: &View<'a>,
+        request: &'a Request<'a>,
+        query: &'a Query,
+        format: Format,
+    ) -> Result<Self> {
+        let schema = view.index.schema();
+        let distances = distance_names(schema, query)?;
+        let distance = |name: &[u8]| {
+            distances
+                .iter()
+                .position(|it| it == name)
+                .map(Column::Distance)
+        };
+        let read = |path: &[u8]| {
+            distance(path).unwrap_or_else(|| Column::Read(Selector::new(schema, path)))
+        };
+        let sort_column = |name: &[u8]| match schema.field(name).map(|it| (it, &schema.fields[it]))
+        {
+            Some((at, field)) if field.sortable || field.kind == Kind::Numeric => {
+                Ok(Column::Sortable(at))
+            }
+            Some(_) => Ok(read(name)),
+            None => distance(name)
+                .ok_or_else(|| format!("Property `{}` not loaded nor in schema", shown(name))),
+        };
+        let sort_name = request.sort.map(|it| it.0).filter(|_| request.count > 0);
+        let mut columns = Vec::new();
+        match &request.returned {
+            _ if request.no_content => {}
+            Some(returned) => {
+                columns.extend(returned.iter().map(|(path, name)| (*name, read(path))))
+            }
+            None => {
+                columns.extend(distances.iter().map(|name| (&name[..], read(name))));
+                if let Some(name) = sort_name.filter(|it| distance(it).is_none()) {
+                    let column = if format == Format::First {
+                        sort_column(name)?
+                    } else {
+                        read(name)
+                    };
+                    columns.push((name, column));
+                }
+            }
+        }
+        columns.retain(|it| !reader::is_reserved(schema, it.0));
+        // RediSearch's order.
+        let marked = request.marked();
+        columns.sort_by_cached_key(|(name, column)| match column {
+            Column::Distance(at) => (0, *at),
+            _ if sort_name == Some(name) => (1, 0),
+            _ => (
+                2,
+                marked
+                    .iter()
+                    .position(|it| it == name)
+                    .unwrap_or(usize::MAX),
+            ),
+        });
+        let payload = schema.payload_field.as_ref().filter(|_| request.payloads);
+        Ok(Page {
+            request,
+            index: view.index,
+            format,
+            sort: sort_name.map(sort_column).transpose()?,
+            columns,
+            payload: payload.map(|it| Selector::new(schema, it)),
+            markup: Markup::new(view, request, query)?,
+        })
+    }
+
+    /// The hits up to the end of the page, in order.
+    fn find(&self, view: &mut View<'_>, query: &Query, deadline: Deadline) -> Result<Found> {
+        let request = self.request;
+        let descending = request.sort.is_some_and(|it| it.1);
+        let ascending = !descending;
+        let end = match request.count {
+            0 => 0,
+            count => request.offset.saturating_add(count),
+        };
+        let (limit, order) = match self.sort {
+            None => (end, Order::Score),
+            Some(Column::Distance(at)) => (end, Order::Distance { at, ascending }),
+            Some(Column::Sortable(field)) => (end, Order::Field { field, ascending }),
+            Some(Column::Read(_)) => (usize::MAX, Order::Written),
+        };
+        let wanted = Wanted {
+            limit,
+            order,
+            scores: request.scores,
+        };
+        let mut found = request.options.find(view, query, wanted, deadline)?;
+        let Some(Column::Read(selector)) = &self.sort else {
+            return Ok(found);
+        };
+        let order = |a: &(Option<Value>, usize), b: &(Option<Value>, usize)| {
+            let tie = if descending {
+                b.1.cmp(&a.1)
+            } else {
+                a.1.cmp(&b.1)
+            };
+            compare_cells(a.0.as_ref(), b.0.as_ref(), descending).then(tie)
+        };
+        let mut top = Top::new(end);
+        for (at, hit) in found.hits.iter().enumerate() {
+            deadline.check()?;
+            let key = self.index.key(hit.doc);
+            let read = |it: Source<'_>| Some(selector.read(key, it, self.format)?.into_value());
+            top.offer((view.keys.document(key).and_then(read), at), order, drop);
+        }
+        let sorted = top.take(order, drop);
+        found.hits = sorted.iter().map(|it| found.hits[it.1]).collect();
+        Ok(found)
+    }
+
+    fn reply_hit(
+        &self,
+        view: &View<'_>,
+        call: &mut Call<'_>,
+        found: &Found,
+        hit: &Hit,
+        end_max: usize,
+    ) -> Result<()> {
+        let (request, key) = (self.request, self.index.key(hit.doc));
+        let reads = !request.no_content || request.payloads || request.sort_keys;
+        let source = reads.then(|| view.keys.document(key)).flatten();
+        let read = |selector: &Selector| selector.read(key, source?, self.format);
+        let cell = |column: &Column| match column {
+            Column::Distance(at) => Some(Cell::Value(Value::Number(found.distance(hit.doc, *at)?))),
+            Column::Sortable(field) => {
+                reader::sortable(self.index, hit.doc, *field).map(Cell::Value)
+            }
+            Column::Read(selector) => read(selector),
+        };
+        label(call, "id");
+        call.reply_bulk(key);
+        if request.scores {
+            label(call, "score");
+            call.reply_double(hit.score);
+        }
+        if request.payloads {
+            label(call, "payload");
+            let payload = self.payload.as_ref().and_then(read).map(Cell::into_value);
+            reply_value(
+                call,
+                payload.as_ref().map_or(&Value::Null, Value::first),
+                Format::First,
+            );
+        }
+        if request.sort_keys {
+            label(call, "sortkey");
+            reply_sort_key(
+                call,
+                self.sort.as_ref().and_then(cell).map(Cell::into_value),
+            );
+        }
+        if request.no_content {
+            return check_size(call.reply.len(), end_max);
+        }
+        let (mut fields, mut end) = (Vec::with_capacity(self.columns.len()), call.reply.len());
+        for (name, column) in &self.columns {
+            if let Some(cell) = cell(column) {
+                end += cell.memory();
+                check_size(end, end_max)?;
+                fields.push((Cow::Borrowed(*name), cell));
+            }
+        }
+        if let (None, Some(source)) = (&request.returned, source) {
+            self.add_document(&mut fields, source);
+        }
+        label(call, "extra_attributes");
+        call.reply_map(fields.len());
+        for (name, cell) in &fields {
+            call.reply_bulk(name);
+            match cell {
+                Cell::Bytes(text) => {
+                    let marked = self.markup.as_ref().and_then(|it| it.render(name, text));
+                    call.reply_bulk(marked.as_deref().unwrap_or(text));
+                }
+                Cell::Value(value) => reply_value(call, value, self.format),
+            }
+        }
+        check_size(call.reply.len(), end_max)
+    }
+
+    /// A field of a hash takes the place of the sort key of its name, but not that of a distance.
+    fn add_document<'s>(&self, fields: &mut Vec<(Cow<'s, [u8]>, Cell<'s>)>, source: Source<'s>) {
+        let leading = fields.len();
+        let is_distance = |name: &[u8]| {
+            (self.columns.iter()).any(|it| it.0 == name && matches!(it.1, Column::Distance(_)))
+        };
+        for (name, cell) in reader::read_all(source, self.format) {
+            match fields[..leading].iter_mut().find(|it| it.0 == name) {
+                Some(_) if is_distance(&name) => {}
+                Some(field) => field.1 = cell,
+                None if reader::is_reserved(self.index.schema(), &name) => {}
+                None => fields.push((name, cell)),
+            }
+        }
+    }
+}
+
+fn check_size(end: usize, end_max: usize) -> Result<()> {
+    match end > end_max {
+        true => Err("ERR reply exceeds the output buffer limit".into()),
+        false => Ok(()),
+    }
+}
+
+/// Numbers follow a `#`, texts a `$`.
+fn reply_sort_key(call: &mut Call<'_>, value: Option<Value>) {
+    match value.as_ref().map(Value::first) {
+        Some(Value::Number(it)) => {
+            call.reply_bulk(format!("#{}", format_general(*it, 17)).as_bytes())
+        }
+        Some(Value::Text(text)) => call.reply_bulk(&[b"$", &text[..]].concat()),
+        _ => call.reply_null(),
+    }
+}

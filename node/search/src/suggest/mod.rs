@@ -1,0 +1,178 @@
+//! `FT.SUG*`: dictionaries for completing what a user types. They are keys, and have nothing to do with indexes.
+
+mod complete;
+mod list;
+
+use holdfast_aggregate::{Args, shown};
+use holdfast_engine::{
+    Call, CmdError, CmdResult, Command, DONE, Engine, EventClass, Flags, Key, KeySpec,
+};
+
+use crate::rows::row;
+pub(crate) use list::Suggestions;
+
+const TEXT_CHARS_MAX: usize = 255;
+const PREFIX_CHARS_MAX: usize = 99;
+const PREFIX_BYTES_MAX: usize = 199;
+
+fn chars(text: &[u8]) -> usize {
+    String::from_utf8_lossy(text).chars().count()
+}
+
+fn sugadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let (key, text) = (call.arg(1), call.arg(2));
+    let (mut increments, mut payload) = (false, &[][..]);
+    let mut args = Args::new(&call.argv[4..]);
+    while let Some(word) = args.rest().first() {
+        if args.take("INCR") {
+            increments = true;
+        } else if args.take("PAYLOAD") {
+            let invalid =
+                |it: holdfast_aggregate::ArgError| format!("Invalid payload: {}", it.text());
+            payload = args.word().map_err(|it| CmdError::text(invalid(it)))?;
+        } else {
+            let word = shown(word);
+            return Err(CmdError::text(format!("Unknown argument `{word}`")));
+        }
+    }
+    let list = engine.look::<Suggestions>(call, key)?;
+    let invalid = CmdError::Static("ERR invalid score");
+    let given = call.float(call.arg(3)).ok_or(invalid.clone())? as f32;
+    if chars(text) > TEXT_CHARS_MAX {
+        return Err(CmdError::Static("ERR suggestion is too long"));
+    }
+    // RediSearch ignores these, too.
+    if given == 0.0 || text.is_empty() {
+        call.reply_len(list.map_or(0, Suggestions::len));
+        return DONE;
+    }
+    let old = list.filter(|_| increments).and_then(|it| it.get(text));
+    let score = old.map_or(0.0, |it| it.score) + given;
+    if score.is_nan() {
+        return Err(invalid);
+    }
+    let list = engine.write_or_create(call, key, Suggestions::default)?;
+    list.put(text, score, payload);
+    call.reply_len(list.len());
+    call.notify(EventClass::MODULE, "ft.sugadd", key);
+    call.modified(key, 1);
+    DONE
+}
+
+fn sugdel(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let (key, text) = (call.arg(1), call.arg(2));
+    let list = engine.write::<Suggestions>(call, key)?;
+    let removed = list.is_some_and(|it| it.remove(text));
+    if removed {
+        call.notify(EventClass::MODULE, "ft.sugdel", key);
+        call.modified(key, 1);
+    }
+    call.reply_int(removed.into());
+    DONE
+}
+
+fn suglen(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let list = engine.read::<Suggestions>(call, call.arg(1))?;
+    call.reply_len(list.map_or(0, Suggestions::len));
+    DONE
+}
+
+#[derive(Default)]
+struct GetOptions {
+    count: Option<usize>,
+    fuzzy: bool,
+    trim: bool,
+    scores: bool,
+    payloads: bool,
+}
+
+fn get_options(mut args: Args<'_>) -> Result<GetOptions, String> {
+    let mut options = GetOptions::default();
+    while let Some(word) = args.rest().first() {
+        if args.take("MAX") {
+            options.count = Some(
+                args.positive()
+                    .map_err(|it| format!("MAX: {}", it.text()))?,
+            );
+        } else if args.take("FUZZY") {
+            options.fuzzy = true;
+        } else if args.take("TRIM") {
+            options.trim = true;
+        } else if args.take("WITHSCORES") {
+            options.scores = true;
+        } else if args.take("WITHPAYLOADS") {
+            options.payloads = true;
+        } else if !args.take("OPTIMIZE") {
+            return Err(format!("Unrecognized argument: {}", shown(word)));
+        }
+    }
+    Ok(options)
+}
+
+fn sugget(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let prefix = call.arg(2);
+    if prefix.len() > PREFIX_BYTES_MAX || chars(prefix) > PREFIX_CHARS_MAX {
+        return Err(CmdError::Static("Invalid query length"));
+    }
+    let options = get_options(Args::new(&call.argv[3..])).map_err(CmdError::text)?;
+    let Some(list) = engine.read::<Suggestions>(call, call.arg(1))? else {
+        call.reply_null();
+        return DONE;
+    };
+    let mut found = complete::complete(list, prefix, options.fuzzy, options.count.unwrap_or(5));
+    if let Some(&(best, _)) = found.first().filter(|it| options.trim && it.0 > 0.0) {
+        found.retain(|it| it.0 >= best / 10.0);
+    }
+    let parts = 1 + usize::from(options.scores) + usize::from(options.payloads);
+    call.reply_array(found.len() * parts);
+    for (score, entry) in found {
+        call.reply_bulk(&entry.text);
+        if options.scores {
+            call.reply_double(score.into());
+        }
+        match &*entry.payload {
+            _ if !options.payloads => {}
+            [] => call.reply_null(),
+            payload => call.reply_bulk(payload),
+        }
+    }
+    DONE
+}
+
+const READ: &[KeySpec] = &[KeySpec::range(Key::RO.and(Key::ACCESS), 1, 0, 1)];
+const UPDATED: &[KeySpec] = &[KeySpec::range(Key::RW.and(Key::UPDATE), 1, 0, 1)];
+const SHRUNK: &[KeySpec] = &[KeySpec::range(Key::RW.and(Key::DELETE), 1, 0, 1)];
+
+pub(crate) const COMMANDS: &[Command] = &[
+    row(
+        ("ft.sugadd", -4),
+        (Flags::WRITE.and(Flags::DENYOOM), UPDATED),
+        "key:key string score:double [INCR] [PAYLOAD=payload]",
+        ("O(log(N))", "Adds a suggestion to a dictionary."),
+        sugadd,
+    ),
+    row(
+        ("ft.sugdel", 3),
+        (Flags::WRITE, SHRUNK),
+        "key:key string",
+        ("O(log(N))", "Deletes a suggestion from a dictionary."),
+        sugdel,
+    ),
+    row(
+        ("ft.sugget", -3),
+        (Flags::READONLY, READ),
+        "key:key prefix [FUZZY] [WITHSCORES] [WITHPAYLOADS] [TRIM] [MAX=max:int]",
+        (
+            "O(log(N)+M) where M is the number of suggestions with the prefix",
+            "Returns the best suggestions for a prefix.",
+        ),
+        sugget,
+    ),
+    row(
+        ("ft.suglen", 2),
+        (Flags::READONLY, READ),
+        "key:key",
+        ("O(1)", "Returns the number of suggestions in a dictionary."),
+        suglen,
+    ),
+];
