@@ -8,6 +8,7 @@ use crate::migrate::exec::PauseId;
 use crate::persist::pressure::Pressure;
 use crate::persist::save::is_full;
 use bytes::Bytes;
+use holdfast_engine::catalog::Kind;
 use holdfast_engine::{ApplyState, Engine, EngineConfig, SlotFilter, SnapshotId, SnapshotProgress};
 use holdfast_ids::{SETTLED, ShardRole, SlotSet};
 use holdfast_raft_log::planted::planted;
@@ -553,7 +554,9 @@ impl Executor {
             return;
         }
         let me = self.routing.as_ref().map(|routing| routing.me);
-        let is_all = self.has_no_other_keys(dirty);
+        // `FLUSHALL` would drop indexes, too.
+        let is_all =
+            self.has_no_other_keys(dirty) && self.engine.catalog.of(Kind::Search).is_empty();
         for slot in dirty {
             let me = me.map_or_else(String::new, |me| me.to_string());
             tracing::info!("Deleting keys in dirty slot {slot} on node {me}");

@@ -664,6 +664,10 @@ impl Executor {
             Loaded::Aux(name, body) if name == SCRIPT_FIELD.as_bytes() => {
                 self.keep_script_of_file(&body);
             }
+            Loaded::Definition(Kind::Search, _) if !self.journal.logs_modules() => {
+                tracing::error!("The primary's file cannot be loaded: {}", modules::NOT_YET);
+                return Taken::End(SyncEnd::Failed);
+            }
             Loaded::Definition(kind, text) => {
                 if self.put_definition(kind, &text).is_err() {
                     return Taken::End(SyncEnd::Failed);
@@ -718,9 +722,8 @@ impl Executor {
         self.execute_quietly(0, &[b"FLUSHALL"]);
         self.engine.catalog.clear_all();
         self.scripts.forget_functions();
-        for kind in Kind::ALL {
-            self.fx.propagate(0, &kind.flush());
-        }
+        // Definitions for search have gone with the keys. Older members do not know their effects.
+        self.fx.propagate(0, &Kind::Library.flush());
         self.note_background_writes();
     }
 
