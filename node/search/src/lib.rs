@@ -14,7 +14,6 @@
 //! | `commands`, `query`, `aggregate` | the commands |
 
 #![forbid(unsafe_code)]
-#![allow(dead_code)]
 
 mod aggregate;
 mod backlog;
@@ -42,6 +41,7 @@ register_module!(Module {
         commands::indexes::COMMANDS,
         commands::info::COMMANDS,
         commands::aliases::COMMANDS,
+        commands::documents::COMMANDS,
         commands::words::COMMANDS,
         settings::COMMANDS,
         query::COMMANDS,

@@ -6,7 +6,7 @@ use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_engine::{Acl, Call, CmdError, CmdResult, Command, DONE, Engine, Mode};
 use holdfast_index::{DocId, Schema};
 
-use super::{UNKNOWN, UNKNOWN_CAPITAL, named_index};
+use super::{UNKNOWN, UNKNOWN_CAPITAL, documents, named_index};
 use crate::definitions::{self, Definitions, Name, body_of, index_in, schema_in};
 use crate::reader::Reader;
 use crate::rows::{CREATE, DROP, GROW, SHRINK, row};
@@ -127,11 +127,7 @@ fn drop_with(engine: &mut Engine, call: &mut Call<'_>, with_documents: bool) -> 
     }
     remove(engine, call, &name);
     for key in &keys {
-        if engine.delete(call, key) {
-            call.rewrite(&[b"UNLINK", key]);
-            call.notify_del(key);
-            call.modified(key, 1);
-        }
+        documents::delete(engine, call, key);
     }
     ok(call)
 }

@@ -1,6 +1,7 @@
 //! The commands that manage indexes and other definitions.
 
 pub(crate) mod aliases;
+pub(crate) mod documents;
 pub(crate) mod indexes;
 pub(crate) mod info;
 pub(crate) mod words;

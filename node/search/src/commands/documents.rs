@@ -1,0 +1,78 @@
+//! Old commands for single documents, which clients still have.
+
+use holdfast_engine::{Call, CmdResult, Command, DONE, Engine, Flags, Key, KeySpec};
+
+use super::{UNKNOWN_CAPITAL, named_index};
+use crate::rows::{QUERY, row};
+use crate::source::Source;
+use crate::view::{View, with_index};
+
+/// Replies with the fields of a hash that is in the index, or with null.
+fn reply_document(view: &View<'_>, call: &mut Call<'_>, key: &[u8]) {
+    let is_shown = view.index.find(key).is_some() && view.keys.shows(key);
+    let Some(Source::Hash(fields)) = view.keys.document(key).filter(|_| is_shown) else {
+        return call.reply_null();
+    };
+    call.reply_array(2 * fields.iter().count());
+    for (name, value) in fields.iter() {
+        call.reply_bulk(&name);
+        call.reply_bulk(&value);
+    }
+}
+
+fn get(engine: &mut Engine, call: &mut Call<'_>, as_list: bool) -> CmdResult {
+    let name = named_index(engine, call).ok_or(UNKNOWN_CAPITAL)?;
+    with_index(engine, call, &name, |view, call| {
+        let keys = &call.argv[2..];
+        if as_list {
+            call.reply_array(keys.len());
+        }
+        keys.iter().for_each(|key| reply_document(view, call, key));
+        DONE
+    })
+}
+
+fn del(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    named_index(engine, call).ok_or(UNKNOWN_CAPITAL)?;
+    let key = call.arg(2);
+    let existed = delete(engine, call, key);
+    call.reply_int(existed.into());
+    DONE
+}
+
+/// Deletes a document's key, with its effect. Returns whether it existed.
+pub(super) fn delete(engine: &mut Engine, call: &mut Call<'_>, key: &[u8]) -> bool {
+    let existed = engine.delete(call, key);
+    if existed {
+        call.rewrite(&[b"UNLINK", key]);
+        call.notify_del(key);
+        call.modified(key, 1);
+    }
+    existed
+}
+
+const DELETED: &[KeySpec] = &[KeySpec::range(Key::RM.and(Key::DELETE), 2, 0, 1)];
+
+pub(crate) const COMMANDS: &[Command] = &[
+    row(
+        ("ft.get", 3),
+        QUERY,
+        "index document",
+        ("O(N)", "Reads a hash that is in an index."),
+        |engine, call| get(engine, call, false),
+    ),
+    row(
+        ("ft.mget", -3),
+        QUERY,
+        "index document...",
+        ("O(N)", "Reads hashes that are in an index."),
+        |engine, call| get(engine, call, true),
+    ),
+    row(
+        ("ft.del", -3),
+        (Flags::WRITE, DELETED),
+        "index key:key [DD]",
+        ("O(1)", "Deletes the key of a document."),
+        del,
+    ),
+];
