@@ -212,23 +212,30 @@ fn summarize(text: &[u8], matches: &[Match<'_>], tags: Tags<'_>, summary: &Summa
         let end = fragments
             .get(at + 1)
             .map_or(text.len(), |after| span(after).start);
-        let part = widen(text, span(fragment), context, start..end);
+        let has_room = summary.len > between;
+        let part = if has_room {
+            widen(text, span(fragment), context, start..end)
+        } else {
+            span(fragment)
+        };
         summarized.extend(squeeze(mark(text, part, fragment, tags)));
         summarized.extend_from_slice(summary.separator);
     }
     summarized
 }
 
-/// A part with whole words added on each side, of up to `context` bytes and within bounds.
+/// A part with words added on each side, of up to `context` bytes. As in RediSearch, a word that touches the bounds is
+/// left out, and the separator behind the part stays if no word follows it.
 fn widen(text: &[u8], part: Range<usize>, context: usize, bounds: Range<usize>) -> Range<usize> {
-    let is_edge = |at: &usize| {
-        *at == 0 || *at == text.len() || is_separator(text[*at - 1]) != is_separator(text[*at])
-    };
-    let mut starts = part.start.saturating_sub(context).max(bounds.start)..part.start;
-    let ends = part.end..=part.end.saturating_add(context).min(bounds.end);
-    let start = starts.find(|at| is_edge(at) && !is_separator(text[*at]));
-    let end = ends
-        .rev()
-        .find(|at| is_edge(at) && !is_separator(text[*at - 1]));
-    start.unwrap_or(part.start)..end.unwrap_or(part.end)
+    let is_word = |at: usize| !is_separator(text[at]);
+    let mut starts = part.start.saturating_sub(context).max(bounds.start) + 1..part.start;
+    let ends = part.end + 2
+        ..=part
+            .end
+            .saturating_add(context)
+            .min(bounds.end)
+            .min(text.len() - 1);
+    let start = starts.find(|at| is_word(*at) && !is_word(at - 1));
+    let end = ends.rev().find(|at| !is_word(*at) && is_word(at - 1));
+    start.unwrap_or(part.start)..end.unwrap_or(text.len().min(part.end + 1))
 }

@@ -41,10 +41,7 @@ pub(crate) fn search<T: Default>(
         Shape::Suffix | Shape::Infix => b"",
     };
     let finder = (shape == Shape::Infix).then(|| Finder::new(text));
-    for (id, term) in terms
-        .after(|term| term < fixed)
-        .take_while(|(_, term)| term.starts_with(fixed))
-    {
+    let compare = |(id, term): (u32, &[u8])| {
         let mut steps = 1 + term.len() / 16;
         let matches = match (shape, &finder) {
             (_, Some(finder)) => finder.find(term).is_some(),
@@ -52,14 +49,27 @@ pub(crate) fn search<T: Default>(
             (Shape::Wildcard, _) => fits(text, term, &mut steps),
             _ => true,
         };
-        visit(steps, matches.then_some(id))?;
+        visit(steps, matches.then_some(id))
+    };
+    if fixed.is_empty() {
+        return terms.unordered().try_for_each(compare);
     }
-    Ok(())
+    terms
+        .after(|term| term < fixed)
+        .take_while(|(_, term)| term.starts_with(fixed))
+        .try_for_each(compare)
 }
 
 /// The letters of UTF-8 text.
 fn letters(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     text.chunk_by(|_, next| next & 0xc0 == 0x80)
+}
+
+/// The bytes of a letter as one number.
+fn code(letter: &[u8]) -> u32 {
+    letter
+        .iter()
+        .fold(0, |code, byte| code << 8 | u32::from(*byte))
 }
 
 /// Whether a term fits a wildcard pattern. After a mismatch only the last star takes more.
@@ -87,11 +97,11 @@ fn fits(mut pattern: &[u8], mut term: &[u8], steps: &mut usize) -> bool {
 }
 
 /// Levenshtein distances from one word. It keeps the rows of the last term, of which the next one often shares many.
-pub(crate) struct Speller<'a> {
-    word: Vec<&'a [u8]>,
+pub(crate) struct Speller {
+    word: Vec<u32>,
     edits: usize,
     /// The letters of the last term that have rows.
-    known: Vec<&'a [u8]>,
+    known: Vec<u32>,
     /// The distances of each prefix of the term from each prefix of the word.
     rows: Vec<usize>,
 }
@@ -103,9 +113,9 @@ pub(crate) enum Likeness {
     Hopeless(usize),
 }
 
-impl<'a> Speller<'a> {
-    pub(crate) fn new(word: &'a [u8], edits: usize) -> Speller<'a> {
-        let word: Vec<_> = letters(word).collect();
+impl Speller {
+    pub(crate) fn new(word: &[u8], edits: usize) -> Speller {
+        let word: Vec<_> = letters(word).map(code).collect();
         Speller {
             rows: (0..=word.len()).collect(),
             word,
@@ -114,15 +124,15 @@ impl<'a> Speller<'a> {
         }
     }
 
-    pub(crate) fn compare(&mut self, term: &'a [u8]) -> Likeness {
+    pub(crate) fn compare(&mut self, term: &[u8]) -> Likeness {
         let width = self.word.len() + 1;
         let shared = letters(term)
             .zip(&self.known)
-            .take_while(|(own, known)| own == *known)
+            .take_while(|(own, known)| code(own) == **known)
             .count();
         self.known.truncate(shared);
         self.rows.truncate((shared + 1) * width);
-        for letter in letters(term).skip(shared) {
+        for letter in letters(term).skip(shared).map(code) {
             let above = self.rows.len() - width;
             self.known.push(letter);
             self.rows.push(self.known.len());
@@ -136,7 +146,9 @@ impl<'a> Speller<'a> {
                 .iter()
                 .all(|distance| *distance > self.edits)
             {
-                return Likeness::Hopeless(self.known.iter().map(|letter| letter.len()).sum());
+                return Likeness::Hopeless(
+                    letters(term).take(self.known.len()).map(<[u8]>::len).sum(),
+                );
             }
         }
         if self.rows[self.rows.len() - 1] <= self.edits {

@@ -26,7 +26,8 @@ fn angle(step: u64, limit: f64) -> f64 {
 }
 
 fn key(longitude: u64, latitude: u64) -> u64 {
-    ((latitude >> WITHIN_ROW) << BITS | longitude) << WITHIN_ROW | latitude % (1 << WITHIN_ROW)
+    let (row, within) = (latitude >> WITHIN_ROW, latitude % (1 << WITHIN_ROW));
+    (row << BITS | longitude) << WITHIN_ROW | within
 }
 
 /// The key of a place that is written as `longitude,latitude`.

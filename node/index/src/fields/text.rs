@@ -152,6 +152,10 @@ impl Text {
     }
 
     fn change(&mut self, doc: u32, old: &Tally, new: &Tally) {
+        old.tokens
+            .iter()
+            .chain(&new.tokens)
+            .for_each(|(token, _)| self.postings(*token).prefetch());
         let mut set = |token: Token, occurrence| match token.is_stem() {
             true => self.stems.set(token.id(), doc, occurrence),
             false => self.words.set(token.id(), doc, occurrence),
@@ -267,6 +271,27 @@ impl Text {
         let tokens = self.tokens.get(doc).map_or(&[][..], |tokens| tokens);
         walk(tokens, visit);
         tokens.len()
+    }
+
+    /// False if a document lacks these words in a row. It is much quicker than [`visit`](Self::visit), as it decodes
+    /// only from the bytes that can begin the first word.
+    pub(crate) fn may_have_phrase(&self, doc: u32, words: &[Token]) -> bool {
+        let (Some(tokens), Some(first)) = (self.tokens.get(doc), words.first()) else {
+            return false;
+        };
+        let next_word = |at: &mut usize| {
+            while *at < tokens.len() {
+                match varint::read(tokens, at) {
+                    FIELD => *at += 1,
+                    GAP => break,
+                    number if Token(number - FIRST_TOKEN).is_stem() => {}
+                    number => return Some(Token(number - FIRST_TOKEN)),
+                }
+            }
+            None
+        };
+        let mut starts = memchr::memchr_iter(varint::first_byte(FIRST_TOKEN + first.0), tokens);
+        starts.any(|mut at| words.iter().all(|word| next_word(&mut at) == Some(*word)))
     }
 
     pub(crate) fn count(&self, stats: &mut Stats) {

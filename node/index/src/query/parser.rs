@@ -60,6 +60,9 @@ const DIALECT_2: Strengths = Strengths {
     next_pattern: 7,
 };
 
+/// A name and a value.
+type Attribute<'a> = (&'a [u8], Vec<u8>);
+
 pub(super) struct Parser<'a> {
     pub(super) schema: &'a Schema,
     syntax: &'a Syntax<'a>,
@@ -466,7 +469,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Reads `{$name: value; ...}`.
-    pub(super) fn attribute_list(&mut self) -> Result<Vec<(&'a [u8], Vec<u8>)>, Error> {
+    pub(super) fn attribute_list(&mut self) -> Result<Vec<Attribute<'a>>, Error> {
         self.expect(Kind::Mark(b'{'))?;
         let mut attributes = Vec::new();
         while self.peek(0) == Kind::Param {

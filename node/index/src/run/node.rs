@@ -198,7 +198,12 @@ impl<'a> Node<'a> {
                 {
                     return later;
                 }
-                proximity.is_none_or(|proximity| {
+                proximity.as_ref().is_none_or(|proximity| {
+                    let lacks = |words: &Vec<_>| !run.index.text.may_have_phrase(doc, words);
+                    if proximity.phrase.as_ref().is_some_and(lacks) {
+                        run.spend(8);
+                        return false;
+                    }
                     list_positions(operands, doc, run);
                     run.positions.are_near(proximity)
                 })

@@ -43,6 +43,8 @@ pub enum Order {
     Distance { at: usize, ascending: bool },
 }
 
+type KeyFilter<'a> = &'a dyn Fn(&[u8]) -> bool;
+
 /// How a query is run.
 #[derive(Clone, Copy)]
 pub struct Search<'a> {
@@ -60,7 +62,7 @@ pub struct Search<'a> {
     pub in_order: bool,
     pub language: Option<Language>,
     /// Keys that it refuses are neither hits nor counted, nor among the K nearest.
-    pub accept: Option<&'a dyn Fn(&[u8]) -> bool>,
+    pub accept: Option<KeyFilter<'a>>,
     /// Asked now and then. If it returns true, the search fails with `Timeout limit was reached`.
     pub timed_out: Option<&'a dyn Fn() -> bool>,
     /// The shortest prefix, suffix or infix that matches anything. The default is 2.

@@ -36,22 +36,32 @@ impl<'a> Run<'a> {
                     fields,
                 )?
             }
-            Form::Phrase(words) => self.intersection(
-                words,
-                Some(Proximity {
-                    slop: 0,
-                    in_order: true,
-                }),
-                false,
-            )?,
+            Form::Phrase(words) => {
+                let token = |word: &Expr| match &word.form {
+                    Form::Word { word, .. } => index.text.words.find(word).map(Token::word),
+                    _ => None,
+                };
+                let phrase = words.iter().map(token).collect();
+                self.intersection(
+                    words,
+                    Some(Proximity {
+                        slop: 0,
+                        in_order: true,
+                        phrase,
+                    }),
+                    false,
+                )?
+            }
             Form::And(operands) => {
                 let (slop, in_order) = (
                     expr.slop.or(self.search.slop),
                     expr.in_order || self.search.in_order,
                 );
-                let proximity = slop
-                    .or(in_order.then_some(u32::MAX))
-                    .map(|slop| Proximity { slop, in_order });
+                let proximity = slop.or(in_order.then_some(u32::MAX)).map(|slop| Proximity {
+                    slop,
+                    in_order,
+                    phrase: None,
+                });
                 self.intersection(operands, proximity, expands)?
             }
             Form::Or(operands) => {
@@ -312,7 +322,10 @@ impl<'a> Run<'a> {
         if operands.len() == 1 {
             return Ok(operands.swap_remove(0));
         }
-        if !proximity.is_some_and(|proximity| proximity.in_order) {
+        if !proximity
+            .as_ref()
+            .is_some_and(|proximity| proximity.in_order)
+        {
             operands.sort_by_key(|operand| operand.estimate);
         }
         let sizes = operands.iter().map(|operand| operand.estimate).zip(0..);

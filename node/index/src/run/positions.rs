@@ -9,11 +9,12 @@ use crate::schema::Mask;
 const FILTER: usize = 1024;
 
 /// How near to each other the operands of an intersection have to be.
-#[derive(Clone, Copy)]
 pub(super) struct Proximity {
     /// Other words between them at most.
     pub(super) slop: u32,
     pub(super) in_order: bool,
+    /// Their words, if they are a phrase.
+    pub(super) phrase: Option<Vec<Token>>,
 }
 
 /// A leaf is a word or a pattern of the query. Leaves are numbered in the query's order.
@@ -91,7 +92,7 @@ impl Positions {
     }
 
     /// Whether each list has a position so that these are near enough.
-    pub(super) fn are_near(&mut self, Proximity { slop, in_order }: Proximity) -> bool {
+    pub(super) fn are_near(&mut self, &Proximity { slop, in_order, .. }: &Proximity) -> bool {
         if self.lists.len() < 2 {
             return true;
         }

@@ -47,22 +47,12 @@ impl Occurrence {
         bytes.bytes[start] = 0x80 | (bytes.len - start - 1) as u8;
     }
 
-    #[inline]
-    fn read(bytes: &[u8]) -> Occurrence {
-        match *bytes {
-            [] => Occurrence::PLAIN,
-            [byte] => Occurrence {
-                frequency: u32::from(byte >> 4),
-                fields: Mask::from(byte & 15),
-            },
-            _ => {
-                let mut at = 1;
-                let [frequency, low, high] = [(); 3].map(|()| varint::read(bytes, &mut at));
-                Occurrence {
-                    frequency: frequency as u32,
-                    fields: Mask::from(high) << 64 | Mask::from(low),
-                }
-            }
+    fn read_long(bytes: &[u8]) -> Occurrence {
+        let mut at = 1;
+        let [frequency, low, high] = [(); 3].map(|()| varint::read(bytes, &mut at));
+        Occurrence {
+            frequency: frequency as u32,
+            fields: Mask::from(high) << 64 | Mask::from(low),
         }
     }
 }
@@ -119,9 +109,15 @@ impl Entry {
         if middle >= bytes.len() {
             return None;
         }
-        let head = varint::read(bytes, &mut middle);
+        let mut head = u64::from(bytes[middle]);
+        if head < 0x80 {
+            middle += 1;
+        } else {
+            head = varint::read(bytes, &mut middle);
+        }
         let mut end = middle + (head & 1) as usize;
-        if head & 1 == 1 && bytes[middle] >= 0x80 {
+        let is_long = head as u8 & bytes.get(middle).map_or(0, |first| first >> 7) == 1;
+        if is_long {
             end += usize::from(bytes[middle] & 0x7f);
         }
         Some(Entry {
@@ -354,6 +350,18 @@ impl Postings {
         }
     }
 
+    /// Loads what appending will need. For many lists in a row, the processor then waits for memory only once.
+    #[inline]
+    pub(crate) fn prefetch(&self) {
+        if let Postings::Blocks(list) = self {
+            std::hint::black_box(
+                list.blocks
+                    .last()
+                    .and_then(|block| block.bytes.last().copied()),
+            );
+        }
+    }
+
     /// Adds, changes or removes the entry of a document.
     pub(crate) fn set(&mut self, doc: u32, occurrence: Option<Occurrence>) {
         match self {
@@ -481,6 +489,15 @@ impl Cursor<'_> {
 
     #[inline]
     pub(crate) fn occurrence(&self) -> Occurrence {
-        Occurrence::read(&self.bytes[self.entry.middle..self.entry.end])
+        let Entry { middle, end, .. } = self.entry;
+        if end - middle > 1 {
+            return Occurrence::read_long(&self.bytes[middle..end]);
+        }
+        let plain = (Occurrence::PLAIN.frequency as u8) << 4 | Occurrence::PLAIN.fields as u8;
+        let byte = std::hint::select_unpredictable(end == middle, plain, self.bytes[end - 1]);
+        Occurrence {
+            frequency: u32::from(byte >> 4),
+            fields: Mask::from(byte & 15),
+        }
     }
 }

@@ -84,6 +84,11 @@ impl<T: Default> Terms<T> {
         }
     }
 
+    /// The terms in the order of their numbers, which is that of their memory.
+    pub(crate) fn unordered(&self) -> impl Iterator<Item = (u32, &[u8])> {
+        self.table.ids().iter(0).map(|id| (id, self.name(id)))
+    }
+
     /// The terms in their order, from the first one that is not before what the caller looks for.
     pub(crate) fn after<F: Fn(&[u8]) -> bool>(
         &self,

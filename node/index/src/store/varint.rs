@@ -1,5 +1,7 @@
 //! Numbers in as few bytes as they need: seven bits in each, the lowest first.
 
+const HIGH_BITS: u32 = 0x8080_8080;
+
 pub(crate) fn write(bytes: &mut impl Extend<u8>, mut value: u64) {
     while value >= 0x80 {
         bytes.extend([value as u8 | 0x80]);
@@ -8,9 +10,28 @@ pub(crate) fn write(bytes: &mut impl Extend<u8>, mut value: u64) {
     bytes.extend([value as u8]);
 }
 
+pub(crate) fn first_byte(value: u64) -> u8 {
+    value as u8 | if value < 0x80 { 0 } else { 0x80 }
+}
+
 /// Reads the number at `at`, and moves behind it.
 #[inline(always)]
 pub(crate) fn read(bytes: &[u8], at: &mut usize) -> u64 {
+    // Lengths vary at random, so a branch for each byte would often be mispredicted.
+    let four = bytes[*at..]
+        .first_chunk()
+        .map(|four| u32::from_le_bytes(*four));
+    let Some(four) = four.filter(|four| four & HIGH_BITS != HIGH_BITS) else {
+        return read_bytewise(bytes, at);
+    };
+    let ends = !four & HIGH_BITS;
+    let own = four & (ends ^ (ends - 1));
+    *at += ends.trailing_zeros() as usize / 8 + 1;
+    u64::from(own & 0x7f | own >> 1 & 0x7f << 7 | own >> 2 & 0x7f << 14 | own >> 3 & 0x7f << 21)
+}
+
+#[inline(always)]
+fn read_bytewise(bytes: &[u8], at: &mut usize) -> u64 {
     let (mut value, mut shift) = (0, 0);
     loop {
         let byte = bytes[*at];

@@ -158,7 +158,7 @@ fn leaf(random: &mut Random) -> Condition<Doc> {
         }
         3 => {
             let words: Vec<String> = (0..2 + random.below(2))
-                .map(|_| random.pick(&["x", "y", "z"]).into())
+                .map(|_| random.pick(&["x", "y", "z", "xy", "zé"]).into())
                 .collect();
             let text = format!("@t:\"{}\"", words.join(" "));
             (

@@ -160,6 +160,17 @@ fn options_restrict_fields_and_keys_and_sort_by_text() {
 }
 
 #[test]
+fn phrases_are_found_among_stems_and_in_a_large_dictionary() {
+    let words: Vec<_> = (0..10_000).map(|at| format!("w{at}dogs")).collect();
+    let index = index("SCHEMA t TEXT", &[&[&words.join(" ")]]);
+    for at in [0, 61, 62, 63, 8189, 8190, 8191, 9997] {
+        let phrase = |next: usize| format!("\"{} {}\"", words[at], words[next]);
+        assert_eq!(find(&index, &phrase(at + 1), &Search::default()), [0]);
+        assert_eq!(find(&index, &phrase(at + 2), &Search::default()), []);
+    }
+}
+
+#[test]
 fn bounds_are_errors() {
     let words: Vec<_> = (0..20_000).map(|at| format!("word{at}")).collect();
     let index = index("SCHEMA t TEXT", &[&[&words.join(" ")]]);

@@ -11,6 +11,9 @@ const BY_DISTANCE: Order = Order::Distance {
     ascending: true,
 };
 
+/// Whether a filter accepts a key.
+type Holds = fn(usize) -> bool;
+
 fn bytes(vector: &[f64]) -> Vec<u8> {
     vector
         .iter()
@@ -52,7 +55,7 @@ fn graphs_find_most_neighbours_and_flat_indexes_all() {
                 .collect();
             put(&mut index, key, model[key].clone());
         }
-        let filters: [(&str, fn(usize) -> bool); 4] = [
+        let filters: [(&str, Holds); 4] = [
             ("*", |_| true),
             ("@n:[0 59]", |key| key % 100 < 60),
             ("@n:[7 7]", |key| key % 100 == 7),
