@@ -6,20 +6,29 @@
 
 pub mod commands;
 pub mod config;
+mod connection;
+pub mod core;
 pub mod durable;
 pub mod executor;
 pub mod followers;
 pub mod following;
 pub mod gate;
 pub mod journal;
+mod listeners;
 pub mod migrate;
 pub mod passing;
+mod path;
 pub mod persist;
 pub mod requests;
 pub mod routing;
 mod scripts;
 pub mod seam;
+mod sessions;
 mod sinks;
+mod start;
+mod table;
+#[cfg(test)]
+mod tests;
 pub mod texts;
 pub mod ticks;
 

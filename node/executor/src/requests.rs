@@ -2,6 +2,8 @@
 //! `executor.run(ResumeSlots(PauseId::End)).await` waits until it is done, and returns what the row names.
 //! [`ExecutorHandle`](crate::seam::ExecutorHandle) also takes functions that read the executor's state.
 
+use crate::core::control::{DeferredToken, LinkBytes};
+use crate::core::files::{Loaded, RdbIn};
 use crate::durable::exec::{AppliedBatch, Proposed, SnapshotStep};
 use crate::durable::journal::{GroupCell, QuorumJournal};
 use crate::executor::Executor;
@@ -16,8 +18,7 @@ use crate::migrate::plain::Dropping;
 use crate::migrate::stream::KeyForm;
 use crate::passing::{Links, ShardView};
 use crate::persist::load::SyncLoad;
-use crate::persist::{Loaded, RdbIn};
-use crate::seam::{DeferredToken, LinkBytes, ToExecutor};
+use crate::seam::ToExecutor;
 use bytes::Bytes;
 use holdfast_engine::{Engine, SnapshotId};
 use holdfast_ids::{JobId, NodeId, SlotRanges, SlotSet};
@@ -110,9 +111,9 @@ requests! { ex:
     ContinueStream(link: u64, id: Option<String>) -> bool { ex.continue_stream(link, id) }
     /// Also returns how many commands were executed, and the piece, whose memory can be used again.
     ApplyStream(link: u64, piece: Vec<u8>) -> (Option<StreamAt>, u64, Vec<u8>) {
-        let before = ex.stats.commands;
+        let before = ex.core.stats.commands;
         let at = ex.apply_stream(link, &piece);
-        (at, ex.stats.commands.saturating_sub(before), piece)
+        (at, ex.core.stats.commands.saturating_sub(before), piece)
     }
     LookAtStream(link: u64) -> Option<StreamAt> { ex.stream_at(link) }
     BeginSync(link: u64, total: Option<u64>, behind: StreamStart) -> Option<FileCount> {
@@ -239,12 +240,12 @@ requests! { ex:
         ex.begin_held_export(&slots, sink)
     }
     StepHeldExport(id: SnapshotId) -> Option<(Vec<u8>, Option<bool>)> { ex.export_held_step(id) }
-    AbortHeldExport(id: SnapshotId) -> () { ex.engine.snapshot_abort(id); }
+    AbortHeldExport(id: SnapshotId) -> () { ex.core.engine.snapshot_abort(id); }
 
     // The shard of a durable node.
 
     EnterShard(journal: Box<QuorumJournal>) -> () {
-        let engine = ex.new_engine();
+        let engine = ex.core.new_engine();
         ex.enter_shard(*journal, engine);
     }
     EndLogRead() -> () { ex.end_log_read() }
@@ -298,7 +299,7 @@ requests! { ex:
         Some(())
     }
     /// An empty engine for what is about to be loaded.
-    NewEngine(group: GroupCell) -> Option<Engine> { Some(ex.of_group(&group)?.new_engine()) }
+    NewEngine(group: GroupCell) -> Option<Engine> { Some(ex.of_group(&group)?.core.new_engine()) }
     DropState(group: GroupCell, empty: Box<Engine>) -> Option<Engine> {
         Some(ex.of_group(&group)?.drop_state(*empty))
     }
@@ -322,10 +323,10 @@ requests! { ex:
     SetShardView(view: ShardView) -> () { ex.set_shard_view(view) }
     AwaitServer(what: Option<String>) -> () { ex.await_server(what.as_deref()) }
     /// `PING` is answered by `-LOADING` from now on.
-    BeginCatchingUp() -> () { ex.catches_up = true; }
+    BeginCatchingUp() -> () { ex.core.shard.catches_up = true; }
     EndCatchingUp() -> () {
-        ex.catches_up = false;
-        ex.host.on_ready(&ex.config);
+        ex.core.shard.catches_up = false;
+        ex.core.host.on_ready(&ex.core.config);
     }
     /// Answers a client with what `answer` makes of the state of that moment.
     AnswerWith(token: DeferredToken, answer: Box<dyn FnOnce(&Executor) -> Vec<u8> + Send>) -> () {

@@ -10,10 +10,14 @@
 //! | the append-only file | what it has in place of the piece ([`Piece::file`]) |
 //! | followers | all of it; under `durability quorum` what is committed |
 
-use crate::commands::Table;
-use crate::config::Settings;
-use crate::executor::{Connections, Dirty, Executor, Now, Stats};
+use crate::connection::Connections;
+use crate::connection::dirty::Dirty;
+use crate::core::host::Now;
+use crate::core::observer::stats::Stats;
+use crate::executor::Executor;
 use crate::journal::{Journal, JournalPos};
+use crate::table::Table;
+use holdfast_config::Settings;
 use holdfast_shard::unit::Span;
 
 /// Whole commands of the stream.
@@ -88,19 +92,19 @@ impl Executor {
 
     pub(crate) fn each_sink(&mut self, mut tell: impl FnMut(&mut dyn Sink, &mut Around<'_>)) {
         let mut around = Around {
-            now: self.now,
-            settings: &self.settings,
+            now: self.core.now,
+            settings: &self.core.settings,
             // The log of a durable shard has the commands' own names, and no others.
-            table: match self.gated {
-                true => Table::shared(),
-                false => self.table,
+            table: match self.core.shard.gated {
+                true => self.core.own_table,
+                false => self.core.table,
             },
-            stats: &mut self.stats,
-            conns: &mut self.conns,
-            dirty: &mut self.dirty,
+            stats: &mut self.core.stats,
+            conns: &mut self.core.conns,
+            dirty: &mut self.core.dirty,
         };
         let sinks: [&mut dyn Sink; 4] = [
-            &mut self.journal,
+            &mut self.core.shard.journal,
             &mut self.migrate,
             &mut self.log,
             &mut self.followers,

@@ -73,6 +73,28 @@ however MAKE SURE it is not publicly accessible from internet if you do so. Use 
 4) Set up an authentication password for the default user. \
 NOTE: You only need to do one of the above things in order for the server to start accepting connections from the outside.\r\n";
 
+/// A write that a deposed primary executed and that nobody confirmed.
+pub(crate) const WRITE_LOST: &[u8] =
+    b"-UNCERTAIN The primary has changed before the write was confirmed; it may have taken effect\r\n";
+
+pub(crate) const TOO_LARGE: &str =
+    "ERR The write is larger than 'durability-max-write-size' allows";
+
+pub(crate) const TOO_LARGE_YET: &str =
+    "ERR The write is too large as long as this shard has a member of an older version";
+
+pub(crate) const NO_REPLICAS: &str = "NOREPLICAS Not enough good replicas to write.";
+
+pub(crate) const OUT_OF_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
+
+pub(crate) const MASTER_DOWN: &str =
+    "MASTERDOWN Link with MASTER is down and replica-serve-stale-data is set to 'no'.";
+
+pub(crate) const READ_ONLY: &str = "READONLY You can't write against a read only replica.";
+
+/// What a client is told that has been unblocked with `ERROR`.
+pub(crate) const UNBLOCKED: &[u8] = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n";
+
 #[cfg(test)]
 mod tests {
     use super::*;

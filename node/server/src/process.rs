@@ -322,7 +322,7 @@ fn start(
     }
     drop(pidfile);
     tracing::warn!("Holdfast is now ready to exit, bye bye...");
-    Ok(executor.restart_after())
+    Ok(executor.core.restart_after())
 }
 
 /// Where the process's title can be shown, if `set-proc-title` wants that.

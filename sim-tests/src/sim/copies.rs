@@ -101,7 +101,7 @@ async fn beside_digests(world: &World, machines: &[usize]) -> Option<String> {
 
 /// All that a node holds: keys with their values, and the texts of definitions.
 fn all_held(executor: &mut Executor) -> BTreeMap<String, Option<Held>> {
-    let engine = &executor.engine;
+    let engine = &executor.core.engine;
     let definitions = engine.catalog.iter();
     let definitions = definitions.map(|(_, text)| (text.escape_ascii().to_string(), None));
     let keys = (0..16384).flat_map(|slot| engine.all_slot_keys(0, slot, usize::MAX));

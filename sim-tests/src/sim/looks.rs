@@ -103,7 +103,7 @@ impl Looks {
         if let Some(epoch) = epoch {
             self.note_epoch(epoch, machine.index);
         }
-        let refused = executor.stats.unexpected_errors;
+        let refused = executor.core.stats.unexpected_errors;
         if refused > known.refused {
             self.note_refused(machine.index);
         }
@@ -115,7 +115,7 @@ impl Looks {
                 refused,
             };
         }
-        let role = executor.leadership.role();
+        let role = executor.core.shard.leadership.role();
         let is_replica = role == ShardRole::Replica;
         let took_over = known.role == Some(ShardRole::Replica) && !is_replica;
         let has_started = known.role.is_none() && !is_replica;
@@ -221,7 +221,7 @@ fn lists(executor: &mut Executor) -> Vec<u8> {
     };
     // Reading has no effects and draws nothing.
     let (mut rng, mut fx) = (Rng::new(0), Effects::new());
-    let now_ms = executor.now.unix_ms();
+    let now_ms = executor.core.now.unix_ms();
     for object in 0..OBJECTS {
         let key = key(object, 0);
         let argv: [&[u8]; 4] = [b"LRANGE", key.as_bytes(), b"0", b"-1"];
@@ -238,7 +238,7 @@ fn lists(executor: &mut Executor) -> Vec<u8> {
             blobs: None,
             fx: &mut fx,
         };
-        executor.engine.execute(command, &mut call);
+        executor.core.engine.execute(command, &mut call);
     }
     out
 }

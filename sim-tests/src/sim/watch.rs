@@ -101,19 +101,26 @@ impl Watch {
 
 fn sighting(machine: usize, executor: &mut Executor, known: Known) -> Option<Sighting> {
     let term = executor
+        .core
+        .shard
         .journal
         .serving()
-        .filter(|_| executor.journal.lease_valid());
-    let asks = executor.routing.as_ref().is_some_and(|r| !r.introduced);
+        .filter(|_| executor.core.shard.journal.lease_valid());
+    let asks = executor
+        .core
+        .shard
+        .routing
+        .as_ref()
+        .is_some_and(|r| !r.introduced);
     let serves = term
         .filter(|_| !asks)
-        .zip(executor.served.owned())
+        .zip(executor.core.shard.served.owned())
         .map(|(term, slots)| {
             let mut bits = Vec::with_capacity(2048);
             slots.write_bitmap(&mut bits);
             (term, bits)
         });
-    let unsent = !executor.fx.bytes().is_empty();
+    let unsent = !executor.core.fx.bytes().is_empty();
     let journal = executor.quorum()?;
     let replica = journal.replica();
     let ahead = unsent || replica.pending_len() > 0 || replica.is_ahead();
@@ -130,7 +137,7 @@ fn sighting(machine: usize, executor: &mut Executor, known: Known) -> Option<Sig
     if whole && known.wants_digest(index) {
         let slots = replica.slots().encode();
         let mut digest = Fnv::new();
-        digest.update(&executor.engine.digest());
+        digest.update(&executor.core.engine.digest());
         digest.update(&slots);
         sighting.digest = Some(digest.finish());
     }

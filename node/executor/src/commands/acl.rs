@@ -2,7 +2,8 @@
 
 use super::ServerCommand;
 use super::rows::*;
-use crate::executor::{ConnId, Executor};
+use crate::connection::ConnId;
+use crate::executor::Executor;
 use holdfast_acl::{Commands as _, Context, LogEntry, Selector, Why};
 use holdfast_resp::{Proto, parse_i64, write};
 
@@ -21,26 +22,30 @@ fn text(bytes: &[u8]) -> String {
 fn setuser(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let name = argv[2];
     if !holdfast_acl::is_name(name) {
-        return ex.reply_error(id, "ERR Usernames can't contain spaces or null characters");
+        return ex
+            .core
+            .reply_error(id, "ERR Usernames can't contain spaces or null characters");
     }
-    let table = ex.table;
+    let table = ex.core.table;
     match ex.access.users.set(table, name, &argv[3..]) {
         Ok(consequences) => {
-            write::ok(ex.out(id));
+            write::ok(ex.core.out(id));
             ex.after_users_change(Some(id), &consequences);
         }
-        Err(reason) => ex.reply_error(id, &format!("ERR {}", text(&reason))),
+        Err(reason) => ex.core.reply_error(id, &format!("ERR {}", text(&reason))),
     }
 }
 
 fn deluser(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let names = &argv[2..];
     if names.contains(&&b"default"[..]) {
-        return ex.reply_error(id, "ERR The 'default' user cannot be removed");
+        return ex
+            .core
+            .reply_error(id, "ERR The 'default' user cannot be removed");
     }
     let users = &mut ex.access.users;
     let gone: Vec<_> = names.iter().filter_map(|name| users.delete(name)).collect();
-    write::int(ex.out(id), gone.len() as i64);
+    write::int(ex.core.out(id), gone.len() as i64);
     let consequences = holdfast_acl::Consequences {
         gone,
         ..Default::default()
@@ -61,7 +66,7 @@ fn write_selector(out: &mut Vec<u8>, selector: &Selector) {
 }
 
 fn getuser(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let c = &mut ex.conns[id];
+    let c = &mut ex.core.conns[id];
     let (out, proto) = (&mut c.out.buf, c.proto);
     let Some((_, user)) = ex.access.users.find(argv[2]) else {
         return write::null(out, proto);
@@ -89,7 +94,7 @@ fn getuser(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn list(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let out = &mut ex.conns[id].out.buf;
+    let out = &mut ex.core.conns[id].out.buf;
     let users = ex.access.users.iter();
     write::array(out, users.len());
     for user in users {
@@ -99,14 +104,14 @@ fn list(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 }
 
 fn users(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let out = &mut ex.conns[id].out.buf;
+    let out = &mut ex.core.conns[id].out.buf;
     let users = ex.access.users.iter();
     write::array(out, users.len());
     users.for_each(|user| write::bulk(out, user.name()));
 }
 
 fn whoami(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let c = &mut ex.conns[id];
+    let c = &mut ex.core.conns[id];
     match ex.access.users.get(c.user) {
         Some(user) => write::bulk(&mut c.out.buf, user.name()),
         None => write::null(&mut c.out.buf, c.proto),
@@ -116,17 +121,17 @@ fn whoami(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 fn load(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     match ex.load_users() {
         Ok(consequences) => {
-            write::ok(ex.out(id));
+            write::ok(ex.core.out(id));
             ex.after_users_change(Some(id), &consequences);
         }
-        Err(reason) => ex.reply_error(id, &format!("ERR {reason}")),
+        Err(reason) => ex.core.reply_error(id, &format!("ERR {reason}")),
     }
 }
 
 fn save(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     match ex.save_users() {
-        Ok(()) => write::ok(ex.out(id)),
-        Err(reason) => ex.reply_error(id, &format!("ERR {reason}")),
+        Ok(()) => write::ok(ex.core.out(id)),
+        Err(reason) => ex.core.reply_error(id, &format!("ERR {reason}")),
     }
 }
 
@@ -135,7 +140,7 @@ fn cat(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return super::wrong_arguments(ex, id, argv);
     }
     let Some(name) = argv.get(2) else {
-        let out = ex.out(id);
+        let out = ex.core.out(id);
         write::array(out, Acl::known().len());
         return Acl::known()
             .iter()
@@ -144,13 +149,15 @@ fn cat(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let category = Acl::named(name);
     if category == Acl::NONE {
         let name = text(name.get(..128).unwrap_or(name));
-        return ex.reply_error(id, &format!("ERR Unknown category '{name}'"));
+        return ex
+            .core
+            .reply_error(id, &format!("ERR Unknown category '{name}'"));
     }
-    let entries = ex.table.entries().iter();
+    let entries = ex.core.table.entries().iter();
     let of_it: Vec<_> = entries
-        .filter(|entry| ex.table.row(entry.id).categories.has(category))
+        .filter(|entry| ex.core.table.row(entry.id).categories.has(category))
         .collect();
-    let out = ex.out(id);
+    let out = ex.core.out(id);
     write::array(out, of_it.len());
     for entry in of_it {
         write::bulk(out, entry.full_name.as_bytes());
@@ -164,10 +171,10 @@ fn genpass(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let bits = match argv.get(2).map(|bits| parse_i64(bits)) {
         None => PASSWORD_BITS,
         Some(Some(bits)) => bits,
-        Some(None) => return ex.reply_error(id, NOT_AN_INTEGER),
+        Some(None) => return ex.core.reply_error(id, NOT_AN_INTEGER),
     };
     if !(1..=PASSWORD_BITS_MAX).contains(&bits) {
-        return ex.reply_error(
+        return ex.core.reply_error(
             id,
             &format!(
                 "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to {PASSWORD_BITS_MAX}"
@@ -178,10 +185,10 @@ fn genpass(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let mut password = String::with_capacity(digits + 16);
     while password.len() < digits {
         // Not from the executor's own numbers, which can be told from others.
-        password.push_str(&format!("{:016x}", ex.host.seed()));
+        password.push_str(&format!("{:016x}", ex.core.host.seed()));
     }
     password.truncate(digits);
-    write::bulk(ex.out(id), password.as_bytes());
+    write::bulk(ex.core.out(id), password.as_bytes());
 }
 
 fn log(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -192,15 +199,15 @@ fn log(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         None => LOG_ENTRIES,
         Some(word) if word.eq_ignore_ascii_case(b"reset") => {
             ex.access.log.clear();
-            return write::ok(ex.out(id));
+            return write::ok(ex.core.out(id));
         }
         Some(count) => match parse_i64(count) {
             Some(count) => count,
-            None => return ex.reply_error(id, NOT_AN_INTEGER),
+            None => return ex.core.reply_error(id, NOT_AN_INTEGER),
         },
     };
-    let now_ms = ex.now.unix_ms();
-    let c = &mut ex.conns[id];
+    let now_ms = ex.core.now.unix_ms();
+    let c = &mut ex.core.conns[id];
     let (out, proto) = (&mut c.out.buf, c.proto);
     let entries = ex.access.log.entries();
     let count = usize::try_from(count).unwrap_or(0).min(entries.len());
@@ -239,27 +246,29 @@ fn write_log_entry(out: &mut Vec<u8>, proto: Proto, entry: &LogEntry, now_ms: u6
 fn dryrun(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let (name, command) = (argv[2], &argv[3..]);
     let Some((_, user)) = ex.access.users.find(name) else {
-        return ex.reply_error(id, &format!("ERR User '{}' not found", text(name)));
+        return ex
+            .core
+            .reply_error(id, &format!("ERR User '{}' not found", text(name)));
     };
-    let found = ex.table.find(command);
+    let found = ex.core.table.find(command);
     let Some(entry) = found.filter(|e| e.subs.is_empty() || command.len() == 1) else {
         let text = format!("ERR Command '{}' not found", text(command[0]));
-        return ex.reply_error(id, &text);
+        return ex.core.reply_error(id, &text);
     };
     if !entry.spec.arity_ok(command.len()) {
         let name = &entry.full_name;
         let text = format!("ERR wrong number of arguments for '{name}' command");
-        return ex.reply_error(id, &text);
+        return ex.core.reply_error(id, &text);
     }
-    match ex.would_forbid(user, entry, command, ex.conns[id].next_db()) {
-        Some(reason) => write::bulk(ex.out(id), &reason),
-        None => write::ok(ex.out(id)),
+    match ex.would_forbid(user, entry, command, ex.core.conns[id].next_db()) {
+        Some(reason) => write::bulk(ex.core.out(id), &reason),
+        None => write::ok(ex.core.out(id)),
     }
 }
 
 /// Notes a refused password in the log.
 pub(super) fn log_password(ex: &mut Executor, id: ConnId, user: &[u8], command: &[u8]) {
-    let context = match ex.conns[id].multi {
+    let context = match ex.core.conns[id].multi {
         Some(_) => Context::Multi,
         None => Context::TopLevel,
     };

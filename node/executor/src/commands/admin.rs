@@ -2,8 +2,13 @@
 
 use super::ServerCommand;
 use super::rows::*;
-use crate::executor::{ConnId, CopiesWanted, Ending, Executor, NOT_LOGGED, ShutdownOptions};
+use crate::connection::ConnId;
+use crate::core::Ending;
+use crate::executor::Executor;
 use crate::following::Stage;
+use crate::listeners::blocking::{CopiesWanted, NOT_LOGGED};
+use crate::path::shutdown::ShutdownOptions;
+use crate::sessions::describe::client_for_log;
 use holdfast_engine::number::parse_f64;
 use holdfast_resp::{parse_i64, write};
 
@@ -19,46 +24,46 @@ fn shutdown(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             b"safe" => options.safe = true,
             b"failover" => options.failover = true,
             b"abort" if argv.len() == 2 => abort = true,
-            _ => return ex.reply_error(id, "ERR syntax error"),
+            _ => return ex.core.reply_error(id, "ERR syntax error"),
         }
     }
-    if options.failover && !ex.settings.cluster_enabled {
+    if options.failover && !ex.core.settings.cluster_enabled {
         let text = "ERR SHUTDOWN FAILOVER is only supported in cluster mode.";
-        return ex.reply_error(id, text);
+        return ex.core.reply_error(id, text);
     }
     if abort {
         return match ex.abort_shutdown() {
             true => {
                 tracing::info!("Shutdown manually aborted.");
-                write::ok(ex.out(id));
+                write::ok(ex.core.out(id));
             }
-            false => ex.reply_error(id, "ERR No shutdown in progress."),
+            false => ex.core.reply_error(id, "ERR No shutdown in progress."),
         };
     }
     if let Some(paused) = &ex.scripts.paused
         && options.save != Some(false)
     {
         let text = paused.run.program.kind().busy();
-        return ex.reply_error(id, text);
+        return ex.core.reply_error(id, text);
     }
     if options.save == Some(true) && !ex.persist.is_enabled() {
-        return ex.reply_error(id, super::persistence::KEPT_BY_LOG);
+        return ex.core.reply_error(id, super::persistence::KEPT_BY_LOG);
     }
-    let client = super::client_for_log(ex, id);
+    let client = client_for_log(&ex.core, &ex.access.users, id);
     tracing::warn!("User requested shutdown... (user request from '{client}')");
     if ex.scripts.is_paused() {
         // What a script has done so far is to be nowhere, and nobody can be waited for.
-        return ex.set_ending(Ending::Done);
+        return ex.core.set_ending(Ending::Done);
     }
     ex.begin_shutdown(options, Some(id));
 }
 
 fn role(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let offset = ex.journal.position().0 as i64;
-    let replica = super::info::role_name(ex) == "slave";
+    let offset = ex.core.shard.journal.position().0 as i64;
+    let replica = crate::path::leadership::role_name(ex) == "slave";
     let primary = super::info::primary_endpoint(ex);
-    let is_unled = ex.journal.unled_s().is_some();
-    let mut online = super::replication::replicas(ex);
+    let is_unled = ex.core.shard.journal.unled_s().is_some();
+    let mut online = crate::followers::shown::replicas(ex);
     online.retain(|replica| replica.state == "online");
     let upstream = ex.following.primary().map(|up| {
         let offset = match up.stage {
@@ -67,7 +72,7 @@ fn role(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
         };
         (up.host.clone(), up.port, up.stage.word(), offset)
     });
-    let out = ex.out(id);
+    let out = ex.core.out(id);
     if let Some((host, port, stage, offset)) = upstream {
         write::array(out, 5);
         write::bulk(out, b"slave");
@@ -106,18 +111,20 @@ fn role(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 /// and without a quorum, where there are no copies.
 fn wait(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if ex.is_copy() {
-        return ex.reply_error(id, "ERR WAIT cannot be used with replica instances. Please also note that if a replica is configured to be writable (which is not the default) writes to replicas are just local and are not propagated.");
+        return ex.core.reply_error(id, "ERR WAIT cannot be used with replica instances. Please also note that if a replica is configured to be writable (which is not the default) writes to replicas are just local and are not propagated.");
     }
     let Some(wanted) = parse_i64(argv[1]) else {
-        return ex.reply_error(id, "ERR value is not an integer or out of range");
+        return ex
+            .core
+            .reply_error(id, "ERR value is not an integer or out of range");
     };
     let timeout = match super::timeout_ms(ex, argv[2]) {
         Ok(ms) => ms,
-        Err(text) => return ex.reply_error(id, text),
+        Err(text) => return ex.core.reply_error(id, text),
     };
     let wanted = CopiesWanted {
         count: wanted,
-        upto: ex.conns[id].last_write,
+        upto: ex.core.conns[id].last_write,
         on_disk: false,
         here: false,
     };
@@ -129,27 +136,37 @@ fn waitaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let local = match parse_i64(argv[1]) {
         Some(n @ 0..=1) => n,
         Some(_) => {
-            return ex.reply_error(id, "ERR value is out of range, value must between 0 and 1");
+            return ex
+                .core
+                .reply_error(id, "ERR value is out of range, value must between 0 and 1");
         }
-        None => return ex.reply_error(id, "ERR value is not an integer or out of range"),
+        None => {
+            return ex
+                .core
+                .reply_error(id, "ERR value is not an integer or out of range");
+        }
     };
     let count = match parse_i64(argv[2]) {
         Some(n) if n >= 0 => n,
-        _ => return ex.reply_error(id, "ERR value is out of range, must be positive"),
+        _ => {
+            return ex
+                .core
+                .reply_error(id, "ERR value is out of range, must be positive");
+        }
     };
     let timeout = match super::timeout_ms(ex, argv[3]) {
         Ok(ms) => ms,
-        Err(text) => return ex.reply_error(id, text),
+        Err(text) => return ex.core.reply_error(id, text),
     };
     if ex.is_copy() {
-        return ex.reply_error(id, "ERR WAITAOF cannot be used with replica instances. Please also note that writes to replicas are just local and are not propagated.");
+        return ex.core.reply_error(id, "ERR WAITAOF cannot be used with replica instances. Please also note that writes to replicas are just local and are not propagated.");
     }
-    if local > 0 && !ex.gated && ex.log.synced().is_none() {
-        return ex.reply_error(id, NOT_LOGGED);
+    if local > 0 && !ex.core.shard.gated && ex.log.synced().is_none() {
+        return ex.core.reply_error(id, NOT_LOGGED);
     }
     let wanted = CopiesWanted {
         count,
-        upto: ex.conns[id].last_write,
+        upto: ex.core.conns[id].last_write,
         on_disk: true,
         here: local > 0,
     };
@@ -166,15 +183,19 @@ fn wait_or_answer(
     let (is_there, answer) = ex.copies_there(wanted);
     // What was lost will never have copies.
     let is_lost = wanted.upto.0 == u64::MAX;
-    if is_there || is_lost || ex.conns[id].multi.is_some() || ex.is_executing_transaction() {
-        return ex.out(id).extend_from_slice(&answer);
+    if is_there
+        || is_lost
+        || ex.core.conns[id].multi.is_some()
+        || ex.core.is_executing_transaction()
+    {
+        return ex.core.out(id).extend_from_slice(&answer);
     }
     // As in Valkey nobody is asked while writes wait. Each question moves the end of the stream,
     // and a handover waits until a replica has that. Replicas say each second how far they are.
-    ex.followers.wants_acks |= ex.pause().is_none();
+    ex.followers.wants_acks |= ex.core.pause().is_none();
     // Rounded up: never early by what a millisecond hides.
-    let now_ms = ex.now.mono_us.div_ceil(1000);
-    let left_ms = timeout.saturating_sub(ex.conns[id].waited_ms());
+    let now_ms = ex.core.now.mono_us.div_ceil(1000);
+    let left_ms = timeout.saturating_sub(ex.core.conns[id].waited_ms());
     let deadline_ms = (timeout > 0).then(|| now_ms.saturating_add(left_ms));
     let argv = argv.iter().map(|a| Box::from(*a)).collect();
     ex.wait_for_copies(id, argv, wanted, deadline_ms);
@@ -183,8 +204,8 @@ fn wait_or_answer(
 fn time(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     // A script may wait for time to pass.
     let late = ex.scripts.late_now.filter(|_| id == ConnId::SCRIPT);
-    let us = late.unwrap_or(ex.now).unix_us;
-    let out = ex.out(id);
+    let us = late.unwrap_or(ex.core.now).unix_us;
+    let out = ex.core.out(id);
     write::array(out, 2);
     write::bulk_int(out, (us / 1_000_000) as i64);
     write::bulk_int(out, (us % 1_000_000) as i64);
@@ -192,7 +213,7 @@ fn time(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 
 fn lastsave(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     let at = ex.persist.figures().last_save_s as i64;
-    write::int(ex.out(id), at);
+    write::int(ex.core.out(id), at);
 }
 
 /// What `LOLWUT` is to show, by its arguments behind the version: columns and rows of a picture, if there is one of that version.
@@ -236,12 +257,14 @@ fn lolwut_size(argv: &[&[u8]]) -> Result<Option<[i64; 2]>, &'static str> {
 fn lolwut(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let size = match lolwut_size(argv) {
         Ok(size) => size,
-        Err(text) => return ex.reply_error(id, text),
+        Err(text) => return ex.core.reply_error(id, text),
     };
     let mut text = String::new();
     if let Some([columns, rows]) = size {
         let columns = columns as usize;
-        let mut cells: Vec<bool> = (0..columns).map(|_| ex.rng.next_u64() & 1 == 1).collect();
+        let mut cells: Vec<bool> = (0..columns)
+            .map(|_| ex.core.rng.next_u64() & 1 == 1)
+            .collect();
         for _ in 0..rows {
             text.extend(cells.iter().map(|set| if *set { '#' } else { ' ' }));
             text.push('\n');
@@ -252,13 +275,13 @@ fn lolwut(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         }
         text.push('\n');
     }
-    let (name, version) = match ex.config.yes("extended-redis-compatibility") {
+    let (name, version) = match ex.core.config.yes("extended-redis-compatibility") {
         true => ("Redis", crate::COMPATIBLE_REDIS_VERSION),
         false => ("Valkey", crate::COMPATIBLE_VALKEY_VERSION),
     };
     let holdfast = crate::VERSION;
     text.push_str(&format!("Holdfast {holdfast}, as {name} ver. {version}\n"));
-    let c = &mut ex.conns[id];
+    let c = &mut ex.core.conns[id];
     write::verbatim(&mut c.out.buf, c.proto, b"txt", text.as_bytes());
 }
 

@@ -1,24 +1,22 @@
 //! `CLIENT`.
 
-use super::ServerCommand;
 use super::client_filter::Filter;
-use super::client_tracking::{self, redirection};
 use super::connection::{NAME_ERROR, valid_name};
 use super::rows::*;
-use crate::executor::{
-    Close, ConnId, Connection, DurabilityChoice, Executor, FIRST_CHUNK_BYTES, ReplyMode, State,
-};
-use holdfast_resp::{Proto, parse_i64, write};
-use std::fmt::Write;
-use std::net::SocketAddr;
+use super::{ServerCommand, client_tracking};
+use crate::connection::{Close, ConnId, Connection, DurabilityChoice, ReplyMode};
+use crate::executor::Executor;
+use crate::sessions::describe::describe;
+use crate::texts::UNBLOCKED;
+use holdfast_resp::{parse_i64, write};
 
 fn client_id(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let n = ex.conns[id].id;
-    write::int(ex.out(id), n as i64);
+    let n = ex.core.conns[id].id;
+    write::int(ex.core.out(id), n as i64);
 }
 
 fn client_getname(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let c = &mut ex.conns[id];
+    let c = &mut ex.core.conns[id];
     if c.name.is_empty() {
         write::null(&mut c.out.buf, c.proto);
     } else {
@@ -28,10 +26,10 @@ fn client_getname(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 
 fn client_setname(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if !valid_name(argv[2]) {
-        return ex.reply_error(id, NAME_ERROR);
+        return ex.core.reply_error(id, NAME_ERROR);
     }
-    ex.conns[id].name = argv[2].into();
-    write::ok(ex.out(id));
+    ex.core.conns[id].name = argv[2].into();
+    write::ok(ex.core.out(id));
 }
 
 fn client_setinfo(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -40,18 +38,20 @@ fn client_setinfo(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         b"lib-ver" => "lib-ver",
         _ => {
             let option = String::from_utf8_lossy(argv[2]).into_owned();
-            return ex.reply_error(id, &format!("ERR Unrecognized option '{option}'"));
+            return ex
+                .core
+                .reply_error(id, &format!("ERR Unrecognized option '{option}'"));
         }
     };
     if !valid_name(argv[3]) {
         let option = String::from_utf8_lossy(argv[2]).into_owned();
-        return ex.reply_error(
+        return ex.core.reply_error(
             id,
             &format!("ERR {option} cannot contain spaces, newlines or special characters."),
         );
     }
-    ex.conns[id].lib.insert(option, argv[3].into());
-    write::ok(ex.out(id));
+    ex.core.conns[id].lib.insert(option, argv[3].into());
+    write::ok(ex.core.out(id));
 }
 
 pub(super) fn kind_of(c: &Connection) -> &'static str {
@@ -66,190 +66,31 @@ pub(super) fn kind_of(c: &Connection) -> &'static str {
     }
 }
 
-/// The letters of a client's state.
-pub(super) fn flags_of(c: &Connection) -> String {
-    let mut flags = String::new();
-    if c.follows {
-        flags.push('S');
-    }
-    if c.monitor {
-        flags.push('O');
-    }
-    if c.is_primary {
-        flags.push('M');
-    }
-    if c.is_subscriber() {
-        flags.push('P');
-    }
-    if c.multi.is_some() {
-        flags.push('x');
-    }
-    if matches!(
-        c.state,
-        State::Blocked(_) | State::Deferred(_) | State::Parked(_) | State::Logging(_)
-    ) || c.waits_elsewhere()
-    {
-        flags.push('b');
-    }
-    if let Some(tracking) = &c.tracking {
-        flags.push('t');
-        if tracking.broken {
-            flags.push('R');
-        }
-        if tracking.is_bcast() {
-            flags.push('B');
-        }
-    }
-    if c.watch_broken {
-        flags.push('d');
-    }
-    match c.close {
-        Close::Open => {}
-        Close::AfterReplies => flags.push('c'),
-        Close::Now => flags.push('A'),
-    }
-    if c.info.unix_path.is_some() {
-        flags.push('U');
-    }
-    if c.readonly {
-        flags.push('r');
-    }
-    if c.no_evict {
-        flags.push('e');
-    }
-    if c.no_touch {
-        flags.push('T');
-    }
-    if c.import_source {
-        flags.push('I');
-    }
-    if c.internal {
-        flags.push('i');
-    }
-    if c.exports {
-        flags.push('E');
-    }
-    if flags.is_empty() {
-        flags.push('N');
-    }
-    flags
-}
-
-/// One of a connection's two addresses, as `CLIENT LIST` shows it.
-pub(super) fn address_of(c: &Connection, address: Option<SocketAddr>) -> String {
-    match (address, &c.info.unix_path) {
-        (Some(a), _) => a.to_string(),
-        (None, Some(path)) => format!("{path}:0"),
-        (None, None) => "?:0".into(),
-    }
-}
-
-/// A client's line of `CLIENT LIST`, without its command's arguments.
-pub(crate) fn client_line(ex: &Executor, id: ConnId) -> String {
-    let c = ex.conns.get(id);
-    c.map(|c| describe(ex, c, id, &[], false))
-        .unwrap_or_default()
-}
-
-/// The same for the log. With `hide-user-data-from-log` it is without names that people have
-/// chosen.
-pub(crate) fn client_for_log(ex: &Executor, id: ConnId) -> String {
-    let hides = ex.config.yes("hide-user-data-from-log");
-    let c = ex.conns.get(id);
-    c.map(|c| describe(ex, c, id, &[], hides))
-        .unwrap_or_default()
-}
-
-/// One line of `CLIENT LIST`.
-fn describe(ex: &Executor, c: &Connection, me: ConnId, argv: &[&[u8]], hides: bool) -> String {
-    let argv_bytes = match c.conn == me {
-        true => argv.iter().map(|arg| arg.len()).sum(),
-        false => c.argv_bytes(),
-    };
-    // What Valkey keeps in a buffer and what it keeps in a list lie together here.
-    let (first, listed) = match c.conn == me {
-        true => (0, 0),
-        false => {
-            let listed = c.out.listed_bytes();
-            (c.out.pending_bytes().min(FIRST_CHUNK_BYTES), listed)
-        }
-    };
-    // The sum has whole blocks, too.
-    let total = c.memory() + (first + listed).saturating_sub(c.out.pending_bytes());
-    let events = if first == 0 { "r" } else { "rw" };
-    let flags = flags_of(c);
-    let (subs, psubs, ssubs) = c.subs.as_ref().map_or((0, 0, 0), |s| {
-        (s.channels.len(), s.patterns.len(), s.shard_channels.len())
-    });
-    let address = |a| address_of(c, a);
-    let text = |b: &[u8]| String::from_utf8_lossy(b).into_owned();
-    let lib = |k: &str| c.lib.get(k).map(|v| text(v)).unwrap_or_default();
-    let cmd = match c.last_command {
-        u16::MAX => "NULL".to_string(),
-        n => ex.table.entry(n).full_name.clone(),
-    };
-    let user = ex.access.users.get(c.user).filter(|_| !c.is_primary);
-    let user = user.map_or_else(|| "(superuser)".into(), |user| text(user.name()));
-    let shown = |name: String| match hides {
-        true => "*redacted*".into(),
-        false => name,
-    };
-    let multi_mem = c.multi.as_ref().map_or(0, |m| m.bytes);
-    let mut s = String::with_capacity(400);
-    // Writing to a string does not fail.
-    let _ = write!(
-        s,
-        "id={} addr={} laddr={} fd={} name={} age={} idle={} flags={flags} capa={} db={} sub={subs} psub={psubs} ssub={ssubs} multi={} watch={} qbuf={} qbuf-free={} argv-mem={argv_bytes} multi-mem={multi_mem} rbs={} rbp={} obl={first} oll={} omem={listed} tot-mem={} events={events} cmd={cmd} user={} redir={} resp={} lib-name={} lib-ver={} tot-net-in={} tot-net-out={} tot-cmds={}",
-        c.id,
-        address(c.info.peer),
-        address(c.info.local),
-        c.info.fd,
-        shown(text(&c.name)),
-        ex.now.unix_ms().saturating_sub(c.created_ms) / 1000,
-        ex.now.mono_ms().saturating_sub(c.last_seen_ms) / 1000,
-        if c.capa_redirect { "r" } else { "" },
-        c.db,
-        match &c.multi {
-            Some(m) => m.queue.len() as i64,
-            None if c.had_multi => 0,
-            None => -1,
-        },
-        c.watched_keys(),
-        c.query_len(),
-        c.query_free(),
-        c.out.largest_room().min(FIRST_CHUNK_BYTES),
-        c.out.peak().min(FIRST_CHUNK_BYTES),
-        listed.div_ceil(FIRST_CHUNK_BYTES),
-        total,
-        shown(user),
-        redirection(c.tracking.as_deref()),
-        if c.proto == Proto::Resp3 { 3 } else { 2 },
-        lib("lib-name"),
-        lib("lib-ver"),
-        c.bytes_in,
-        c.bytes_out,
-        c.commands,
-    );
-    s
-}
-
 fn client_info(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let mut line = describe(ex, &ex.conns[id], id, argv, false);
+    let mut line = describe(
+        &ex.core,
+        &ex.access.users,
+        &ex.core.conns[id],
+        id,
+        argv,
+        false,
+    );
     line.push('\n');
-    let c = &mut ex.conns[id];
+    let c = &mut ex.core.conns[id];
     write::verbatim(&mut c.out.buf, c.proto, b"txt", line.as_bytes());
 }
 
 fn client_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if argv.len() == 3 {
-        return ex.reply_error(id, "ERR syntax error");
+        return ex.core.reply_error(id, "ERR syntax error");
     }
     let filter = match Filter::parse(ex, &argv[2..]) {
         Ok(f) => f,
-        Err(text) => return ex.reply_error(id, &text),
+        Err(text) => return ex.core.reply_error(id, &text),
     };
     let primary = ex.shown_primary();
     let mut lines: Vec<(u64, String)> = ex
+        .core
         .conns
         .iter()
         .chain(ex.migrate.links())
@@ -257,16 +98,22 @@ fn client_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         // Who has been killed is gone, though his socket may still be open.
         .filter(|c| filter.selects(ex, c) && c.close != Close::Now)
         .filter(|c| !(filter.skip_me == Some(true) && c.conn == id))
-        .map(|c| (c.id, describe(ex, c, id, argv, false)))
+        .map(|c| {
+            (
+                c.id,
+                describe(&ex.core, &ex.access.users, c, id, argv, false),
+            )
+        })
         .collect();
     lines.sort();
     let text: String = lines.into_iter().map(|(_, l)| l + "\n").collect();
-    let c = &mut ex.conns[id];
+    let c = &mut ex.core.conns[id];
     write::verbatim(&mut c.out.buf, c.proto, b"txt", text.as_bytes());
 }
 
 fn kill_all(ex: &mut Executor, id: ConnId, filter: &Filter, skip_me: bool) -> i64 {
     let doomed: Vec<ConnId> = ex
+        .core
         .conns
         .iter()
         .filter(|c| filter.selects(ex, c) && !(skip_me && c.conn == id) && c.close != Close::Now)
@@ -274,7 +121,7 @@ fn kill_all(ex: &mut Executor, id: ConnId, filter: &Filter, skip_me: bool) -> i6
         .collect();
     for other in &doomed {
         // The client that kills itself still gets its answer.
-        ex.close_client(
+        ex.core.close_client(
             *other,
             if *other == id {
                 Close::AfterReplies
@@ -293,12 +140,12 @@ fn client_kill(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             format!("{}:{}", up.host, up.port).as_bytes() == *addr
         };
         if ex.following.primary().is_some_and(is_primary) && ex.renew_link() {
-            return write::ok(ex.out(id));
+            return write::ok(ex.core.out(id));
         }
         if kill_all(ex, id, &filter, false) == 0 {
-            return ex.reply_error(id, "ERR No such client");
+            return ex.core.reply_error(id, "ERR No such client");
         }
-        return write::ok(ex.out(id));
+        return write::ok(ex.core.out(id));
     }
     match Filter::parse(ex, &argv[2..]) {
         Ok(filter) => {
@@ -306,9 +153,9 @@ fn client_kill(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             let primary = ex.shown_primary();
             let is_meant = primary.is_some_and(|primary| filter.selects(ex, &primary));
             n += i64::from(is_meant && ex.renew_link());
-            write::int(ex.out(id), n);
+            write::int(ex.core.out(id), n);
         }
-        Err(text) => ex.reply_error(id, &text),
+        Err(text) => ex.core.reply_error(id, &text),
     }
 }
 
@@ -318,7 +165,7 @@ fn switch(ex: &mut Executor, id: ConnId, word: &[u8]) -> Option<bool> {
         b"on" => Some(true),
         b"off" => Some(false),
         _ => {
-            ex.reply_error(id, "ERR syntax error");
+            ex.core.reply_error(id, "ERR syntax error");
             None
         }
     }
@@ -326,65 +173,62 @@ fn switch(ex: &mut Executor, id: ConnId, word: &[u8]) -> Option<bool> {
 
 fn client_no_evict(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if let Some(on) = switch(ex, id, argv[2]) {
-        ex.conns[id].no_evict = on;
-        write::ok(ex.out(id));
+        ex.core.conns[id].no_evict = on;
+        write::ok(ex.core.out(id));
     }
 }
 
 fn client_no_touch(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if let Some(on) = switch(ex, id, argv[2]) {
-        ex.conns[id].no_touch = on;
-        write::ok(ex.out(id));
+        ex.core.conns[id].no_touch = on;
+        write::ok(ex.core.out(id));
     }
 }
 
 fn client_import_source(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    if !ex.settings.import_mode && !argv[2].eq_ignore_ascii_case(b"off") {
-        return ex.reply_error(id, "ERR Server is not in import mode");
+    if !ex.core.settings.import_mode && !argv[2].eq_ignore_ascii_case(b"off") {
+        return ex.core.reply_error(id, "ERR Server is not in import mode");
     }
     if let Some(on) = switch(ex, id, argv[2]) {
-        ex.conns[id].import_source = on;
-        write::ok(ex.out(id));
+        ex.core.conns[id].import_source = on;
+        write::ok(ex.core.out(id));
     }
 }
 
 fn client_reply(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     match argv[2].to_ascii_lowercase().as_slice() {
         b"on" => {
-            let before = std::mem::replace(&mut ex.conns[id].reply, ReplyMode::On);
-            if before != ReplyMode::Off || ex.may_speak_of_silent_writes(id) {
-                write::ok(ex.out(id));
+            let before = std::mem::replace(&mut ex.core.conns[id].reply, ReplyMode::On);
+            if before != ReplyMode::Off || ex.core.may_speak_of_silent_writes(id) {
+                write::ok(ex.core.out(id));
             }
         }
-        b"off" => ex.conns[id].reply = ReplyMode::Off,
+        b"off" => ex.core.conns[id].reply = ReplyMode::Off,
         b"skip" => {
-            let c = &mut ex.conns[id];
+            let c = &mut ex.core.conns[id];
             if c.reply != ReplyMode::Off {
                 c.reply = ReplyMode::SkipNext;
             }
         }
-        _ => ex.reply_error(id, "ERR syntax error"),
+        _ => ex.core.reply_error(id, "ERR syntax error"),
     }
 }
 
 fn client_durability(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let choice = match argv[2].to_ascii_lowercase().as_slice() {
         b"async" => DurabilityChoice::Async,
-        b"quorum" if ex.settings.quorum => DurabilityChoice::Quorum,
+        b"quorum" if ex.core.settings.quorum => DurabilityChoice::Quorum,
         b"quorum" => {
-            return ex.reply_error(
+            return ex.core.reply_error(
                 id,
                 "ERR this server runs with 'durability async': there is no quorum to wait for",
             );
         }
-        _ => return ex.reply_error(id, "ERR syntax error"),
+        _ => return ex.core.reply_error(id, "ERR syntax error"),
     };
-    ex.conns[id].durability = choice;
-    write::ok(ex.out(id));
+    ex.core.conns[id].durability = choice;
+    write::ok(ex.core.out(id));
 }
-
-/// What a client is told that has been unblocked with `ERROR`.
-pub(crate) const UNBLOCKED: &[u8] = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n";
 
 fn client_unblock(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let error = match argv.get(3).map(|w| w.to_ascii_lowercase()) {
@@ -392,13 +236,22 @@ fn client_unblock(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         Some(w) if w == b"timeout" => false,
         Some(w) if w == b"error" => true,
         Some(_) => {
-            return ex.reply_error(id, "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR");
+            return ex
+                .core
+                .reply_error(id, "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR");
         }
     };
     let Some(n) = parse_i64(argv[2]) else {
-        return ex.reply_error(id, "ERR value is not an integer or out of range");
+        return ex
+            .core
+            .reply_error(id, "ERR value is not an integer or out of range");
     };
-    let target = ex.conns.iter().find(|c| c.id as i64 == n).map(|c| c.conn);
+    let target = ex
+        .core
+        .conns
+        .iter()
+        .find(|c| c.id as i64 == n)
+        .map(|c| c.conn);
     let done = target.is_some_and(|t| {
         if ex.unblock_passed(t, error) {
             true
@@ -408,7 +261,7 @@ fn client_unblock(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             ex.unblock_as_timeout(t)
         }
     });
-    write::int(ex.out(id), i64::from(done));
+    write::int(ex.core.out(id), i64::from(done));
 }
 
 fn client_pause(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -416,27 +269,31 @@ fn client_pause(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         None => true,
         Some(w) if w == b"all" => true,
         Some(w) if w == b"write" => false,
-        Some(_) => return ex.reply_error(id, "ERR CLIENT PAUSE mode must be WRITE or ALL"),
+        Some(_) => {
+            return ex
+                .core
+                .reply_error(id, "ERR CLIENT PAUSE mode must be WRITE or ALL");
+        }
     };
     let ms = match super::timeout_ms(ex, argv[2]) {
         Ok(ms) => ms,
-        Err(text) => return ex.reply_error(id, text),
+        Err(text) => return ex.core.reply_error(id, text),
     };
-    ex.begin_pause(ex.now.mono_ms().saturating_add(ms), all);
-    write::ok(ex.out(id));
+    ex.begin_pause(ex.core.now.mono_ms().saturating_add(ms), all);
+    write::ok(ex.core.out(id));
 }
 
 fn client_unpause(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     ex.end_pause_of_clients();
-    write::ok(ex.out(id));
+    write::ok(ex.core.out(id));
 }
 
 fn client_capa(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     // Capabilities that we do not know are to be ignored.
-    ex.conns[id].capa_redirect |= argv[2..]
+    ex.core.conns[id].capa_redirect |= argv[2..]
         .iter()
         .any(|w| w.eq_ignore_ascii_case(b"redirect"));
-    write::ok(ex.out(id));
+    write::ok(ex.core.out(id));
 }
 
 /// The rows of this file.

@@ -1,7 +1,9 @@
 //! The filters of `CLIENT LIST` and `CLIENT KILL`.
 
-use super::client::{address_of, flags_of, kind_of};
-use crate::executor::{Connection, Executor};
+use super::client::kind_of;
+use crate::connection::Connection;
+use crate::executor::Executor;
+use crate::sessions::describe::{address_of, flags_of};
 use holdfast_acl::UserId;
 use holdfast_resp::parse_i64;
 use std::collections::BTreeSet;
@@ -167,7 +169,7 @@ fn database(ex: &Executor, word: &[u8], holds: bool) -> Result<u16, String> {
     let n = parse_i64(word)
         .filter(|n| i32::try_from(*n).is_ok())
         .ok_or_else(|| format!("ERR {what} is not an integer or out of range"))?;
-    let last = ex.settings.databases - 1;
+    let last = ex.core.settings.databases - 1;
     u16::try_from(n)
         .ok()
         .filter(|n| *n <= last)
@@ -197,8 +199,8 @@ impl Condition {
                 wanted.chars().all(|f| flags.contains(f))
             }
             Condition::Capa(wanted) => wanted.is_empty() || c.capa_redirect,
-            Condition::MaxAge(s) => ex.now.unix_ms().saturating_sub(c.created_ms) / 1000 >= *s,
-            Condition::Idle(s) => ex.now.mono_ms().saturating_sub(c.last_seen_ms) / 1000 >= *s,
+            Condition::MaxAge(s) => ex.core.now.unix_ms().saturating_sub(c.created_ms) / 1000 >= *s,
+            Condition::Idle(s) => ex.core.now.mono_ms().saturating_sub(c.last_seen_ms) / 1000 >= *s,
             Condition::Db(db) => *db == c.db,
         }
     }

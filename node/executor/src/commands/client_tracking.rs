@@ -2,7 +2,9 @@
 
 use super::ServerCommand;
 use super::rows::*;
-use crate::executor::{ClientTracking, ConnId, Executor};
+use crate::connection::ConnId;
+use crate::connection::tracking::{ClientTracking, redirection};
+use crate::executor::Executor;
 use holdfast_ids::ShardRole;
 use holdfast_resp::{parse_i64, write};
 use std::borrow::Borrow;
@@ -13,7 +15,7 @@ const NOT_INTEGER: &str = "ERR value is not an integer or out of range";
 
 /// The connection with this `CLIENT ID`.
 fn connection_of(ex: &Executor, client: i64) -> Option<ConnId> {
-    let mut all = ex.conns.iter();
+    let mut all = ex.core.conns.iter();
     all.find(|c| c.id as i64 == client).map(|c| c.conn)
 }
 
@@ -54,7 +56,12 @@ fn parse<'a>(
 
 /// Whether this node passes reads on, and hears of no changes.
 fn is_deaf(ex: &Executor) -> bool {
-    let routing = ex.routing.as_deref().filter(|_| ex.passing.is_on);
+    let routing = ex
+        .core
+        .shard
+        .routing
+        .as_deref()
+        .filter(|_| ex.passing.is_on);
     routing.is_some_and(|routing| routing.role == ShardRole::Witness)
 }
 
@@ -117,15 +124,15 @@ fn check(
 fn client_tracking(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let (mut wanted, prefixes) = match parse(ex, &argv[3..]) {
         Ok(parsed) => parsed,
-        Err(text) => return ex.reply_error(id, text),
+        Err(text) => return ex.core.reply_error(id, text),
     };
     if argv[2].eq_ignore_ascii_case(b"on") {
         if is_deaf(ex) {
             let text = "ERR A witness does not hear of changes. Connect to a node with data";
-            return ex.reply_error(id, text);
+            return ex.core.reply_error(id, text);
         }
-        if let Err(text) = check(ex.conns[id].tracking.as_deref(), &wanted, &prefixes) {
-            return ex.reply_error(id, &text);
+        if let Err(text) = check(ex.core.conns[id].tracking.as_deref(), &wanted, &prefixes) {
+            return ex.core.reply_error(id, &text);
         }
         if let Some(set) = &mut wanted.prefixes {
             match prefixes.as_slice() {
@@ -138,14 +145,14 @@ fn client_tracking(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     } else if argv[2].eq_ignore_ascii_case(b"off") {
         ex.stop_tracking(id);
     } else {
-        return ex.reply_error(id, "ERR syntax error");
+        return ex.core.reply_error(id, "ERR syntax error");
     }
-    write::ok(ex.out(id));
+    write::ok(ex.core.out(id));
 }
 
 fn client_caching(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let Some(tracking) = &mut ex.conns[id].tracking else {
-        return ex.reply_error(
+    let Some(tracking) = &mut ex.core.conns[id].tracking else {
+        return ex.core.reply_error(
             id,
             "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
         );
@@ -162,24 +169,19 @@ fn client_caching(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         _ => Some("ERR syntax error"),
     };
     if let Some(text) = error {
-        return ex.reply_error(id, text);
+        return ex.core.reply_error(id, text);
     }
     tracking.caching = true;
-    write::ok(ex.out(id));
-}
-
-/// The client that gets the messages, 0 for this one itself, -1 where it does not track.
-pub(super) fn redirection(tracking: Option<&ClientTracking>) -> i64 {
-    tracking.map_or(-1, |t| t.redirect.map_or(0, |(client, _)| client as i64))
+    write::ok(ex.core.out(id));
 }
 
 fn client_getredir(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let c = &mut ex.conns[id];
+    let c = &mut ex.core.conns[id];
     write::int(&mut c.out.buf, redirection(c.tracking.as_deref()));
 }
 
 fn client_trackinginfo(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let c = &mut ex.conns[id];
+    let c = &mut ex.core.conns[id];
     let (out, tracking) = (&mut c.out.buf, c.tracking.as_deref());
     let words: Vec<&str> = match tracking {
         None => vec!["off"],

@@ -2,7 +2,8 @@
 
 use super::ServerCommand;
 use super::rows::*;
-use crate::executor::{ConnId, Executor};
+use crate::connection::ConnId;
+use crate::executor::Executor;
 use crate::routing::Open;
 use holdfast_engine::key_slot;
 use holdfast_ids::{SLOTS, SlotSet};
@@ -10,10 +11,11 @@ use holdfast_raft_log::planted::planted;
 use holdfast_resp::{parse_i64, write};
 
 fn enabled(ex: &mut Executor, id: ConnId) -> bool {
-    if !ex.settings.cluster_enabled {
-        ex.reply_error(id, "ERR This instance has cluster support disabled");
+    if !ex.core.settings.cluster_enabled {
+        ex.core
+            .reply_error(id, "ERR This instance has cluster support disabled");
     }
-    ex.settings.cluster_enabled
+    ex.core.settings.cluster_enabled
 }
 
 /// A subcommand of nodes among themselves, or of our own, whose arguments the control thread reads: for who may administer.
@@ -44,19 +46,19 @@ fn cluster(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let forgets = argv
         .get(1)
         .is_some_and(|it| it.eq_ignore_ascii_case(b"forget"));
-    if !(forgets && ex.settings.has_bus || enabled(ex, id)) {
+    if !(forgets && ex.core.settings.has_bus || enabled(ex, id)) {
         return;
     }
     // A script waits for what tells of the cluster. Changes may need the executor, which waits for the script.
-    let tells = |entry: &super::Entry| !entry.spec.flags.has(Flags::ADMIN);
-    let may_wait = ex.may_script_wait(id) && ex.table.find(argv).is_some_and(tells);
-    if ex.is_executing_transaction() && !may_wait {
-        return ex.reply_error(
+    let tells = |entry: &crate::table::Entry| !entry.spec.flags.has(Flags::ADMIN);
+    let may_wait = ex.may_script_wait(id) && ex.core.table.find(argv).is_some_and(tells);
+    if ex.core.is_executing_transaction() && !may_wait {
+        return ex.core.reply_error(
             id,
             "ERR this CLUSTER subcommand is not allowed inside a transaction",
         );
     }
-    ex.defer(id, argv);
+    ex.core.defer(id, argv);
 }
 
 const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
@@ -67,14 +69,14 @@ fn slot_of(number: i64) -> Option<u16> {
 
 fn cluster_keyslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     // Also without a cluster, as in Valkey: only the key matters.
-    write::int(ex.out(id), i64::from(key_slot(argv[2])));
+    write::int(ex.core.out(id), i64::from(key_slot(argv[2])));
 }
 
 /// Whether the keys of a slot come here by hand, while another shard has it. Once the node that
 /// sends them is forgotten, only the log says so.
 fn comes_by_hand(ex: &Executor, slot: u16) -> bool {
-    let routing = ex.routing.as_deref();
-    let by_log = ex.served.open(slot) == Some(Open::In);
+    let routing = ex.core.shard.routing.as_deref();
+    let by_log = ex.core.shard.served.open(slot) == Some(Open::In);
     let is_open = by_log || routing.is_some_and(|it| it.importing.contains_key(&slot));
     is_open && routing.is_some_and(|it| it.is_elsewhere(slot))
 }
@@ -84,25 +86,25 @@ fn cluster_countkeysinslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return;
     }
     let Some(slot) = parse_i64(argv[2]) else {
-        return ex.reply_error(id, NOT_AN_INTEGER);
+        return ex.core.reply_error(id, NOT_AN_INTEGER);
     };
     let Some(slot) = slot_of(slot) else {
-        return ex.reply_error(id, "ERR Invalid slot");
+        return ex.core.reply_error(id, "ERR Invalid slot");
     };
-    if !ex.may_show_keys(id) {
+    if !ex.core.may_show_keys(id) {
         return;
     }
-    let db = ex.conns[id].db;
+    let db = ex.core.conns[id].db;
     // Without a log, slots that come in are counted, as in Valkey.
-    let count = match ex.settings.quorum {
+    let count = match ex.core.settings.quorum {
         // `valkey-cli --cluster fix` has a half-moved slot end where most of its keys are counted.
         // If that is here, it adds the slot, without regard to the keys that have yet to come. If
         // none are, it goes on with the move.
         true if comes_by_hand(ex, slot) && !planted("coming_keys_counted") => 0,
-        true => ex.engine.slot_count_in(db, slot),
-        false => ex.engine.slot_len_in(db, slot),
+        true => ex.core.engine.slot_count_in(db, slot),
+        false => ex.core.engine.slot_len_in(db, slot),
     };
-    write::int(ex.out(id), count as i64);
+    write::int(ex.core.out(id), count as i64);
 }
 
 fn cluster_getkeysinslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -110,18 +112,20 @@ fn cluster_getkeysinslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return;
     }
     let (Some(slot), Some(count)) = (parse_i64(argv[2]), parse_i64(argv[3])) else {
-        return ex.reply_error(id, NOT_AN_INTEGER);
+        return ex.core.reply_error(id, NOT_AN_INTEGER);
     };
     let (Some(slot), Ok(count)) = (slot_of(slot), usize::try_from(count)) else {
-        return ex.reply_error(id, "ERR Invalid slot or number of keys");
+        return ex
+            .core
+            .reply_error(id, "ERR Invalid slot or number of keys");
     };
-    if !ex.may_show_keys(id) {
+    if !ex.core.may_show_keys(id) {
         return;
     }
-    let keys = ex.engine.slot_keys(ex.conns[id].db, slot, count);
-    write::array(ex.out(id), keys.len());
+    let keys = ex.core.engine.slot_keys(ex.core.conns[id].db, slot, count);
+    write::array(ex.core.out(id), keys.len());
     for key in keys {
-        write::bulk(ex.out(id), &key);
+        write::bulk(ex.core.out(id), &key);
     }
 }
 
@@ -149,34 +153,34 @@ fn cluster_flushslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
     let slot = match slot_to_flush(argv) {
         Ok(slot) => slot,
-        Err(error) => return ex.reply_error(id, error),
+        Err(error) => return ex.core.reply_error(id, error),
     };
     let leaves = |slots: &SlotSet| slots.contains(slot);
-    if ex.served.paused().is_some_and(leaves) {
+    if ex.core.shard.served.paused().is_some_and(leaves) {
         let text = "TRYAGAIN The keys of this slot are on their way to another node";
-        return ex.reply_error(id, text);
+        return ex.core.reply_error(id, text);
     }
     if ex.keeps_aside(slot) {
         let text = "ERR The keys of this slot are kept for its owner. See CLUSTER GETHELDSLOTS";
-        return ex.reply_error(id, text);
+        return ex.core.reply_error(id, text);
     }
-    let encodes = ex.fx.enabled();
+    let encodes = ex.core.fx.enabled();
     let in_one_word = encodes && ex.copies_know_flushslot();
     // Otherwise copies are told of each key.
-    ex.fx.set_enabled(encodes && !in_one_word);
+    ex.core.fx.set_enabled(encodes && !in_one_word);
     let gone = ex.delete_slot(slot);
-    ex.fx.set_enabled(encodes);
+    ex.core.fx.set_enabled(encodes);
     if in_one_word && gone > 0 {
-        let db = ex.conns[id].db;
-        ex.fx.propagate(db, argv);
+        let db = ex.core.conns[id].db;
+        ex.core.fx.propagate(db, argv);
     }
     if gone > 0 {
-        ex.note_written();
-    } else if !ex.may_show_keys(id) {
+        ex.core.note_written();
+    } else if !ex.core.may_show_keys(id) {
         // That there was none is what a read says: another node may lead by now, and have some.
         return;
     }
-    write::ok(ex.out(id));
+    write::ok(ex.core.out(id));
 }
 
 impl Executor {
@@ -189,18 +193,18 @@ impl Executor {
     /// The same for at most `count` of them.
     pub(crate) fn delete_from_slot(&mut self, slot: u16, count: usize) -> usize {
         let mut gone = 0;
-        self.fx.begin_unit();
+        self.core.fx.begin_unit();
         // A primary may have more of them than are configured here.
-        for db in (0..=u16::MAX).take(self.engine.databases_len()) {
-            let keys = self.engine.slot_keys(db, slot, count - gone);
+        for db in (0..=u16::MAX).take(self.core.engine.databases_len()) {
+            let keys = self.core.engine.slot_keys(db, slot, count - gone);
             gone += keys.len();
             for keys in keys.chunks(KEYS_AT_ONCE) {
                 let mut unlink: Vec<&[u8]> = vec![b"UNLINK"];
                 unlink.extend(keys.iter().map(|key| &key[..]));
-                self.execute_quietly(db, &unlink);
+                self.core.execute_quietly(db, &unlink);
             }
         }
-        self.fx.end_unit();
+        self.core.fx.end_unit();
         gone
     }
 

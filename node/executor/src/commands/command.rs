@@ -1,23 +1,24 @@
 //! `COMMAND`: what this server can do, derived from the rows.
 
+use super::ServerCommand;
 use super::rows::*;
-use super::{Entry, ServerCommand};
-use crate::executor::{ConnId, Executor};
-use holdfast_engine::docs;
-use holdfast_engine::{Find, boxed, glob};
+use crate::connection::ConnId;
+use crate::executor::Executor;
+use crate::table::Entry;
+use holdfast_engine::{Find, boxed, docs, glob};
 use holdfast_resp::{Proto, write};
 use std::iter;
 
 fn command(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let table = ex.table;
-    let proto = ex.conns[id].proto;
-    let out = ex.out(id);
+    let table = ex.core.table;
+    let proto = ex.core.conns[id].proto;
+    let out = ex.core.out(id);
     let all = table.callable();
     write::array(out, all.len());
     all.for_each(|e| describe(out, proto, table, e));
 }
 
-fn describe(out: &mut Vec<u8>, proto: Proto, table: &super::Table, e: &Entry) {
+fn describe(out: &mut Vec<u8>, proto: Proto, table: &crate::table::Table, e: &Entry) {
     docs::begin_info(out, proto, &e.full_name, e.spec, e.subs.len());
     for sub in &e.subs {
         describe(out, proto, table, table.entry(*sub));
@@ -25,17 +26,17 @@ fn describe(out: &mut Vec<u8>, proto: Proto, table: &super::Table, e: &Entry) {
 }
 
 fn command_count(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let n = ex.table.callable().len();
-    write::int(ex.out(id), n as i64);
+    let n = ex.core.table.callable().len();
+    write::int(ex.core.out(id), n as i64);
 }
 
 fn command_info(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if argv.len() == 2 {
         return command(ex, id, argv);
     }
-    let table = ex.table;
-    let proto = ex.conns[id].proto;
-    let out = ex.out(id);
+    let table = ex.core.table;
+    let proto = ex.core.conns[id].proto;
+    let out = ex.core.out(id);
     write::array(out, argv.len() - 2);
     for name in &argv[2..] {
         match table.by_name(name) {
@@ -46,21 +47,21 @@ fn command_info(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn command_docs(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let table = ex.table;
-    let proto = ex.conns[id].proto;
+    let table = ex.core.table;
+    let proto = ex.core.conns[id].proto;
     let chosen: Vec<&Entry> = if argv.len() == 2 {
         table.callable().collect()
     } else {
         argv[2..].iter().filter_map(|n| table.by_name(n)).collect()
     };
-    let out = ex.out(id);
+    let out = ex.core.out(id);
     write::map(out, proto, chosen.len());
     for e in chosen {
         document(out, proto, table, e);
     }
 }
 
-fn document(out: &mut Vec<u8>, proto: Proto, table: &super::Table, e: &Entry) {
+fn document(out: &mut Vec<u8>, proto: Proto, table: &crate::table::Table, e: &Entry) {
     docs::begin_docs(out, proto, &e.full_name, e.spec, e.subs.len());
     for sub in &e.subs {
         document(out, proto, table, table.entry(*sub));
@@ -68,7 +69,7 @@ fn document(out: &mut Vec<u8>, proto: Proto, table: &super::Table, e: &Entry) {
 }
 
 fn command_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let table = ex.table;
+    let table = ex.core.table;
     let keep: Box<dyn Fn(&Entry) -> bool> = match argv[2..] {
         [] => Box::new(|_| true),
         [by, kind, value] if by.eq_ignore_ascii_case(b"filterby") => {
@@ -86,10 +87,10 @@ fn command_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 let names: Vec<&str> = commands.map(|command| command.spec.name).collect();
                 Box::new(move |e| e.parent.is_none() && names.contains(&e.spec.name))
             } else {
-                return ex.reply_error(id, "ERR syntax error");
+                return ex.core.reply_error(id, "ERR syntax error");
             }
         }
-        _ => return ex.reply_error(id, "ERR syntax error"),
+        _ => return ex.core.reply_error(id, "ERR syntax error"),
     };
     let mut names: Vec<&str> = Vec::new();
     for e in table.callable() {
@@ -97,14 +98,14 @@ fn command_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         let kept = iter::once(e).chain(subs).filter(|e| keep(e));
         names.extend(kept.map(|e| e.full_name.as_str()));
     }
-    let out = ex.out(id);
+    let out = ex.core.out(id);
     write::array(out, names.len());
     names.iter().for_each(|n| write::bulk(out, n.as_bytes()));
 }
 
 /// The command that `COMMAND GETKEYS` is asked about, or the error.
 fn asked<'t>(ex: &Executor, argv: &[&[u8]]) -> Result<&'t Entry, &'static str> {
-    let Some(e) = ex.table.find(argv) else {
+    let Some(e) = ex.core.table.find(argv) else {
         return Err("ERR Invalid command specified");
     };
     if !e.subs.is_empty() && argv.len() > 1 {
@@ -141,7 +142,7 @@ fn keys_of(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) -> Option<Vec<(usize, 
     match found {
         Ok(keys) => Some(keys),
         Err(text) => {
-            ex.reply_error(id, text);
+            ex.core.reply_error(id, text);
             None
         }
     }
@@ -150,7 +151,7 @@ fn keys_of(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) -> Option<Vec<(usize, 
 fn command_getkeys(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let argv = &argv[2..];
     if let Some(keys) = keys_of(ex, id, argv) {
-        let out = ex.out(id);
+        let out = ex.core.out(id);
         write::array(out, keys.len());
         keys.iter().for_each(|(i, _)| write::bulk(out, argv[*i]));
     }
@@ -159,8 +160,8 @@ fn command_getkeys(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 fn command_getkeysandflags(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let argv = &argv[2..];
     if let Some(keys) = keys_of(ex, id, argv) {
-        let proto = ex.conns[id].proto;
-        let out = ex.out(id);
+        let proto = ex.core.conns[id].proto;
+        let out = ex.core.out(id);
         write::array(out, keys.len());
         for (i, flags) in keys {
             write::array(out, 2);

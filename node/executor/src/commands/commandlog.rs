@@ -2,8 +2,9 @@
 
 use super::ServerCommand;
 use super::rows::*;
-use crate::executor::commandlog::LogKind;
-use crate::executor::{ConnId, Executor};
+use crate::connection::ConnId;
+use crate::core::observer::commandlog::LogKind;
+use crate::executor::Executor;
 use holdfast_resp::{parse_i64, write};
 
 const BAD_COUNT: &str = "ERR count should be greater than or equal to -1";
@@ -14,7 +15,7 @@ fn kind_of(ex: &mut Executor, id: ConnId, name: &[u8]) -> Option<LogKind> {
     let kind = LogKind::named(name);
     if kind.is_none() {
         let text = "ERR type should be one of the following: slow, large-request, large-reply";
-        ex.reply_error(id, text);
+        ex.core.reply_error(id, text);
     }
     kind
 }
@@ -22,16 +23,16 @@ fn kind_of(ex: &mut Executor, id: ConnId, name: &[u8]) -> Option<LogKind> {
 fn count_of(ex: &mut Executor, id: ConnId, word: &[u8]) -> Option<i64> {
     let count = parse_i64(word).filter(|n| *n >= -1);
     if count.is_none() {
-        ex.reply_error(id, BAD_COUNT);
+        ex.core.reply_error(id, BAD_COUNT);
     }
     count
 }
 
 fn show(ex: &mut Executor, id: ConnId, kind: LogKind, count: i64) {
-    let entries = ex.observer.log.entries(kind);
+    let entries = ex.core.observer.log.entries(kind);
     let count = usize::try_from(count).unwrap_or(usize::MAX);
     let count = count.min(entries.len());
-    let out = &mut ex.conns[id].out.buf;
+    let out = &mut ex.core.conns[id].out.buf;
     write::array(out, count);
     for entry in entries.take(count) {
         write::array(out, 6);
@@ -46,8 +47,8 @@ fn show(ex: &mut Executor, id: ConnId, kind: LogKind, count: i64) {
 }
 
 fn show_len(ex: &mut Executor, id: ConnId, kind: LogKind) {
-    let len = ex.observer.log.entries(kind).len();
-    write::int(ex.out(id), len as i64);
+    let len = ex.core.observer.log.entries(kind).len();
+    write::int(ex.core.out(id), len as i64);
 }
 
 fn slowlog_get(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -66,8 +67,8 @@ fn slowlog_len(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 }
 
 fn slowlog_reset(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    ex.observer.log.reset(LogKind::Slow);
-    write::ok(ex.out(id));
+    ex.core.observer.log.reset(LogKind::Slow);
+    write::ok(ex.core.out(id));
 }
 
 fn commandlog_get(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -87,8 +88,8 @@ fn commandlog_len(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 
 fn commandlog_reset(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if let Some(kind) = kind_of(ex, id, argv[2]) {
-        ex.observer.log.reset(kind);
-        write::ok(ex.out(id));
+        ex.core.observer.log.reset(kind);
+        write::ok(ex.core.out(id));
     }
 }
 

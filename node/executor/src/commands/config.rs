@@ -1,12 +1,15 @@
 //! `CONFIG`.
 
-use super::info::{primary_endpoint, role_name};
+use super::ServerCommand;
+use super::info::primary_endpoint;
 use super::rows::*;
-use super::{Entry, ServerCommand};
-use crate::config::SetError;
-use crate::executor::{ConnId, Executor};
-use crate::seam::ToControl;
+use crate::connection::ConnId;
+use crate::core::control::ToControl;
+use crate::executor::Executor;
+use crate::path::checks::names_fixed;
+use crate::path::leadership::role_name;
 use crate::texts::LOADING;
+use holdfast_config::SetError;
 use holdfast_resp::write;
 use std::io;
 
@@ -21,16 +24,16 @@ fn primary_place(ex: &Executor) -> String {
 }
 
 fn config_get(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let mut found = ex.config.matching(&argv[2..]);
+    let mut found = ex.core.config.matching(&argv[2..]);
     for (name, value) in &mut found {
         match name.as_str() {
-            "dir" => *value = ex.config.dir().to_string_lossy().into_owned(),
+            "dir" => *value = ex.core.config.dir().to_string_lossy().into_owned(),
             // The cluster says that, and no file may.
-            "replicaof" | "slaveof" if ex.settings.has_bus => *value = primary_place(ex),
+            "replicaof" | "slaveof" if ex.core.settings.has_bus => *value = primary_place(ex),
             _ => {}
         }
     }
-    let c = &mut ex.conns[id];
+    let c = &mut ex.core.conns[id];
     write::map(&mut c.out.buf, c.proto, found.len());
     for (name, value) in found {
         write::bulk(&mut c.out.buf, name.as_bytes());
@@ -38,25 +41,9 @@ fn config_get(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
 }
 
-/// Whether `CONFIG SET` names a directive on which a file depends that is being read.
-fn names_fixed(argv: &[&[u8]]) -> bool {
-    let fixed = ["dir", "appendonly", "repl-diskless-load"];
-    let mut names = argv.iter().skip(2).step_by(2);
-    names.any(|name| {
-        fixed
-            .iter()
-            .any(|fixed| name.eq_ignore_ascii_case(fixed.as_bytes()))
-    })
-}
-
-/// Whether a command would change how a file is read that is being loaded.
-pub(crate) fn is_fixed_while_loading(entry: &Entry, argv: &[&[u8]]) -> bool {
-    entry.full_name == "config|set" && names_fixed(argv)
-}
-
 fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if !argv.len().is_multiple_of(2) {
-        return ex.reply_error(id, "ERR syntax error");
+        return ex.core.reply_error(id, "ERR syntax error");
     }
     let mut pairs: Vec<(&str, &str)> = Vec::new();
     for pair in argv[2..].chunks_exact(2) {
@@ -66,18 +53,18 @@ fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             let text = format!(
                 "ERR CONFIG SET failed (possibly related to argument '{name}') - a value has to be UTF-8 text"
             );
-            return ex.reply_error(id, &text);
+            return ex.core.reply_error(id, &text);
         };
         pairs.push((name, value));
     }
     if ex.is_loading() && names_fixed(argv) {
-        return ex.reply_error(id, LOADING);
+        return ex.core.reply_error(id, LOADING);
     }
-    let local = ex.conns[id].info.is_local();
-    let protected = ex.settings.protected_configs.permits(local);
-    let mut new = ex.config.clone();
+    let local = ex.core.conns[id].info.is_local();
+    let protected = ex.core.settings.protected_configs.permits(local);
+    let mut new = ex.core.config.clone();
     let set = new.set_all(&pairs, protected).and_then(|names| {
-        match ex.host.can_listen(&ex.config, &new) {
+        match ex.core.host.can_listen(&ex.core.config, &new) {
             Ok(()) => Ok(names),
             Err((name, reason)) => Err(SetError::Refused {
                 name: name.to_string(),
@@ -86,7 +73,7 @@ fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         }
     });
     let set = set.and_then(|names| match names.iter().find(|name| **name == "dir") {
-        Some(name) => match ex.host.can_use_dir(&new.dir()) {
+        Some(name) => match ex.core.host.can_use_dir(&new.dir()) {
             Ok(()) => Ok(names),
             Err(reason) => Err(SetError::Refused {
                 name: name.to_string(),
@@ -97,7 +84,7 @@ fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     });
     let set = set.and_then(|names| {
         // As at the start.
-        let before = ex.config.idle_guards();
+        let before = ex.core.config.idle_guards();
         let mut idle = new.idle_guards().into_iter();
         match idle.find(|guard| !before.contains(guard)) {
             Some((name, reason)) => Err(SetError::Refused {
@@ -112,7 +99,7 @@ fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         if !names.contains(&"maxclients") {
             return Ok(names);
         }
-        match ex.host.allow_clients(wanted) {
+        match ex.core.host.allow_clients(wanted) {
             possible if possible < wanted => Err(SetError::Refused {
                 name: "maxclients".into(),
                 reason: format!(
@@ -126,7 +113,7 @@ fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     // Last, since these take effect at once.
     let set = set.and_then(|names| {
         if let Some(name) = names.iter().find(|name| name.starts_with("oom-score-adj")) {
-            let set = ex.host.set_oom_score(&new, role_name(ex) == "slave");
+            let set = ex.core.host.set_oom_score(&new, role_name(ex) == "slave");
             set.map_err(|_| SetError::Refused {
                 name: name.to_string(),
                 reason: "Failed to set current oom_score_adj. Check server logs.".into(),
@@ -137,7 +124,7 @@ fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let set = set.and_then(|names| {
         // Also when nothing is changed: that is how new certificates in the same files are taken.
         if let Some(name) = names.iter().find(|name| name.starts_with("tls-")) {
-            ex.host.use_tls(&new).map_err(|reason| {
+            ex.core.host.use_tls(&new).map_err(|reason| {
                 tracing::warn!("{reason}");
                 SetError::Refused {
                     name: name.to_string(),
@@ -149,40 +136,40 @@ fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     });
     match set {
         Ok(names) => {
-            ex.config = new;
+            ex.core.config = new;
             ex.apply_config();
             ex.take_access_settings(&names);
             ex.take_log_settings(&names);
-            ex.host.configure_log(&ex.config);
-            for text in names.iter().filter_map(|n| ex.config.idle_warning(n)) {
+            ex.core.host.configure_log(&ex.core.config);
+            for text in names.iter().filter_map(|n| ex.core.config.idle_warning(n)) {
                 tracing::warn!("{text}");
             }
             let changed: Vec<(&'static str, String)> = names
                 .into_iter()
-                .map(|n| (n, ex.config.get(n).to_string()))
+                .map(|n| (n, ex.core.config.get(n).to_string()))
                 .collect();
             ex.config_changed.extend(changed.iter().map(|(n, _)| *n));
-            ex.control.send(ToControl::Config(changed));
-            write::ok(ex.out(id));
+            ex.core.control.send(ToControl::Config(changed));
+            write::ok(ex.core.out(id));
         }
         Err(e) => {
             // Another directive may have been refused behind `oom-score-adj`.
             ex.show_role();
-            ex.reply_error(id, &e.to_string());
+            ex.core.reply_error(id, &e.to_string());
         }
     }
 }
 
 fn config_resetstat(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    ex.engine.reset_stats();
-    ex.stats.reset();
-    ex.observer.reset_slots();
-    ex.commits.reset();
+    ex.core.engine.reset_stats();
+    ex.core.stats.reset();
+    ex.core.observer.reset_slots();
+    ex.core.shard.commits.reset();
     ex.followers.reset_stats();
-    if ex.settings.has_bus {
-        ex.control.send(ToControl::ResetStats);
+    if ex.core.settings.has_bus {
+        ex.core.control.send(ToControl::ResetStats);
     }
-    write::ok(ex.out(id));
+    write::ok(ex.core.out(id));
 }
 
 /// Rewrites the file that the configuration came from. With `all`, what has its default is written as well.
@@ -190,33 +177,36 @@ fn config_resetstat(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 /// # Errors
 /// There is no file, or it cannot be read or written.
 pub(super) fn rewrite_file(ex: &mut Executor, all: bool) -> io::Result<()> {
-    let Some(path) = ex.config.file() else {
+    let Some(path) = ex.core.config.file() else {
         let text = "The server is running without a config file";
         return Err(io::Error::other(text));
     };
-    let old = match ex.host.read_file(path) {
+    let old = match ex.core.host.read_file(path) {
         Ok(text) => String::from_utf8_lossy(&text).into_owned(),
         Err(e) if e.kind() == io::ErrorKind::NotFound => String::new(),
         Err(e) => return Err(e),
     };
-    let new = ex.config.rewritten(&old, all, &ex.user_lines());
-    ex.host.replace_file(path, new.as_bytes())?;
-    ex.config.note_file();
+    let new = ex.core.config.rewritten(&old, all, &ex.user_lines());
+    ex.core.host.replace_file(path, new.as_bytes())?;
+    ex.core.config.note_file();
     Ok(())
 }
 
 fn config_rewrite(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    if ex.config.file().is_none() {
-        return ex.reply_error(id, "ERR The server is running without a config file");
+    if ex.core.config.file().is_none() {
+        return ex
+            .core
+            .reply_error(id, "ERR The server is running without a config file");
     }
     match rewrite_file(ex, false) {
         Ok(()) => {
             tracing::info!("CONFIG REWRITE executed with success.");
-            write::ok(ex.out(id));
+            write::ok(ex.core.out(id));
         }
         Err(e) => {
             tracing::warn!("CONFIG REWRITE failed: {e}");
-            ex.reply_error(id, &format!("ERR Rewriting config file: {e}"));
+            ex.core
+                .reply_error(id, &format!("ERR Rewriting config file: {e}"));
         }
     }
 }

@@ -2,15 +2,18 @@
 
 use super::ServerCommand;
 use super::rows::*;
-use crate::executor::{Close, ConnId, DurabilityChoice, Executor, ReplyMode};
+use crate::connection::{Close, ConnId, DurabilityChoice, ReplyMode};
+use crate::executor::Executor;
 use holdfast_acl::UserId;
 use holdfast_resp::{Proto, parse_i64, write};
 
 fn ping(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if argv.len() > 2 {
-        return ex.reply_error(id, "ERR wrong number of arguments for 'ping' command");
+        return ex
+            .core
+            .reply_error(id, "ERR wrong number of arguments for 'ping' command");
     }
-    let c = &mut ex.conns[id];
+    let c = &mut ex.core.conns[id];
     let subscribed = c.subs.as_ref().is_some_and(|s| !s.is_empty());
     let out = &mut c.out.buf;
     if subscribed && c.proto == Proto::Resp2 {
@@ -25,19 +28,21 @@ fn ping(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn echo(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    write::bulk(ex.out(id), argv[1]);
+    write::bulk(ex.core.out(id), argv[1]);
 }
 
 fn select(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let Some(n) = parse_i64(argv[1]) else {
-        return ex.reply_error(id, "ERR value is not an integer or out of range");
+        return ex
+            .core
+            .reply_error(id, "ERR value is not an integer or out of range");
     };
     match u16::try_from(n) {
-        Ok(db) if db < ex.settings.databases => {
-            ex.conns[id].db = db;
-            write::ok(ex.out(id));
+        Ok(db) if db < ex.core.settings.databases => {
+            ex.core.conns[id].db = db;
+            write::ok(ex.core.out(id));
         }
-        _ => ex.reply_error(id, "ERR DB index is out of range"),
+        _ => ex.core.reply_error(id, "ERR DB index is out of range"),
     }
 }
 
@@ -53,13 +58,13 @@ fn authenticate(
 ) -> bool {
     match ex.access.users.authenticate(user, password) {
         Some(user) => {
-            let c = &mut ex.conns[id];
+            let c = &mut ex.core.conns[id];
             (c.user, c.authenticated, c.was_authenticated) = (user, true, true);
             true
         }
         None => {
             super::acl::log_password(ex, id, user, command);
-            ex.reply_error(id, WRONG_PASS);
+            ex.core.reply_error(id, WRONG_PASS);
             false
         }
     }
@@ -68,17 +73,17 @@ fn authenticate(
 fn auth(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let ok = match argv {
         [_, _] if ex.has_no_password() => {
-            return ex.reply_error(
+            return ex.core.reply_error(
                 id,
                 "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
             );
         }
         [command, password] => authenticate(ex, id, b"default", password, command),
         [command, user, password] => authenticate(ex, id, user, password, command),
-        _ => return ex.reply_error(id, "ERR syntax error"),
+        _ => return ex.core.reply_error(id, "ERR syntax error"),
     };
     if ok {
-        write::ok(ex.out(id));
+        write::ok(ex.core.out(id));
     }
 }
 
@@ -90,9 +95,14 @@ fn hello(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         proto = match parse_i64(version) {
             Some(2) => Some(Proto::Resp2),
             Some(3) => Some(Proto::Resp3),
-            Some(_) => return ex.reply_error(id, "NOPROTO unsupported protocol version"),
+            Some(_) => {
+                return ex
+                    .core
+                    .reply_error(id, "NOPROTO unsupported protocol version");
+            }
             None => {
                 return ex
+                    .core
                     .reply_error(id, "ERR Protocol version is not an integer or out of range");
             }
         };
@@ -105,13 +115,15 @@ fn hello(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             i += 3;
         } else if argv[i].eq_ignore_ascii_case(b"setname") && more >= 1 {
             if !valid_name(argv[i + 1]) {
-                return ex.reply_error(id, NAME_ERROR);
+                return ex.core.reply_error(id, NAME_ERROR);
             }
             name = Some(argv[i + 1]);
             i += 2;
         } else {
             let option = String::from_utf8_lossy(argv[i]).into_owned();
-            return ex.reply_error(id, &format!("ERR Syntax error in HELLO option '{option}'"));
+            return ex
+                .core
+                .reply_error(id, &format!("ERR Syntax error in HELLO option '{option}'"));
         }
     }
     if let Some((user, password)) = credentials
@@ -119,20 +131,20 @@ fn hello(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     {
         return;
     }
-    if !ex.conns[id].authenticated && !ex.lets_strangers_in() {
-        return ex.reply_error(
+    if !ex.core.conns[id].authenticated && !ex.lets_strangers_in() {
+        return ex.core.reply_error(
             id,
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time",
         );
     }
-    let cluster = ex.settings.cluster_enabled;
-    let zone = ex.config.get("availability-zone").to_string();
-    let (server, version) = match ex.config.yes("extended-redis-compatibility") {
+    let cluster = ex.core.settings.cluster_enabled;
+    let zone = ex.core.config.get("availability-zone").to_string();
+    let (server, version) = match ex.core.config.yes("extended-redis-compatibility") {
         true => ("redis", crate::COMPATIBLE_REDIS_VERSION),
         false => ("valkey", crate::COMPATIBLE_VALKEY_VERSION),
     };
-    let role = super::info::role_name(ex);
-    let c = &mut ex.conns[id];
+    let role = crate::path::leadership::role_name(ex);
+    let c = &mut ex.core.conns[id];
     if let Some(name) = name {
         c.name = name.into();
     }
@@ -178,23 +190,26 @@ pub(super) fn valid_name(name: &[u8]) -> bool {
 }
 
 fn quit(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    write::ok(ex.out(id));
-    ex.close_client(id, Close::AfterReplies);
+    write::ok(ex.core.out(id));
+    ex.core.close_client(id, Close::AfterReplies);
 }
 
 fn reset(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     if ex.is_follower(id) {
-        return ex.reply_error(id, "ERR can only reset normal client connections");
+        return ex
+            .core
+            .reply_error(id, "ERR can only reset normal client connections");
     }
     // As behind `CLIENT REPLY ON`.
-    let may_answer = ex.conns[id].reply != ReplyMode::Off || ex.may_speak_of_silent_writes(id);
+    let may_answer =
+        ex.core.conns[id].reply != ReplyMode::Off || ex.core.may_speak_of_silent_writes(id);
     ex.discard(id);
     ex.stop_monitoring(id);
     ex.drop_subscriptions(id);
     ex.stop_tracking(id);
-    ex.set_readonly(id, false);
+    ex.core.set_readonly(id, false);
     let authenticated = ex.lets_strangers_in();
-    let c = &mut ex.conns[id];
+    let c = &mut ex.core.conns[id];
     c.db = 0;
     c.proto = Proto::Resp2;
     c.name = Box::default();
@@ -214,21 +229,21 @@ fn reset(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 const NO_CLUSTER: &str = "ERR This instance has cluster support disabled";
 
 fn asking(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    if !ex.settings.cluster_enabled {
-        return ex.reply_error(id, NO_CLUSTER);
+    if !ex.core.settings.cluster_enabled {
+        return ex.core.reply_error(id, NO_CLUSTER);
     }
-    ex.conns[id].asking = true;
-    write::ok(ex.out(id));
+    ex.core.conns[id].asking = true;
+    write::ok(ex.core.out(id));
 }
 
 fn readonly(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    ex.set_readonly(id, true);
-    write::ok(ex.out(id));
+    ex.core.set_readonly(id, true);
+    write::ok(ex.core.out(id));
 }
 
 fn readwrite(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    ex.set_readonly(id, false);
-    write::ok(ex.out(id));
+    ex.core.set_readonly(id, false);
+    write::ok(ex.core.out(id));
 }
 
 /// The rows of this file.

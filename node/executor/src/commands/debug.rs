@@ -2,11 +2,15 @@
 
 use super::ServerCommand;
 use super::rows::*;
-use crate::config::parse_memory;
-use crate::executor::{ConnId, Ending, Executor, REPLY_PEAK_MS, ShutdownOptions};
+use crate::connection::ConnId;
+use crate::core::Ending;
+use crate::core::switches::REPLY_PEAK_MS;
+use crate::executor::Executor;
+use crate::path::shutdown::ShutdownOptions;
 use crate::persist::load::Reload;
 use crate::persist::log::NOT_RELOADED;
 use crate::texts::LOADING;
+use holdfast_config::parse_memory;
 use holdfast_engine::{Mode, StrValue, Value};
 use holdfast_resp::write;
 use std::io::Write as _;
@@ -17,7 +21,7 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let words: Vec<&[u8]> = words.iter().map(|w| &w[..]).collect();
     match words.as_slice() {
         [b"help"] => super::reply_help(
-            ex.out(id),
+            ex.core.out(id),
             "DEBUG",
             &[
                 "ASSERT",
@@ -114,10 +118,10 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         {
             Some(s) if (0.0..1e6).contains(&s) => {
                 ex.sleep(Duration::from_secs_f64(s));
-                write::ok(ex.out(id));
+                write::ok(ex.core.out(id));
             }
             // As Valkey reads what is no number.
-            _ => write::ok(ex.out(id)),
+            _ => write::ok(ex.core.out(id)),
         },
         // The bus is the control thread's.
         [
@@ -126,11 +130,13 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             | b"disable-cluster-random-ping"
             | b"disable-cluster-reconnection",
             _,
-        ] if !ex.settings.cluster_enabled => write::ok(ex.out(id)),
-        [b"clusterlink", b"kill", _, _] if !ex.settings.cluster_enabled => ex.reply_error(
-            id,
-            "ERR Debug option only available for cluster mode enabled setup!",
-        ),
+        ] if !ex.core.settings.cluster_enabled => write::ok(ex.core.out(id)),
+        [b"clusterlink", b"kill", _, _] if !ex.core.settings.cluster_enabled => {
+            ex.core.reply_error(
+                id,
+                "ERR Debug option only available for cluster mode enabled setup!",
+            )
+        }
         [
             b"drop-cluster-packet-filter"
             | b"close-cluster-link-on-packet-drop"
@@ -138,71 +144,76 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             | b"disable-cluster-reconnection",
             _,
         ]
-        | [b"clusterlink", b"kill", _, _] => match ex.is_executing_transaction() {
-            true => ex.reply_error(id, "ERR not allowed in a transaction with data"),
-            false => ex.defer(id, argv),
+        | [b"clusterlink", b"kill", _, _] => match ex.core.is_executing_transaction() {
+            true => ex
+                .core
+                .reply_error(id, "ERR not allowed in a transaction with data"),
+            false => ex.core.defer(id, argv),
         },
         [b"slotmigration", b"prevent-pause" | b"prevent-failover", _] => {
-            match ex.settings.cluster_enabled && !ex.is_executing_transaction() {
-                true => ex.defer(id, argv),
-                false => write::ok(ex.out(id)),
+            match ex.core.settings.cluster_enabled && !ex.core.is_executing_transaction() {
+                true => ex.core.defer(id, argv),
+                false => write::ok(ex.core.out(id)),
             }
         }
         // Half of the keys would be saved as if they were all, or what is being loaded be lost.
         [b"reload" | b"loadaof" | b"populate", ..] if ex.is_loading() => {
-            ex.reply_error(id, LOADING);
+            ex.core.reply_error(id, LOADING);
         }
         // It is no write by its flags. Slots are about to leave, or another node is to lead.
-        [b"populate", ..] if ex.served.is_paused() => {
-            ex.reply_error(id, "TRYAGAIN Writes are waiting on this node");
+        [b"populate", ..] if ex.core.shard.served.is_paused() => {
+            ex.core
+                .reply_error(id, "TRYAGAIN Writes are waiting on this node");
         }
         [b"reload", options @ ..] => reload(ex, id, options),
-        [b"loadaof"] if ex.journal.gates_replies() => {
-            ex.reply_error(id, super::persistence::KEPT_BY_LOG)
+        [b"loadaof"] if ex.core.shard.journal.gates_replies() => {
+            ex.core.reply_error(id, super::persistence::KEPT_BY_LOG)
         }
         [b"loadaof"] => match ex.reload_log(id) {
-            Some(true) => write::ok(ex.out(id)),
-            Some(false) => ex.reply_error(id, NOT_RELOADED),
+            Some(true) => write::ok(ex.core.out(id)),
+            Some(false) => ex.core.reply_error(id, NOT_RELOADED),
             None => {}
         },
         [b"aof-flush-sleep", us] => {
             let us = holdfast_resp::parse_i64(us).unwrap_or(0).max(0) as u64;
             ex.delay_log(Duration::from_micros(us));
-            write::ok(ex.out(id));
+            write::ok(ex.core.out(id));
         }
         [b"digest"] => {
             let hex: String = ex
+                .core
                 .engine
                 .digest()
                 .iter()
                 .map(|b| format!("{b:02x}"))
                 .collect();
-            write::simple(ex.out(id), &hex);
+            write::simple(ex.core.out(id), &hex);
         }
         [b"digest-value", ..] => {
-            let db = ex.conns.get(id).map_or(0, |c| c.db);
-            write::array(ex.out(id), argv.len() - 2);
+            let db = ex.core.conns.get(id).map_or(0, |c| c.db);
+            write::array(ex.core.out(id), argv.len() - 2);
             for key in &argv[2..] {
-                let digest = ex.engine.digest_value(db, key);
+                let digest = ex.core.engine.digest_value(db, key);
                 let hex: String = digest.iter().map(|b| format!("{b:02x}")).collect();
-                write::simple(ex.out(id), &hex);
+                write::simple(ex.core.out(id), &hex);
             }
         }
         [b"set-active-expire", n] => {
-            ex.switches.active_expire = *n != b"0";
-            write::ok(ex.out(id));
+            ex.core.switches.active_expire = *n != b"0";
+            write::ok(ex.core.out(id));
         }
         [b"object", _, rest @ ..] => {
             let fast = rest.first() == Some(&&b"fast"[..]);
-            let db = ex.conns[id].db;
+            let db = ex.core.conns[id].db;
             let known = ex
+                .core
                 .key_info(db, argv[2], Mode::Apply)
-                .zip(ex.engine.value_info(db, argv[2]));
+                .zip(ex.core.engine.value_info(db, argv[2]));
             match known {
                 Some((key, value)) => {
                     // The time of the last access, as many bits of it as Valkey keeps.
                     let accessed_s =
-                        (ex.now.unix_ms() / 1000).saturating_sub(u64::from(key.idle_s));
+                        (ex.core.now.unix_ms() / 1000).saturating_sub(u64::from(key.idle_s));
                     let serialized = match fast {
                         true => String::new(),
                         false => format!(" serializedlength:{}", value.serialized_len),
@@ -215,22 +226,22 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                     );
                     if let Some((len, nodes, bytes)) = value.list.filter(|_| !fast) {
                         let average = len as f64 / nodes as f64;
-                        let max = ex.config.int("list-max-listpack-size");
-                        let compressed = u8::from(ex.config.int("list-compress-depth") != 0);
+                        let max = ex.core.config.int("list-max-listpack-size");
+                        let compressed = u8::from(ex.core.config.int("list-compress-depth") != 0);
                         text += &format!(
                             " ql_nodes:{nodes} ql_avg_node:{average:.2} ql_listpack_max:{max} \
                              ql_compressed:{compressed} ql_uncompressed_size:{bytes}"
                         );
                     }
-                    write::simple(ex.out(id), &text);
+                    write::simple(ex.core.out(id), &text);
                 }
-                None => ex.reply_error(id, "ERR no such key"),
+                None => ex.core.reply_error(id, "ERR no such key"),
             }
         }
         [b"set-skip-checksum-validation", n] => {
-            ex.switches.ignore_checksums = *n != b"0";
+            ex.core.switches.ignore_checksums = *n != b"0";
             ex.apply_config();
-            write::ok(ex.out(id));
+            write::ok(ex.core.out(id));
         }
         [b"populate", count, rest @ ..] if rest.len() <= 2 => {
             let count = holdfast_resp::parse_i64(count).filter(|n| *n >= 0);
@@ -239,94 +250,98 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 _ => Some(0),
             };
             let (Some(count), Some(size)) = (count, size) else {
-                return ex.reply_error(id, "ERR value is out of range, must be positive");
+                return ex
+                    .core
+                    .reply_error(id, "ERR value is out of range, must be positive");
             };
             let bytes = (count as usize).saturating_mul(size as usize + 64);
-            if ex.journal.gates_replies() {
+            if ex.core.shard.journal.gates_replies() {
                 // A shard that follows a primary has the primary's keys and no others.
-                if ex.journal.serving().is_none() || ex.following.has_primary() {
-                    return ex.reply_error(id, NOT_A_PRIMARY);
+                if ex.core.shard.journal.serving().is_none() || ex.following.has_primary() {
+                    return ex.core.reply_error(id, NOT_A_PRIMARY);
                 }
-                if bytes > ex.settings.write_bytes_max {
-                    return ex.reply_error(id, TOO_MUCH);
+                if bytes > ex.core.settings.write_bytes_max {
+                    return ex.core.reply_error(id, TOO_MUCH);
                 }
             }
             let prefix = argv.get(3).copied().unwrap_or(b"key").to_vec();
             populate(ex, id, &prefix, count as u64, size as usize);
-            write::ok(ex.out(id));
+            write::ok(ex.core.out(id));
         }
         [b"htstats", n, ..] => {
             let Some(n) = holdfast_resp::parse_i64(n) else {
-                return ex.reply_error(id, NOT_AN_INTEGER);
+                return ex.core.reply_error(id, NOT_AN_INTEGER);
             };
             match u16::try_from(n)
                 .ok()
-                .and_then(|db| ex.engine.describe_keyspace(db))
+                .and_then(|db| ex.core.engine.describe_keyspace(db))
             {
-                None => ex.reply_error(id, "ERR Out of range database"),
+                None => ex.core.reply_error(id, "ERR Out of range database"),
                 Some(text) => {
-                    let proto = ex.conns[id].proto;
-                    write::verbatim(ex.out(id), proto, b"txt", text.as_bytes());
+                    let proto = ex.core.conns[id].proto;
+                    write::verbatim(ex.core.out(id), proto, b"txt", text.as_bytes());
                 }
             }
         }
         [b"htstats-key", _, ..] => {
-            let db = ex.conns[id].db;
-            match (ex.key_exists(db, argv[2]), ex.engine.describe_table(db, argv[2])) {
-                (false, _) => ex.reply_error(id, "ERR no such key"),
-                (true, None) => ex.reply_error(
+            let db = ex.core.conns[id].db;
+            match (ex.core.key_exists(db, argv[2]), ex.core.engine.describe_table(db, argv[2])) {
+                (false, _) => ex.core.reply_error(id, "ERR no such key"),
+                (true, None) => ex.core.reply_error(
                     id,
                     "ERR The value stored at the specified key is not represented using an hash table",
                 ),
                 (true, Some(text)) => {
-                    let proto = ex.conns[id].proto;
-                    write::verbatim(ex.out(id), proto, b"txt", text.as_bytes());
+                    let proto = ex.core.conns[id].proto;
+                    write::verbatim(ex.core.out(id), proto, b"txt", text.as_bytes());
                 }
             }
         }
         [b"set-disable-deny-scripts", n] => {
             ex.scripts.call_anything = *n != b"0";
-            write::ok(ex.out(id));
+            write::ok(ex.core.out(id));
         }
         [b"pause-cron", n] => {
-            ex.switches.cron_paused = *n != b"0";
-            write::ok(ex.out(id));
+            ex.core.switches.cron_paused = *n != b"0";
+            write::ok(ex.core.out(id));
         }
         [b"config-rewrite-force-all"] => match super::config::rewrite_file(ex, true) {
-            Ok(()) => write::ok(ex.out(id)),
-            Err(e) => ex.reply_error(id, &format!("ERR CONFIG-REWRITE-FORCE-ALL failed: {e}")),
+            Ok(()) => write::ok(ex.core.out(id)),
+            Err(e) => ex
+                .core
+                .reply_error(id, &format!("ERR CONFIG-REWRITE-FORCE-ALL failed: {e}")),
         },
         [b"client-enforce-reply-list", n] => {
-            ex.switches.strangers_get_nothing = *n != b"0";
-            write::ok(ex.out(id));
+            ex.core.switches.strangers_get_nothing = *n != b"0";
+            write::ok(ex.core.out(id));
         }
         [b"replybuffer", b"resizing", n] => {
-            ex.switches.resizes_replies = *n != b"0";
-            write::ok(ex.out(id));
+            ex.core.switches.resizes_replies = *n != b"0";
+            write::ok(ex.core.out(id));
         }
         [b"replybuffer", b"peak-reset-time", time] => {
-            ex.switches.reply_peak_ms = match *time {
+            ex.core.switches.reply_peak_ms = match *time {
                 b"never" => u64::MAX,
                 b"reset" => REPLY_PEAK_MS,
                 ms => match holdfast_resp::parse_i64(ms).and_then(|n| u64::try_from(n).ok()) {
                     Some(ms) => ms,
-                    None => return ex.reply_error(id, NOT_AN_INTEGER),
+                    None => return ex.core.reply_error(id, NOT_AN_INTEGER),
                 },
             };
-            write::ok(ex.out(id));
+            write::ok(ex.core.out(id));
         }
         [b"force-tls-write-error", n] => match holdfast_resp::parse_i64(n) {
             Some(n @ (0 | 1)) => {
-                ex.host.hold_tls_writes(n == 1);
+                ex.core.host.hold_tls_writes(n == 1);
                 ex.tls_writes_go_on = n == 0;
-                write::ok(ex.out(id));
+                write::ok(ex.core.out(id));
             }
-            Some(_) => ex.reply_error(id, "ERR Value must be 0 or 1"),
-            None => ex.reply_error(id, NOT_AN_INTEGER),
+            Some(_) => ex.core.reply_error(id, "ERR Value must be 0 or 1"),
+            None => ex.core.reply_error(id, NOT_AN_INTEGER),
         },
         [b"log", _] => {
             tracing::warn!("DEBUG LOG: {}", String::from_utf8_lossy(argv[2]));
-            write::ok(ex.out(id));
+            write::ok(ex.core.out(id));
         }
         [kind @ (b"listpack" | b"quicklist"), _, rest @ ..]
             if rest.is_empty() || (*kind == b"quicklist" && rest.len() == 1) =>
@@ -335,16 +350,18 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         }
         [b"change-repl-id"] => {
             tracing::info!("Changing the replication ID because of DEBUG CHANGE-REPL-ID");
-            ex.followers.id = ex.random_id();
+            ex.followers.id = ex.core.random_id();
             ex.followers.before = None;
-            write::ok(ex.out(id));
+            write::ok(ex.core.out(id));
         }
-        [b"client-eviction"] => match ex.config.get("maxmemory-clients") {
-            "0" => ex.reply_error(id, "ERR maxmemory-clients is disabled."),
+        [b"client-eviction"] => match ex.core.config.get("maxmemory-clients") {
+            "0" => ex
+                .core
+                .reply_error(id, "ERR maxmemory-clients is disabled."),
             _ => {
                 let text = ex.describe_client_memory();
-                let proto = ex.conns[id].proto;
-                write::verbatim(ex.out(id), proto, b"txt", text.as_bytes());
+                let proto = ex.core.conns[id].proto;
+                write::verbatim(ex.core.out(id), proto, b"txt", text.as_bytes());
             }
         },
         // There is one way of packing elements here, whatever their size.
@@ -352,8 +369,8 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             const BYTES_MAX: u64 = (4 << 30) - (1 << 20);
             let size = std::str::from_utf8(size).ok().and_then(parse_memory);
             match size.is_some_and(|n| n <= BYTES_MAX) {
-                true => write::ok(ex.out(id)),
-                false => ex.reply_error(
+                true => write::ok(ex.core.out(id)),
+                false => ex.core.reply_error(
                     id,
                     "ERR argument must be a memory value bigger than 1 and smaller than 4gb",
                 ),
@@ -369,27 +386,27 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             | b"force-free-primary-async",
             _,
         ] => {
-            write::ok(ex.out(id));
+            write::ok(ex.core.out(id));
         }
         [b"pause-after-fork", n] => {
             ex.followers.pauses = *n != b"0";
-            write::ok(ex.out(id));
+            write::ok(ex.core.out(id));
         }
         [b"delay-rdb-client-free-seconds", seconds] => {
             let seconds = holdfast_resp::parse_i64(seconds).and_then(|n| u64::try_from(n).ok());
             ex.followers.grace_s = seconds.unwrap_or(0);
-            write::ok(ex.out(id));
+            write::ok(ex.core.out(id));
         }
         [b"replicate", _, ..] => {
             // A shard's log takes only what its members can execute.
-            if !ex.journal.gates_replies() {
+            if !ex.core.shard.journal.gates_replies() {
                 ex.append_to_stream(&argv[2..]);
             }
-            write::ok(ex.out(id));
+            write::ok(ex.core.out(id));
         }
         [b"panic", ..] => panic!(
             "DEBUG PANIC called at Unix time {}",
-            ex.now.unix_ms() / 1000
+            ex.core.now.unix_ms() / 1000
         ),
         [b"assert", ..] => panic!("DEBUG ASSERT: what was asserted does not hold"),
         [kind @ (b"restart" | b"crash-and-recover"), rest @ ..] if rest.len() <= 1 => {
@@ -397,14 +414,14 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 .first()
                 .map_or(Some(0), |ms| holdfast_resp::parse_i64(ms));
             let Some(delay) = delay else {
-                return ex.reply_error(id, NOT_AN_INTEGER);
+                return ex.core.reply_error(id, NOT_AN_INTEGER);
             };
             let delay = Duration::from_millis(u64::try_from(delay).unwrap_or(0));
             if *kind == b"restart" {
                 return restart(ex, id, delay);
             }
             ex.crash_and_recover(delay);
-            ex.reply_error(id, NOT_RESTARTED);
+            ex.core.reply_error(id, NOT_RESTARTED);
         }
         [b"segfault", ..] => {
             tracing::error!("DEBUG SEGFAULT: the process ends here");
@@ -417,11 +434,11 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 .filter(|c| matches!(**c, b'\r' | b'\n'))
                 .for_each(|c| *c = b' ');
             line.extend(b"\r\n");
-            ex.reply_raw_error(id, &line);
+            ex.core.reply_raw_error(id, &line);
         }
         _ => {
             let sub = String::from_utf8_lossy(argv[1]).into_owned();
-            ex.reply_error(
+            ex.core.reply_error(
                 id,
                 &format!("ERR unknown subcommand or wrong number of arguments for '{sub}'. Try DEBUG HELP."),
             );
@@ -437,33 +454,35 @@ const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 
 /// Ends the process in order. The program then begins anew in its place, with the same command line.
 fn restart(ex: &mut Executor, id: ConnId, delay: Duration) {
-    if ex.config.file().is_some()
+    if ex.core.config.file().is_some()
         && let Err(error) = super::config::rewrite_file(ex, false)
     {
         tracing::warn!("Can't restart: the configuration cannot be written: {error}");
-        return ex.reply_error(id, NOT_RESTARTED);
+        return ex.core.reply_error(id, NOT_RESTARTED);
     }
-    ex.switches.restart_after = Some(delay);
+    ex.core.switches.restart_after = Some(delay);
     let options = ShutdownOptions {
         now: true,
         ..ShutdownOptions::default()
     };
     ex.begin_shutdown(options, Some(id));
-    if ex.ending() == Ending::Running {
+    if ex.core.ending() == Ending::Running {
         // The client has been told.
-        ex.switches.restart_after = None;
+        ex.core.switches.restart_after = None;
     }
 }
 
 /// Prints what is known of a value that is encoded in this way.
 fn encoded(ex: &mut Executor, id: ConnId, encoding: &[u8], key: &[u8]) {
-    let db = ex.conns[id].db;
-    let Some(info) = ex.key_info(db, key, Mode::Apply) else {
-        return ex.reply_error(id, "ERR no such key");
+    let db = ex.core.conns[id].db;
+    let Some(info) = ex.core.key_info(db, key, Mode::Apply) else {
+        return ex.core.reply_error(id, "ERR no such key");
     };
     let encoding = String::from_utf8_lossy(encoding).into_owned();
     if info.encoding != encoding {
-        return ex.reply_error(id, &format!("ERR Not a {encoding} encoded object."));
+        return ex
+            .core
+            .reply_error(id, &format!("ERR Not a {encoding} encoded object."));
     }
     let text = format!(
         "{encoding} {key:?}: {} bytes\n",
@@ -474,18 +493,21 @@ fn encoded(ex: &mut Executor, id: ConnId, encoding: &[u8], key: &[u8]) {
     let _ = std::io::stdout().lock().write_all(text.as_bytes());
     let mut name = encoding;
     name[..1].make_ascii_uppercase();
-    write::simple(ex.out(id), &format!("{name} structure printed on stdout"));
+    write::simple(
+        ex.core.out(id),
+        &format!("{name} structure printed on stdout"),
+    );
 }
 
 /// `count` keys named `prefix:n`; those that are there stay. Values are filled up with zero bytes to `size`, if that is
 /// given.
 fn populate(ex: &mut Executor, id: ConnId, prefix: &[u8], count: u64, size: usize) {
-    let db = ex.conns[id].db;
-    let logs = ex.journal.gates_replies();
+    let db = ex.core.conns[id].db;
+    let logs = ex.core.shard.journal.gates_replies();
     for n in 0..count {
         let digits = n.to_string();
         let key = [prefix, b":", digits.as_bytes()].concat();
-        if ex.key_exists(db, &key) {
+        if ex.core.key_exists(db, &key) {
             continue;
         }
         let mut value = [b"value:", digits.as_bytes()].concat();
@@ -494,14 +516,15 @@ fn populate(ex: &mut Executor, id: ConnId, prefix: &[u8], count: u64, size: usiz
         }
         if logs {
             // The other members get the keys, too: later commands are about them.
-            ex.execute_quietly(db, &[b"SET", &key, &value]);
+            ex.core.execute_quietly(db, &[b"SET", &key, &value]);
             continue;
         }
-        ex.engine
+        ex.core
+            .engine
             .load_key(db, &key, None, Value::Str(StrValue::new(&value)));
     }
     if logs {
-        ex.note_written();
+        ex.core.note_written();
     }
 }
 
@@ -517,7 +540,7 @@ fn reload(ex: &mut Executor, id: ConnId, options: &[&[u8]]) {
             b"noflush" => how.flush = false,
             b"nosave" => save = false,
             _ => {
-                return ex.reply_error(
+                return ex.core.reply_error(
                     id,
                     "ERR DEBUG RELOAD only supports the MERGE, NOFLUSH and NOSAVE options.",
                 );
@@ -525,18 +548,18 @@ fn reload(ex: &mut Executor, id: ConnId, options: &[&[u8]]) {
         }
     }
     if !ex.persist.is_enabled() {
-        return ex.reply_error(id, super::persistence::KEPT_BY_LOG);
+        return ex.core.reply_error(id, super::persistence::KEPT_BY_LOG);
     }
     ex.cancel_background_save();
     if save && ex.save_now().is_err() {
-        return ex.reply_error(id, "ERR");
+        return ex.core.reply_error(id, "ERR");
     }
     match ex.load_now(how) {
         Ok(()) => {
             tracing::info!("DB reloaded by DEBUG RELOAD");
-            write::ok(ex.out(id));
+            write::ok(ex.core.out(id));
         }
-        Err(()) => ex.reply_error(
+        Err(()) => ex.core.reply_error(
             id,
             "ERR Error trying to load the RDB dump, check server logs.",
         ),
@@ -544,8 +567,8 @@ fn reload(ex: &mut Executor, id: ConnId, options: &[&[u8]]) {
 }
 
 fn protocol(ex: &mut Executor, id: ConnId, kind: &[u8]) {
-    let proto = ex.conns[id].proto;
-    let out = ex.out(id);
+    let proto = ex.core.conns[id].proto;
+    let out = ex.core.out(id);
     match kind {
         b"string" => write::bulk(out, b"Hello World"),
         b"integer" => write::int(out, 12345),
@@ -577,7 +600,7 @@ fn protocol(ex: &mut Executor, id: ConnId, kind: &[u8]) {
             write::bulk(out, b"server-cpu-usage");
             write::int(out, 42);
         }
-        b"push" => ex.reply_error(id, "ERR RESP2 is not supported by this command"),
+        b"push" => ex.core.reply_error(id, "ERR RESP2 is not supported by this command"),
         b"verbatim" => write::verbatim(out, proto, b"txt", b"This is a verbatim\nstring"),
         b"true" => write::boolean(out, proto, true),
         b"false" => write::boolean(out, proto, false),
@@ -592,7 +615,7 @@ fn protocol(ex: &mut Executor, id: ConnId, kind: &[u8]) {
             }
             write::bulk(out, b"Some real reply following the attribute");
         }
-        _ => ex.reply_error(
+        _ => ex.core.reply_error(
             id,
             "ERR Wrong protocol type name. Please use one of the following: string|integer|double|bignum|null|array|set|map|attrib|push|verbatim|true|false",
         ),

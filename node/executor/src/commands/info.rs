@@ -1,42 +1,31 @@
 //! `INFO`.
 
 use super::memory::Overview;
-use super::replication::Listed;
 use super::rows::*;
 use super::{ServerCommand, info_stats};
+use crate::connection::{ConnId, Connection, State};
 use crate::durable::journal::QuorumJournal;
 use crate::durable::status;
-use crate::executor::{ConnId, Connection, Executor, State};
+use crate::executor::Executor;
+use crate::followers::shown::Listed;
 use crate::following::{Stage, Upstream};
+use crate::path::leadership::role_name;
 use crate::persist::log::LogState;
 use crate::routing::Endpoint;
 use holdfast_engine::boxed;
 use holdfast_engine::catalog::Kind;
-use holdfast_ids::{NodeId, ShardRole};
+use holdfast_ids::NodeId;
 use holdfast_resp::write;
 use std::fmt::Write;
 use std::io;
 use std::path::PathBuf;
 
-/// What a node calls itself: `master` or `slave`. Proxies and clients look for a `master` to write
-/// to, so a witness is none, nor is a node of a durable shard that does not lead.
-pub fn role_name(ex: &Executor) -> &'static str {
-    let is_copy = ex.routing.as_ref().is_some_and(|routing| {
-        // The table hears of a lost office later, and at the start it says nothing yet.
-        routing.role != ShardRole::Primary || ex.follows_log()
-    });
-    match ex.following.has_primary() || is_copy {
-        true => "slave",
-        false => "master",
-    }
-}
-
 /// Where the primary of this replica is.
 pub(super) fn primary_endpoint(ex: &Executor) -> Option<(String, u16)> {
-    let routing = ex.routing.as_ref()?;
+    let routing = ex.core.shard.routing.as_ref()?;
     let primary = match routing.primary? {
         // A witness follows nobody. In a cluster it names itself, so that clients leave it alone.
-        me if me == routing.me && !ex.settings.cluster_enabled => routing.owner(0)?,
+        me if me == routing.me && !ex.core.settings.cluster_enabled => routing.owner(0)?,
         primary => routing.endpoint(&primary)?,
     };
     Some(primary.place())
@@ -178,13 +167,15 @@ fn info(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let (text, gap) = parts(ex, &wanted);
     // A transaction cannot wait for another thread.
     if let Some(at) = gap
-        && ex.settings.cluster_enabled
-        && !ex.is_executing_transaction()
+        && ex.core.settings.cluster_enabled
+        && !ex.core.is_executing_transaction()
     {
         let (before, behind) = text.split_at(at);
-        return ex.defer(id, &[b"info", before.as_bytes(), behind.as_bytes()]);
+        return ex
+            .core
+            .defer(id, &[b"info", before.as_bytes(), behind.as_bytes()]);
     }
-    let c = &mut ex.conns[id];
+    let c = &mut ex.core.conns[id];
     write::verbatim(&mut c.out.buf, c.proto, b"txt", text.as_bytes());
 }
 
@@ -210,8 +201,8 @@ pub fn executable() -> io::Result<PathBuf> {
 }
 
 fn server(ex: &Executor, out: &mut String) {
-    let uptime = (ex.now.mono_us - ex.started().mono_us) / 1_000_000;
-    let (commit, date) = ex.host.commit().unwrap_or(("00000000", ""));
+    let uptime = (ex.core.now.mono_us - ex.core.started().mono_us) / 1_000_000;
+    let (commit, date) = ex.core.host.commit().unwrap_or(("00000000", ""));
     lines!(
         out,
         "redis_version" = crate::COMPATIBLE_REDIS_VERSION,
@@ -224,48 +215,49 @@ fn server(ex: &Executor, out: &mut String) {
         "redis_git_dirty" = 0,
         "redis_build_id" = 0,
     );
-    let mode = match ex.settings.cluster_enabled {
+    let mode = match ex.core.settings.cluster_enabled {
         true => "cluster",
         false => "standalone",
     };
-    if ex.config.yes("extended-redis-compatibility") {
+    if ex.core.config.yes("extended-redis-compatibility") {
         lines!(out, "redis_mode" = mode,);
     } else {
         lines!(out, "server_mode" = mode,);
     }
     lines!(
         out,
-        "os" = ex.host.machine().0,
+        "os" = ex.core.host.machine().0,
         "arch_bits" = usize::BITS,
-        "monotonic_clock" = ex.observer.clock(),
+        "monotonic_clock" = ex.core.observer.clock(),
         "multiplexing_api" = "epoll",
         // As Valkey says it when another compiler has made it.
         "gcc_version" = "0.0.0",
         "process_id" = std::process::id(),
-        "process_supervised" = ex.host.supervised_by(&ex.config),
+        "process_supervised" = ex.core.host.supervised_by(&ex.core.config),
         "run_id" = ex.run_id,
-        "tcp_port" = match ex.config.get("port") {
-            "0" => ex.config.get("tls-port"),
+        "tcp_port" = match ex.core.config.get("port") {
+            "0" => ex.core.config.get("tls-port"),
             port => port,
         },
-        "server_time_usec" = ex.now.unix_us,
+        "server_time_usec" = ex.core.now.unix_us,
         "uptime_in_seconds" = uptime,
         "uptime_in_days" = uptime / 86400,
-        "hz" = ex.settings.hz,
-        "configured_hz" = ex.config.get("hz"),
-        "clients_hz" = ex.settings.hz,
-        "lru_clock" = (ex.now.unix_us / 1_000_000) & 0xff_ffff,
+        "hz" = ex.core.settings.hz,
+        "configured_hz" = ex.core.config.get("hz"),
+        "clients_hz" = ex.core.settings.hz,
+        "lru_clock" = (ex.core.now.unix_us / 1_000_000) & 0xff_ffff,
         "executable" = executable()
             .map(|p| p.display().to_string())
             .unwrap_or_default(),
         "config_file" = ex
+            .core
             .config
             .file()
             .map(|p| p.display().to_string())
             .unwrap_or_default(),
-        "starts_as_replica" = ex.config.starts_as_replica(),
+        "starts_as_replica" = ex.core.config.starts_as_replica(),
         "io_threads_active" = u8::from(io_threads(ex).iter().any(|t| t.used && t.active)),
-        "availability_zone" = ex.config.get("availability-zone"),
+        "availability_zone" = ex.core.config.get("availability-zone"),
     );
     if let Some(ms) = ex.shutdown_in_ms() {
         lines!(out, "shutdown_in_milliseconds" = ms,);
@@ -274,7 +266,7 @@ fn server(ex: &Executor, out: &mut String) {
 }
 
 /// The I/O threads, if there are any.
-pub(super) fn io_threads(ex: &Executor) -> Vec<crate::executor::IoThreadStats> {
+pub(super) fn io_threads(ex: &Executor) -> Vec<crate::core::host::IoThreadStats> {
     ex.io_threads
         .as_ref()
         .map_or_else(Vec::new, |stats| stats())
@@ -294,12 +286,16 @@ fn listeners(ex: &Executor, out: &mut String) {
         out.push_str("\r\n");
         n += 1;
     };
-    let (port, path) = (ex.config.int("port"), ex.config.get("unixsocket"));
+    let (port, path) = (ex.core.config.int("port"), ex.core.config.get("unixsocket"));
     if port != 0 {
-        listener("tcp", ex.config.get("bind"), port);
+        listener("tcp", ex.core.config.get("bind"), port);
     }
-    if ex.config.int("tls-port") != 0 {
-        listener("tls", ex.config.get("bind"), ex.config.int("tls-port"));
+    if ex.core.config.int("tls-port") != 0 {
+        listener(
+            "tls",
+            ex.core.config.get("bind"),
+            ex.core.config.int("tls-port"),
+        );
     }
     if !path.is_empty() {
         listener("unix", path, 0);
@@ -319,8 +315,8 @@ fn scripting(ex: &Executor, out: &mut String) {
 }
 
 fn tls(ex: &Executor, out: &mut String) {
-    let info = ex.host.tls_info();
-    let now_s = (ex.now.unix_us / 1_000_000) as i64;
+    let info = ex.core.host.tls_info();
+    let now_s = (ex.core.now.unix_us / 1_000_000) as i64;
     for (name, certificate) in [
         ("server", info.server),
         ("client", info.client),
@@ -343,7 +339,7 @@ fn clients(ex: &Executor, out: &mut String) {
     let mut output = 0;
     let mut pubsub = 0;
     let mut watching = 0;
-    for c in ex.conns.iter() {
+    for c in ex.core.conns.iter() {
         input = input.max(c.unexecuted_bytes());
         output = output.max(c.out.pending_bytes());
         pubsub += usize::from(c.is_subscriber());
@@ -356,19 +352,20 @@ fn clients(ex: &Executor, out: &mut String) {
             State::Parked(_) | State::Logging(_) | State::Scripting | State::Ending
         ) || c.waits_elsewhere()
     };
-    let blocked = waiting + ex.conns.iter().filter(parked).count();
-    let pause = ex.pause();
+    let blocked = waiting + ex.core.conns.iter().filter(parked).count();
+    let pause = ex.core.pause();
     // Each node has a connection to every other one.
-    let nodes = ex.routing.as_ref().map_or(0, |r| r.nodes);
+    let nodes = ex.core.shard.routing.as_ref().map_or(0, |r| r.nodes);
     lines!(
         out,
         "connected_clients" = ex
+            .core
             .conns
             .iter()
             .filter(|c| !c.follows && !c.is_guest())
             .count(),
         "cluster_connections" = 2 * nodes.saturating_sub(1),
-        "maxclients" = ex.settings.maxclients,
+        "maxclients" = ex.core.settings.maxclients,
         "client_recent_max_input_buffer" = input,
         "client_recent_max_output_buffer" = output,
         "blocked_clients" = blocked,
@@ -392,8 +389,9 @@ fn clients(ex: &Executor, out: &mut String) {
             _ => "write",
         },
         "paused_timeout_milliseconds" =
-            pause.map_or(0, |p| p.until_ms.saturating_sub(ex.now.mono_ms())),
+            pause.map_or(0, |p| p.until_ms.saturating_sub(ex.core.now.mono_ms())),
         "waiting_for_control" = ex
+            .core
             .conns
             .iter()
             .filter(|c| {
@@ -421,13 +419,13 @@ fn human(bytes: u64) -> String {
 
 fn memory(ex: &Executor, out: &mut String) {
     let m = Overview::of(ex);
-    let max = ex.settings.memory_bytes_max;
-    let (_, system) = ex.host.machine();
+    let max = ex.core.settings.memory_bytes_max;
+    let (_, system) = ex.core.host.machine();
     let unused = m.allocated.saturating_sub(m.used);
     let spread = m.resident as i64 - m.used as i64;
     let [scripts, functions] = ex.scripts.memory().map(|bytes| bytes as u64);
     let texts = ex.scripts.cache.bytes() as u64;
-    let libraries = ex.engine.catalog.of(Kind::Library).iter();
+    let libraries = ex.core.engine.catalog.of(Kind::Library).iter();
     let libraries: u64 = libraries.map(|code| code.len() as u64).sum();
     lines!(
         out,
@@ -454,7 +452,7 @@ fn memory(ex: &Executor, out: &mut String) {
         "used_memory_scripts_eval" = texts,
         "number_of_cached_scripts" = ex.scripts.cache.len(),
         "number_of_functions" = ex.scripts.loaded.counts()[1],
-        "number_of_libraries" = ex.engine.catalog.of(Kind::Library).len(),
+        "number_of_libraries" = ex.core.engine.catalog.of(Kind::Library).len(),
         "used_memory_vm_functions" = functions,
         "used_memory_vm_total" = scripts + functions,
         "used_memory_vm_total_human" = human(scripts + functions),
@@ -463,7 +461,7 @@ fn memory(ex: &Executor, out: &mut String) {
         "used_memory_scripts_human" = human(texts + libraries),
         "maxmemory" = max,
         "maxmemory_human" = human(max),
-        "maxmemory_policy" = ex.config.get("maxmemory-policy"),
+        "maxmemory_policy" = ex.core.config.get("maxmemory-policy"),
         "allocator_frag_ratio" = format!("{:.2}", m.allocated as f64 / m.used.max(1) as f64),
         "allocator_frag_bytes" = unused,
         "allocator_rss_ratio" = format!("{:.2}", m.resident as f64 / m.allocated.max(1) as f64),
@@ -486,8 +484,8 @@ fn memory(ex: &Executor, out: &mut String) {
         "mem_allocator" = "libc",
         "mem_overhead_db_hashtable_rehashing" = 0,
         "active_defrag_running" = ex.defrag.effort,
-        "lazyfree_pending_objects" = ex.engine.pending_free(),
-        "lazyfreed_objects" = ex.engine.stats().lazy_freed
+        "lazyfree_pending_objects" = ex.core.engine.pending_free(),
+        "lazyfreed_objects" = ex.core.engine.stats().lazy_freed
             + ex.following
                 .primary()
                 .map_or(0, |up| up.ahead.freed_pieces()),
@@ -497,7 +495,7 @@ fn memory(ex: &Executor, out: &mut String) {
 fn persistence(ex: &Executor, out: &mut String) {
     let (loading, saving) = (ex.persist.loading(), ex.persist.saving());
     let p = ex.persist.figures();
-    let now_s = ex.now.unix_us / 1_000_000;
+    let now_s = ex.core.now.unix_us / 1_000_000;
     let (done, total, early) = saving.map_or((0, 0, 0), |s| {
         (s.keys_done, s.keys_total.max(s.keys_done), s.early_bytes)
     });
@@ -505,7 +503,7 @@ fn persistence(ex: &Executor, out: &mut String) {
     let word = |ok: bool| if ok { "ok" } else { "err" };
     let log = &ex.log;
     // A durable node reads its shard's log. Clients look here before they send anything.
-    let refusal = ex.journal.refusal(false);
+    let refusal = ex.core.shard.journal.refusal(false);
     let reads_log = refusal.is_some_and(|text| text.starts_with("LOADING "));
     let reads_file = loading.is_some_and(|l| !l.is_beside());
     lines!(
@@ -581,14 +579,14 @@ fn persistence(ex: &Executor, out: &mut String) {
 }
 
 fn durability(ex: &Executor, out: &mut String) {
-    let role = match ex.leadership.term() {
+    let role = match ex.core.shard.leadership.term() {
         None => "none",
-        Some(_) if ex.leads() => "leader",
+        Some(_) if ex.core.leads() => "leader",
         Some(_) => "follower",
     };
     lines!(
         out,
-        "durability_mode" = if ex.settings.quorum {
+        "durability_mode" = if ex.core.settings.quorum {
             "quorum"
         } else {
             "async"
@@ -596,45 +594,50 @@ fn durability(ex: &Executor, out: &mut String) {
         "durability_role" = role,
         // An older name for it.
         "durability_office" = role,
-        "durability_term" = ex.leadership.term().unwrap_or(0),
-        "durability_position" = ex.journal.position(),
-        "durability_durable" = ex.journal.durable(),
-        "durability_held_replies" = ex.held_replies(),
-        "durability_failed_replies" = ex.failed_replies(),
-        "durability_uncommitted_keys" = ex.gate.len(),
-        "durability_lease" = if !ex.journal.gates_replies() {
+        "durability_term" = ex.core.shard.leadership.term().unwrap_or(0),
+        "durability_position" = ex.core.shard.journal.position(),
+        "durability_durable" = ex.core.shard.journal.durable(),
+        "durability_held_replies" = ex.core.held_replies(),
+        "durability_failed_replies" = ex.core.failed_replies(),
+        "durability_uncommitted_keys" = ex.core.shard.gate.len(),
+        "durability_lease" = if !ex.core.shard.journal.gates_replies() {
             "none"
-        } else if ex.journal.lease_valid() {
+        } else if ex.core.shard.journal.lease_valid() {
             "valid"
         } else {
             "invalid"
         },
     );
-    let routing = ex.routing.as_deref();
+    let routing = ex.core.shard.routing.as_deref();
     let place = |node: &NodeId| {
         let endpoint = routing.and_then(|routing| routing.any_endpoint(node));
         endpoint.map_or_else(|| node.to_string(), Endpoint::address)
     };
-    let shard = ex.journal.quorum().and_then(QuorumJournal::status);
+    let shard = ex
+        .core
+        .shard
+        .journal
+        .quorum()
+        .and_then(QuorumJournal::status);
     if let Some(shard) = shard.or_else(|| ex.passing.shard()) {
         lines!(out, "durability_status" = status::line(&shard, place),);
     }
-    if ex.commits.waited.total() > 0 {
+    if ex.core.shard.commits.waited.total() > 0 {
         let _ = write!(
             out,
             "durability_commit_usec:{}\r\n",
-            super::info_stats::percentiles(ex, &ex.commits.waited)
+            super::info_stats::percentiles(ex, &ex.core.shard.commits.waited)
         );
     }
-    ex.journal.info(out);
+    ex.core.shard.journal.info(out);
 }
 
 /// Whom a Sentinel prefers when a primary is lost. It never chooses a 0: a durable shard would
 /// refuse to take over, and the Sentinel would wait for it in vain.
 fn priority(ex: &Executor) -> &str {
-    match ex.settings.quorum {
+    match ex.core.settings.quorum {
         true => "0",
-        false => ex.config.get("replica-priority"),
+        false => ex.core.config.get("replica-priority"),
     }
 }
 
@@ -646,7 +649,7 @@ fn upstream(ex: &Executor, up: &Upstream, out: &mut String) {
         "master_host" = up.host,
         "master_port" = up.port,
         "master_link_status" = if is_up { "up" } else { "down" },
-        "master_last_io_seconds_ago" = up.silent_s(ex.now),
+        "master_last_io_seconds_ago" = up.silent_s(ex.core.now),
         "master_sync_in_progress" = u8::from(up.stage == Stage::Sync),
         "slave_read_repl_offset" = ex.executed_offset() + up.unexecuted() as u64,
         "slave_repl_offset" = ex.shown_offset(),
@@ -654,7 +657,7 @@ fn upstream(ex: &Executor, up: &Upstream, out: &mut String) {
         "replicas_repl_buffer_peak" = up.ahead.peak_bytes(),
     );
     if up.stage == Stage::Sync {
-        let (total, received, silent_s) = up.transfer(ex.now);
+        let (total, received, silent_s) = up.transfer(ex.core.now);
         lines!(
             out,
             "master_sync_total_bytes" = total,
@@ -665,13 +668,16 @@ fn upstream(ex: &Executor, up: &Upstream, out: &mut String) {
         );
     }
     if !is_up {
-        lines!(out, "master_link_down_since_seconds" = up.down_s(ex.now),);
+        lines!(
+            out,
+            "master_link_down_since_seconds" = up.down_s(ex.core.now),
+        );
     }
     lines!(
         out,
         "slave_priority" = priority(ex),
-        "slave_read_only" = u8::from(ex.settings.replica_read_only || ex.settings.quorum),
-        "replica_announced" = u8::from(ex.config.yes("replica-announced")),
+        "slave_read_only" = u8::from(ex.core.settings.replica_read_only || ex.core.settings.quorum),
+        "replica_announced" = u8::from(ex.core.config.yes("replica-announced")),
     );
 }
 
@@ -682,7 +688,7 @@ fn replication(ex: &Executor, out: &mut String) {
         upstream(ex, up, out);
     } else if role == "slave" {
         let primary = primary_endpoint(ex);
-        let unled_s = ex.journal.unled_s();
+        let unled_s = ex.core.shard.journal.unled_s();
         let is_up = primary.is_some() && unled_s.is_none();
         let (host, port) = primary.unwrap_or_default();
         lines!(
@@ -692,8 +698,8 @@ fn replication(ex: &Executor, out: &mut String) {
             "master_link_status" = if is_up { "up" } else { "down" },
             "master_last_io_seconds_ago" = if is_up { 0 } else { -1 },
             "master_sync_in_progress" = 0,
-            "slave_read_repl_offset" = ex.journal.position(),
-            "slave_repl_offset" = ex.journal.position(),
+            "slave_read_repl_offset" = ex.core.shard.journal.position(),
+            "slave_repl_offset" = ex.core.shard.journal.position(),
         );
         if let Some(unled_s) = unled_s {
             lines!(out, "master_link_down_since_seconds" = unled_s,);
@@ -708,11 +714,11 @@ fn replication(ex: &Executor, out: &mut String) {
     // A Sentinel commands whoever is listed as `slave`. It would have a server outside of a durable
     // shard take writes when the shard has another leader, and copy the shard again when clients
     // have gone back to that server.
-    let replicas = super::replication::replicas(ex);
+    let replicas = crate::followers::shown::replicas(ex);
     let (outside, members): (Vec<&Listed>, Vec<&Listed>) =
         replicas.iter().partition(|replica| replica.is_outside);
     lines!(out, "connected_slaves" = members.len(),);
-    if ex.settings.replicas_min > 0 {
+    if ex.core.settings.replicas_min > 0 {
         lines!(out, "min_slaves_good_slaves" = ex.good_followers(),);
     }
     for (name, listed) in [("slave", members), ("follower", outside)] {
@@ -740,10 +746,10 @@ fn replication(ex: &Executor, out: &mut String) {
         "master_failover_state" = ex.following.failover_state(),
         "master_replid" = ex.followers.id,
         "master_replid2" = before.map_or("0000000000000000000000000000000000000000", |b| &b.id),
-        "master_repl_offset" = ex.journal.position(),
+        "master_repl_offset" = ex.core.shard.journal.position(),
         "second_repl_offset" = before.map_or(-1, |b| b.offset as i64 + 1),
         "repl_backlog_active" = u8::from(ex.followers.is_active()),
-        "repl_backlog_size" = ex.config.get("repl-backlog-size"),
+        "repl_backlog_size" = ex.core.config.get("repl-backlog-size"),
         "repl_backlog_first_byte_offset" = first,
         "repl_backlog_histlen" = len,
     );
@@ -752,20 +758,20 @@ fn replication(ex: &Executor, out: &mut String) {
 fn cluster(ex: &Executor, out: &mut String) {
     lines!(
         out,
-        "cluster_enabled" = u8::from(ex.settings.cluster_enabled),
+        "cluster_enabled" = u8::from(ex.core.settings.cluster_enabled),
     );
 }
 
 fn keyspace(ex: &Executor, out: &mut String) {
-    for db in 0..ex.settings.databases {
-        let keys = ex.engine.dbsize(db);
+    for db in 0..ex.core.settings.databases {
+        let keys = ex.core.engine.dbsize(db);
         if keys > 0 {
-            let expires = ex.engine.expiries_len(db);
-            let ttl_ms = ex.engine.average_ttl_ms(db, ex.now.unix_ms());
+            let expires = ex.core.engine.expiries_len(db);
+            let ttl_ms = ex.core.engine.average_ttl_ms(db, ex.core.now.unix_ms());
             let _ = write!(
                 out,
                 "db{db}:keys={keys},expires={expires},avg_ttl={ttl_ms},keys_with_volatile_items={}\r\n",
-                ex.engine.expiring_hashes_len(db)
+                ex.core.engine.expiring_hashes_len(db)
             );
         }
     }

@@ -1,18 +1,19 @@
 //! The sections of `INFO` about what the server has done, and how long it took.
 
 use super::info::lines;
-use crate::executor::{Executor, Histogram};
+use crate::core::observer::histogram::Histogram;
+use crate::executor::Executor;
 use std::fmt::Write;
 
 pub(super) fn stats(ex: &Executor, out: &mut String) {
-    let s = &ex.stats;
-    let e = ex.engine.stats();
+    let s = &ex.core.stats;
+    let e = ex.core.engine.stats();
     let rates = s.rates();
     let threads = super::info::io_threads(ex);
     let defragging_ms = ex.defragging_ms();
-    let is_limited = ex.settings.memory_bytes_max > 0;
+    let is_limited = ex.core.settings.memory_bytes_max > 0;
     let full_since_us = s.full_since_us.filter(|_| is_limited);
-    let full_us = full_since_us.map_or(0, |since_us| ex.now.mono_us.saturating_sub(since_us));
+    let full_us = full_since_us.map_or(0, |since_us| ex.core.now.mono_us.saturating_sub(since_us));
     lines!(
         out,
         "total_connections_received" = s.connections,
@@ -94,8 +95,8 @@ pub(super) fn stats(ex: &Executor, out: &mut String) {
 }
 
 pub(super) fn cpu(ex: &Executor, out: &mut String) {
-    let (system, user) = ex.host.cpu_seconds();
-    let (own_system, own_user) = ex.host.thread_cpu_seconds();
+    let (system, user) = ex.core.host.cpu_seconds();
+    let (own_system, own_user) = ex.core.host.thread_cpu_seconds();
     lines!(
         out,
         "used_cpu_sys" = format!("{system:.6}"),
@@ -104,7 +105,7 @@ pub(super) fn cpu(ex: &Executor, out: &mut String) {
         "used_cpu_user_children" = "0.000000",
         "used_cpu_sys_main_thread" = format!("{own_system:.6}"),
         "used_cpu_user_main_thread" = format!("{own_user:.6}"),
-        "used_active_time_main_thread" = format!("{:.6}", ex.stats.turn_ns as f64 / 1e9),
+        "used_active_time_main_thread" = format!("{:.6}", ex.core.stats.turn_ns as f64 / 1e9),
     );
     let threads = super::info::io_threads(ex);
     for (i, t) in threads.iter().enumerate().filter(|(_, t)| t.used) {
@@ -120,8 +121,10 @@ fn safe(name: &str) -> String {
 }
 
 pub(super) fn commandstats(ex: &Executor, out: &mut String) {
-    for e in ex.table.entries() {
-        let Some(s) = ex.stats.of(e.id) else { continue };
+    for e in ex.core.table.entries() {
+        let Some(s) = ex.core.stats.of(e.id) else {
+            continue;
+        };
         if s.calls + s.rejected + s.failed > 0 {
             let us = s.ns / 1000;
             let _ = write!(
@@ -138,14 +141,14 @@ pub(super) fn commandstats(ex: &Executor, out: &mut String) {
 }
 
 pub(super) fn errorstats(ex: &Executor, out: &mut String) {
-    for (code, n) in &ex.stats.errors {
+    for (code, n) in &ex.core.stats.errors {
         let _ = write!(out, "errorstat_{}:count={n}\r\n", safe(code));
     }
 }
 
 /// The percentiles that `latency-tracking-info-percentiles` names, in microseconds.
 pub(super) fn percentiles(ex: &Executor, latency: &Histogram) -> String {
-    let names = ex.config.get("latency-tracking-info-percentiles");
+    let names = ex.core.config.get("latency-tracking-info-percentiles");
     let shown = names.split(' ').filter_map(|name| {
         let ns = latency.percentile(name.parse().ok()?);
         Some(format!("p{name}={:.3}", ns as f64 / 1000.0))
@@ -154,11 +157,11 @@ pub(super) fn percentiles(ex: &Executor, latency: &Histogram) -> String {
 }
 
 pub(super) fn latencystats(ex: &Executor, out: &mut String) {
-    if !ex.settings.observed.tracking {
+    if !ex.core.settings.observed.tracking {
         return;
     }
-    for e in ex.table.entries() {
-        let Some(latency) = ex.stats.of(e.id).and_then(|s| s.latency.as_ref()) else {
+    for e in ex.core.table.entries() {
+        let Some(latency) = ex.core.stats.of(e.id).and_then(|s| s.latency.as_ref()) else {
             continue;
         };
         let _ = write!(
@@ -171,7 +174,7 @@ pub(super) fn latencystats(ex: &Executor, out: &mut String) {
 }
 
 pub(super) fn debug(ex: &Executor, out: &mut String) {
-    let s = &ex.stats;
+    let s = &ex.core.stats;
     lines!(
         out,
         "eventloop_duration_aof_sum" = 0,

@@ -2,9 +2,11 @@
 
 use super::ServerCommand;
 use super::rows::*;
-use crate::executor::commandlog::LogKind;
-use crate::executor::latency::Series;
-use crate::executor::{ConnId, Executor, Histogram};
+use crate::connection::ConnId;
+use crate::core::observer::commandlog::LogKind;
+use crate::core::observer::histogram::Histogram;
+use crate::core::observer::latency::Series;
+use crate::executor::Executor;
 use holdfast_resp::{Proto, write};
 use std::fmt::Write;
 
@@ -17,18 +19,20 @@ const STEPS: [char; 3] = ['_', 'o', '#'];
 const FIRST_POWER: u32 = 10;
 
 fn monitor(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    if ex.is_executing_transaction() {
-        return ex.reply_error(id, "ERR MONITOR isn't allowed for DENY BLOCKING client");
+    if ex.core.is_executing_transaction() {
+        return ex
+            .core
+            .reply_error(id, "ERR MONITOR isn't allowed for DENY BLOCKING client");
     }
-    if !ex.conns[id].monitor {
+    if !ex.core.conns[id].monitor {
         ex.start_monitoring(id);
-        write::ok(ex.out(id));
+        write::ok(ex.core.out(id));
     }
 }
 
 fn latency_history(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let out = &mut ex.conns[id].out.buf;
-    let Some((_, series)) = ex.observer.latency.event(argv[2]) else {
+    let out = &mut ex.core.conns[id].out.buf;
+    let Some((_, series)) = ex.core.observer.latency.event(argv[2]) else {
         return write::array(out, 0);
     };
     write::array(out, series.samples.len());
@@ -40,8 +44,8 @@ fn latency_history(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn latency_latest(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let out = &mut ex.conns[id].out.buf;
-    let events = ex.observer.latency.events();
+    let out = &mut ex.core.conns[id].out.buf;
+    let events = ex.core.observer.latency.events();
     write::array(out, events.len());
     for (name, series) in events {
         let (at_s, ms) = series.samples.back().map_or((0, 0), |s| (s.at_s, s.ms));
@@ -54,13 +58,15 @@ fn latency_latest(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 }
 
 fn latency_graph(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let now_s = ex.now.unix_us / 1_000_000;
-    let Some((name, series)) = ex.observer.latency.event(argv[2]) else {
+    let now_s = ex.core.now.unix_us / 1_000_000;
+    let Some((name, series)) = ex.core.observer.latency.event(argv[2]) else {
         let name = String::from_utf8_lossy(argv[2]).into_owned();
-        return ex.reply_error(id, &format!("ERR No samples available for event '{name}'"));
+        return ex
+            .core
+            .reply_error(id, &format!("ERR No samples available for event '{name}'"));
     };
     let text = graph(name, series, now_s);
-    let c = &mut ex.conns[id];
+    let c = &mut ex.core.conns[id];
     write::verbatim(&mut c.out.buf, c.proto, b"txt", text.as_bytes());
 }
 
@@ -118,12 +124,12 @@ fn age(s: u64) -> String {
 }
 
 fn latency_reset(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let n = ex.observer.latency.reset(&argv[2..]);
-    write::int(ex.out(id), n as i64);
+    let n = ex.core.observer.latency.reset(&argv[2..]);
+    write::int(ex.core.out(id), n as i64);
 }
 
 fn latency_histogram(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let table = ex.table;
+    let table = ex.core.table;
     let mut ids: Vec<u16> = Vec::new();
     if argv.len() == 2 {
         ids.extend(table.entries().iter().map(|e| e.id));
@@ -137,11 +143,11 @@ fn latency_histogram(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let found: Vec<(&str, &Histogram)> = ids
         .into_iter()
         .filter_map(|id| {
-            let latency = ex.stats.of(id)?.latency.as_deref()?;
+            let latency = ex.core.stats.of(id)?.latency.as_deref()?;
             Some((table.entry(id).full_name.as_str(), latency))
         })
         .collect();
-    let c = &mut ex.conns[id];
+    let c = &mut ex.core.conns[id];
     let (out, proto) = (&mut c.out.buf, c.proto);
     write::map(out, proto, found.len());
     for (name, latency) in found {
@@ -170,14 +176,14 @@ fn write_histogram(out: &mut Vec<u8>, proto: Proto, latency: &Histogram) {
 
 fn latency_doctor(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     let text = report(ex);
-    let c = &mut ex.conns[id];
+    let c = &mut ex.core.conns[id];
     write::verbatim(&mut c.out.buf, c.proto, b"txt", text.as_bytes());
 }
 
 /// What the samples say, and what could be done.
 fn report(ex: &Executor) -> String {
-    let threshold_ms = ex.settings.observed.latency_ms;
-    let events = ex.observer.latency.events();
+    let threshold_ms = ex.core.settings.observed.latency_ms;
+    let events = ex.core.observer.latency.events();
     if events.len() == 0 {
         return match threshold_ms {
             0 => "Latency monitoring is off. \"CONFIG SET latency-monitor-threshold <milliseconds>\" turns it on.\n",
@@ -185,7 +191,7 @@ fn report(ex: &Executor) -> String {
         }
         .into();
     }
-    let now_s = ex.now.unix_us / 1_000_000;
+    let now_s = ex.core.now.unix_us / 1_000_000;
     let mut out = String::from("Events that took longer than the threshold:\n\n");
     let mut advice: Vec<String> = Vec::new();
     for (n, (name, series)) in events.enumerate() {
@@ -214,7 +220,7 @@ fn report(ex: &Executor) -> String {
 fn advise(ex: &Executor, event: &str, threshold_ms: u64, advice: &mut Vec<String>) {
     match event {
         "command" => {
-            let slow_us = ex.settings.observed.logs[LogKind::Slow as usize].from;
+            let slow_us = ex.core.settings.observed.logs[LogKind::Slow as usize].from;
             if slow_us.is_none_or(|us| us / 1000 > threshold_ms) {
                 advice.push(format!(
                     "The slow log does not show the commands that were noticed here: CONFIG SET slowlog-log-slower-than {}.",
@@ -384,7 +390,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::executor::latency::LatencyMonitor;
+    use crate::core::observer::latency::LatencyMonitor;
 
     #[test]
     fn a_graph_has_a_column_for_each_sample() {

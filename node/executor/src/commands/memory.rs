@@ -2,7 +2,8 @@
 
 use super::ServerCommand;
 use super::rows::*;
-use crate::executor::{ConnId, Executor};
+use crate::connection::ConnId;
+use crate::executor::Executor;
 use holdfast_engine::Mode;
 use holdfast_resp::{Proto, parse_i64, write};
 
@@ -11,23 +12,27 @@ fn usage(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         [] => {}
         [word, n] if word.eq_ignore_ascii_case(b"samples") => match parse_i64(n) {
             Some(0..) => {}
-            Some(_) => return ex.reply_error(id, "ERR syntax error"),
-            None => return ex.reply_error(id, "ERR value is not an integer or out of range"),
+            Some(_) => return ex.core.reply_error(id, "ERR syntax error"),
+            None => {
+                return ex
+                    .core
+                    .reply_error(id, "ERR value is not an integer or out of range");
+            }
         },
-        _ => return ex.reply_error(id, "ERR syntax error"),
+        _ => return ex.core.reply_error(id, "ERR syntax error"),
     }
-    if !ex.may_show_keys(id) {
+    if !ex.core.may_show_keys(id) {
         return;
     }
-    let db = ex.conns[id].db;
-    match ex.key_info(db, argv[2], Mode::Replica) {
+    let db = ex.core.conns[id].db;
+    match ex.core.key_info(db, argv[2], Mode::Replica) {
         Some(info) => {
             let bytes = info.entry_bytes + info.value_bytes;
-            write::int(ex.out(id), bytes as i64);
+            write::int(ex.core.out(id), bytes as i64);
         }
         None => {
-            let proto = ex.conns[id].proto;
-            write::null(ex.out(id), proto);
+            let proto = ex.core.conns[id].proto;
+            write::null(ex.core.out(id), proto);
         }
     }
 }
@@ -63,15 +68,18 @@ pub(super) struct Overview {
 
 impl Overview {
     pub fn of(ex: &Executor) -> Overview {
-        let resident = ex.host.memory().1;
-        let used = ex.used_memory();
-        let allocated = used + ex.engine.unused_bytes() as u64;
+        let resident = ex.core.host.memory().1;
+        let used = ex.core.used_memory();
+        let allocated = used + ex.core.engine.unused_bytes() as u64;
         let (clients, replicas) = (ex.buffers_of(false), ex.buffers_of(true));
         let startup = ex.memory.at_start().min(used);
-        let databases = 0..ex.engine.config().databases;
-        let tables: usize = databases.clone().map(|db| ex.engine.table_bytes(db)).sum();
+        let databases = 0..ex.core.engine.config().databases;
+        let tables: usize = databases
+            .clone()
+            .map(|db| ex.core.engine.table_bytes(db))
+            .sum();
         let backlog = ex.backlog_bytes();
-        let pending = ex.conns.iter().filter(|c| c.follows);
+        let pending = ex.core.conns.iter().filter(|c| c.follows);
         let pending = pending.map(|c| c.out.pending_bytes()).sum::<usize>() as u64;
         let ahead = ex.following.primary().map_or(0, |up| up.ahead.bytes());
         let (links, tables) = (ex.link_bytes.get(), tables as u64);
@@ -92,7 +100,7 @@ impl Overview {
             log,
             tables,
             overhead: (startup + buffers + tables).min(used),
-            keys: databases.map(|db| ex.engine.dbsize(db) as u64).sum(),
+            keys: databases.map(|db| ex.core.engine.dbsize(db) as u64).sum(),
         }
     }
 
@@ -145,9 +153,9 @@ fn stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
         ),
         ("functions.caches".into(), Int(functions as u64)),
     ];
-    for db in 0..ex.engine.config().databases {
+    for db in 0..ex.core.engine.config().databases {
         // A database that has had keys has a table.
-        let bytes = ex.engine.table_bytes(db);
+        let bytes = ex.core.engine.table_bytes(db);
         if bytes > 0 {
             figures.push((format!("db.{db}"), Figure::Database(bytes, 0)));
         }
@@ -187,8 +195,8 @@ fn stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
         ("fragmentation".into(), Ratio(m.fragmentation())),
         ("fragmentation.bytes".into(), Int(spread)),
     ]);
-    let proto = ex.conns[id].proto;
-    let out = ex.out(id);
+    let proto = ex.core.conns[id].proto;
+    let out = ex.core.out(id);
     write::map(out, proto, figures.len());
     for (name, figure) in figures {
         write::bulk(out, name.as_bytes());
@@ -236,7 +244,7 @@ fn doctor(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
             text += " * High allocator RSS overhead: over a tenth of the resident memory is not given out. It is what \
                      was freed and has not gone back to the system; MEMORY PURGE asks for that.\n\n";
         }
-        if m.clients > ex.conns.len() as u64 * CLIENT_BYTES_MANY {
+        if m.clients > ex.core.conns.len() as u64 * CLIENT_BYTES_MANY {
             text += " * Big client buffers: clients have more than 200K of buffers on average. CLIENT LIST tells \
                      whose, and whether they read too slowly or ask for too much at once.\n\n";
         }
@@ -248,13 +256,13 @@ fn doctor(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
             format!("Sam, I detected a few issues in this instance's memory:\n\n{text}")
         };
     }
-    let proto = ex.conns[id].proto;
-    write::verbatim(ex.out(id), proto, b"txt", text.as_bytes());
+    let proto = ex.core.conns[id].proto;
+    write::verbatim(ex.core.out(id), proto, b"txt", text.as_bytes());
 }
 
 fn purge(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    ex.engine.purge_memory();
-    write::ok(ex.out(id));
+    ex.core.engine.purge_memory();
+    write::ok(ex.core.out(id));
 }
 
 fn malloc_stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
@@ -263,12 +271,12 @@ fn malloc_stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
         "allocated: {}\nin use: {}\nin entries: {}\nfor entries, not in use: {}\nresident: {}\n",
         m.allocated,
         m.used,
-        ex.engine.entry_bytes(),
-        ex.engine.unused_bytes(),
+        ex.core.engine.entry_bytes(),
+        ex.core.engine.unused_bytes(),
         m.resident,
     );
-    let proto: Proto = ex.conns[id].proto;
-    write::verbatim(ex.out(id), proto, b"txt", text.as_bytes());
+    let proto: Proto = ex.core.conns[id].proto;
+    write::verbatim(ex.core.out(id), proto, b"txt", text.as_bytes());
 }
 
 const fn sub(

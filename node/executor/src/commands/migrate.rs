@@ -2,31 +2,34 @@
 
 use super::ServerCommand;
 use super::rows::*;
-use crate::executor::{ConnId, Executor};
+use crate::connection::ConnId;
+use crate::executor::Executor;
 use crate::migrate::command::Migrate;
 use holdfast_engine::{Begin, Find};
 use holdfast_resp::write;
 
 fn migrate(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if let Err(error) = Migrate::parse(argv) {
-        return ex.reply_error(id, &error);
+        return ex.core.reply_error(id, &error);
     }
-    let db = ex.conns[id].db;
+    let db = ex.core.conns[id].db;
     let mut keys = Vec::new();
     migrate_keys(argv, &mut |at, _| keys.push(argv[at]));
-    if ex.is_executing_transaction() && !keys.iter().any(|key| ex.key_exists(db, key)) {
-        if ex.may_show_keys(id) {
-            write::simple(ex.out(id), "NOKEY");
+    if ex.core.is_executing_transaction() && !keys.iter().any(|key| ex.core.key_exists(db, key)) {
+        if ex.core.may_show_keys(id) {
+            write::simple(ex.core.out(id), "NOKEY");
         }
         return;
     }
-    if ex.is_executing_transaction() {
-        return ex.reply_error(id, "ERR MIGRATE is not allowed inside a transaction");
+    if ex.core.is_executing_transaction() {
+        return ex
+            .core
+            .reply_error(id, "ERR MIGRATE is not allowed inside a transaction");
     }
-    if !ex.control.ensure(&ex.config) {
-        return ex.reply_error(id, "ERR MIGRATE is not possible here");
+    if !ex.core.control.ensure(&ex.core.config) {
+        return ex.core.reply_error(id, "ERR MIGRATE is not possible here");
     }
-    ex.defer(id, argv);
+    ex.core.defer(id, argv);
 }
 
 const MOVED: Key = Key::RW.and(Key::ACCESS).and(Key::DELETE);

@@ -2,8 +2,9 @@
 
 use super::ServerCommand;
 use super::rows::*;
-use crate::config::NO_MODULES;
-use crate::executor::{ConnId, Executor};
+use crate::connection::ConnId;
+use crate::executor::Executor;
+use holdfast_config::NO_MODULES;
 use holdfast_engine::boxed;
 use holdfast_resp::{Proto, write};
 
@@ -34,17 +35,17 @@ pub(super) fn modules() -> Vec<(&'static str, u32)> {
 }
 
 fn module_list(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let c = &mut ex.conns[id];
+    let c = &mut ex.core.conns[id];
     write_list(&mut c.out.buf, c.proto);
 }
 
 fn module_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if boxed::module_in(&String::from_utf8_lossy(argv[2])).is_some() {
-        return write::ok(ex.out(id));
+        return write::ok(ex.core.out(id));
     }
     tracing::warn!("{NO_MODULES}");
     // Clients know this text.
-    ex.reply_error(
+    ex.core.reply_error(
         id,
         "ERR Error loading the extension. Please check the server logs.",
     );
@@ -56,7 +57,8 @@ fn module_unload(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         true => "it belongs to the server",
         false => "no such module with that name",
     };
-    ex.reply_error(id, &format!("ERR Error unloading module: {reason}"));
+    ex.core
+        .reply_error(id, &format!("ERR Error unloading module: {reason}"));
 }
 
 const CHANGES: Flags = flags([

@@ -2,7 +2,8 @@
 
 use super::ServerCommand;
 use super::rows::*;
-use crate::executor::{ConnId, Executor};
+use crate::connection::ConnId;
+use crate::executor::Executor;
 use crate::texts::LOADING;
 use holdfast_resp::write;
 
@@ -16,40 +17,43 @@ const NO_DATA: &str = "ERR A witness keeps no data";
 
 fn save(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     if !ex.persist.is_enabled() {
-        return ex.reply_error(id, HOLDS_UP);
+        return ex.core.reply_error(id, HOLDS_UP);
     }
     // As in Valkey, a file for replicas counts.
     if ex.is_saving() || ex.followers.transfer.is_some() {
-        return ex.reply_error(id, "ERR Background save already in progress");
+        return ex
+            .core
+            .reply_error(id, "ERR Background save already in progress");
     }
     if ex.awaits_file() {
-        return ex.reply_error(id, LOADING);
+        return ex.core.reply_error(id, LOADING);
     }
     match ex.save_now() {
-        Ok(()) => write::ok(ex.out(id)),
-        Err(_) => ex.reply_error(id, "ERR"),
+        Ok(()) => write::ok(ex.core.out(id)),
+        Err(_) => ex.core.reply_error(id, "ERR"),
     }
 }
 
 fn bgsave(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    if !ex.persist.is_enabled() && ex.journal.slots().is_none() {
-        return ex.reply_error(id, NO_DATA);
+    if !ex.persist.is_enabled() && ex.core.shard.journal.slots().is_none() {
+        return ex.core.reply_error(id, NO_DATA);
     }
     let may_wait = match argv[1..] {
         [] => false,
         [word] if word.eq_ignore_ascii_case(b"schedule") => true,
         [word] if word.eq_ignore_ascii_case(b"cancel") => return cancel(ex, id),
-        _ => return ex.reply_error(id, "ERR syntax error"),
+        _ => return ex.core.reply_error(id, "ERR syntax error"),
     };
-    if let Some(text) = ex.journal.refusal(false) {
-        return ex.reply_error(id, text);
+    if let Some(text) = ex.core.shard.journal.refusal(false) {
+        return ex.core.reply_error(id, text);
     }
     if ex.awaits_file() {
-        return ex.reply_error(id, LOADING);
+        return ex.core.reply_error(id, LOADING);
     }
     if ex.is_saving() {
-        ex.reply_error(id, "ERR Background save already in progress");
-    } else if ex.is_executing_transaction() || may_wait && ex.log.rewriting().is_some() {
+        ex.core
+            .reply_error(id, "ERR Background save already in progress");
+    } else if ex.core.is_executing_transaction() || may_wait && ex.log.rewriting().is_some() {
         ex.persist.schedule();
         tracing::info!(
             "Background saving scheduled {}",
@@ -58,11 +62,11 @@ fn bgsave(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 false => "to run after transaction execution",
             }
         );
-        write::simple(ex.out(id), "Background saving scheduled");
+        write::simple(ex.core.out(id), "Background saving scheduled");
     } else if ex.begin_background_save().is_ok() {
-        write::simple(ex.out(id), "Background saving started");
+        write::simple(ex.core.out(id), "Background saving started");
     } else {
-        ex.reply_error(id, "ERR");
+        ex.core.reply_error(id, "ERR");
     }
 }
 
@@ -70,12 +74,12 @@ fn cancel(ex: &mut Executor, id: ConnId) {
     if ex.is_saving() {
         tracing::info!("Background saving will be aborted due to user request");
         ex.cancel_background_save();
-        write::simple(ex.out(id), "Background saving cancelled");
+        write::simple(ex.core.out(id), "Background saving cancelled");
     } else if ex.persist.unschedule() {
         tracing::info!("Scheduled background saving will be cancelled due to user request");
-        write::simple(ex.out(id), "Scheduled background saving cancelled");
+        write::simple(ex.core.out(id), "Scheduled background saving cancelled");
     } else {
-        ex.reply_error(
+        ex.core.reply_error(
             id,
             "ERR Background saving is currently not in progress or scheduled",
         );
@@ -84,26 +88,29 @@ fn cancel(ex: &mut Executor, id: ConnId) {
 
 fn bgrewriteaof(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     if !ex.persist.is_enabled() {
-        return ex.reply_error(id, KEPT_BY_LOG);
+        return ex.core.reply_error(id, KEPT_BY_LOG);
     }
     if ex.log.rewriting().is_some() {
-        ex.reply_error(
+        ex.core.reply_error(
             id,
             "ERR Background append only file rewriting already in progress",
         );
-    } else if ex.is_saving() || ex.is_executing_transaction() || !ex.settles_soon() {
+    } else if ex.is_saving() || ex.core.is_executing_transaction() || !ex.settles_soon() {
         ex.log.is_scheduled = true;
         // It is asked for, and does not wait for what has failed before.
         ex.log.failures = 0;
         tracing::info!("Background append only file rewriting scheduled.");
         write::simple(
-            ex.out(id),
+            ex.core.out(id),
             "Background append only file rewriting scheduled",
         );
     } else if ex.begin_rewrite().is_ok() {
-        write::simple(ex.out(id), "Background append only file rewriting started");
+        write::simple(
+            ex.core.out(id),
+            "Background append only file rewriting started",
+        );
     } else {
-        ex.reply_error(
+        ex.core.reply_error(
             id,
             "ERR Can't execute an AOF background rewriting. Please check the server logs for more information.",
         );

@@ -2,7 +2,8 @@
 
 use super::ServerCommand;
 use super::rows::*;
-use crate::executor::{ConnId, Executor, Subscriptions};
+use crate::connection::{ConnId, Subscriptions};
+use crate::executor::Executor;
 use holdfast_engine::glob;
 use holdfast_resp::write;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,8 +44,8 @@ impl Kind {
 
 /// The confirmation of one change: the word, the name, and how many subscriptions are left.
 fn confirm(ex: &mut Executor, id: ConnId, word: &[u8], name: Option<&[u8]>, kind: Kind) {
-    ex.current.note_push();
-    let c = &mut ex.conns[id];
+    ex.core.current.note_push();
+    let c = &mut ex.core.conns[id];
     let count = c.subs.as_ref().map_or(0, |s| match kind {
         Kind::Shard => s.shard_channels.len(),
         Kind::Channel | Kind::Pattern => s.count(),
@@ -61,7 +62,7 @@ fn confirm(ex: &mut Executor, id: ConnId, word: &[u8], name: Option<&[u8]>, kind
 
 fn add(ex: &mut Executor, id: ConnId, names: &[&[u8]], kind: Kind) {
     for name in names {
-        let subs = ex.conns[id].subs.get_or_insert_default();
+        let subs = ex.core.conns[id].subs.get_or_insert_default();
         if kind.of(subs).insert(Box::from(*name)) {
             kind.map(ex).entry(Box::from(*name)).or_default().insert(id);
         }
@@ -73,7 +74,7 @@ fn add(ex: &mut Executor, id: ConnId, names: &[&[u8]], kind: Kind) {
 fn remove(ex: &mut Executor, id: ConnId, names: &[&[u8]], kind: Kind) {
     let all: Vec<Box<[u8]>>;
     let names: Vec<&[u8]> = if names.is_empty() {
-        all = ex.conns[id]
+        all = ex.core.conns[id]
             .subs
             .as_mut()
             .map(|s| kind.of(s).iter().cloned().collect())
@@ -86,7 +87,7 @@ fn remove(ex: &mut Executor, id: ConnId, names: &[&[u8]], kind: Kind) {
         return confirm(ex, id, kind.words().1, None, kind);
     }
     for name in names {
-        let was = ex.conns[id]
+        let was = ex.core.conns[id]
             .subs
             .as_mut()
             .is_some_and(|s| kind.of(s).remove(name));
@@ -98,8 +99,12 @@ fn remove(ex: &mut Executor, id: ConnId, names: &[&[u8]], kind: Kind) {
         }
         confirm(ex, id, kind.words().1, Some(name), kind);
     }
-    if ex.conns[id].subs.as_ref().is_some_and(|s| s.is_empty()) {
-        ex.conns[id].subs = None;
+    if ex.core.conns[id]
+        .subs
+        .as_ref()
+        .is_some_and(|s| s.is_empty())
+    {
+        ex.core.conns[id].subs = None;
     }
     ex.update_tracking();
 }
@@ -130,11 +135,11 @@ fn sunsubscribe(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 
 fn publish_any(ex: &mut Executor, id: ConnId, argv: &[&[u8]], sharded: bool) {
     let receivers = ex.publish(argv[1], argv[2], sharded);
-    if !ex.settings.cluster_enabled && !ex.settings.quorum && !ex.follows() {
-        let db = ex.conns[id].db;
-        ex.fx.propagate_message(db, argv);
+    if !ex.core.settings.cluster_enabled && !ex.core.settings.quorum && !ex.core.follows() {
+        let db = ex.core.conns[id].db;
+        ex.core.fx.propagate_message(db, argv);
     }
-    write::int(ex.out(id), receivers as i64);
+    write::int(ex.core.out(id), receivers as i64);
 }
 
 fn publish(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -152,7 +157,7 @@ fn list_channels(ex: &mut Executor, id: ConnId, pattern: Option<&&[u8]>, kind: K
         .filter(|n| pattern.is_none_or(|p| glob::matches(p, n)))
         .cloned()
         .collect();
-    let out = ex.out(id);
+    let out = ex.core.out(id);
     write::array(out, names.len());
     for name in names {
         write::bulk(out, &name);
@@ -164,7 +169,7 @@ fn count_subscribers(ex: &mut Executor, id: ConnId, names: &[&[u8]], kind: Kind)
         .iter()
         .map(|n| kind.map(ex).get(*n).map_or(0, BTreeSet::len))
         .collect();
-    let out = ex.out(id);
+    let out = ex.core.out(id);
     // Not a map, in RESP3 either.
     write::array(out, names.len() * 2);
     for (name, count) in names.iter().zip(counts) {
@@ -197,7 +202,7 @@ fn pubsub_shardnumsub(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 
 fn pubsub_numpat(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     let n = ex.channels.patterns.len();
-    write::int(ex.out(id), n as i64);
+    write::int(ex.core.out(id), n as i64);
 }
 
 /// The rows of this file.

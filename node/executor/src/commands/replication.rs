@@ -2,73 +2,14 @@
 
 use super::ServerCommand;
 use super::rows::*;
-use crate::executor::{ConnId, Executor};
-use crate::followers::Follower;
+use crate::connection::ConnId;
+use crate::executor::Executor;
+use crate::sessions::describe::client_for_log;
 use holdfast_ids::NodeId;
 use holdfast_resp::{parse_i64, write};
 
 /// Longest `REPLCONF ip-address`.
 const ADDRESS_BYTES_MAX: usize = 255;
-
-/// Where a follower can be reached.
-pub(crate) fn address(ex: &Executor, id: ConnId, f: &Follower) -> String {
-    f.address.clone().unwrap_or_else(|| {
-        ex.conns
-            .get(id)
-            .and_then(|c| c.info.peer)
-            .map_or_else(|| "?".into(), |peer| peer.ip().to_string())
-    })
-}
-
-/// A replica as `INFO` and `ROLE` show it.
-pub(crate) struct Listed {
-    pub host: String,
-    pub port: u16,
-    pub state: &'static str,
-    pub acked: u64,
-    /// Seconds since it was last heard.
-    pub lag_s: u64,
-    /// What it is sent on this connection.
-    pub channel: &'static str,
-    /// It follows a durable shard, and is no member of it.
-    pub is_outside: bool,
-}
-
-/// The replicas of this node: those that follow its stream, in the order in which they have begun
-/// to, or those of its shard.
-pub(crate) fn replicas(ex: &Executor) -> Vec<Listed> {
-    let now_s = ex.now.unix_us / 1_000_000;
-    let mut followers: Vec<_> = ex.followers.iter().collect();
-    followers.sort_by_key(|(_, f)| f.number);
-    let followers = followers.into_iter().map(|(id, f)| Listed {
-        host: address(ex, id, f),
-        port: f.port,
-        state: f.state(),
-        acked: f.acked,
-        lag_s: match f.state() {
-            "online" => now_s.saturating_sub(f.acked_at_s),
-            _ => 0,
-        },
-        channel: f.channel(),
-        is_outside: ex.settings.quorum,
-    });
-    let members = ex.journal.replicas().into_iter().filter_map(|replica| {
-        let (host, port) = ex.routing.as_ref()?.endpoint(&replica.node)?.place();
-        Some(Listed {
-            host,
-            port,
-            state: match replica.acked {
-                Some(_) => "online",
-                None => "send_bulk",
-            },
-            acked: replica.acked.unwrap_or_default().0,
-            lag_s: replica.silent.as_secs(),
-            channel: "replica",
-            is_outside: false,
-        })
-    });
-    followers.chain(members).collect()
-}
 
 fn sync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if ex.is_follower(id) {
@@ -81,58 +22,68 @@ fn sync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return;
     }
     if ex.following.hands_over() {
-        return ex.reply_error(id, "NOMASTERLINK Can't SYNC while failing over");
+        return ex
+            .core
+            .reply_error(id, "NOMASTERLINK Can't SYNC while failing over");
     }
-    if let Some(text) = ex.journal.refusal(false) {
-        return ex.reply_error(id, text);
+    if let Some(text) = ex.core.shard.journal.refusal(false) {
+        return ex.core.reply_error(id, text);
     }
     // A file can be had of any node with data; the stream behind it only of the one that leads.
     // `valkey-cli --cluster backup` says `SYNC`, and no more. So does `valkey-cli --replica`.
-    let has_file = ex.journal.slots().is_some();
-    let streams = ex.leads() && !ex.following.has_primary();
+    let has_file = ex.core.shard.journal.slots().is_some();
+    let streams = ex.core.leads() && !ex.following.has_primary();
     let f = ex.followers.handshake(id);
     f.rdb_only |= has_file && argv.len() == 1 && !streams;
     let has_file = has_file && f.rdb_only;
-    if ex.follows() && !ex.is_linked() {
-        return ex.reply_error(
+    if ex.core.follows() && !ex.is_linked() {
+        return ex.core.reply_error(
             id,
             "NOMASTERLINK Can't SYNC while not connected with my master",
         );
     }
-    if ex.settings.quorum && ex.following.has_primary() && !has_file {
+    if ex.core.settings.quorum && ex.following.has_primary() && !has_file {
         // It may be the one that is followed. What that sends would come back to it, be sent again,
         // and be logged here each time.
-        return ex.reply_error(id, "NOMASTERLINK This shard follows a primary itself");
+        return ex
+            .core
+            .reply_error(id, "NOMASTERLINK This shard follows a primary itself");
     }
-    let has_stream = match ex.settings.quorum {
-        true => ex.leads(),
-        false => ex.leadership.term().is_none(),
+    let has_stream = match ex.core.settings.quorum {
+        true => ex.core.leads(),
+        false => ex.core.shard.leadership.term().is_none(),
     };
     if !has_stream && !has_file {
-        return ex.reply_error(
+        return ex.core.reply_error(
             id,
             "NOMASTERLINK This node does not lead its shard. Ask the shard's primary",
         );
     }
-    if !ex.conns[id].out.is_empty() {
-        return ex.reply_error(id, "ERR SYNC and PSYNC are invalid with pending output");
+    if !ex.core.conns[id].out.is_empty() {
+        return ex
+            .core
+            .reply_error(id, "ERR SYNC and PSYNC are invalid with pending output");
     }
     let f = ex.followers.handshake(id);
     if f.without_keys && !f.takes_eof_mark {
-        return ex.reply_error(id, "ERR Filtered replica requires EOF capability");
+        return ex
+            .core
+            .reply_error(id, "ERR Filtered replica requires EOF capability");
     }
     let asked = match argv {
         [_, name, offset, ..] => match parse_i64(offset) {
             Some(offset) => Some((*name, offset)),
             None => {
-                let peer = ex.conns[id].info.peer_name();
+                let peer = ex.core.conns[id].info.peer_name();
                 tracing::warn!("Replica {peer} asks for synchronization but with a wrong offset");
-                return ex.reply_error(id, "ERR value is not an integer or out of range");
+                return ex
+                    .core
+                    .reply_error(id, "ERR value is not an integer or out of range");
             }
         },
         _ => None,
     };
-    let peer = ex.conns[id].info.peer.map(|peer| peer.to_string());
+    let peer = ex.core.conns[id].info.peer.map(|peer| peer.to_string());
     tracing::info!(
         "Replica {} asks for synchronization",
         peer.as_deref().unwrap_or("on a Unix socket")
@@ -145,9 +96,9 @@ fn sync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 fn take_over(ex: &mut Executor, id: ConnId, stream: &[u8], next: i64) -> bool {
     let name = String::from_utf8_lossy(stream);
     tracing::info!("Failover request received for replid {name}.");
-    let refusal = if !ex.follows() {
+    let refusal = if !ex.core.follows() {
         "ERR PSYNC FAILOVER can't be sent to a master."
-    } else if ex.settings.cluster_enabled {
+    } else if ex.core.settings.cluster_enabled {
         // The cluster says whom this node follows. It would go on calling it a replica.
         "ERR PSYNC FAILOVER not allowed in cluster mode. Use CLUSTER FAILOVER command instead."
     } else if !name.eq_ignore_ascii_case(&ex.followers.id) {
@@ -157,28 +108,30 @@ fn take_over(ex: &mut Executor, id: ConnId, stream: &[u8], next: i64) -> bool {
         "ERR PSYNC FAILOVER can't be sent to a replica that has started anew and lacks writes."
     } else {
         ex.replica_of_nobody();
-        let client = super::client_for_log(ex, id);
+        let client = client_for_log(&ex.core, &ex.access.users, id);
         tracing::info!("PRIMARY MODE enabled (failover request from '{client}')");
         return true;
     };
-    ex.reply_error(id, refusal);
+    ex.core.reply_error(id, refusal);
     false
 }
 
 /// `FAILOVER` for the primary of a durable server: another member takes its place. It is answered when that leads.
 fn hand_server_over(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let text = match argv {
-        _ if !ex.leads() => "ERR FAILOVER is not valid when server is a replica.",
-        _ if ex.is_executing_transaction() => "ERR FAILOVER is not allowed in a transaction here",
-        [_] => return ex.defer(id, argv),
+        _ if !ex.core.leads() => "ERR FAILOVER is not valid when server is a replica.",
+        _ if ex.core.is_executing_transaction() => {
+            "ERR FAILOVER is not allowed in a transaction here"
+        }
+        [_] => return ex.core.defer(id, argv),
         _ => "ERR FAILOVER takes no arguments here: the members choose the next primary",
     };
-    ex.reply_error(id, text);
+    ex.core.reply_error(id, text);
 }
 
 fn failover(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    if ex.settings.cluster_enabled {
-        return ex.reply_error(
+    if ex.core.settings.cluster_enabled {
+        return ex.core.reply_error(
             id,
             "ERR FAILOVER not allowed in cluster mode. Use CLUSTER FAILOVER command instead.",
         );
@@ -186,9 +139,9 @@ fn failover(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if ex.passing.is_on {
         return hand_server_over(ex, id, argv);
     }
-    if ex.settings.quorum {
+    if ex.core.settings.quorum {
         // The shard would give its data up, and follow its own follower.
-        return ex.reply_error(
+        return ex.core.reply_error(
             id,
             "ERR FAILOVER is not possible under durability quorum: replicas do not vote there",
         );
@@ -197,8 +150,8 @@ fn failover(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         && word.eq_ignore_ascii_case(b"abort")
     {
         return match ex.abort_handover("Failover manually aborted") {
-            true => write::ok(ex.out(id)),
-            false => ex.reply_error(id, "ERR No failover in progress."),
+            true => write::ok(ex.core.out(id)),
+            false => ex.core.reply_error(id, "ERR No failover in progress."),
         };
     }
     const NO_NUMBER: &str = "ERR value is not an integer or out of range";
@@ -210,15 +163,17 @@ fn failover(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 match parse_i64(ms) {
                     Some(ms @ 1..) => timeout = Some(ms as u64),
                     Some(_) => {
-                        return ex.reply_error(id, "ERR FAILOVER timeout must be greater than 0");
+                        return ex
+                            .core
+                            .reply_error(id, "ERR FAILOVER timeout must be greater than 0");
                     }
-                    None => return ex.reply_error(id, NO_NUMBER),
+                    None => return ex.core.reply_error(id, NO_NUMBER),
                 }
                 rest
             }
             (b"to", [_, host, port, rest @ ..]) if target.is_none() => {
                 let Some(port) = parse_i64(port) else {
-                    return ex.reply_error(id, NO_NUMBER);
+                    return ex.core.reply_error(id, NO_NUMBER);
                 };
                 let host = String::from_utf8_lossy(host).into_owned();
                 target = Some((host, u16::try_from(port).unwrap_or(0)));
@@ -228,7 +183,7 @@ fn failover(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 is_forced = true;
                 rest
             }
-            _ => return ex.reply_error(id, "ERR syntax error"),
+            _ => return ex.core.reply_error(id, "ERR syntax error"),
         };
     }
     let refusal = if ex.following.hands_over() {
@@ -253,10 +208,10 @@ fn failover(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         None
     };
     if let Some(refusal) = refusal {
-        return ex.reply_error(id, refusal);
+        return ex.core.reply_error(id, refusal);
     }
     ex.begin_handover(target, timeout, is_forced);
-    write::ok(ex.out(id));
+    write::ok(ex.core.out(id));
 }
 
 /// `9.1.2` as one number that can be compared.
@@ -270,7 +225,7 @@ fn version(text: &[u8]) -> Option<u32> {
 
 fn replconf(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if argv.len().is_multiple_of(2) {
-        return ex.reply_error(id, "ERR syntax error");
+        return ex.core.reply_error(id, "ERR syntax error");
     }
     let (pairs, _) = argv[1..].as_chunks::<2>();
     let not_a_number = "ERR value is not an integer or out of range";
@@ -280,7 +235,7 @@ fn replconf(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         match option.to_ascii_lowercase().as_slice() {
             b"listening-port" => match number.and_then(|n| u16::try_from(n).ok()) {
                 Some(port) => f.port = port,
-                None => return ex.reply_error(id, not_a_number),
+                None => return ex.core.reply_error(id, not_a_number),
             },
             b"ip-address" if value.len() < ADDRESS_BYTES_MAX => {
                 f.address = Some(String::from_utf8_lossy(value).into_owned());
@@ -290,15 +245,15 @@ fn replconf(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                     "ERR REPLCONF ip-address provided by replica instance is too long: {} bytes",
                     value.len()
                 );
-                return ex.reply_error(id, &text);
+                return ex.core.reply_error(id, &text);
             }
             b"capa" => match value.to_ascii_lowercase().as_slice() {
                 b"eof" => f.takes_eof_mark = true,
                 b"psync2" => f.takes_new_id = true,
                 // What is behind the file may not be committed when the replica asks for it.
-                b"dual-channel" if ex.settings.quorum => {}
-                b"dual-channel" if !ex.config.yes("dual-channel-replication-enabled") => {}
-                b"dual-channel" if !ex.config.yes("repl-diskless-sync") => {
+                b"dual-channel" if ex.core.settings.quorum => {}
+                b"dual-channel" if !ex.core.config.yes("dual-channel-replication-enabled") => {}
+                b"dual-channel" if !ex.core.config.yes("repl-diskless-sync") => {
                     tracing::info!("Dual channel capability ignored: repl-diskless-sync disabled");
                 }
                 b"dual-channel" => f.takes_dual_channel = true,
@@ -322,6 +277,7 @@ fn replconf(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 Some(n @ (0 | 1)) => f.rdb_only = n == 1,
                 _ => {
                     return ex
+                        .core
                         .reply_error(id, "ERR value is out of range, value must between 0 and 1");
                 }
             },
@@ -335,7 +291,7 @@ fn replconf(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                         "ERR Unsupported rdb-filter-only option: {}",
                         String::from_utf8_lossy(other)
                     );
-                    return ex.reply_error(id, &text);
+                    return ex.core.reply_error(id, &text);
                 }
                 f.without_keys = true;
             }
@@ -346,7 +302,7 @@ fn replconf(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                         "ERR Unrecognized version format: {}",
                         String::from_utf8_lossy(value)
                     );
-                    return ex.reply_error(id, &text);
+                    return ex.core.reply_error(id, &text);
                 }
             },
             b"set-cluster-node-id" => f.node = NodeId::parse(value),
@@ -354,17 +310,18 @@ fn replconf(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 Some(n @ (0 | 1)) => f.is_file_channel = n == 1,
                 _ => {
                     return ex
+                        .core
                         .reply_error(id, "ERR value is out of range, value must between 0 and 1");
                 }
             },
             b"set-rdb-client-id" => {
                 let Some(number) = number else {
-                    return ex.reply_error(id, not_a_number);
+                    return ex.core.reply_error(id, not_a_number);
                 };
                 let client = u64::try_from(number).unwrap_or(0);
                 if !ex.pair_with_file_channel(id, client) {
                     let text = format!("ERR Unrecognized RDB client id {number}");
-                    return ex.reply_error(id, &text);
+                    return ex.core.reply_error(id, &text);
                 }
                 if ex.answers_behind_file(id, client) {
                     return;
@@ -375,32 +332,36 @@ fn replconf(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                     "ERR Unrecognized REPLCONF option: {}",
                     String::from_utf8_lossy(option)
                 );
-                return ex.reply_error(id, &text);
+                return ex.core.reply_error(id, &text);
             }
         }
     }
-    write::ok(ex.out(id));
+    write::ok(ex.core.out(id));
 }
 
 fn replicaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    if ex.settings.cluster_enabled && !ex.settings.quorum {
-        return ex.reply_error(id, "ERR REPLICAOF not allowed in cluster mode.");
+    if ex.core.settings.cluster_enabled && !ex.core.settings.quorum {
+        return ex
+            .core
+            .reply_error(id, "ERR REPLICAOF not allowed in cluster mode.");
     }
     if ex.following.hands_over() {
-        return ex.reply_error(id, "ERR REPLICAOF not allowed while failing over.");
+        return ex
+            .core
+            .reply_error(id, "ERR REPLICAOF not allowed while failing over.");
     }
-    let client = super::client_for_log(ex, id);
+    let client = client_for_log(&ex.core, &ex.access.users, id);
     let says = |words: [&[u8]; 2]| {
         argv[1].eq_ignore_ascii_case(words[0]) && argv[2].eq_ignore_ascii_case(words[1])
     };
-    let is_forced = ex.settings.quorum && says([b"no-one", b"force"]);
+    let is_forced = ex.core.settings.quorum && says([b"no-one", b"force"]);
     let ends = is_forced || says([b"no", b"one"]);
     let host = String::from_utf8_lossy(argv[1]).into_owned();
-    if ex.settings.quorum
+    if ex.core.settings.quorum
         && let Some(text) = ex.kept_from_following((!ends).then_some(host.as_str()))
         && !ex.gives_keys_up(id, text)
     {
-        return ex.reply_error(id, text);
+        return ex.core.reply_error(id, text);
     }
     let kept = match ends {
         true if is_forced => None,
@@ -408,21 +369,23 @@ fn replicaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         false => ex.kept_without_slots(),
     };
     if let Some(text) = kept {
-        return ex.reply_error(id, text);
+        return ex.core.reply_error(id, text);
     }
     if ends {
         if ex.replica_of_nobody() {
             tracing::info!("PRIMARY MODE enabled (user request from '{client}')");
         }
         // Where a log says so, the reply waits for that, also if somebody has asked for it before.
-        ex.note_written();
-        return write::ok(ex.out(id));
+        ex.core.note_written();
+        return write::ok(ex.core.out(id));
     }
     if ex.is_follower(id) {
-        return ex.reply_error(id, "ERR Command is not valid when client is a replica.");
+        return ex
+            .core
+            .reply_error(id, "ERR Command is not valid when client is a replica.");
     }
     let Some(port) = parse_i64(argv[2]).and_then(|port| u16::try_from(port).ok()) else {
-        return ex.reply_error(id, "ERR Invalid master port");
+        return ex.core.reply_error(id, "ERR Invalid master port");
     };
     let known = ex.following.primary();
     if known.is_some_and(|up| up.host.eq_ignore_ascii_case(&host) && up.port == port) {
@@ -430,13 +393,13 @@ fn replicaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             "REPLICAOF would result into synchronization with the primary we are already connected with. \
              No operation performed."
         );
-        ex.note_written();
-        return write::simple(ex.out(id), "OK Already connected to specified master");
+        ex.core.note_written();
+        return write::simple(ex.core.out(id), "OK Already connected to specified master");
     }
     tracing::info!("REPLICAOF {host}:{port} enabled (user request from '{client}')");
     ex.replica_of(host, port);
-    ex.note_written();
-    write::ok(ex.out(id));
+    ex.core.note_written();
+    write::ok(ex.core.out(id));
 }
 
 /// The rows of this file.

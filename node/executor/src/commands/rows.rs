@@ -1,6 +1,6 @@
 //! What the rows of the server's commands are written with.
 
-pub(super) use super::ServerFn;
+pub(super) use crate::executor::ServerFn;
 pub(super) use holdfast_engine::spec::{Channels, databases_at};
 pub(super) use holdfast_engine::{Acl, Command, CommandSpec, Flags, Group, Key, KeySpec};
 
@@ -27,4 +27,4 @@ pub(super) const fn acl<const N: usize>(of: [Acl; N]) -> Acl {
 }
 
 /// The function of a container: its subcommands are found before it is called.
-pub(super) const CONTAINER: ServerFn = super::unknown_subcommand;
+pub(super) const CONTAINER: ServerFn = crate::path::dispatch::unknown_subcommand;

@@ -2,7 +2,9 @@
 
 use super::ServerCommand;
 use super::rows::*;
-use crate::executor::{Close, ConnId, Executor, Observer};
+use crate::connection::{Close, ConnId};
+use crate::core::observer::Observer;
+use crate::executor::Executor;
 use crate::scripts::{Kind, Policy, Program, hex, sha_of};
 use holdfast_engine::BadPayload;
 use holdfast_engine::catalog::Kind::Library;
@@ -18,13 +20,13 @@ const NOTHING_FORKED: &str = "ERR Nothing is forked here: use SCRIPT DEBUG SYNC 
 
 fn run_eval(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) {
     ex.feed_script(id, argv);
-    let start = ex.out(id).len();
-    match ex.conns[id].debugging_refused {
-        true => ex.reply_error(id, NOTHING_FORKED),
+    let start = ex.core.out(id).len();
+    match ex.core.conns[id].debugging_refused {
+        true => ex.core.reply_error(id, NOTHING_FORKED),
         false => run_body(ex, id, argv, is_read_only),
     }
-    let scripting = ex.is_scripting(id);
-    let c = &mut ex.conns[id];
+    let scripting = ex.core.is_scripting(id);
+    let c = &mut ex.core.conns[id];
     if c.debugging_refused || c.debugs && !scripting {
         // No session has begun, and the client must not take the error for its first words.
         (c.debugging_refused, c.debugs) = (false, false);
@@ -44,14 +46,16 @@ fn run_body(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) {
             let program = Program::Script(known.script, sha);
             ex.run_script(id, argv, program, known.flags, is_read_only);
         }
-        Err(text) => ex.reply_error(id, &format!("ERR {text}")),
+        Err(text) => ex.core.reply_error(id, &format!("ERR {text}")),
     }
 }
 
 fn run_evalsha(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) {
     ex.feed_script(id, argv);
-    if ex.conns[id].debugs {
-        return ex.reply_error(id, "ERR Please use EVAL instead of EVALSHA for debugging");
+    if ex.core.conns[id].debugs {
+        return ex
+            .core
+            .reply_error(id, "ERR Please use EVAL instead of EVALSHA for debugging");
     }
     if ex.keys_of_script(id, argv, Kind::Script).is_none() {
         return;
@@ -59,7 +63,7 @@ fn run_evalsha(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool
     let sha = sha_of(argv[1]);
     let found = sha.and_then(|sha| Some((sha, ex.scripts.cache.find(&sha)?)));
     let Some((sha, known)) = found else {
-        return ex.reply_error(id, NO_SCRIPT);
+        return ex.core.reply_error(id, NO_SCRIPT);
     };
     let program = Program::Script(known.script, sha);
     ex.run_script(id, argv, program, known.flags, is_read_only);
@@ -69,7 +73,7 @@ fn run_fcall(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) 
     ex.feed_script(id, argv);
     ex.follow_functions();
     let Some(found) = ex.scripts.loaded.find(argv[1]).cloned() else {
-        return ex.reply_error(id, "ERR Function not found");
+        return ex.core.reply_error(id, "ERR Function not found");
     };
     let flags = Some(found.flags);
     ex.run_script(id, argv, Program::Function(found), flags, is_read_only);
@@ -102,8 +106,8 @@ fn fcall_ro(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 fn script_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let sha = sha1(argv[2]);
     match ex.known_script(sha, argv[2], true) {
-        Ok(_) => write::bulk(ex.out(id), hex(&sha).as_bytes()),
-        Err(text) => ex.reply_error(id, &format!("ERR {text}")),
+        Ok(_) => write::bulk(ex.core.out(id), hex(&sha).as_bytes()),
+        Err(text) => ex.core.reply_error(id, &format!("ERR {text}")),
     }
 }
 
@@ -113,7 +117,7 @@ fn script_exists(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         sha.is_some_and(|sha| ex.scripts.cache.peek(&sha).is_some())
     };
     let all: Vec<bool> = argv[2..].iter().map(exists).collect();
-    let out = ex.out(id);
+    let out = ex.core.out(id);
     write::array(out, all.len());
     all.iter().for_each(|it| write::int(out, i64::from(*it)));
 }
@@ -121,8 +125,8 @@ fn script_exists(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 fn script_show(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let body = sha_of(argv[2]).and_then(|sha| ex.scripts.cache.body(&sha));
     match body.map(<[u8]>::to_vec) {
-        Some(body) => write::bulk(ex.out(id), &body),
-        None => ex.reply_error(id, NO_SCRIPT),
+        Some(body) => write::bulk(ex.core.out(id), &body),
+        None => ex.core.reply_error(id, NO_SCRIPT),
     }
 }
 
@@ -137,10 +141,12 @@ fn is_flush_mode(argv: &[&[u8]]) -> bool {
 
 fn script_flush(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if !is_flush_mode(argv) {
-        return ex.reply_error(id, "ERR SCRIPT FLUSH only support SYNC|ASYNC option");
+        return ex
+            .core
+            .reply_error(id, "ERR SCRIPT FLUSH only support SYNC|ASYNC option");
     }
     drop(ex.scripts.forget_scripts());
-    write::ok(ex.out(id));
+    write::ok(ex.core.out(id));
 }
 
 fn script_kill(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
@@ -149,8 +155,9 @@ fn script_kill(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 
 fn script_debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     match argv[2].to_ascii_lowercase().as_slice() {
-        _ if !ex.conns[id].out.is_empty() => {
-            ex.reply_error(id, "ERR SCRIPT DEBUG must be called outside a pipeline");
+        _ if !ex.core.conns[id].out.is_empty() => {
+            ex.core
+                .reply_error(id, "ERR SCRIPT DEBUG must be called outside a pipeline");
         }
         _ if argv.len() > 4 => super::wrong_arguments(ex, id, argv),
         _ if argv
@@ -159,41 +166,41 @@ fn script_debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         {
             let name = String::from_utf8_lossy(argv[3]);
             let text = format!("ERR No scripting engine found with name '{name}' to enable debug");
-            ex.reply_error(id, &text);
+            ex.core.reply_error(id, &text);
         }
         b"no" => {
-            let c = &mut ex.conns[id];
+            let c = &mut ex.core.conns[id];
             (c.debugs, c.debugging_refused) = (false, false);
-            write::ok(ex.out(id));
+            write::ok(ex.core.out(id));
         }
         b"sync" => {
-            let c = &mut ex.conns[id];
+            let c = &mut ex.core.conns[id];
             (c.debugs, c.debugging_refused) = (true, false);
-            write::ok(ex.out(id));
+            write::ok(ex.core.out(id));
         }
         b"yes" => {
-            ex.conns[id].debugging_refused = true;
-            ex.reply_error(id, NOTHING_FORKED);
+            ex.core.conns[id].debugging_refused = true;
+            ex.core.reply_error(id, NOTHING_FORKED);
         }
-        _ => ex.reply_error(id, "ERR Use SCRIPT DEBUG YES/SYNC/NO"),
+        _ => ex.core.reply_error(id, "ERR Use SCRIPT DEBUG YES/SYNC/NO"),
     }
 }
 
 /// A change of the functions is an effect.
 fn propagate(ex: &mut Executor, argv: &[&[u8]]) {
-    ex.fx.begin_unit();
-    ex.fx.propagate(0, argv);
-    ex.fx.end_unit();
-    ex.fx.add_dirty(1);
+    ex.core.fx.begin_unit();
+    ex.core.fx.propagate(0, argv);
+    ex.core.fx.end_unit();
+    ex.core.fx.add_dirty(1);
 }
 
 /// Refuses a change of functions that an older member of the shard does not know.
 fn may_change(ex: &mut Executor, id: ConnId) -> bool {
-    let level = ex.journal.level();
+    let level = ex.core.shard.journal.level();
     let may = level.is_none_or(|level| level >= Level::FUNCTIONS);
     if !may {
         let text = "ERR Functions cannot be changed as long as this shard has a member of an older version";
-        ex.reply_error(id, text);
+        ex.core.reply_error(id, text);
     }
     may
 }
@@ -210,33 +217,40 @@ fn function_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let unknown = |option: &&&[u8]| !option.eq_ignore_ascii_case(b"replace");
     if let Some(option) = options.iter().find(unknown) {
         let option = String::from_utf8_lossy(option);
-        return ex.reply_error(id, &format!("ERR Unknown option given: {option}"));
+        return ex
+            .core
+            .reply_error(id, &format!("ERR Unknown option given: {option}"));
     }
     if !may_change(ex, id) {
         return;
     }
     ex.follow_functions();
-    let mut interpreter = ex.scripts.take(Kind::Function, &mut ex.rng);
+    let mut interpreter = ex.scripts.take(Kind::Function, &mut ex.core.rng);
     let (loaded, replaces) = (&mut ex.scripts.loaded, !options.is_empty());
-    let loaded = loaded.load(&mut interpreter, code, replaces, &mut is_late(&ex.observer));
+    let loaded = loaded.load(
+        &mut interpreter,
+        code,
+        replaces,
+        &mut is_late(&ex.core.observer),
+    );
     ex.scripts.give_back(Kind::Function, interpreter);
     let name = match loaded {
         Ok(name) => name,
-        Err(text) => return ex.reply_error(id, &format!("ERR {text}")),
+        Err(text) => return ex.core.reply_error(id, &format!("ERR {text}")),
     };
-    if ex.engine.catalog.put(Library, code).is_err() {
+    if ex.core.engine.catalog.put(Library, code).is_err() {
         // Its name was read above.
-        return ex.reply_error(id, "ERR Invalid library metadata");
+        return ex.core.reply_error(id, "ERR Invalid library metadata");
     }
-    ex.scripts.loaded.note(ex.engine.catalog.of(Library));
+    ex.scripts.loaded.note(ex.core.engine.catalog.of(Library));
     // A replica that takes writes may have a library of this name, and keeps it then, as in
     // Valkey. The members of a durable shard are all alike.
-    match replaces || ex.journal.gates_replies() {
+    match replaces || ex.core.shard.journal.gates_replies() {
         true => propagate(ex, &Library.load(code)),
         false => propagate(ex, &[b"FUNCTION", b"LOAD", code]),
     }
-    ex.note_functions_written();
-    write::bulk(ex.out(id), &name);
+    ex.core.note_functions_written();
+    write::bulk(ex.core.out(id), &name);
 }
 
 fn function_delete(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -244,17 +258,17 @@ fn function_delete(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return;
     }
     ex.follow_functions();
-    if !ex.engine.catalog.remove(Library, argv[2]) {
-        ex.scripts.loaded.note(ex.engine.catalog.of(Library));
-        return ex.reply_error(id, "ERR Library not found");
+    if !ex.core.engine.catalog.remove(Library, argv[2]) {
+        ex.scripts.loaded.note(ex.core.engine.catalog.of(Library));
+        return ex.core.reply_error(id, "ERR Library not found");
     }
-    let mut interpreter = ex.scripts.take(Kind::Function, &mut ex.rng);
+    let mut interpreter = ex.scripts.take(Kind::Function, &mut ex.core.rng);
     ex.scripts.loaded.remove(&mut interpreter, argv[2]);
     ex.scripts.give_back(Kind::Function, interpreter);
-    ex.scripts.loaded.note(ex.engine.catalog.of(Library));
+    ex.scripts.loaded.note(ex.core.engine.catalog.of(Library));
     propagate(ex, &[b"FUNCTION", b"DELETE", argv[2]]);
-    ex.note_functions_written();
-    write::ok(ex.out(id));
+    ex.core.note_functions_written();
+    write::ok(ex.core.out(id));
 }
 
 fn function_flush(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -262,26 +276,28 @@ fn function_flush(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return super::wrong_arguments(ex, id, argv);
     }
     if !is_flush_mode(argv) {
-        return ex.reply_error(id, "ERR FUNCTION FLUSH only supports SYNC|ASYNC option");
+        return ex
+            .core
+            .reply_error(id, "ERR FUNCTION FLUSH only supports SYNC|ASYNC option");
     }
     if !may_change(ex, id) {
         return;
     }
-    ex.engine.catalog.clear(Library);
+    ex.core.engine.catalog.clear(Library);
     ex.scripts.forget_functions();
-    ex.scripts.loaded.note(ex.engine.catalog.of(Library));
+    ex.scripts.loaded.note(ex.core.engine.catalog.of(Library));
     propagate(ex, &Library.flush());
-    ex.note_functions_written();
-    write::ok(ex.out(id));
+    ex.core.note_functions_written();
+    write::ok(ex.core.out(id));
 }
 
 fn function_dump(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    if !ex.may_show_functions(id) {
+    if !ex.core.may_show_functions(id) {
         return;
     }
-    let codec = crate::persist::dump_codec(&ex.config, ex.engine.config().limits).0;
-    let payload = codec.encode_functions(ex.engine.catalog.of(Library).iter());
-    write::bulk(ex.out(id), &payload);
+    let codec = crate::core::engine::dump_codec(&ex.core.config, ex.core.engine.config().limits).0;
+    let payload = codec.encode_functions(ex.core.engine.catalog.of(Library).iter());
+    write::bulk(ex.core.out(id), &payload);
 }
 
 fn function_restore(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -296,45 +312,52 @@ fn function_restore(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         Some(_) => {
             let text =
                 "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.";
-            return ex.reply_error(id, text);
+            return ex.core.reply_error(id, text);
         }
     };
     if !may_change(ex, id) {
         return;
     }
-    let codec = crate::persist::dump_codec(&ex.config, ex.engine.config().limits).0;
+    let codec = crate::core::engine::dump_codec(&ex.core.config, ex.core.engine.config().limits).0;
     let all = match codec.decode_functions(argv[2]) {
         Ok(all) => all,
         Err(BadPayload::VersionOrChecksum) => {
-            return ex.reply_error(id, "ERR DUMP payload version or checksum are wrong");
+            return ex
+                .core
+                .reply_error(id, "ERR DUMP payload version or checksum are wrong");
         }
         Err(BadPayload::Malformed(reason)) => {
-            return ex.reply_error(id, &format!("ERR {reason}"));
+            return ex.core.reply_error(id, &format!("ERR {reason}"));
         }
     };
     ex.follow_functions();
-    let mut interpreter = ex.scripts.take(Kind::Function, &mut ex.rng);
+    let mut interpreter = ex.scripts.take(Kind::Function, &mut ex.core.rng);
     let loaded = &mut ex.scripts.loaded;
-    let restored = loaded.restore(&mut interpreter, &all, policy, &mut is_late(&ex.observer));
+    let restored = loaded.restore(
+        &mut interpreter,
+        &all,
+        policy,
+        &mut is_late(&ex.core.observer),
+    );
     ex.scripts.give_back(Kind::Function, interpreter);
     if let Err(text) = restored {
-        return ex.reply_error(id, &format!("ERR {text}"));
+        return ex.core.reply_error(id, &format!("ERR {text}"));
     }
-    ex.fx.begin_unit();
+    ex.core.fx.begin_unit();
     if policy == Policy::Flush {
-        ex.engine.catalog.clear(Library);
+        ex.core.engine.catalog.clear(Library);
         propagate(ex, &Library.flush());
     }
     for code in &all {
         // Its name was read when it was loaded.
-        let named = ex.engine.catalog.put(Library, code);
+        let named = ex.core.engine.catalog.put(Library, code);
         debug_assert!(named.is_ok());
         propagate(ex, &Library.load(code));
     }
-    ex.fx.end_unit();
-    ex.scripts.loaded.note(ex.engine.catalog.of(Library));
-    ex.note_functions_written();
-    write::ok(ex.out(id));
+    ex.core.fx.end_unit();
+    ex.scripts.loaded.note(ex.core.engine.catalog.of(Library));
+    ex.core.note_functions_written();
+    write::ok(ex.core.out(id));
 }
 
 fn function_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -345,19 +368,23 @@ fn function_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             with_code = true;
         } else if pattern.is_none() && word.eq_ignore_ascii_case(b"libraryname") {
             let Some(name) = words.next() else {
-                return ex.reply_error(id, "ERR library name argument was not given");
+                return ex
+                    .core
+                    .reply_error(id, "ERR library name argument was not given");
             };
             pattern = Some(*name);
         } else {
             let word = String::from_utf8_lossy(word);
-            return ex.reply_error(id, &format!("ERR Unknown argument {word}"));
+            return ex
+                .core
+                .reply_error(id, &format!("ERR Unknown argument {word}"));
         }
     }
-    if !ex.may_show_functions(id) {
+    if !ex.core.may_show_functions(id) {
         return;
     }
     ex.follow_functions();
-    let c = &mut ex.conns[id];
+    let c = &mut ex.core.conns[id];
     let (out, proto) = (&mut c.out.buf, c.proto);
     let fits = |name: &[u8]| {
         pattern.is_none_or(|pattern| holdfast_engine::glob::matches_nocase(pattern, name))
@@ -395,20 +422,20 @@ fn function_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         if with_code {
             let is_it = |code: &&[u8]| Library.name_of(code).as_deref() == Some(name);
             write::bulk(out, b"library_code");
-            let code = ex.engine.catalog.of(Library).iter().find(is_it);
+            let code = ex.core.engine.catalog.of(Library).iter().find(is_it);
             write::bulk(out, code.unwrap_or_default());
         }
     }
 }
 
 fn function_stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    if !ex.scripts.is_paused() && !ex.may_show_functions(id) {
+    if !ex.scripts.is_paused() && !ex.core.may_show_functions(id) {
         return;
     }
     let paused = ex.scripts.paused.as_ref();
     if let Some(paused) = paused.filter(|paused| paused.run.program.kind() == Kind::Script) {
         let text = paused.run.program.kind().busy();
-        return ex.reply_error(id, text);
+        return ex.core.reply_error(id, text);
     }
     let counts = match paused {
         // Its interpreter is in use.
@@ -418,14 +445,18 @@ fn function_stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
             ex.scripts.loaded.counts()
         }
     };
-    let c = &mut ex.conns[id];
+    let c = &mut ex.core.conns[id];
     let (out, proto) = (&mut c.out.buf, c.proto);
     write::map(out, proto, 2);
     write::bulk(out, b"running_script");
     match &ex.scripts.paused {
         None => write::null(out, proto),
         Some(paused) => {
-            let took_ns = ex.observer.now_ns().saturating_sub(paused.run.begun_ns);
+            let took_ns = ex
+                .core
+                .observer
+                .now_ns()
+                .saturating_sub(paused.run.begun_ns);
             write::map(out, proto, 3);
             write::bulk(out, b"name");
             write::bulk(out, paused.run.program.name().as_bytes());

@@ -1,6 +1,8 @@
 //! `CLUSTER SLOT-STATS`.
 
-use crate::executor::{ConnId, Executor, SlotTraffic};
+use crate::connection::ConnId;
+use crate::core::observer::SlotTraffic;
+use crate::executor::Executor;
 use holdfast_ids::SLOTS;
 use holdfast_resp::{Proto, parse_i64, write};
 
@@ -41,8 +43,10 @@ impl SlotStats {
 }
 
 pub(super) fn slot_stats(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    if !ex.settings.cluster_enabled {
-        return ex.reply_error(id, "ERR This instance has cluster support disabled");
+    if !ex.core.settings.cluster_enabled {
+        return ex
+            .core
+            .reply_error(id, "ERR This instance has cluster support disabled");
     }
     let is = |word: &[u8], name: &str| word.eq_ignore_ascii_case(name.as_bytes());
     let chosen = match argv {
@@ -52,22 +56,22 @@ pub(super) fn slot_stats(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     };
     match chosen {
         Ok(slots) => {
-            let c = &mut ex.conns[id];
+            let c = &mut ex.core.conns[id];
             write::array(&mut c.out.buf, slots.len());
             for slot in &slots {
                 slot.write(&mut c.out.buf, c.proto);
             }
         }
-        Err(text) => ex.reply_error(id, &text),
+        Err(text) => ex.core.reply_error(id, &text),
     }
 }
 
 /// Those of the slots that this node's shard has.
 fn stats_of(ex: &Executor, slots: impl Iterator<Item = u16>) -> Vec<SlotStats> {
-    let Some(routing) = &ex.routing else {
+    let Some(routing) = &ex.core.shard.routing else {
         return Vec::new();
     };
-    let traffic = ex.observer.slots();
+    let traffic = ex.core.observer.slots();
     let ours = |slot: &u16| {
         let owner = routing.owner(*slot);
         owner.is_some_and(|o| o.node == routing.me || routing.primary == Some(o.node))
@@ -76,7 +80,7 @@ fn stats_of(ex: &Executor, slots: impl Iterator<Item = u16>) -> Vec<SlotStats> {
         .filter(ours)
         .map(|slot| SlotStats {
             slot,
-            keys: ex.engine.slot_count(slot) as u64,
+            keys: ex.core.engine.slot_count(slot) as u64,
             traffic: traffic.map(|t| t[usize::from(slot)]),
         })
         .collect()
@@ -101,7 +105,7 @@ fn ordered(ex: &Executor, metric: &[u8], options: &[&[u8]]) -> Result<Vec<SlotSt
     let metrics = SlotStats {
         slot: 0,
         keys: 0,
-        traffic: ex.observer.slots().map(|_| SlotTraffic::default()),
+        traffic: ex.core.observer.slots().map(|_| SlotTraffic::default()),
     };
     let metric = metrics
         .figures()

@@ -2,20 +2,21 @@
 
 use super::ServerCommand;
 use super::rows::*;
-use crate::executor::{ConnId, Executor, Multi};
+use crate::connection::{ConnId, Multi};
+use crate::executor::Executor;
 use holdfast_resp::write;
 
 fn multi(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    if ex.conns[id].multi.is_some() {
-        return ex.reply_error(id, "ERR MULTI calls can not be nested");
+    if ex.core.conns[id].multi.is_some() {
+        return ex.core.reply_error(id, "ERR MULTI calls can not be nested");
     }
-    let c = &mut ex.conns[id];
+    let c = &mut ex.core.conns[id];
     let multi = Multi {
         db: c.db,
         ..Multi::default()
     };
     (c.multi, c.had_multi) = (Some(Box::new(multi)), true);
-    write::ok(ex.out(id));
+    write::ok(ex.core.out(id));
 }
 
 fn exec(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
@@ -23,30 +24,32 @@ fn exec(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 }
 
 fn discard(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    if ex.conns[id].multi.is_none() {
-        return ex.reply_error(id, "ERR DISCARD without MULTI");
+    if ex.core.conns[id].multi.is_none() {
+        return ex.core.reply_error(id, "ERR DISCARD without MULTI");
     }
     ex.discard(id);
-    write::ok(ex.out(id));
+    write::ok(ex.core.out(id));
 }
 
 fn watch(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    if ex.conns[id].multi.is_some() {
-        return ex.reply_error(id, "ERR WATCH inside MULTI is not allowed");
+    if ex.core.conns[id].multi.is_some() {
+        return ex
+            .core
+            .reply_error(id, "ERR WATCH inside MULTI is not allowed");
     }
-    ex.conns[id].had_multi = true;
+    ex.core.conns[id].had_multi = true;
     // What is broken already cannot become whole.
-    if !ex.conns[id].watch_broken {
+    if !ex.core.conns[id].watch_broken {
         for key in &argv[1..] {
             ex.watch(id, key);
         }
     }
-    write::ok(ex.out(id));
+    write::ok(ex.core.out(id));
 }
 
 fn unwatch(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     ex.unwatch(id);
-    write::ok(ex.out(id));
+    write::ok(ex.core.out(id));
 }
 
 /// The rows of this file.

@@ -133,11 +133,11 @@ pub enum SnapshotStep {
 impl Executor {
     /// The journal, if this node is under `durability quorum`.
     pub fn quorum(&self) -> Option<&QuorumJournal> {
-        self.journal.quorum()
+        self.core.shard.journal.quorum()
     }
 
     pub(crate) fn quorum_mut(&mut self) -> Option<&mut QuorumJournal> {
-        self.journal.quorum_mut()
+        self.core.shard.journal.quorum_mut()
     }
 
     fn replica(&mut self) -> Option<&mut Replica> {
@@ -169,7 +169,7 @@ impl Executor {
         self.migrate_on_office();
         // Nor will it hear what others change.
         self.invalidate_replaced();
-        if let Some(text) = self.journal.refusal(false) {
+        if let Some(text) = self.core.shard.journal.refusal(false) {
             self.unblock_all(format!("-{text}\r\n").as_bytes());
         }
     }
@@ -196,7 +196,7 @@ impl Executor {
     /// Another office is news: a script that was begun in the old one is not to go on.
     pub fn end_script_of_other_office(&mut self, office: Office) {
         let is_other = self.replica().is_some_and(|r| *r.office() != office);
-        if is_other && self.leads() {
+        if is_other && self.core.leads() {
             self.kill_paused_script();
         }
     }
@@ -205,7 +205,7 @@ impl Executor {
     /// applied, and the node does not serve. So the script ends. It has written nothing. Returns
     /// whether the node serves in `office`: it may not have heard of that yet.
     pub fn end_script_of_replica(&mut self, office: Office) -> bool {
-        let serves = self.leads();
+        let serves = self.core.leads();
         if !serves {
             self.kill_paused_script();
         }
@@ -215,7 +215,7 @@ impl Executor {
     /// Applies committed entries in order.
     pub fn apply_committed(&mut self, mut entries: VecDeque<Committed>) -> AppliedBatch {
         let mut batch = AppliedBatch::default();
-        let now_ms = self.now.unix_ms();
+        let now_ms = self.core.now.unix_ms();
         let (mut durable, mut parts) = (None, Vec::new());
         while let Some(entry) = entries.front() {
             if self
@@ -228,14 +228,14 @@ impl Executor {
                 self.take_office(Office::Follower { leader, term });
             }
             let waits = self.waits_for_keys();
-            let Some(journal) = self.journal.quorum_mut() else {
+            let Some(journal) = self.core.shard.journal.quorum_mut() else {
                 break;
             };
             let mut state = ApplyState::default();
-            state.fx.set_wanted_events(self.fx.wanted_events());
+            state.fx.set_wanted_events(self.core.fx.wanted_events());
             state.fx.set_track_ready(waits);
             let replica = journal.replica_mut();
-            match apply::apply(&mut self.engine, replica, entry, now_ms, &mut state) {
+            match apply::apply(&mut self.core.engine, replica, entry, now_ms, &mut state) {
                 Ok(Effect::Nothing) => {}
                 Ok(Effect::Mine(upto)) => durable = Some(upto),
                 Ok(Effect::MyPart(unit, len)) => parts.push((unit, len)),
@@ -266,7 +266,7 @@ impl Executor {
             self.deliver_applied(&state.fx.take_events());
             self.tell_changes(None);
             for (db, key) in state.fx.take_ready().iter() {
-                self.fx.signal_ready(db, key);
+                self.core.fx.signal_ready(db, key);
             }
         }
         if batch.records.iter().any(|record| record.outcome.is_ok()) {
@@ -312,7 +312,7 @@ impl Executor {
         if is_new {
             self.restart_large_writes();
             self.restart_long_keys();
-            self.abandon_round();
+            self.core.abandon_round();
         }
         self.show_office();
         if is_new {
@@ -322,7 +322,7 @@ impl Executor {
     }
 
     fn show_office(&mut self) {
-        self.journal.tend();
+        self.core.shard.journal.tend();
         let Some(replica) = self.replica() else {
             return;
         };
@@ -332,7 +332,7 @@ impl Executor {
             (None, Office::Follower { term, .. }) => (ShardRole::Replica, *term),
         };
         let leader = self.quorum().and_then(|journal| journal.leader());
-        self.note_leader(role == ShardRole::Primary, leader);
+        self.core.note_leader(role == ShardRole::Primary, leader);
         self.on_role(role, term);
         self.migrate_on_office();
     }
@@ -353,8 +353,8 @@ impl Executor {
         self.fail_held_writes();
         self.restart_large_writes();
         // Positions are counted anew.
-        self.restart_positions();
-        self.gate = Gate::default();
+        self.core.restart_positions();
+        self.core.shard.gate = Gate::default();
         self.give_up_snapshots();
         self.snapshot = None;
         self.replace_engine_as_configured(engine);
@@ -367,17 +367,17 @@ impl Executor {
     /// Has this node hash keys as all nodes do that know this secret. So a `SCAN` can go on at the
     /// next primary. Nothing changes if there are keys already, or if `hash-seed` is set.
     pub fn hash_with(&mut self, secret: &[u8]) {
-        if !self.config.get("hash-seed").is_empty() || self.engine.entry_bytes() > 0 {
+        if !self.core.config.get("hash-seed").is_empty() || self.core.engine.entry_bytes() > 0 {
             return;
         }
-        let [a, b, factors @ ..] = crate::config::hash_numbers(secret);
+        let [a, b, factors @ ..] = holdfast_config::hash_numbers(secret);
         holdfast_engine::hash_with_secret(factors);
         let config = EngineConfig {
             hash_seed: [a, b],
             shares_cursors: true,
-            ..self.engine_config()
+            ..self.core.engine_config()
         };
-        let codec = crate::persist::dump_codec(&self.config, config.limits);
+        let codec = crate::core::engine::dump_codec(&self.core.config, config.limits);
         self.replace_engine(Engine::new(config, Box::new(codec)));
     }
 
@@ -391,17 +391,30 @@ impl Executor {
     /// What the log owns, but for slots to which another shard has a newer claim: those are served no longer, although the
     /// log has yet to give them up.
     pub(crate) fn own_slots(&mut self) {
-        let replica = self.journal.quorum().map(|journal| journal.replica());
-        let claims = self.routing.as_deref().map(|routing| &routing.claims);
-        self.served.follow(replica.map(Replica::slots), claims);
+        let replica = self
+            .core
+            .shard
+            .journal
+            .quorum()
+            .map(|journal| journal.replica());
+        let claims = self
+            .core
+            .shard
+            .routing
+            .as_deref()
+            .map(|routing| &routing.claims);
+        self.core
+            .shard
+            .served
+            .follow(replica.map(Replica::slots), claims);
     }
 
     /// [`Executor::replace_engine`] with one that was made as configured at the process's start.
     fn replace_engine_as_configured(&mut self, engine: Engine) -> Engine {
-        let settings = self.engine.config().clone();
+        let settings = self.core.engine.config().clone();
         let old = self.replace_engine(engine);
-        *self.engine.config_mut() = settings;
-        self.renew_codec();
+        *self.core.engine.config_mut() = settings;
+        self.core.renew_codec();
         old
     }
 
@@ -415,7 +428,7 @@ impl Executor {
         self.snapshot = None;
         self.fail_held_writes();
         let old = self.replace_engine_as_configured(empty);
-        self.engine.catalog = old.catalog.clone();
+        self.core.engine.catalog = old.catalog.clone();
         old
     }
 
@@ -423,7 +436,7 @@ impl Executor {
     /// elsewhere: that takes long when it is large.
     pub fn install_state(&mut self, engine: Engine, mut replica: Replica) -> Option<Engine> {
         let office = *self.quorum()?.replica().office();
-        if self.leads() {
+        if self.core.leads() {
             // A later leader's snapshot may come before the news of its office. Clients go on
             // below, and must not write in the old one: no log would take that.
             self.take_office(Office::Follower {
@@ -439,7 +452,7 @@ impl Executor {
         replica.replace(journal.replica());
         self.fail_held_writes();
         self.restart_large_writes();
-        self.gate.clear();
+        self.core.shard.gate.clear();
         self.snapshot = None;
         let mut journal = QuorumJournal::new(replica, group).loading(loading);
         let rebuild = journal.on_office(office);
@@ -514,7 +527,7 @@ impl Executor {
     /// Not if this node has a primary by now. That one's stream says which keys go. It may go on
     /// behind the data that are here, and would not bring any of them again.
     pub fn lose_slots(&mut self, slots: SlotSet) {
-        if self.leadership.role() == ShardRole::Replica
+        if self.core.shard.leadership.role() == ShardRole::Replica
             || self.loses_later(&slots)
             || planted("lost_keys_kept")
         {
@@ -523,7 +536,7 @@ impl Executor {
         if self.following.loses_when_taken_over(&slots) {
             return;
         }
-        let routing = self.routing.clone();
+        let routing = self.core.shard.routing.clone();
         let is_ours = |slot: u16| {
             let routing = routing.as_deref();
             routing.is_some_and(|it| it.owner(slot).is_some_and(|owner| owner.node == it.me))
@@ -535,7 +548,7 @@ impl Executor {
             .collect();
         let dirty: Vec<u16> = slots
             .iter()
-            .filter(|slot| self.keys_in_slot(*slot) > 0)
+            .filter(|slot| self.core.keys_in_slot(*slot) > 0)
             .collect();
         if slots.is_empty() {
             return;
@@ -543,7 +556,7 @@ impl Executor {
         self.delete_slots(&slots, &dirty);
         // Clients may also have kept that a key is not there. These are nobody's changes: clients
         // with NOLOOP are told, too.
-        self.engine.note_lost_slots(&slots);
+        self.core.engine.note_lost_slots(&slots);
         self.tell_changes(None);
     }
 
@@ -552,12 +565,12 @@ impl Executor {
         if dirty.is_empty() {
             return;
         }
-        let me = self.routing.as_ref().map(|routing| routing.me);
+        let me = self.core.shard.routing.as_ref().map(|routing| routing.me);
         let is_all = self.has_no_other_keys(dirty);
         for slot in dirty {
             let me = me.map_or_else(String::new, |me| me.to_string());
             tracing::info!("Deleting keys in dirty slot {slot} on node {me}");
-            if self.fx.enabled() && !is_all {
+            if self.core.fx.enabled() && !is_all {
                 // Followers and the append-only file learn of each deletion.
                 self.delete_slot(*slot);
             }
@@ -565,20 +578,20 @@ impl Executor {
         if is_all {
             // The same in one word. Another shard may have taken this primary's place, and clients
             // would wait for as long as millions of deletions take.
-            self.execute_quietly(0, &[b"FLUSHALL"]);
+            self.core.execute_quietly(0, &[b"FLUSHALL"]);
         }
         // The others go without a command. The RDB file has them still.
-        let left: u64 = dirty.iter().map(|slot| self.keys_in_slot(*slot)).sum();
-        self.fx.add_dirty(left);
-        self.engine.flush_slots(slots);
+        let left: u64 = dirty.iter().map(|slot| self.core.keys_in_slot(*slot)).sum();
+        self.core.fx.add_dirty(left);
+        self.core.engine.flush_slots(slots);
     }
 
     /// Whether all keys of this node are in these slots.
     fn has_no_other_keys(&self, slots: &[u16]) -> bool {
-        let in_slots: u64 = slots.iter().map(|slot| self.keys_in_slot(*slot)).sum();
+        let in_slots: u64 = slots.iter().map(|slot| self.core.keys_in_slot(*slot)).sum();
         // Also those in databases that only a primary of this node had.
-        let databases = (0..=u16::MAX).take(self.engine.databases_len());
-        let all = databases.map(|db| self.engine.dbsize(db) as u64);
+        let databases = (0..=u16::MAX).take(self.core.engine.databases_len());
+        let all = databases.map(|db| self.core.engine.dbsize(db) as u64);
         // Those that a migration brings are not counted.
         !self.migrates()
             && self.migrate.plain.iter().next().is_none()
@@ -588,7 +601,7 @@ impl Executor {
     /// Begins a snapshot of everything, as of now. `None` if nothing was ever applied, or one is under way.
     pub fn begin_shard_snapshot(&mut self) -> Option<()> {
         self.flush_turn();
-        if self.snapshot.is_some() || !self.journal.is_trusted() {
+        if self.snapshot.is_some() || !self.core.shard.journal.is_trusted() {
             return None;
         }
         let journal = self.quorum()?;
@@ -607,24 +620,27 @@ impl Executor {
         }
         let mut sink = RdbSink::new(RdbVersion::V80);
         // Whoever starts with it may have to evict keys at once.
-        sink.access = Some((self.engine.config().eviction, self.now.unix_ms()));
+        sink.access = Some((self.core.engine.config().eviction, self.core.now.unix_ms()));
         sink.writer
             .aux("valkey-ver", crate::COMPATIBLE_VALKEY_VERSION.as_bytes());
         sink.writer
             .aux("repl-offset", position.to_string().as_bytes());
         // First, so that a version that does not know it reads no further.
         sink.writer.aux(AUX_LEVEL, level.to_string().as_bytes());
-        for (kind, text) in self.engine.catalog.iter() {
+        for (kind, text) in self.core.engine.catalog.iter() {
             sink.writer.definition(kind, text);
         }
         self.write_sizes(&mut sink.writer);
-        let log_bytes = self.config.size("raft-log-max-bytes") as u64;
+        let log_bytes = self.core.config.size("raft-log-max-bytes") as u64;
         let log_bytes = log_bytes.saturating_mul(SNAPSHOT_WAIT_LOGS);
         let more = log_bytes.max(data_bytes / SNAPSHOT_WAIT_PART);
-        let id = self.engine.snapshot_begin(SlotFilter::All, Box::new(sink));
+        let id = self
+            .core
+            .engine
+            .snapshot_begin(SlotFilter::All, Box::new(sink));
         self.snapshot = Some(ShardSnapshot {
             id,
-            begun_ms: self.now.mono_ms(),
+            begun_ms: self.core.now.mono_ms(),
             mark,
             position,
             settled: None,
@@ -647,7 +663,7 @@ impl Executor {
         if snapshot.settled.is_some() {
             return;
         }
-        let Some(journal) = self.journal.quorum() else {
+        let Some(journal) = self.core.shard.journal.quorum() else {
             return;
         };
         let replica = journal.replica();
@@ -670,11 +686,11 @@ impl Executor {
     /// given a huge value at once. Or the disk hangs: the log does without it for some time, and
     /// then another node leads. The snapshot is not given up for that: the log is cut behind it.
     pub(crate) fn is_shard_snapshot_behind(&mut self) -> bool {
-        let (is_copy, now_ms) = (self.is_copy(), self.now.mono_ms());
+        let (is_copy, now_ms) = (self.is_copy(), self.core.now.mono_ms());
         let Some(snapshot) = &mut self.snapshot else {
             return false;
         };
-        let Some(sink) = self.engine.snapshot_sink(snapshot.id) else {
+        let Some(sink) = self.core.engine.snapshot_sink(snapshot.id) else {
             return false;
         };
         let (pending, aside) = (sink.pending_bytes(), sink.aside_bytes());
@@ -693,7 +709,7 @@ impl Executor {
 
     /// Whether the running snapshot can wait for others no longer.
     fn is_shard_snapshot_late(&self) -> bool {
-        let (now_ms, position) = (self.now.mono_ms(), self.journal.position());
+        let (now_ms, position) = (self.core.now.mono_ms(), self.core.shard.journal.position());
         let is_late = |snapshot: &ShardSnapshot| {
             let taken_ms = now_ms.saturating_sub(snapshot.begun_ms);
             taken_ms > SNAPSHOT_WAIT_MS && position > snapshot.waits_upto && !snapshot.finished
@@ -706,10 +722,10 @@ impl Executor {
         let Some(id) = self.snapshot.as_ref().map(|snapshot| snapshot.id) else {
             return SnapshotStep::Aborted;
         };
-        let left = shard_writer(&mut self.engine, id).map_or(0, |writer| writer.ready_bytes());
+        let left = shard_writer(&mut self.core.engine, id).map_or(0, |writer| writer.ready_bytes());
         // If its own disk is the slow one, no other snapshot is given up for that.
         let may_step = left <= SNAPSHOT_STEP_BYTES;
-        if may_step && is_full(&self.engine) && self.is_shard_snapshot_late() {
+        if may_step && is_full(&self.core.engine) && self.is_shard_snapshot_late() {
             self.give_up_slower_snapshots(LOG_TOO_LONG);
         }
         let Some(snapshot) = &mut self.snapshot else {
@@ -718,16 +734,16 @@ impl Executor {
         snapshot.pressure.on_taken();
         // A step gives keys to all snapshots that have not got them: also to those for targets of
         // migrations, which take them more slowly than a disk.
-        let steps = may_step && !snapshot.finished && !is_full(&self.engine);
+        let steps = may_step && !snapshot.finished && !is_full(&self.core.engine);
         if steps {
-            match self.engine.snapshot_step(id, SNAPSHOT_STEP_KEYS) {
+            match self.core.engine.snapshot_step(id, SNAPSHOT_STEP_KEYS) {
                 SnapshotProgress::More => {}
                 SnapshotProgress::Done => snapshot.finished = true,
                 SnapshotProgress::Unknown => return SnapshotStep::Aborted,
             }
         }
         // What clients overwrite meanwhile may be much. It is taken little by little.
-        let writer = shard_writer(&mut self.engine, id).filter(|it| it.ready_bytes() > 0);
+        let writer = shard_writer(&mut self.core.engine, id).filter(|it| it.ready_bytes() > 0);
         if let Some(writer) = writer {
             return SnapshotStep::Bytes(writer.take_part());
         }
@@ -744,6 +760,7 @@ impl Executor {
         let emptied = ranges_to_text(&snapshot.emptied.to_ranges());
         self.snapshot = None;
         let sink = self
+            .core
             .engine
             .snapshot_finish(id)
             .map(|sink| sink.into_any().downcast::<RdbSink>());
@@ -772,7 +789,7 @@ impl Executor {
     /// Gives up the running snapshot.
     pub fn abort_shard_snapshot(&mut self) {
         if let Some(snapshot) = self.snapshot.take() {
-            self.engine.snapshot_abort(snapshot.id);
+            self.core.engine.snapshot_abort(snapshot.id);
         }
     }
 

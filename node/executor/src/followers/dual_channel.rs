@@ -11,7 +11,8 @@
 //! 4. Its first acknowledgement says that the file is loaded.
 
 use super::{Follower, Followers, Stage};
-use crate::executor::{Close, ConnId, Executor};
+use crate::connection::{Close, ConnId};
+use crate::executor::Executor;
 use holdfast_resp::write;
 
 /// How long the stream is kept for a replica that has the whole file and does not ask for the rest.
@@ -46,7 +47,7 @@ impl Executor {
     /// The file of this file channel begins at this offset.
     pub(super) fn begin_file_channel(&mut self, id: ConnId, at: u64) {
         let db = self.streamed_db().unwrap_or(0);
-        let Some(c) = self.conns.get_mut(id) else {
+        let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
         let (client, name) = (c.id, c.info.peer_name());
@@ -87,12 +88,12 @@ impl Executor {
             has_file
         });
         if has_file && self.followers.pauses {
-            self.host.pause_process();
+            self.core.host.pause_process();
         }
         for id in std::mem::take(&mut self.followers.unanswered) {
-            if let Some(c) = self.conns.get_mut(id) {
+            if let Some(c) = self.core.conns.get_mut(id) {
                 write::ok(&mut c.out.buf);
-                self.mark_dirty(id);
+                self.core.mark_dirty(id);
             }
         }
     }
@@ -123,9 +124,9 @@ impl Executor {
         if self.followers.expected.is_empty() {
             return;
         }
-        let now_ms = self.now.mono_ms();
-        let limit = self.settings.output_replica.hard_bytes as u64;
-        let end = self.journal.position().0;
+        let now_ms = self.core.now.mono_ms();
+        let limit = self.core.settings.output_replica.hard_bytes as u64;
+        let end = self.core.shard.journal.position().0;
         let mut doomed = Vec::new();
         for (client, expected) in &mut self.followers.expected {
             let gone_s = match expected.is_gone {
@@ -135,7 +136,7 @@ impl Executor {
             // A server that forks would write nothing while its child sends the file.
             let is_limited = limit > 0 && (expected.is_gone || !self.followers.pauses);
             if is_limited && end.saturating_sub(expected.from) > limit {
-                self.stats.output_limit_disconnections += 1;
+                self.core.stats.output_limit_disconnections += 1;
                 tracing::warn!(
                     "Client id={client} scheduled to be closed ASAP for overcoming of output buffer limits."
                 );
@@ -151,8 +152,8 @@ impl Executor {
         }
         for (client, conn) in doomed {
             self.followers.expected.remove(&client);
-            self.close_client(conn, Close::Now);
+            self.core.close_client(conn, Close::Now);
         }
-        self.followers.trim(self.settings.backlog_bytes);
+        self.followers.trim(self.core.settings.backlog_bytes);
     }
 }

@@ -2,7 +2,8 @@
 //! that were away. What they lack stays in the backlog, which is one for all.
 
 use super::{Followers, Stage};
-use crate::executor::{Close, ConnId, Executor};
+use crate::connection::{Close, ConnId};
+use crate::executor::Executor;
 
 /// A follower is given no more while so much waits to be written to it.
 const PENDING_BYTES_MAX: usize = 512 << 10;
@@ -29,7 +30,7 @@ impl Executor {
         let Some(backlog) = &self.followers.backlog else {
             return;
         };
-        let (start, end, now_ms) = (backlog.start(), backlog.end(), self.now.mono_ms());
+        let (start, end, now_ms) = (backlog.start(), backlog.end(), self.core.now.mono_ms());
         let mut has_given = false;
         for (id, follower) in &mut self.followers.all {
             let from = match (follower.stage, follower.given) {
@@ -37,7 +38,7 @@ impl Executor {
                 _ => continue,
             };
             // What one that is about to be closed was given may be another stream.
-            let c = self.conns.get_mut(*id);
+            let c = self.core.conns.get_mut(*id);
             let Some(c) = c.filter(|c| c.close == Close::Open) else {
                 continue;
             };
@@ -62,11 +63,11 @@ impl Executor {
             }
             backlog.copy(from, upto, &mut c.out.buf);
             has_given = true;
-            self.stats.streamed_out += upto - from;
-            self.dirty.add(c);
+            self.core.stats.streamed_out += upto - from;
+            self.core.dirty.add(c);
         }
         if has_given {
-            self.followers.trim(self.settings.backlog_bytes);
+            self.followers.trim(self.core.settings.backlog_bytes);
         }
     }
 }

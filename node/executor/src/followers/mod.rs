@@ -11,14 +11,17 @@
 mod backlog;
 mod dual_channel;
 mod feed;
+pub(crate) mod shown;
 mod transfer;
 
 pub(crate) use transfer::Transfer;
 
-use crate::commands::client_for_log;
-use crate::executor::{Close, ConnId, Ending, Executor, ReplyMode};
+use crate::connection::{Close, ConnId, ReplyMode};
+use crate::core::Ending;
+use crate::executor::Executor;
 use crate::following::StreamStart;
 use crate::journal::JournalPos;
+use crate::sessions::describe::client_for_log;
 use crate::sinks::{Around, Piece, Sink};
 use backlog::Backlog;
 use dual_channel::Expected;
@@ -381,7 +384,7 @@ impl Executor {
     /// `SYNC` and `PSYNC`: `asked` is the stream's name and the offset of the next byte, counted from 1.
     pub(crate) fn follow(&mut self, id: ConnId, asked: Option<(&[u8], i64)>) {
         self.flush_effects();
-        let now_s = self.now.unix_us / 1_000_000;
+        let now_s = self.core.now.unix_us / 1_000_000;
         if let Some((name, offset)) = asked {
             if self.goes_on(id, name, offset) {
                 return;
@@ -392,7 +395,7 @@ impl Executor {
                     "Dual channel replication: The replica is capable of dual channel synchronization, and partial \
                      sync isn't possible. Full sync will continue with dedicated RDB channel."
                 );
-                return write::simple(self.out(id), "DUALCHANNELSYNC");
+                return write::simple(self.core.out(id), "DUALCHANNELSYNC");
             }
         }
         self.followers.full += 1;
@@ -404,10 +407,10 @@ impl Executor {
             tracing::info!("Current BGSAVE has socket target. Waiting for next BGSAVE for SYNC");
         }
         // A backup of a durable shard needs no stream.
-        if !self.settings.quorum || !self.followers.handshake(id).rdb_only {
+        if !self.core.settings.quorum || !self.followers.handshake(id).rdb_only {
             self.begin_stream();
         }
-        if let Some(c) = self.conns.get_mut(id) {
+        if let Some(c) = self.core.conns.get_mut(id) {
             c.reply = ReplyMode::Off;
             c.follows = true;
         }
@@ -436,7 +439,7 @@ impl Executor {
             return false;
         }
         if from < backlog.start() || from > backlog.end() {
-            let peer = self.conns.get(id).map(|c| c.info.peer_name());
+            let peer = self.core.conns.get(id).map(|c| c.info.peer_name());
             tracing::info!(
                 "Unable to partial resync with replica {} for lack of backlog (Replica request was {}:{offset}, \
                  and I can only reply with the range [{first}, {last}]).",
@@ -446,7 +449,7 @@ impl Executor {
             return false;
         }
         let file_client = self.followers.expected_by(id);
-        let Some(c) = self.conns.get_mut(id) else {
+        let Some(c) = self.core.conns.get_mut(id) else {
             return true;
         };
         let line = match self.followers.all.get(&id) {
@@ -460,7 +463,7 @@ impl Executor {
              {offset}."
         );
         self.followers.partial += 1;
-        let now_s = self.now.unix_us / 1_000_000;
+        let now_s = self.core.now.unix_us / 1_000_000;
         let follower = self.followers.begin(id);
         follower.acked_at_s = now_s;
         (follower.stage, follower.given) = match file_client {
@@ -478,12 +481,12 @@ impl Executor {
 
     /// What the connection's commands say from now on is not sent; what is in its buffer is.
     fn suppress_replies(&mut self, id: ConnId) {
-        self.current.note_push();
-        if let Some(c) = self.conns.get_mut(id) {
+        self.core.current.note_push();
+        if let Some(c) = self.core.conns.get_mut(id) {
             c.reply = ReplyMode::Off;
             c.follows = true;
         }
-        self.mark_dirty(id);
+        self.core.mark_dirty(id);
     }
 
     /// Has effects encoded and kept from now on.
@@ -491,20 +494,20 @@ impl Executor {
         if self.followers.backlog.is_some() {
             return;
         }
-        let is_plain = self.journal.plain().is_some();
-        if !is_plain && self.journal.serving().is_none() {
+        let is_plain = self.core.shard.journal.plain().is_some();
+        if !is_plain && self.core.shard.journal.serving().is_none() {
             return;
         }
         // The stream begins behind them.
         self.followers.uncommitted.clear();
-        self.followers.backlog = Some(Backlog::new(self.journal.position().0));
+        self.followers.backlog = Some(Backlog::new(self.core.shard.journal.position().0));
         self.followers.is_new = true;
         self.encode_effects();
-        self.fx.reset_stream();
+        self.core.fx.reset_stream();
         // A new stream needs a new name: whoever knew the old one knows nothing of this.
-        self.followers.id = self.random_id();
+        self.followers.id = self.core.random_id();
         self.followers.before = None;
-        self.followers.pinged_at_ms = self.now.mono_ms();
+        self.followers.pinged_at_ms = self.core.now.mono_ms();
         tracing::info!(
             "Replication backlog created, my new replication ID is '{}'",
             self.followers.id
@@ -522,18 +525,18 @@ impl Executor {
     /// sent what it was sent itself. Only its append-only file gets what clients write there.
     pub(crate) fn encode_effects(&mut self) {
         let is_logged = self.log.wants_effects();
-        let wanted = match self.follows() {
-            true => is_logged && !self.settings.replica_read_only,
+        let wanted = match self.core.follows() {
+            true => is_logged && !self.core.settings.replica_read_only,
             false => is_logged || self.followers.is_active() || self.migrates(),
         };
-        if let Some(journal) = self.journal.plain() {
+        if let Some(journal) = self.core.shard.journal.plain() {
             journal.set_wants_effects(wanted);
-            self.fx.set_enabled(wanted);
+            self.core.fx.set_enabled(wanted);
         }
     }
 
     fn set_position(&mut self, offset: u64) {
-        if let Some(journal) = self.journal.plain() {
+        if let Some(journal) = self.core.shard.journal.plain() {
             journal.set_position(JournalPos(offset));
         }
     }
@@ -545,12 +548,12 @@ impl Executor {
         self.followers.is_new = false;
         self.followers.id = start.id;
         self.followers.before = None;
-        self.followers.none_since_ms = self.now.mono_ms();
+        self.followers.none_since_ms = self.core.now.mono_ms();
     }
 
     /// The stream goes on under another name. Followers come back at once, and learn it.
     pub(crate) fn rename_stream(&mut self, id: String) {
-        let offset = self.journal.position().0;
+        let offset = self.core.shard.journal.position().0;
         let id = std::mem::replace(&mut self.followers.id, id);
         let goes_on = self.followers.is_active();
         self.followers.before = goes_on.then_some(StreamStart { id, offset });
@@ -560,15 +563,15 @@ impl Executor {
 
     /// What this node executes from now on is a history of its own. Whoever has what was before can go on with it.
     pub(crate) fn begin_history(&mut self) {
-        let id = self.random_id();
+        let id = self.core.random_id();
         if self.followers.is_active() {
-            let (offset, old) = (self.journal.position().0 + 1, &self.followers.id);
+            let (offset, old) = (self.core.shard.journal.position().0 + 1, &self.followers.id);
             tracing::info!(
                 "Setting secondary replication ID to {old}, valid up to offset: {offset}. New replication ID is {id}"
             );
         }
         self.rename_stream(id);
-        self.followers.none_since_ms = self.now.mono_ms();
+        self.followers.none_since_ms = self.core.now.mono_ms();
     }
 
     /// Closes the connections of all followers.
@@ -577,7 +580,7 @@ impl Executor {
         self.followers.expected.clear();
         let all: Vec<ConnId> = self.followers.iter().map(|(id, _)| id).collect();
         for id in all {
-            self.close_client(id, Close::Now);
+            self.core.close_client(id, Close::Now);
         }
     }
 
@@ -588,11 +591,11 @@ impl Executor {
         };
         self.select_streamed_db(db);
         self.followers.selected_before = Some(db);
-        let id = match self.follows() {
+        let id = match self.core.follows() {
             true => start.id.clone(),
-            false => self.random_id(),
+            false => self.core.random_id(),
         };
-        let before = (!self.follows()).then(|| start.clone());
+        let before = (!self.core.follows()).then(|| start.clone());
         self.adopt_stream(StreamStart { id, ..start });
         self.followers.before = before;
         self.encode_effects();
@@ -605,7 +608,7 @@ impl Executor {
 
     /// [`Executor::feed_on`] where the append-only file is to have something else in its place.
     pub(crate) fn feed_on_as(&mut self, bytes: &[u8], logged: &[u8]) {
-        if !bytes.is_empty() && !self.settings.quorum {
+        if !bytes.is_empty() && !self.core.settings.quorum {
             self.pour(Piece {
                 file: logged,
                 ..Piece::new(bytes)
@@ -616,7 +619,7 @@ impl Executor {
     /// This node leads its durable shard no more. Whoever has followed it begins anew with the next
     /// leader. Backups go on.
     pub(crate) fn end_committed_stream(&mut self) {
-        if !self.settings.quorum {
+        if !self.core.settings.quorum {
             return;
         }
         self.followers.uncommitted.clear();
@@ -624,15 +627,15 @@ impl Executor {
         let all = self.followers.iter().filter(|(_, f)| !f.rdb_only);
         for id in all.map(|(id, _)| id).collect::<Vec<ConnId>>() {
             if !self.followers.limit_to_file(id) {
-                self.close_client(id, Close::Now);
+                self.core.close_client(id, Close::Now);
             }
         }
     }
 
     /// Puts something of ours into the stream, unless that is a primary's.
     pub(crate) fn append_to_stream(&mut self, argv: &[&[u8]]) {
-        if !self.follows() {
-            self.fx.propagate_bare(argv);
+        if !self.core.follows() {
+            self.core.fx.propagate_bare(argv);
         }
         self.flush_effects();
     }
@@ -643,8 +646,8 @@ impl Executor {
     /// its place, and nothing comes behind that.
     pub(crate) fn is_stream_still(&self) -> bool {
         self.following.is_taken_over()
-            || self.settings.quorum && self.served.is_paused()
-            || self.ending() != Ending::Running
+            || self.core.settings.quorum && self.core.shard.served.is_paused()
+            || self.core.ending() != Ending::Running
     }
 
     /// The part of a turn's end that is the followers'.
@@ -653,7 +656,7 @@ impl Executor {
             && std::mem::take(&mut self.followers.wants_acks)
             && self.followers.is_active()
             && self.followers.len() > 0
-            && !self.follows()
+            && !self.core.follows()
         {
             self.append_to_stream(&[b"REPLCONF", b"GETACK", b"*"]);
         }
@@ -680,13 +683,13 @@ impl Executor {
         // Whoever comes a moment later has to wait until this file is sent. When a primary is back,
         // all of its replicas come within a second or two. Where there is little data, that is no
         // reason to wait.
-        let most_s = self.config.size("repl-diskless-sync-delay") as u64;
-        let delay_s = match self.config.is_given("repl-diskless-sync-delay") {
+        let most_s = self.core.config.size("repl-diskless-sync-delay") as u64;
+        let delay_s = match self.core.config.is_given("repl-diskless-sync-delay") {
             true => most_s,
-            false => most_s.min(self.used_memory() / BYTES_A_SECOND),
+            false => most_s.min(self.core.used_memory() / BYTES_A_SECOND),
         };
-        let enough = self.config.size("repl-diskless-sync-max-replicas");
-        let now_s = self.now.unix_us / 1_000_000;
+        let enough = self.core.config.size("repl-diskless-sync-max-replicas");
+        let now_s = self.core.now.unix_us / 1_000_000;
         // If the clock was put back since, it would be long before it says that the time is over.
         let was_put_back = now_s < first_s;
         was_put_back || now_s - first_s >= delay_s || enough > 0 && waiting.count() >= enough
@@ -694,9 +697,9 @@ impl Executor {
 
     /// Sends the follower the stream from `from` on.
     fn put_online(&mut self, id: ConnId, from: u64) {
-        let now_s = self.now.unix_us / 1_000_000;
+        let now_s = self.core.now.unix_us / 1_000_000;
         if self.followers.all.get(&id).is_some_and(|f| f.rdb_only) {
-            return self.close_client(id, Close::AfterReplies);
+            return self.core.close_client(id, Close::AfterReplies);
         }
         let (Some(follower), Some(backlog)) =
             (self.followers.all.get_mut(&id), &self.followers.backlog)
@@ -705,14 +708,14 @@ impl Executor {
         };
         if from < backlog.start() || from > backlog.end() {
             // It had asked for the file alone, and has changed its mind.
-            return self.close_client(id, Close::Now);
+            return self.core.close_client(id, Close::Now);
         }
         follower.stage = Stage::Online;
         // Not now: the command under way may be its own, whose replies are not sent.
         follower.given = Some(from);
         follower.acked_at_s = now_s;
         tracing::info!("Synchronization with replica succeeded");
-        if self.journal.position().0 == 0 && !self.follows() {
+        if self.core.shard.journal.position().0 == 0 && !self.core.follows() {
             // An offset of zero says that nothing was ever written.
             self.append_to_stream(&[b"PING"]);
         }
@@ -720,7 +723,7 @@ impl Executor {
 
     /// `REPLCONF ACK`.
     pub(crate) fn on_follower_ack(&mut self, id: ConnId, offset: u64, synced: Option<u64>) {
-        let now_s = self.now.unix_us / 1_000_000;
+        let now_s = self.core.now.unix_us / 1_000_000;
         let Some(follower) = self.followers.get_mut(id) else {
             return;
         };
@@ -740,10 +743,10 @@ impl Executor {
     /// not: what was written since the file was begun may be nowhere else. Nobody waits for those
     /// of a durable shard, which begin anew with its next leader.
     pub(crate) fn followers_are_level(&self) -> bool {
-        let end = self.journal.position().0;
+        let end = self.core.shard.journal.position().0;
         let has_all = |f: &Follower| f.stage == Stage::Online && f.acked >= end;
         let mut replicas = self.followers.iter().filter(|(_, f)| f.is_replica());
-        self.settings.quorum
+        self.core.settings.quorum
             || self.followers.expected.is_empty() && replicas.all(|(_, f)| has_all(f))
     }
 
@@ -764,7 +767,7 @@ impl Executor {
             .filter(|f| f.stage == Stage::Online)
             .map(|f| f.acked)
             .collect();
-        if let Some(journal) = self.journal.plain() {
+        if let Some(journal) = self.core.shard.journal.plain() {
             journal.set_acks(acks);
         }
     }
@@ -772,21 +775,21 @@ impl Executor {
     /// A follower has sent a command that is answered. Its connection has no place for replies.
     #[cold]
     pub(crate) fn on_reply_to_follower(&mut self, id: ConnId, reply: &[u8]) {
-        let name = match self.conns.get(id).map(|c| c.last_command) {
+        let name = match self.core.conns.get(id).map(|c| c.last_command) {
             None | Some(u16::MAX) => "<unknown>".to_owned(),
-            Some(n) => self.table.entry(n).full_name.clone(),
+            Some(n) => self.core.table.entry(n).full_name.clone(),
         };
         if let Some(error) = reply.strip_prefix(b"-") {
-            self.stats.unexpected_errors += 1;
+            self.core.stats.unexpected_errors += 1;
             tracing::error!(
                 "== CRITICAL == This primary is sending an error to its replica: '{}' after processing the command \
                  '{name}'",
                 String::from_utf8_lossy(error).trim_end()
             );
         }
-        let client = client_for_log(self, id);
+        let client = client_for_log(&self.core, &self.access.users, id);
         tracing::warn!("Replica generated a reply to command '{name}', disconnecting it: {client}");
-        self.close_client(id, Close::Now);
+        self.core.close_client(id, Close::Now);
     }
 
     /// The connection is gone.
@@ -794,34 +797,34 @@ impl Executor {
         if let Some(gone) = self.followers.all.remove(&id) {
             if gone.stage != Stage::Handshake
                 && !gone.rdb_only
-                && let Some(c) = self.conns.get(id)
+                && let Some(c) = self.core.conns.get(id)
             {
                 tracing::info!("Connection with replica {} lost.", c.info.peer_name());
             }
             self.end_file_channel(id, &gone);
-            self.followers.trim(self.settings.backlog_bytes);
+            self.followers.trim(self.core.settings.backlog_bytes);
             self.tell_acks();
             if self.followers.len() == 0 {
-                self.followers.none_since_ms = self.now.mono_ms();
+                self.followers.none_since_ms = self.core.now.mono_ms();
             }
         }
     }
 
     /// Whether fewer followers are near than `min-replicas-to-write` asks for.
     pub(crate) fn lacks_followers(&self) -> bool {
-        self.good_followers() < self.settings.replicas_min
+        self.good_followers() < self.core.settings.replicas_min
     }
 
     /// How many followers are near enough to count for `min-replicas-to-write`. In a durable shard
     /// its data nodes count.
     pub(crate) fn good_followers(&self) -> usize {
-        if self.settings.quorum {
+        if self.core.settings.quorum {
             return self.followers.near_members;
         }
-        let now_s = self.now.unix_us / 1_000_000;
+        let now_s = self.core.now.unix_us / 1_000_000;
         let near = |f: &&Follower| {
             f.stage == Stage::Online
-                && now_s.saturating_sub(f.acked_at_s) <= self.settings.replica_lag_max_s
+                && now_s.saturating_sub(f.acked_at_s) <= self.core.settings.replica_lag_max_s
         };
         self.followers.all.values().filter(near).count()
     }
@@ -829,18 +832,18 @@ impl Executor {
     /// On the primary of a durable shard: counts its replicas that are near. To ask the log with
     /// each write would take too long.
     pub(crate) fn count_near_members(&mut self) {
-        if !self.settings.quorum || self.settings.replicas_min == 0 {
+        if !self.core.settings.quorum || self.core.settings.replicas_min == 0 {
             return;
         }
-        let limit = Duration::from_secs(self.settings.replica_lag_max_s);
-        let members = self.journal.replicas().into_iter();
+        let limit = Duration::from_secs(self.core.settings.replica_lag_max_s);
+        let members = self.core.shard.journal.replicas().into_iter();
         let near = members.filter(|member| member.acked.is_some() && member.silent <= limit);
         self.followers.near_members = near.count();
     }
 
     /// An empty line each second says to those that wait long for a file that this node is there.
     fn nudge_waiting(&mut self) {
-        let (now_ms, now_s) = (self.now.mono_ms(), self.now.unix_us / 1_000_000);
+        let (now_ms, now_s) = (self.core.now.mono_ms(), self.core.now.unix_us / 1_000_000);
         if now_ms.saturating_sub(self.followers.nudged_at_ms) < NUDGE_MS {
             return;
         }
@@ -848,10 +851,10 @@ impl Executor {
         for (id, follower) in &self.followers.all {
             if follower.stage == Stage::Waiting
                 && now_s.saturating_sub(follower.acked_at_s) > 1
-                && let Some(c) = self.conns.get_mut(*id)
+                && let Some(c) = self.core.conns.get_mut(*id)
             {
                 c.out.buf.push(b'\n');
-                self.dirty.add(c);
+                self.core.dirty.add(c);
             }
         }
     }
@@ -866,37 +869,37 @@ impl Executor {
         if let Some(backlog) = &mut self.followers.backlog {
             backlog.free_some();
         }
-        let now = self.now.mono_ms();
+        let now = self.core.now.mono_ms();
         if self.followers.len() == 0 {
-            let ttl_ms = self.config.size("repl-backlog-ttl") as u64 * 1000;
+            let ttl_ms = self.core.config.size("repl-backlog-ttl") as u64 * 1000;
             // Others of the same primary may go on with this node later.
             if ttl_ms > 0
                 && self.followers.expected.is_empty()
-                && !self.follows()
+                && !self.core.follows()
                 && now.saturating_sub(self.followers.none_since_ms) > ttl_ms
             {
                 tracing::info!("Replication backlog freed without connected replicas.");
                 self.end_stream();
                 // Nobody counts what is written from now on. Whoever compares offsets must not
                 // believe that nothing is.
-                self.followers.id = self.random_id();
+                self.followers.id = self.core.random_id();
             }
             return;
         }
-        let period_ms = self.config.size("repl-ping-replica-period") as u64 * 1000;
+        let period_ms = self.core.config.size("repl-ping-replica-period") as u64 * 1000;
         let is_due = now.saturating_sub(self.followers.pinged_at_ms) >= period_ms;
-        if is_due && !self.follows() && !self.is_stream_still() {
+        if is_due && !self.core.follows() && !self.is_stream_still() {
             self.followers.pinged_at_ms = now;
             self.append_to_stream(&[b"PING"]);
         }
-        let now_s = self.now.unix_us / 1_000_000;
-        let timeout_s = self.config.size("repl-timeout") as u64;
-        let limit = self.settings.output_replica.hard_bytes as u64;
-        let end = self.journal.position().0;
+        let now_s = self.core.now.unix_us / 1_000_000;
+        let timeout_s = self.core.config.size("repl-timeout") as u64;
+        let limit = self.core.settings.output_replica.hard_bytes as u64;
+        let end = self.core.shard.journal.position().0;
         let mut doomed = Vec::new();
         for (id, f) in &self.followers.all {
             let mut silent_s = now_s.saturating_sub(f.acked_at_s);
-            if let Some(c) = self.conns.get(*id) {
+            if let Some(c) = self.core.conns.get(*id) {
                 // While it loads its file it sends empty lines.
                 silent_s = silent_s.min(now.saturating_sub(c.last_seen_ms) / 1000);
             }
@@ -911,16 +914,16 @@ impl Executor {
         }
         for (id, behind) in doomed {
             // Only a durable shard limits what a snapshot holds for somebody who reads slowly.
-            if behind && self.settings.quorum && self.followers.limit_to_file(id) {
+            if behind && self.core.settings.quorum && self.followers.limit_to_file(id) {
                 continue;
             }
             if behind {
-                self.stats.output_limit_disconnections += 1;
-                self.warn_output_limit(id);
+                self.core.stats.output_limit_disconnections += 1;
+                self.core.warn_output_limit(id);
             } else {
                 tracing::warn!("Disconnecting timedout replica");
             }
-            self.close_client(id, Close::Now);
+            self.core.close_client(id, Close::Now);
         }
     }
 }

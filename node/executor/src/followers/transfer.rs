@@ -1,9 +1,10 @@
 //! The file that a follower is sent first: made of a snapshot, packed on another thread, for all that wait for one of its kind.
 
 use super::Stage;
-use crate::executor::{ConnId, Executor};
+use crate::connection::ConnId;
+use crate::core::files::{Framing, SaveRequest};
+use crate::executor::Executor;
 use crate::persist::save::{Keys, Saving};
-use crate::persist::{Framing, SaveRequest};
 use holdfast_rdb::RdbVersion;
 
 /// While a follower has more than this still to be written, it gets no more.
@@ -41,7 +42,7 @@ impl Executor {
     /// Begins a file for the first follower that waits, and all others that take the same one.
     pub(super) fn begin_transfer(&mut self) {
         self.flush_effects();
-        let is_durable = self.settings.quorum;
+        let is_durable = self.core.settings.quorum;
         let kind = |f: &super::Follower| {
             let version = match (f.takes_eof_mark, f.version) {
                 // Redis does not say its version, nor does Valkey 7.2: it is taken for Redis 7.0.
@@ -71,7 +72,7 @@ impl Executor {
             return;
         };
         let mut mark = [0; 40];
-        mark.copy_from_slice(&self.random_id().as_bytes()[..40]);
+        mark.copy_from_slice(&self.core.random_id().as_bytes()[..40]);
         let framing = match marked {
             true => Framing::Mark(mark),
             false => Framing::Length,
@@ -80,19 +81,19 @@ impl Executor {
         let request = SaveRequest {
             path: temporary.clone(),
             temporary,
-            checksum: self.config.yes("rdbchecksum"),
+            checksum: self.core.config.yes("rdbchecksum"),
             incremental_sync: false,
             as_commands: false,
             notes_time: false,
             send: Some(framing),
         };
-        let at = self.journal.position().0;
+        let at = self.core.shard.journal.position().0;
         let saving = match self.begin_snapshot(request, version, keys) {
             Ok(saving) => saving,
             Err(e) => {
                 tracing::warn!("BGSAVE for replication failed: {e}");
                 for id in to {
-                    self.close_client(id, crate::executor::Close::Now);
+                    self.core.close_client(id, crate::connection::Close::Now);
                     self.forget_follower(id);
                 }
                 return;
@@ -105,7 +106,7 @@ impl Executor {
             backlog.trim(0, None);
         }
         // The follower has no database selected.
-        self.fx.reset_stream();
+        self.core.fx.reset_stream();
         let line = format!("+FULLRESYNC {} {at}\r\n", self.followers.id);
         for id in &to {
             let Some(f) = self.followers.all.get_mut(id) else {
@@ -113,14 +114,14 @@ impl Executor {
             };
             f.stage = Stage::Receiving(at);
             if !f.silent
-                && let Some(c) = self.conns.get_mut(*id)
+                && let Some(c) = self.core.conns.get_mut(*id)
             {
                 c.out.buf.extend_from_slice(line.as_bytes());
             }
             if dual {
                 self.begin_file_channel(*id, at);
             }
-            self.mark_dirty(*id);
+            self.core.mark_dirty(*id);
         }
         tracing::info!(
             "Starting BGSAVE for SYNC with target: {} using: {}",
@@ -137,16 +138,16 @@ impl Executor {
             at,
             marked,
             outcome: None,
-            nudged_at_ms: self.now.mono_ms(),
-            flowed_at_ms: self.now.mono_ms(),
+            nudged_at_ms: self.core.now.mono_ms(),
+            flowed_at_ms: self.core.now.mono_ms(),
         });
     }
 
     pub(super) fn transfer_turn(&mut self) {
-        let now = self.now.mono_ms();
-        let timeout_ms = self.config.size("repl-timeout") as u64 * 1000;
+        let now = self.core.now.mono_ms();
+        let timeout_ms = self.core.config.size("repl-timeout") as u64 * 1000;
         let mut stuck = Vec::new();
-        let durable = self.journal.durable();
+        let durable = self.core.shard.journal.durable();
         let allowed = self.transfer_keys_allowed();
         let Some(t) = &mut self.followers.transfer else {
             return;
@@ -159,16 +160,21 @@ impl Executor {
                 "Background RDB transfer error: Diskless rdb transfer, last replica dropped, killing fork child."
             );
             let gone = self.followers.transfer.take();
-            let is_own = self.persist.is_enabled() && !self.config.yes("repl-diskless-sync");
+            let is_own = self.persist.is_enabled() && !self.core.config.yes("repl-diskless-sync");
             if is_own && self.persist.has_points() {
                 // In Valkey this file is the server's own as well, and is finished.
                 self.persist.schedule();
             }
             return self.end_snapshot(gone.map(|t| t.saving));
         }
-        let now_us = self.now.mono_us;
-        t.saving
-            .feed(&mut self.engine, allowed, now_us, durable, &*self.host);
+        let now_us = self.core.now.mono_us;
+        t.saving.feed(
+            &mut self.core.engine,
+            allowed,
+            now_us,
+            durable,
+            &*self.core.host,
+        );
         if t.outcome.is_none() {
             t.outcome = t.saving.outcome();
         }
@@ -176,7 +182,8 @@ impl Executor {
         let mut progress = false;
         loop {
             let room = t.to.iter().all(|id| {
-                self.conns
+                self.core
+                    .conns
                     .get(*id)
                     .is_none_or(|c| c.out.pending_bytes() < PENDING_BYTES_MAX)
             });
@@ -184,7 +191,7 @@ impl Executor {
                 if now.saturating_sub(t.flowed_at_ms) > timeout_ms {
                     // It keeps the others from their file, and the snapshot in memory.
                     stuck.extend(t.to.iter().filter(|id| {
-                        let c = self.conns.get(**id);
+                        let c = self.core.conns.get(**id);
                         c.is_some_and(|c| c.out.pending_bytes() >= PENDING_BYTES_MAX)
                     }));
                 }
@@ -197,10 +204,10 @@ impl Executor {
             };
             progress = true;
             for id in &t.to {
-                if let Some(c) = self.conns.get_mut(*id) {
-                    self.stats.streamed_out += bytes.len() as u64;
+                if let Some(c) = self.core.conns.get_mut(*id) {
+                    self.core.stats.streamed_out += bytes.len() as u64;
                     c.out.buf.extend_from_slice(&bytes);
-                    self.dirty.add(c);
+                    self.core.dirty.add(c);
                 }
             }
         }
@@ -209,9 +216,9 @@ impl Executor {
             t.nudged_at_ms = now;
             if !t.saving.has_given_bytes() {
                 for id in &t.to {
-                    if let Some(c) = self.conns.get_mut(*id) {
+                    if let Some(c) = self.core.conns.get_mut(*id) {
                         c.out.buf.push(b'\n');
-                        self.dirty.add(c);
+                        self.core.dirty.add(c);
                     }
                 }
             }
@@ -223,12 +230,12 @@ impl Executor {
             self.end_transfer(t, outcome);
         }
         for id in stuck {
-            let name = self.conns.get(id).map(|c| c.info.peer_name());
+            let name = self.core.conns.get(id).map(|c| c.info.peer_name());
             tracing::warn!(
                 "Disconnecting timedout replica (full sync): {}",
                 name.unwrap_or_default()
             );
-            self.close_client(id, crate::executor::Close::Now);
+            self.core.close_client(id, crate::connection::Close::Now);
         }
     }
 
@@ -269,7 +276,7 @@ impl Executor {
         if let Err(e) = outcome {
             tracing::warn!("SYNC failed. BGSAVE child returned an error: {e}");
             for id in to {
-                self.close_client(id, crate::executor::Close::Now);
+                self.core.close_client(id, crate::connection::Close::Now);
             }
             return;
         }
@@ -279,7 +286,7 @@ impl Executor {
                 to.len()
             );
         }
-        let now_s = self.now.unix_us / 1_000_000;
+        let now_s = self.core.now.unix_us / 1_000_000;
         for id in to {
             if !marked {
                 self.put_online(id, at);

@@ -1,9 +1,12 @@
 //! A node of a cluster under `durability async`: the cluster says whom it follows, and when writes wait for a takeover.
 
-use crate::executor::{Executor, Pause, State};
-use crate::followers::{self, Follower};
+use crate::connection::State;
+use crate::core::Pause;
+use crate::core::control::{DeferredToken, ToControl};
+use crate::executor::Executor;
+use crate::followers;
+use crate::followers::Follower;
 use crate::migrate::exec::PauseId;
-use crate::seam::{DeferredToken, ToControl};
 use bytes::Bytes;
 use holdfast_ids::{NodeId, SLOTS, SlotRanges, SlotSet};
 use holdfast_raft_log::planted::planted;
@@ -97,15 +100,15 @@ impl Executor {
             return;
         };
         let has_data = self.followers.is_active();
-        let offset = match self.follows() {
+        let offset = match self.core.follows() {
             true if !has_data => 0,
             // If the primary is lost, whoever has the most takes its place. Other replicas may have
             // less than this one has in memory.
             true if self.awaits_base() => self.stream_offset(),
             true => self.kept_offset(),
             // It reads nothing for anybody.
-            false if self.is_cut_off() => 0,
-            false => self.journal.told_offset(),
+            false if self.core.is_cut_off() => 0,
+            false => self.core.shard.journal.told_offset(),
         };
         let can_take_over = self.is_linked() && !self.awaits_base();
         facts.offset.store(offset, Ordering::Release);
@@ -139,7 +142,7 @@ impl Executor {
             self.drop_followers();
             self.empty_data();
             // Neither the append-only file nor the RDB file may bring them back.
-            self.execute_quietly(0, &[b"FLUSHALL"]);
+            self.core.execute_quietly(0, &[b"FLUSHALL"]);
             self.flush_effects();
             self.persistence_on_flushall();
             self.end_stream();
@@ -149,10 +152,10 @@ impl Executor {
     /// Has writes wait, and with them all that a primary does by itself. Returns where the stream ends.
     pub fn pause_for_takeover(&mut self, for_ms: u64) -> u64 {
         self.flush_effects();
-        let until_ms = self.now.mono_ms().saturating_add(for_ms);
+        let until_ms = self.core.now.mono_ms().saturating_add(for_ms);
         // Writes may wait for something else of the server's own already.
         let own = self.pause_of_clients().map(|asked| *asked);
-        let asked = own.unwrap_or_else(|| self.pause());
+        let asked = own.unwrap_or_else(|| self.core.pause());
         let before = self.following.takeover.take();
         if !planted("takeover_without_pause") {
             self.begin_pause(until_ms, false);
@@ -163,7 +166,7 @@ impl Executor {
             lost: before.map_or_else(SlotSet::new, |before| before.lost),
         }));
         self.show_stream();
-        self.journal.position().0
+        self.core.shard.journal.position().0
     }
 
     /// The takeover has happened, or is given up.
@@ -174,14 +177,14 @@ impl Executor {
         match self.pause_of_clients() {
             // It goes on for another reason.
             Some(asked) => *asked = takeover.pause,
-            None => self.end_own_pause(takeover.pause),
+            None => self.core.end_own_pause(takeover.pause),
         }
         self.lose_slots(takeover.lost);
     }
 
     /// Should nobody say that it is over.
     pub(super) fn takeover_cron(&mut self) {
-        let now_ms = self.now.mono_ms();
+        let now_ms = self.core.now.mono_ms();
         if self
             .following
             .takeover
@@ -216,15 +219,15 @@ impl Executor {
             // They are asked to acknowledge it, in the same turn.
             self.followers.wants_acks |= count > 0;
         }
-        Some((self.journal.position().0, count))
+        Some((self.core.shard.journal.position().0, count))
     }
 
     /// How many of those followers have acknowledged everything up to there. `None`: nobody wants
     /// to know any more, since the client is gone or this node follows itself.
     pub fn have_setslot(&mut self, upto: u64, client: DeferredToken) -> Option<usize> {
-        let state = self.conns.get(client.conn).map(|c| &c.state);
+        let state = self.core.conns.get(client.conn).map(|c| &c.state);
         let waits = matches!(state, Some(State::Deferred(seq)) if *seq == client.seq);
-        if !waits || self.follows() {
+        if !waits || self.core.follows() {
             return None;
         }
         Some(self.know_setslot().filter(|f| f.acked >= upto).count())
@@ -235,7 +238,7 @@ impl Executor {
     /// others are sent there would stay here, and be seen by nobody.
     pub fn last_look(&mut self, slot: u16, client: DeferredToken) -> u64 {
         self.pause_slots(PauseId::Command(client), &SlotRanges::single(slot));
-        self.keys_in_slot(slot)
+        self.core.keys_in_slot(slot)
     }
 
     fn know_setslot(&self) -> impl Iterator<Item = &Follower> {
@@ -249,12 +252,17 @@ impl Executor {
         // Whoever came by `SYNC` does not say what it is. It is no replica of our time.
         let mut replicas = self.followers.iter().map(|(_, f)| f).filter(|f| !f.silent);
         let has_old = replicas.any(|f| f.version < FIRST_WITH_FLUSHSLOT);
-        !has_old && !self.settings.quorum && !self.migrates()
+        !has_old && !self.core.settings.quorum && !self.migrates()
     }
 
     /// What followers are told with the file of which slots are open.
     pub(crate) fn open_slots_text(&self) -> Option<String> {
-        let routing = self.routing.as_deref().filter(|_| !self.settings.quorum)?;
+        let routing = self
+            .core
+            .shard
+            .routing
+            .as_deref()
+            .filter(|_| !self.core.settings.quorum)?;
         let mut text = String::new();
         for (slot, from) in &routing.importing {
             text += &format!("{slot}<{from},");
@@ -268,7 +276,7 @@ impl Executor {
     /// The same, read. What the file does not name is not open at the primary, whatever this node
     /// has heard before. A Valkey keeps such slots open.
     pub(crate) fn take_open_slots(&mut self, text: &[u8]) {
-        if !self.settings.cluster_enabled || self.settings.quorum {
+        if !self.core.settings.cluster_enabled || self.core.settings.quorum {
             return;
         }
         let (mut migrating, mut importing) = (Vec::new(), Vec::new());
@@ -285,7 +293,7 @@ impl Executor {
             };
             open.extend(slot.zip(node));
         }
-        self.control.send(ToControl::OpenSlots {
+        self.core.control.send(ToControl::OpenSlots {
             migrating,
             importing,
         });
@@ -293,19 +301,19 @@ impl Executor {
 
     /// The primary has executed a command that concerns the cluster.
     pub(super) fn hand_to_cluster(&mut self, argv: &[&[u8]]) {
-        self.control.send(ToControl::OfPrimary(owned(argv)));
+        self.core.control.send(ToControl::OfPrimary(owned(argv)));
     }
 
     /// This primary is about to end: tells its replicas which of them is to take over at once.
     pub(crate) fn leave_slots_to_replica(&mut self) {
-        if self.routing.is_none() || self.settings.quorum || self.follows() {
+        if self.core.shard.routing.is_none() || self.core.settings.quorum || self.core.follows() {
             return;
         }
         if self.awaits_claim() {
             tracing::info!("Unable to perform auto failover on shutdown since slots are moving.");
             return;
         }
-        let end = self.journal.position().0;
+        let end = self.core.shard.journal.position().0;
         let all = self.followers.iter().map(|(_, f)| f);
         if all.clone().any(|f| f.version < FIRST_WITH_REPLICAID) {
             tracing::info!(

@@ -1,7 +1,9 @@
 //! `FAILOVER`: a primary under `durability async` gives its office to one of its followers, and
 //! follows that from then on. Nothing is lost: writes wait until the follower has everything.
 
-use crate::executor::{ConnId, Executor, Pause};
+use crate::connection::ConnId;
+use crate::core::Pause;
+use crate::executor::Executor;
 
 /// The follower that is to be the primary.
 type Target = (String, u16);
@@ -52,14 +54,14 @@ impl Executor {
         timeout_ms: Option<u64>,
         is_forced: bool,
     ) {
-        let now_ms = self.now.mono_ms();
+        let now_ms = self.core.now.mono_ms();
         let handover = Handover {
             target,
             until_ms: timeout_ms.map(|ms| now_ms.saturating_add(ms)),
             is_forced,
             is_under_way: false,
             is_lossy: false,
-            pause: self.pause(),
+            pause: self.core.pause(),
         };
         tracing::info!("FAILOVER requested to {}.", handover.name());
         self.begin_pause(u64::MAX, false);
@@ -83,7 +85,7 @@ impl Executor {
     /// The target has accepted, or it is given up.
     fn end_handover(&mut self) {
         if let Some(handover) = self.following.handover.take() {
-            self.end_own_pause(handover.pause);
+            self.core.end_own_pause(handover.pause);
         }
     }
 
@@ -91,7 +93,8 @@ impl Executor {
     /// chosen.
     pub(super) fn is_target_behind(&self, at: u64) -> bool {
         let handover = self.following.handover.as_deref();
-        handover.is_some_and(|handover| !handover.is_lossy) && at < self.journal.position().0
+        handover.is_some_and(|handover| !handover.is_lossy)
+            && at < self.core.shard.journal.position().0
     }
 
     /// The target is a primary now.
@@ -112,7 +115,7 @@ impl Executor {
         else {
             return;
         };
-        let (now_ms, is_forced) = (self.now.mono_ms(), handover.is_forced);
+        let (now_ms, is_forced) = (self.core.now.mono_ms(), handover.is_forced);
         let is_late = handover.until_ms.is_some_and(|at| at <= now_ms);
         if is_late && !is_forced {
             self.abort_handover("Replica never caught up before timeout");
@@ -120,11 +123,11 @@ impl Executor {
         }
         // What this turn has written counts.
         self.flush_effects();
-        let end = self.journal.position().0;
+        let end = self.core.shard.journal.position().0;
         // Whoever loads a file still has acknowledged nothing, which may be all that there is.
         let online = self.followers.iter().filter(|(id, _)| self.is_online(*id));
         let level = online.filter(|(_, f)| f.acked == end);
-        let level = level.map(|(id, f)| (crate::commands::address(self, id, f), f.port));
+        let level = level.map(|(id, f)| (crate::followers::shown::address(self, id, f), f.port));
         let mut level = level.collect::<Vec<Target>>().into_iter();
         let Some(handover) = self.following.handover.as_deref() else {
             return;
@@ -158,7 +161,8 @@ impl Executor {
     /// A follower that can take over, if there is one at this address.
     pub(crate) fn follower_at(&self, host: &str, port: u16) -> Option<ConnId> {
         let here = |(id, f): &(ConnId, &crate::followers::Follower)| {
-            f.port == port && crate::commands::address(self, *id, f).eq_ignore_ascii_case(host)
+            f.port == port
+                && crate::followers::shown::address(self, *id, f).eq_ignore_ascii_case(host)
         };
         self.followers.iter().find(here).map(|(id, _)| id)
     }

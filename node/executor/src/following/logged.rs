@@ -15,15 +15,16 @@
 
 use super::stream::Incoming;
 use super::{SCRIPT_FIELD, Stage, StreamAt, StreamStart, Upstream};
+use crate::connection::ConnId;
+use crate::core::control::ToControl;
+use crate::core::files::Loaded;
 use crate::durable::journal::PART_BYTES;
 use crate::durable::{MIB, modules};
-use crate::executor::{ConnId, Executor};
+use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::migrate::exec::PauseId;
-use crate::persist::Loaded;
 use crate::persist::load::SyncEnd;
 use crate::routing::{NOT_LEADING, is_local};
-use crate::seam::ToControl;
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::{ApplyState, LoadBatch, LoggedArgument, ValueRef};
 use holdfast_ids::{SLOTS, SlotRanges};
@@ -154,24 +155,29 @@ impl Executor {
     pub(crate) fn kept_from_following(&mut self, host: Option<&str>) -> Option<&'static str> {
         // Clients that have waited for a rebuild go on a moment before the office begins. Then the
         // node would follow whom the log says, and that is not committed yet.
-        let leads = self.leads();
-        if !leads || self.journal.serving().is_none() {
+        let leads = self.core.leads();
+        if !leads || self.core.shard.journal.serving().is_none() {
             return Some(NOT_LEADING);
         }
-        if self.is_executing_transaction() {
+        if self.core.is_executing_transaction() {
             return Some("ERR REPLICAOF is not allowed in a transaction under durability quorum");
         }
         if host == Some("") {
             return Some(NO_HOST);
         }
-        let is_spread = self.routing.as_ref().is_some_and(|it| it.is_spread());
+        let is_spread = self
+            .core
+            .shard
+            .routing
+            .as_ref()
+            .is_some_and(|it| it.is_spread());
         if is_spread && host.is_some_and(is_local) {
             return Some(IS_LOCAL);
         }
         if host.is_none() || self.following.upstream.is_some() {
             return None;
         }
-        if self.journal.level() < Some(Level::ORIGINS) {
+        if self.core.shard.journal.level() < Some(Level::ORIGINS) {
             return Some(
                 "ERR This shard can follow a primary when all of its members have the newest version",
             );
@@ -182,7 +188,7 @@ impl Executor {
         // A staging that is on its way into the log would delete keys that the primary has sent.
         let records = self.quorum().map(|it| it.replica().pending_records());
         let is_changing = records.is_some_and(|records| !records.is_empty());
-        let slots = self.journal.slots()?;
+        let slots = self.core.shard.journal.slots()?;
         let moves = is_changing
             || !slots.stagings().is_empty()
             || !slots.claims().is_empty()
@@ -194,17 +200,22 @@ impl Executor {
             return Some("ERR Slots are on their way to this shard or away from it");
         }
         // Outside of a cluster there are no slots, and clients use all keys.
-        let is_used = !slots.owned().is_empty() || !self.settings.cluster_enabled;
-        (is_used && !self.is_known_empty()).then_some(IN_USE)
+        let is_used = !slots.owned().is_empty() || !self.core.settings.cluster_enabled;
+        (is_used && !self.core.is_known_empty()).then_some(IN_USE)
     }
 
     /// Whether that reason does not count: writes wait, and `holdfast migrate` has compared the keys
     /// with those of the server that is to be followed.
     pub(crate) fn gives_keys_up(&mut self, id: ConnId, reason: &str) -> bool {
-        let moves = (self.conns.get(id)).is_some_and(|c| c.name.starts_with(MOVES_CLIENTS));
+        let moves = (self.core.conns.get(id)).is_some_and(|c| c.name.starts_with(MOVES_CLIENTS));
         // Another shard would have keys that the server to be followed lacks.
-        let slots = self.journal.slots().map(|slots| slots.owned().len());
-        let has_all = !self.settings.cluster_enabled || slots == Some(SLOTS.into());
+        let slots = self
+            .core
+            .shard
+            .journal
+            .slots()
+            .map(|slots| slots.owned().len());
+        let has_all = !self.core.settings.cluster_enabled || slots == Some(SLOTS.into());
         reason == IN_USE && moves && has_all && self.is_paused_by_clients()
     }
 
@@ -213,7 +224,8 @@ impl Executor {
     /// gets their slots.
     pub(crate) fn kept_without_slots(&self) -> Option<&'static str> {
         let has_none = |slots: &ShardSlots| slots.owned().is_empty();
-        let lacks = self.settings.cluster_enabled && self.journal.slots().is_some_and(has_none);
+        let lacks = self.core.settings.cluster_enabled
+            && self.core.shard.journal.slots().is_some_and(has_none);
         lacks.then_some(NO_SLOTS)
     }
 
@@ -226,7 +238,7 @@ impl Executor {
             .following
             .upstream
             .as_deref()
-            .filter(|_| self.settings.quorum)?;
+            .filter(|_| self.core.settings.quorum)?;
         match up.reached {
             Reached::Nothing | Reached::Part => Some(NOT_COPIED),
             // The data are of another history, or the primary has yet to say whether they are.
@@ -239,11 +251,11 @@ impl Executor {
     /// Whether a shard that has slots also has keys of others. A shard without any follows a
     /// primary of its cluster. If that is lost, an operator gives the shard its slots afterwards.
     fn has_keys_of_others(&self) -> bool {
-        let slots = self.journal.slots();
-        let slots = slots.filter(|it| self.settings.cluster_enabled && !it.owned().is_empty());
+        let slots = self.core.shard.journal.slots();
+        let slots = slots.filter(|it| self.core.settings.cluster_enabled && !it.owned().is_empty());
         slots.is_some_and(|slots| {
             let mut others = (0..SLOTS).filter(|slot| !slots.owns(*slot));
-            others.any(|slot| self.engine.slot_count(slot) > 0)
+            others.any(|slot| self.core.engine.slot_count(slot) > 0)
         })
     }
 
@@ -273,14 +285,14 @@ impl Executor {
         let Some(up) = self.following.upstream.take() else {
             return false;
         };
-        self.control.send(ToControl::Follow(None));
+        self.core.control.send(ToControl::Follow(None));
         if let Reached::Place { refused: 1.., .. } = up.reached {
             tracing::warn!("Some of the primary's commands were refused: data are missing here");
         }
         if up.is_partial() {
             self.empty_logged_data();
         }
-        self.journal.note_origin(None);
+        self.core.shard.journal.note_origin(None);
         self.log_origin();
         self.show_upstream();
         self.show_role();
@@ -292,7 +304,7 @@ impl Executor {
     /// Where the server is that the shard follows, if this node leads the shard.
     pub fn followed(&self) -> Option<(String, u16)> {
         let up = self.following.upstream.as_deref();
-        up.filter(|_| self.settings.quorum)
+        up.filter(|_| self.core.settings.quorum)
             .map(|up| (up.host.clone(), up.port))
     }
 
@@ -310,8 +322,8 @@ impl Executor {
             return Err(text);
         }
         let owns_slots = |slots: &ShardSlots| !slots.owned().is_empty();
-        let is_used = self.journal.slots().is_some_and(owns_slots)
-            || self.following.upstream.is_none() && !self.is_known_empty();
+        let is_used = self.core.shard.journal.slots().is_some_and(owns_slots)
+            || self.following.upstream.is_none() && !self.core.is_known_empty();
         if is_used {
             return Err("ERR To set a master the node must be empty and without assigned slots.");
         }
@@ -319,15 +331,15 @@ impl Executor {
             tracing::info!("This shard follows the primary at {host}:{port}");
             self.replica_of(host, port);
         }
-        Ok(self.journal.position())
+        Ok(self.core.shard.journal.position())
     }
 
     /// Whether the shard's log says that the shard follows this server, by an entry up to `upto`.
     /// Without that, entries of another leader may have come to the same position.
     pub fn is_logged_to_follow(&self, host: &str, port: u16, upto: JournalPos) -> bool {
-        let origin = self.journal.origin();
+        let origin = self.core.shard.journal.origin();
         let is_it = origin.is_some_and(|it| it.host == host && it.port == port);
-        is_it && self.journal.durable() >= upto
+        is_it && self.core.shard.journal.durable() >= upto
     }
 
     /// Why no command gives the shard slots, or takes them, while it follows a primary or ends, as
@@ -383,7 +395,7 @@ impl Executor {
     /// Why it never could, as a text.
     pub fn may_succeed_primary(&mut self, end: &StreamStart) -> Result<bool, String> {
         self.flush_effects();
-        if self.journal.serving().is_none() {
+        if self.core.shard.journal.serving().is_none() {
             return Err(NOT_LEADING.into());
         }
         // Others could make this one fail. The shard would have neither slots nor a primary then.
@@ -408,7 +420,7 @@ impl Executor {
         if *stream != end.id {
             return Err("The primary has begun another history".into());
         }
-        Ok(*offset >= end.offset && !self.served.is_paused() && is_alone)
+        Ok(*offset >= end.offset && !self.core.shard.served.is_paused() && is_alone)
     }
 
     /// The same as long as that one's clients wait, and nobody else takes its place.
@@ -424,7 +436,9 @@ impl Executor {
         }
         // It may have been busy for long, or cut off from the others.
         let is_paused = Clock::here().now() < old.until;
-        Ok(is_paused && self.journal.lease_valid() && self.may_succeed_primary(&old.end)?)
+        Ok(is_paused
+            && self.core.shard.journal.lease_valid()
+            && self.may_succeed_primary(&old.end)?)
     }
 
     /// The shard takes the place of the primary that it follows, which takes no writes any more.
@@ -445,13 +459,18 @@ impl Executor {
         }
         let slots = slots.clone();
         let record = SlotRecord::Assign { slots, taken };
-        let checked = self.journal.slots().map(|slots| slots.check(&record));
+        let checked = self
+            .core
+            .shard
+            .journal
+            .slots()
+            .map(|slots| slots.check(&record));
         if let Some(Err(error)) = checked {
             return Err(error.to_string());
         }
         self.following.upstream = None;
-        self.control.send(ToControl::Follow(None));
-        self.journal.note_origin(None);
+        self.core.control.send(ToControl::Follow(None));
+        self.core.shard.journal.note_origin(None);
         let Some(proposed) = self.propose_record(record) else {
             self.follow_as_logged();
             return Err(NOT_LEADING.into());
@@ -473,15 +492,15 @@ impl Executor {
     /// This node leads its shard from now on, or does no longer. The leader follows whom the log says, from where
     /// the committed data end. One that was removed speaks for no shard, and follows nobody.
     pub(crate) fn follow_as_logged(&mut self) {
-        if !self.settings.quorum {
+        if !self.core.settings.quorum {
             return;
         }
-        let leads = self.journal.serving().is_some();
-        let origin = self.journal.origin().filter(|_| leads).cloned();
+        let leads = self.core.shard.journal.serving().is_some();
+        let origin = self.core.shard.journal.origin().filter(|_| leads).cloned();
         if let Some(origin) = origin {
             self.link_to(origin);
         } else if self.following.upstream.take().is_some() {
-            self.control.send(ToControl::Follow(None));
+            self.core.control.send(ToControl::Follow(None));
             self.show_upstream();
         }
     }
@@ -496,7 +515,7 @@ impl Executor {
         // As whoever asks from now on: see `SYNC`.
         self.end_committed_stream();
         self.following.links += 1;
-        let mut up = Upstream::new(host, port, self.following.links, self.now.mono_ms());
+        let mut up = Upstream::new(host, port, self.following.links, self.core.now.mono_ms());
         if let Reached::Place { db, .. } = &reached {
             up.stream.db = *db;
         }
@@ -553,14 +572,14 @@ impl Executor {
                 // The mistake: only the next entry says how far this one leads.
                 *offset = before;
             }
-            self.journal.note_origin(Some(origin));
+            self.core.shard.journal.note_origin(Some(origin));
         }
     }
 
     /// Has the log say whom the shard follows, and how far it is, although no data change. Effects carry that, and this one is
     /// passed over by whoever applies it.
     fn log_origin(&mut self) {
-        self.fx.propagate_bare(&[b"PING"]);
+        self.core.fx.propagate_bare(&[b"PING"]);
         self.note_background_writes();
         self.flush_effects();
     }
@@ -569,8 +588,8 @@ impl Executor {
     pub(super) fn log_progress(&mut self) {
         let up = self.following.upstream.as_deref();
         let is_news = up.is_some_and(|up| up.reached.offset() != up.journaled);
-        if self.settings.quorum && is_news && self.fx.is_empty() {
-            self.fx.propagate_bare(&[b"PING"]);
+        if self.core.settings.quorum && is_news && self.core.fx.is_empty() {
+            self.core.fx.propagate_bare(&[b"PING"]);
         }
     }
 
@@ -578,18 +597,18 @@ impl Executor {
     pub(super) fn has_room_in_log(&self) -> bool {
         let journal = self.quorum();
         let in_flight = journal.map_or(0, |journal| journal.replica().pending_bytes().0);
-        !self.served.is_paused() && in_flight < IN_FLIGHT_BYTES_MAX
+        !self.core.shard.served.is_paused() && in_flight < IN_FLIGHT_BYTES_MAX
     }
 
     /// How far this node has its primary's stream. Under `durability quorum`: how far that is committed.
     pub(crate) fn stream_offset(&self) -> u64 {
-        if !self.settings.quorum {
-            return self.journal.position().0;
+        if !self.core.settings.quorum {
+            return self.core.shard.journal.position().0;
         }
         if planted("copied_before_commit") {
             return self.executed_offset();
         }
-        let durable = self.journal.durable();
+        let durable = self.core.shard.journal.durable();
         let is_of_another = |up: &Upstream| durable < up.named_from;
         if self
             .following
@@ -599,15 +618,15 @@ impl Executor {
         {
             return 0;
         }
-        let origin = self.journal.origin();
+        let origin = self.core.shard.journal.origin();
         origin.map_or(0, |origin| origin.reached.offset())
     }
 
     /// How far it has executed that stream.
     pub(crate) fn executed_offset(&self) -> u64 {
         match self.following.upstream.as_deref() {
-            Some(up) if self.settings.quorum => up.reached.offset(),
-            _ => self.journal.position().0,
+            Some(up) if self.core.settings.quorum => up.reached.offset(),
+            _ => self.core.shard.journal.position().0,
         }
     }
 
@@ -617,7 +636,7 @@ impl Executor {
         StreamAt {
             offset,
             executed: self.executed_offset(),
-            synced: match self.settings.quorum {
+            synced: match self.core.settings.quorum {
                 // What is committed is on the disks of a majority.
                 true => Some(offset),
                 false => self.log.synced().map(|synced| synced.0),
@@ -625,7 +644,7 @@ impl Executor {
             is_asked_for,
             is_held: self.scripts.is_paused()
                 || self.is_paused_by_clients()
-                || match self.settings.quorum {
+                || match self.core.settings.quorum {
                     true => !self.has_room_in_log(),
                     false => self.holds_stream(),
                 },
@@ -634,12 +653,12 @@ impl Executor {
 
     /// Where the primary's file is kept until the log has its data.
     pub(super) fn logged_file(&self) -> PathBuf {
-        self.config.path(FILE)
+        self.core.config.path(FILE)
     }
 
     /// Takes a piece of the primary's file into the log. The stream goes on at `start` behind the file.
     pub fn log_file_piece(&mut self, link: u64, piece: Loaded, start: &StreamStart) -> Taken {
-        let now_ms = self.now.mono_ms();
+        let now_ms = self.core.now.mono_ms();
         if self.linked(link).is_none() {
             return Taken::End(SyncEnd::GivenUp);
         }
@@ -668,7 +687,7 @@ impl Executor {
                 if self.put_definition(kind, &text).is_err() {
                     return Taken::End(SyncEnd::Failed);
                 }
-                self.fx.propagate(0, &kind.load(&text));
+                self.core.fx.propagate(0, &kind.load(&text));
             }
             Loaded::Keys(mut batch) => {
                 if let Err(error) = self.log_keys(&mut batch) {
@@ -692,12 +711,12 @@ impl Executor {
                 up.down_since_ms = None;
                 up.note_file();
                 // All keys are others now, and none of them is committed for sure.
-                self.engine.note_replaced();
-                self.fx.note_flush_all();
+                self.core.engine.note_replaced();
+                self.core.fx.note_flush_all();
                 // Readers may wait for streams that have come with the file.
                 self.signal_exchanged(&[None]);
                 self.log_origin();
-                let position = self.journal.position();
+                let position = self.core.shard.journal.position();
                 if let Some(up) = self.linked(link) {
                     up.named_from = position;
                 }
@@ -715,11 +734,11 @@ impl Executor {
 
     /// All keys and definitions of the shard go.
     fn empty_logged_data(&mut self) {
-        self.execute_quietly(0, &[b"FLUSHALL"]);
-        self.engine.catalog.clear_all();
+        self.core.execute_quietly(0, &[b"FLUSHALL"]);
+        self.core.engine.catalog.clear_all();
         self.scripts.forget_functions();
         for kind in Kind::ALL {
-            self.fx.propagate(0, &kind.flush());
+            self.core.fx.propagate(0, &kind.flush());
         }
         self.note_background_writes();
     }
@@ -728,10 +747,11 @@ impl Executor {
     fn log_keys(&mut self, batch: &mut LoadBatch) -> Result<(), String> {
         let codec = DumpCodec::default();
         let mut long = Vec::new();
-        let takes_modules = self.journal.logs_modules();
+        let takes_modules = self.core.shard.journal.logs_modules();
         let mut takes_all = true;
-        let fx = &mut self.fx;
+        let fx = &mut self.core.fx;
         let loaded = self
+            .core
             .engine
             .load_shown(batch, |db, key, expire_at_ms, value| {
                 if !takes_modules && matches!(value, ValueRef::Boxed(_)) {
@@ -755,7 +775,8 @@ impl Executor {
                 fx.propagate(db, &argv);
                 true
             });
-        self.fx
+        self.core
+            .fx
             .add_dirty(loaded.map_err(|error| format!("{error:?}"))?);
         if !takes_all {
             return Err(modules::NOT_YET.into());
@@ -784,7 +805,7 @@ impl Executor {
 
     fn log_long_key(&mut self, key: &mut LongKey) -> bool {
         // Without one the office has ended, and the news of it is on its way.
-        key.unit = key.unit.or_else(|| self.journal.begin_unit());
+        key.unit = key.unit.or_else(|| self.core.shard.journal.begin_unit());
         let Some(unit) = key.unit else {
             return false;
         };
@@ -795,7 +816,7 @@ impl Executor {
                 self.end_long_key(key, unit);
                 return true;
             }
-            if !self.journal.append_part(unit, part) {
+            if !self.core.shard.journal.append_part(unit, part) {
                 return false;
             }
         }
@@ -818,17 +839,17 @@ impl Executor {
         let text = &key.command[..];
         let words = long_words(text, LONG_BYTES);
         let logged = words.map(|(word, from)| LoggedArgument::new(word, from));
-        self.fx.set_logged(logged.collect());
+        self.core.fx.set_logged(logged.collect());
         let argv: Vec<&[u8]> = key.command.iter().flatten().map(Vec::as_slice).collect();
         // As on all other members.
         let mut state = ApplyState::default();
         state.db = key.db;
-        let applied = (self.engine).apply_one(&argv, &mut state, self.now.unix_ms());
+        let applied = (self.core.engine).apply_one(&argv, &mut state, self.core.now.unix_ms());
         applied.expect("a value that this node has encoded itself");
-        self.fx.propagate(key.db, &argv);
-        self.fx.add_dirty(1);
-        self.fx.set_logged(Vec::new());
-        let spans = refer_around(self.fx.bytes(), self.fx.omitted(), text);
+        self.core.fx.propagate(key.db, &argv);
+        self.core.fx.add_dirty(1);
+        self.core.fx.set_logged(Vec::new());
+        let spans = refer_around(self.core.fx.bytes(), self.core.fx.omitted(), text);
         self.pour_effects(Some((unit, &spans[..])));
     }
 
@@ -837,7 +858,7 @@ impl Executor {
         let up = self.following.upstream.as_deref_mut();
         let long = up.map(|up| std::mem::take(&mut up.long));
         for unit in long.iter().flatten().filter_map(|key| key.unit) {
-            self.journal.abort_unit(unit);
+            self.core.shard.journal.abort_unit(unit);
         }
     }
 }

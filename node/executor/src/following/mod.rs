@@ -25,16 +25,19 @@ pub use logged::{PausedPrimary, Taken};
 pub(crate) use script::{Replayed, SCRIPT_FIELD};
 pub(crate) use stream::{FileEnd, FileStream};
 
-use crate::config::Config;
-use crate::executor::{Connection, Executor, Now, Pause};
+use crate::connection::Connection;
+use crate::core::Pause;
+use crate::core::control::ToControl;
+use crate::core::files::{Databases, LoadRequest, RdbIn};
+use crate::core::host::Now;
+use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::persist::load::{Purpose, SyncEnd, SyncLoad};
 use crate::persist::log::LogState;
-use crate::persist::{Databases, LoadRequest, RdbIn};
 use crate::routing::Routing;
-use crate::seam::ToControl;
 use cluster::Takeover;
 use handover::Handover;
+use holdfast_config::Config;
 use holdfast_ids::{ShardRole, SlotSet};
 use holdfast_resp::write;
 use holdfast_shard::origin::Reached;
@@ -392,23 +395,22 @@ pub struct StreamAt {
 }
 
 impl Executor {
-    /// Whether this node has the data of a primary under `durability async`.
-    #[inline]
-    pub(crate) fn follows(&self) -> bool {
-        self.leadership.follows_primary()
-    }
-
     /// Whether the data are another server's, which alone changes them.
     #[inline]
     pub(crate) fn is_copy(&self) -> bool {
-        self.leadership.role() == ShardRole::Replica || self.following.upstream.is_some()
+        self.core.shard.leadership.role() == ShardRole::Replica || self.following.upstream.is_some()
     }
 
     /// Whether the data are another server's, or the cluster may be about to say so. A node begins
     /// to load its file before it hears whom it follows. If it deleted a key by itself until then,
     /// the primary's stream could not go on behind that file.
     pub(crate) fn may_be_copy(&self) -> bool {
-        let routing = self.routing.as_deref().filter(|_| !self.settings.quorum);
+        let routing = self
+            .core
+            .shard
+            .routing
+            .as_deref()
+            .filter(|_| !self.core.settings.quorum);
         // The first table says nothing.
         let may_follow = |it: &Routing| it.version == 0 || it.role == ShardRole::Replica;
         self.is_copy() || routing.is_some_and(may_follow)
@@ -421,7 +423,7 @@ impl Executor {
     pub(crate) fn kept_offset(&self) -> u64 {
         let offset = self.stream_offset();
         let has_promised = self.log.state == LogState::On || self.log.lacks_base();
-        let waits = self.settings.syncs_always && has_promised;
+        let waits = self.core.settings.syncs_always && has_promised;
         let synced = self.log.synced().filter(|_| waits);
         synced.map_or(offset, |synced| synced.0.min(offset))
     }
@@ -431,7 +433,7 @@ impl Executor {
     pub(crate) fn shown_offset(&self) -> u64 {
         let up = self.following.upstream.as_deref();
         let is_its = self.followers.is_active() && up.is_some_and(|up| !up.is_stranger);
-        match self.settings.quorum || is_its {
+        match self.core.settings.quorum || is_its {
             true => self.stream_offset(),
             false => 0,
         }
@@ -468,7 +470,7 @@ impl Executor {
 
     /// `REPLICAOF host port`: this node gives up its data for those of the primary, as soon as it has reached that.
     pub(crate) fn replica_of(&mut self, host: String, port: u16) {
-        if self.settings.quorum {
+        if self.core.settings.quorum {
             return self.follow_by_log(host, port, true);
         }
         let was_primary = self.following.upstream.is_none();
@@ -487,8 +489,8 @@ impl Executor {
             is_stranger,
             stream,
             takes_over: self.following.handover.is_some(),
-            begins_in_unit: was_primary && self.fx.is_in_unit(),
-            ..Upstream::new(host, port, self.following.links, self.now.mono_ms())
+            begins_in_unit: was_primary && self.core.fx.is_in_unit(),
+            ..Upstream::new(host, port, self.following.links, self.core.now.mono_ms())
         }));
         if was_primary {
             tracing::info!(
@@ -496,14 +498,17 @@ impl Executor {
                  I may be able to synchronize with the new primary with just a partial transfer."
             );
         }
-        self.leadership.set_without_log(ShardRole::Replica);
+        self.core
+            .shard
+            .leadership
+            .set_without_log(ShardRole::Replica);
         self.show_upstream();
         self.encode_effects();
-        match self.fx.is_empty() {
+        match self.core.fx.is_empty() {
             // The stream may have selected its database before this node was started.
             true => self.select_in_log(),
             // A transaction under way has written something, and is logged as a whole.
-            false => self.fx.reset_stream(),
+            false => self.core.fx.reset_stream(),
         }
         if self.following.handover.is_none() {
             self.unblock_for_replica();
@@ -515,7 +520,7 @@ impl Executor {
 
     /// `REPLICAOF NO ONE`: the data stay, and this node takes writes. Returns whether it was a replica.
     pub(crate) fn replica_of_nobody(&mut self) -> bool {
-        if self.settings.quorum {
+        if self.core.settings.quorum {
             return self.lead_by_log();
         }
         if self.following.upstream.is_none() {
@@ -525,12 +530,15 @@ impl Executor {
         self.flush_effects();
         self.give_up_sync();
         self.following.upstream = None;
-        self.control.send(ToControl::Follow(None));
-        self.leadership.set_without_log(ShardRole::Primary);
+        self.core.control.send(ToControl::Follow(None));
+        self.core
+            .shard
+            .leadership
+            .set_without_log(ShardRole::Primary);
         self.show_upstream();
         self.begin_history();
         self.encode_effects();
-        self.fx.reset_stream();
+        self.core.fx.reset_stream();
         self.resume_log();
         self.show_role();
         self.retry_parked();
@@ -539,26 +547,26 @@ impl Executor {
 
     /// What `CONFIG GET replicaof` says, and `CONFIG REWRITE` writes.
     fn show_upstream(&mut self) {
-        if self.settings.cluster_enabled && !self.settings.quorum {
+        if self.core.settings.cluster_enabled && !self.core.settings.quorum {
             // There the cluster says whom to follow.
             return;
         }
         let up = self.following.upstream.as_deref();
         let place = up.map_or(String::new(), |up| format!("{} {}", up.host, up.port));
-        self.config.note("replicaof", place);
+        self.core.config.note("replicaof", place);
     }
 
     /// All keys and definitions go.
     pub(crate) fn empty_data(&mut self) {
         self.following.own_keys = OwnKeys::default();
-        self.engine.flush(None);
-        self.engine.catalog.clear_all();
+        self.core.engine.flush(None);
+        self.core.engine.catalog.clear_all();
         self.scripts.forget_functions();
         self.after_effects();
     }
 
     pub(super) fn unblock_for_replica(&mut self) {
-        if self.settings.cluster_enabled && !self.settings.quorum {
+        if self.core.settings.cluster_enabled && !self.core.settings.quorum {
             // Who waits for a key is sent to its primary with the next routing table.
             return self.unblock_writers(UNBLOCKED);
         }
@@ -588,8 +596,8 @@ impl Executor {
         };
         up.begun = true;
         let link = up.link;
-        if self.control.ensure(&self.config) {
-            self.control.send(ToControl::Follow(Some(link)));
+        if self.core.control.ensure(&self.core.config) {
+            self.core.control.send(ToControl::Follow(Some(link)));
         }
     }
 
@@ -612,7 +620,8 @@ impl Executor {
 
     /// Makes the primary's file the base of the append-only file, if that is wanted.
     fn logs_with_file(&mut self, file: &Path) -> bool {
-        if !self.config.has_append_only_file() || !self.config.yes("aof-use-rdb-preamble") {
+        if !self.core.config.has_append_only_file() || !self.core.config.yes("aof-use-rdb-preamble")
+        {
             return false;
         }
         let started = self.start_log_with_file(file);
@@ -636,7 +645,7 @@ impl Executor {
 
     /// `replicaof` of the configuration, when the process starts.
     pub fn follow_as_configured(&mut self) {
-        let place = self.config.get("replicaof").to_owned();
+        let place = self.core.config.get("replicaof").to_owned();
         if let Some((host, port)) = place.split_once(' ')
             && let Ok(port) = port.parse()
         {
@@ -662,33 +671,34 @@ impl Executor {
         // written since, it goes on there.
         let before = self.followers.before.as_ref();
         let is_from_file = self.followers.selected_before.is_some();
-        let before = before.filter(|it| is_from_file && it.offset == self.journal.position().0);
+        let before =
+            before.filter(|it| is_from_file && it.offset == self.core.shard.journal.position().0);
         before.map_or(&self.followers.id, |before| &before.id)
     }
 
     /// What a link is to connect to now. `None`: it is wanted no more.
     pub fn plan_link(&mut self, link: u64) -> Option<LinkPlan> {
-        if !self.may_go_on() {
+        if !self.core.may_go_on() {
             return None;
         }
         self.set_link_timeout();
-        let client = (self.new_client_id(), self.now.unix_ms());
-        let now_ms = self.now.mono_ms();
-        let file = match self.settings.quorum {
+        let client = (self.core.new_client_id(), self.core.now.unix_ms());
+        let now_ms = self.core.now.mono_ms();
+        let file = match self.core.settings.quorum {
             // A backup may have the other name.
             true => self.logged_file(),
-            false => self.config.path(self.config.get("dbfilename")),
+            false => self.core.config.path(self.core.config.get("dbfilename")),
         };
         let temporary = self.temporary_rdb();
         let request = self.load_request();
-        let is_empty = self.engine.is_empty();
+        let is_empty = self.core.engine.is_empty();
         // Only what has had followers, or was one itself, knows how far it is.
         let known = self.followers.is_active();
-        let next = self.journal.position().0 as i64 + 1;
+        let next = self.core.shard.journal.position().0 as i64 + 1;
         let id = self.stream_id().to_owned();
-        let is_logged = self.settings.quorum;
+        let is_logged = self.core.settings.quorum;
         // To the primary of a durable shard this node is a stranger.
-        let routing = self.routing.as_deref().filter(|_| !is_logged);
+        let routing = self.core.shard.routing.as_deref().filter(|_| !is_logged);
         let up = self
             .following
             .upstream
@@ -704,8 +714,9 @@ impl Executor {
             Reached::Nothing | Reached::Part => (id, next),
         };
         up.asked = Some((stream.clone(), next));
-        let text = |name: &str| Some(self.config.get(name).to_owned()).filter(|t| !t.is_empty());
-        let load = match self.config.get("repl-diskless-load") {
+        let text =
+            |name: &str| Some(self.core.config.get(name).to_owned()).filter(|t| !t.is_empty());
+        let load = match self.core.config.get("repl-diskless-load") {
             // It is read through before the log takes any of it.
             _ if is_logged => LoadWay::FromDisk,
             "swapdb" => LoadWay::Beside,
@@ -718,21 +729,21 @@ impl Executor {
             port: up.port,
             user: text("primaryuser"),
             password: text("primaryauth"),
-            announced_port: announced_port(&self.config),
+            announced_port: announced_port(&self.core.config),
             announced_ip: text("replica-announce-ip"),
             node: routing.map(|routing| routing.me.to_string()),
             primary: routing.and_then(|routing| Some(routing.primary?.to_string())),
             stream,
             next,
             takes_over: up.takes_over && known,
-            dual_channel: !is_logged && self.config.yes("dual-channel-replication-enabled"),
+            dual_channel: !is_logged && self.core.config.yes("dual-channel-replication-enabled"),
             ahead: up.ahead.clone(),
-            ahead_bytes_max: self.settings.ahead_bytes_max,
+            ahead_bytes_max: self.core.settings.ahead_bytes_max,
             timeout_ms: self.following.link_timeout_ms.clone(),
             load,
             file: [file, temporary],
             request: LoadRequest {
-                databases: is_logged.then(|| Databases::of(&self.settings)),
+                databases: is_logged.then(|| Databases::of(&self.core.settings)),
                 ..request
             },
             is_logged,
@@ -741,13 +752,13 @@ impl Executor {
 
     /// `repl-timeout`, for the link.
     pub(crate) fn set_link_timeout(&self) {
-        let ms = self.config.size("repl-timeout") as u64 * 1000;
+        let ms = self.core.config.size("repl-timeout") as u64 * 1000;
         self.following.link_timeout_ms.store(ms, Ordering::Relaxed);
     }
 
     /// A link has come so far. Returns whether it is still wanted.
     pub fn note_link(&mut self, link: u64, stage: Stage) -> bool {
-        let now_ms = self.now.mono_ms();
+        let now_ms = self.core.now.mono_ms();
         let Some(up) = self.linked(link) else {
             return false;
         };
@@ -777,13 +788,13 @@ impl Executor {
     /// no stream since its start: all that it has is an old file.
     pub(crate) fn has_old_file_only(&self, next: i64) -> bool {
         let had_stream = |up: &Upstream| up.stage == Stage::Connected || up.down_since_ms.is_some();
-        let is_behind = next > self.journal.position().0 as i64 + 1;
+        let is_behind = next > self.core.shard.journal.position().0 as i64 + 1;
         is_behind && !self.following.upstream.as_deref().is_some_and(had_stream)
     }
 
     /// The connection is gone, or could not be made.
     pub fn on_link_down(&mut self, link: u64) {
-        let now_ms = self.now.mono_ms();
+        let now_ms = self.core.now.mono_ms();
         let Some(up) = self.linked(link) else { return };
         if up.stage == Stage::Connected {
             up.down_since_ms = Some(now_ms);
@@ -800,7 +811,7 @@ impl Executor {
         up.stream.restart();
         self.drop_long_keys();
         if !will.is_empty() {
-            self.control.send(ToControl::OfPrimary(will));
+            self.core.control.send(ToControl::OfPrimary(will));
         }
     }
 
@@ -811,7 +822,7 @@ impl Executor {
         self.give_up_sync();
         let here = (
             self.stream_id().to_owned(),
-            self.journal.position().0 as i64 + 1,
+            self.core.shard.journal.position().0 as i64 + 1,
         );
         let asked = self.linked(link).and_then(|up| up.asked.take());
         asked.is_none_or(|asked| self.followers.is_active() && asked == here)
@@ -820,7 +831,7 @@ impl Executor {
     /// The primary goes on where this node is. `id`: the stream's name, if it has another one now.
     pub fn continue_stream(&mut self, link: u64, id: Option<String>) -> bool {
         let is_wanted = self.linked(link).is_some();
-        if is_wanted && !self.settings.quorum && !self.has_what_was_asked_for(link) {
+        if is_wanted && !self.core.settings.quorum && !self.has_what_was_asked_for(link) {
             tracing::info!("The data were replaced since the primary was asked. Asking it again");
             // Without the stage the link takes nothing, and asks anew.
             return self.note_link(link, Stage::Connect);
@@ -834,7 +845,7 @@ impl Executor {
             up.is_stranger = false;
         }
         self.on_handed_over();
-        if self.settings.quorum {
+        if self.core.settings.quorum {
             self.go_on_logged(id);
             return true;
         }
@@ -855,7 +866,7 @@ impl Executor {
         total: Option<u64>,
         start: &StreamStart,
     ) -> Option<FileCount> {
-        let now_ms = self.now.mono_ms();
+        let now_ms = self.core.now.mono_ms();
         self.linked(link)?;
         let is_stranger = start.id != self.stream_id();
         if self.is_target_behind(start.offset) {
@@ -873,7 +884,7 @@ impl Executor {
         up.is_stranger = is_stranger;
         let file = up.received.clone();
         self.on_handed_over();
-        let all = self.stats.files_in.clone();
+        let all = self.core.stats.files_in.clone();
         Some(FileCount { file, all })
     }
 
@@ -887,7 +898,7 @@ impl Executor {
     /// The stream behind the primary's file is about to be asked for (`DEBUG PAUSE-AFTER-FORK`).
     pub fn pause_before_stream(&self) {
         if self.followers.pauses {
-            self.host.pause_process();
+            self.core.host.pause_process();
         }
     }
 
@@ -895,7 +906,7 @@ impl Executor {
     /// nothing now. Nothing else is saved there until the file is loaded: it would be taken for the
     /// primary's. Returns whether the file is still wanted.
     pub fn make_way_for_sync(&mut self, link: u64) -> bool {
-        let is_own_name = !self.settings.quorum;
+        let is_own_name = !self.core.settings.quorum;
         let Some(up) = self.linked(link) else {
             return false;
         };
@@ -927,7 +938,7 @@ impl Executor {
         // They have to begin anew as well.
         self.drop_followers();
         if load.beside {
-            load.engine = Some(self.new_engine());
+            load.engine = Some(self.core.new_engine());
             // Another history's data would be no answer for those who ask this node.
             load.serves = load.start.id == self.stream_id();
         }
@@ -947,7 +958,7 @@ impl Executor {
     /// The data are those of the primary, as far as `start` says. `kept`: where its file is, if
     /// this node keeps it as its own.
     pub(crate) fn on_synced(&mut self, start: StreamStart, db: Option<u16>, kept: Option<&Path>) {
-        let now_ms = self.now.mono_ms();
+        let now_ms = self.core.now.mono_ms();
         // Also where nothing was flushed for it: all keys are the primary's.
         self.following.own_keys = OwnKeys::default();
         self.adopt_stream(start);
@@ -966,11 +977,11 @@ impl Executor {
         if !is_base {
             self.resume_log();
         }
-        let own_file = self.config.path(self.config.get("dbfilename"));
+        let own_file = self.core.config.path(self.core.config.get("dbfilename"));
         if is_base || kept != Some(own_file.as_path()) {
             // A start would find older data there, or none. A `save` point writes another file,
             // though nothing may change any more.
-            self.fx.add_dirty(1);
+            self.core.fx.add_dirty(1);
         } else {
             self.note_saved();
             if self

@@ -31,19 +31,19 @@ impl Executor {
     /// Logs the effects so far, if they are of clients' writes on this replica. `false`: they are
     /// not, or a unit is open.
     pub(crate) fn log_own_effects(&mut self) -> bool {
-        if !self.follows() || self.fx.is_in_unit() {
+        if !self.core.follows() || self.core.fx.is_in_unit() {
             return false;
         }
         let up = self.following.upstream.as_deref_mut();
         if up.is_some_and(|up| std::mem::take(&mut up.begins_in_unit)) {
             return false;
         }
-        if self.fx.is_empty() {
+        if self.core.fx.is_empty() {
             return true;
         }
-        let mut effects = self.fx.for_file().into_owned();
-        self.fx.clear_turn();
-        self.fx.reset_stream();
+        let mut effects = self.core.fx.for_file().into_owned();
+        self.core.fx.clear_turn();
+        self.core.fx.reset_stream();
         // What follows in the file is the primary's.
         let db = self.streamed_db().unwrap_or(0);
         write::command(&mut effects, &["SELECT", &db.to_string()]);
@@ -61,7 +61,7 @@ impl Executor {
             keys.extend(argv.get(i).map(|k| Box::from(*k)))
         });
         for key in keys {
-            let info = self.key_info(db, &key, Mode::Apply);
+            let info = self.core.key_info(db, &key, Mode::Apply);
             if info.is_some_and(|info| info.expire_at_ms.is_some()) {
                 self.following.own_keys.keys.insert((db, key));
             }
@@ -78,7 +78,7 @@ impl Executor {
 
     /// This node is a primary now, which expires all keys alike.
     pub(super) fn forget_own_keys(&mut self) {
-        if !self.switches.active_expire {
+        if !self.core.switches.active_expire {
             return;
         }
         for _ in 0..FORGOTTEN_AT_ONCE {
@@ -90,7 +90,7 @@ impl Executor {
 
     /// Deletes those whose time has passed.
     pub(super) fn expire_own_keys(&mut self) {
-        if self.following.own_keys.keys.is_empty() || !self.switches.active_expire {
+        if self.following.own_keys.keys.is_empty() || !self.core.switches.active_expire {
             return;
         }
         let from = self.following.own_keys.next.take();
@@ -100,16 +100,16 @@ impl Executor {
         };
         let some: Vec<_> = rest.take(KEYS_AT_ONCE + 1).cloned().collect();
         self.following.own_keys.next = some.get(KEYS_AT_ONCE).cloned();
-        let now_ms = self.now.unix_ms();
+        let now_ms = self.core.now.unix_ms();
         for (db, key) in some.into_iter().take(KEYS_AT_ONCE) {
-            let info = self.key_info(db, &key, Mode::Apply);
+            let info = self.core.key_info(db, &key, Mode::Apply);
             let at = info.and_then(|info| info.expire_at_ms);
             if at.is_some_and(|at| at >= now_ms) {
                 continue;
             }
             if at.is_some() {
                 // A primary deletes what it finds expired.
-                self.execute_quietly(db, &[b"EXISTS", &key]);
+                self.core.execute_quietly(db, &[b"EXISTS", &key]);
             }
             self.following.own_keys.keys.remove(&(db, key));
         }

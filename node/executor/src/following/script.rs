@@ -18,10 +18,13 @@
 
 use super::Stage;
 use super::stream::is;
-use crate::commands::Run;
+use crate::connection::ConnId;
+use crate::core::host::Now;
 use crate::durable::modules;
-use crate::executor::{ConnId, Executor, Now};
-use crate::scripts::{self, Kind, Program, Scripts, sha_of};
+use crate::executor::Executor;
+use crate::scripts;
+use crate::scripts::{Kind, Program, Scripts, sha_of};
+use crate::table::Run;
 use holdfast_engine::{Flags, Foreign};
 use holdfast_resp::{Proto, parse_i64, write};
 use holdfast_script::{Called, Interpreter, Interrupt, LogLevel, Progress, Script, Server, sha1};
@@ -124,11 +127,11 @@ impl Executor {
             true => self.find_streamed_script(subject),
             false => self.keep_streamed_script(subject),
         }?;
-        let begun_ns = self.observer.now_ns();
+        let begun_ns = self.core.observer.now_ns();
         let mut run = scripts::Run {
             program: Program::Script(script, sha),
             caller: ConnId::SCRIPT,
-            now: self.now,
+            now: self.core.now,
             begun_ns,
             slice_ns: begun_ns,
             is_read_only: false,
@@ -147,10 +150,10 @@ impl Executor {
             is_random: false,
             refused: None,
         };
-        let mut interpreter = self.scripts.take(Kind::Script, &mut self.rng);
+        let mut interpreter = self.scripts.take(Kind::Script, &mut self.core.rng);
         interpreter.seed_random(0);
         (self.scripts.can_wait, self.scripts.late_now) = (false, None);
-        self.fx.begin_unit();
+        self.core.fx.begin_unit();
         let mut replay = Replay {
             ex: self,
             run: &mut run,
@@ -161,7 +164,7 @@ impl Executor {
             self.pause_replay(interpreter, run, replayed);
             return Ok(());
         }
-        self.fx.end_unit();
+        self.core.fx.end_unit();
         self.end_replay(interpreter, replayed)
     }
 
@@ -223,7 +226,7 @@ impl Executor {
         let mut reply = Vec::new();
         interpreter.finish(Proto::Resp2, &mut reply);
         // Clients' scripts are not to know the next numbers.
-        interpreter.seed_random(self.rng.next_u64() as i32);
+        interpreter.seed_random(self.core.rng.next_u64() as i32);
         self.scripts.give_back(Kind::Script, interpreter);
         reply
     }
@@ -259,21 +262,23 @@ impl Executor {
     /// What the stream's next command, or its next transaction, writes is gathered for the
     /// append-only file. A shard's log has it anyhow.
     pub(super) fn begin_effects(&mut self) {
-        if !self.settings.quorum {
-            self.fx.reset_stream();
-            self.fx.set_enabled(self.log.wants_effects());
+        if !self.core.settings.quorum {
+            self.core.fx.reset_stream();
+            self.core.fx.set_enabled(self.log.wants_effects());
         }
     }
 
     /// That has been executed, and came in these bytes. `db`: what the stream has selected now.
     pub(super) fn feed_effects_on(&mut self, bytes: &[u8], db: u16) {
-        if self.settings.quorum {
+        if self.core.settings.quorum {
             return;
         }
-        let mut effects = self.fx.for_file().into_owned();
-        self.fx.take_bytes();
-        self.fx.reset_stream();
-        self.fx.set_enabled(self.journal.wants_effects());
+        let mut effects = self.core.fx.for_file().into_owned();
+        self.core.fx.take_bytes();
+        self.core.fx.reset_stream();
+        self.core
+            .fx
+            .set_enabled(self.core.shard.journal.wants_effects());
         // What follows in the file is for that database.
         write::command(&mut effects, &["SELECT", &db.to_string()]);
         self.feed_on_as(bytes, &effects);
@@ -288,7 +293,7 @@ impl Server for Replay<'_> {
         reply: &mut Vec<u8>,
     ) -> Result<Called, String> {
         let ex = &mut *self.ex;
-        let table = ex.table;
+        let table = ex.core.table;
         let found = table.find_logged(argv);
         let Some(entry) = found.filter(|entry| entry.subs.is_empty()) else {
             let name = String::from_utf8_lossy(argv.first().copied().unwrap_or_default());
@@ -296,7 +301,7 @@ impl Server for Replay<'_> {
             self.state.refused.get_or_insert_with(refused);
             return Err("Unknown command called from script".into());
         };
-        if modules::brings_any(entry.spec, argv) && !ex.journal.logs_modules() {
+        if modules::brings_any(entry.spec, argv) && !ex.core.shard.journal.logs_modules() {
             let refused = &mut self.state.refused;
             refused.get_or_insert_with(|| modules::NOT_YET.into());
             return Err(modules::NOT_YET.into());
@@ -319,7 +324,7 @@ impl Server for Replay<'_> {
         match entry.run {
             Run::Data(command) => {
                 // As for any other command of the stream.
-                let own_words = match ex.settings.quorum {
+                let own_words = match ex.core.settings.quorum {
                     true => table.own_words(entry.id, argv),
                     false => None,
                 };
@@ -327,15 +332,15 @@ impl Server for Replay<'_> {
                     argv: own_words.as_deref().unwrap_or(argv),
                     db: self.state.db,
                     proto,
-                    now_ms: ex.now.unix_ms(),
-                    rng: &mut ex.rng,
+                    now_ms: ex.core.now.unix_ms(),
+                    rng: &mut ex.core.rng,
                     reply,
-                    fx: &mut ex.fx,
+                    fx: &mut ex.core.fx,
                 };
-                ex.engine.set_in_script(true);
+                ex.core.engine.set_in_script(true);
                 // An error is the script's matter.
-                ex.engine.execute_foreign(command, foreign);
-                ex.engine.set_in_script(false);
+                ex.core.engine.execute_foreign(command, foreign);
+                ex.core.engine.set_in_script(false);
                 if SORTED.contains(&&entry.full_name[..])
                     && let Some(sorted) = sorted(reply)
                 {
@@ -346,7 +351,7 @@ impl Server for Replay<'_> {
                 let db = argv.get(1).and_then(|db| parse_i64(db));
                 match db.and_then(|db| u16::try_from(db).ok()) {
                     Some(db) => {
-                        ex.engine.make_database(db);
+                        ex.core.engine.make_database(db);
                         self.state.db = db;
                         write::ok(reply);
                     }
@@ -355,11 +360,12 @@ impl Server for Replay<'_> {
             }
             Run::Server(f) => {
                 // It may wait for time to pass, also where it is not suspended.
-                let us = ex.observer.now_ns().saturating_sub(self.run.begun_ns) / 1000;
+                let us = ex.core.observer.now_ns().saturating_sub(self.run.begun_ns) / 1000;
                 ex.scripts.late_now = Some(Now {
                     unix_us: self.run.now.unix_us + us,
                     mono_us: self.run.now.mono_us + us,
                 });
+                let f = ex.functions[f];
                 reply.extend_from_slice(&ex.answer_nobody(self.state.db, proto, f, argv));
             }
         }
@@ -367,7 +373,7 @@ impl Server for Replay<'_> {
     }
 
     fn may_execute(&mut self, argv: &[&[u8]]) -> Option<bool> {
-        self.ex.table.find_logged(argv).map(|_| true)
+        self.ex.core.table.find_logged(argv).map(|_| true)
     }
 
     fn log(&mut self, level: LogLevel, text: &str) {
@@ -375,11 +381,16 @@ impl Server for Replay<'_> {
     }
 
     fn clock(&mut self) -> f64 {
-        self.ex.host.thread_cpu_us() as f64 / 1e6
+        self.ex.core.host.thread_cpu_us() as f64 / 1e6
     }
 
     fn interrupt(&mut self) -> Interrupt {
-        let took_ns = self.ex.observer.now_ns().saturating_sub(self.run.slice_ns);
+        let took_ns = self
+            .ex
+            .core
+            .observer
+            .now_ns()
+            .saturating_sub(self.run.slice_ns);
         match took_ns >= self.ex.scripts.slice_ns() && self.run.may_pause {
             true => Interrupt::Suspend,
             false => Interrupt::Continue,

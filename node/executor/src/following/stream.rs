@@ -2,11 +2,13 @@
 
 use super::cluster::owned;
 use super::{Stage, StreamAt};
-use crate::commands::{Entry, Run};
+use crate::core::Ending;
+use crate::core::files::Databases;
+use crate::core::observer::{KeySlots, SlotTraffic};
 use crate::durable::{MIB, modules};
-use crate::executor::{Ending, Executor, KeySlots, SlotTraffic};
-use crate::persist::Databases;
+use crate::executor::Executor;
 use crate::persist::log::unsynced_bytes;
+use crate::table::{Entry, Run};
 use bytes::Bytes;
 use holdfast_engine::{Flags, Foreign, Group, Outcome};
 use holdfast_resp::{Limits, Parse, Proto, RequestParser, parse_i64};
@@ -218,20 +220,20 @@ impl Executor {
     /// Executes what has come from the primary, as far as it is whole. `None`: the link is to end. Where the shard's log is
     /// behind, or clients have this node pause, it is kept for the next call, which may bring nothing.
     pub fn apply_stream(&mut self, link: u64, bytes: &[u8]) -> Option<StreamAt> {
-        if !self.may_go_on() {
+        if !self.core.may_go_on() {
             return None;
         }
-        if self.follows() {
+        if self.core.follows() {
             // What clients have written here comes first in the append-only file.
             self.flush_effects();
         }
-        let now_ms = self.now.mono_ms();
+        let now_ms = self.core.now.mono_ms();
         let up = self
             .linked(link)
             .filter(|up| up.stage == Stage::Connected)?;
         up.heard_ms = now_ms;
         let mut stream = std::mem::take(&mut up.stream);
-        self.stats.streamed_in += bytes.len() as u64;
+        self.core.stats.streamed_in += bytes.len() as u64;
         self.note_heard();
         let mut rest = std::mem::take(&mut stream.rest);
         let data = match rest.is_empty() {
@@ -244,7 +246,7 @@ impl Executor {
         let len = data.len();
         let waits = self.scripts.is_paused()
             || self.is_paused_by_clients()
-            || self.settings.quorum && !self.has_room_in_log();
+            || self.core.settings.quorum && !self.has_room_in_log();
         let result = match waits {
             true => Ok(0),
             false => self.execute_stream(&mut stream, data),
@@ -266,7 +268,7 @@ impl Executor {
         match result {
             Ok(_) => {}
             Err(Stop::Garbled(reason)) => {
-                self.stats.unexpected_errors += 1;
+                self.core.stats.unexpected_errors += 1;
                 tracing::error!("What the primary sends is no stream of commands: {reason}");
                 let at = self.executed_offset();
                 if let Some(up) = self.linked(link) {
@@ -298,7 +300,7 @@ impl Executor {
     fn execute_stream(&mut self, stream: &mut Incoming, data: &[u8]) -> Result<usize, Stop> {
         // The primary may have selected it before this node was started, or got its copy. If it is
         // missing here, its keys get into another one.
-        self.engine.make_database(stream.db);
+        self.core.engine.make_database(stream.db);
         stream.begun_ns = self.begin_streamed();
         let since_ns = stream.begun_ns;
         // A script that was cut off begins anew.
@@ -314,15 +316,16 @@ impl Executor {
             .as_deref()
             .filter(|_| !stream.is_file);
         let asks_for_file = up.is_some_and(|up| !up.has_renewed);
-        let names_redis = self.engine.config().names_redis;
+        let names_redis = self.core.engine.config().names_redis;
         if let Some(up) = up {
             // Its commands are what clients have sent there. Those of another Holdfast say by themselves what they mean,
             // but for what that has from a Redis.
-            self.engine.config_mut().names_redis |= up.is_redis;
+            self.core.engine.config_mut().names_redis |= up.is_redis;
         }
         let is_logged = !stream.is_file && self.log.wants_effects();
         // Of clients that write on this replica.
-        let logs_own = !stream.is_file && self.follows() && self.journal.wants_effects();
+        let logs_own =
+            !stream.is_file && self.core.follows() && self.core.shard.journal.wants_effects();
         let result = loop {
             let at = stream.seen;
             let Some(rest) = data.get(at..).filter(|rest| !rest.is_empty()) else {
@@ -389,7 +392,7 @@ impl Executor {
             }
             if logs_own {
                 // The command is logged as it comes.
-                self.fx.set_enabled(false);
+                self.core.fx.set_enabled(false);
             }
             let by_effects = std::mem::take(&mut stream.by_effects) && !stream.is_file;
             if by_effects {
@@ -407,7 +410,9 @@ impl Executor {
                 bytes_in: (end - done) as u64,
                 bytes_out: 0,
             };
-            self.observer.charge(std::mem::take(&mut stream.keys), used);
+            self.core
+                .observer
+                .charge(std::mem::take(&mut stream.keys), used);
             if self.scripts.is_paused() {
                 (stream.seen, stream.replaying) = (done, end - done);
                 break Ok(());
@@ -426,14 +431,14 @@ impl Executor {
                 self.feed_on(&data[fed..end]);
                 fed = end;
                 self.select_streamed_db(stream.db);
-                self.fx.set_enabled(true);
+                self.core.fx.set_enabled(true);
             }
             self.end_streamed(end - done, stream.db);
             if serves {
                 self.flush_effects();
             }
             done = end;
-            if self.settings.quorum && !stream.is_file && done < data.len() {
+            if self.core.settings.quorum && !stream.is_file && done < data.len() {
                 // One piece may have commands for minutes, or make more than the log takes in
                 // flight. The office would end before the log has it, and the next leader would
                 // get the same piece.
@@ -448,9 +453,11 @@ impl Executor {
             self.feed_on(&data[fed..done]);
         }
         if logs_own {
-            self.fx.set_enabled(self.journal.wants_effects());
+            self.core
+                .fx
+                .set_enabled(self.core.shard.journal.wants_effects());
         }
-        self.engine.config_mut().names_redis = names_redis;
+        self.core.engine.config_mut().names_redis = names_redis;
         stream.parser = parser;
         result.map(|()| done)
     }
@@ -458,11 +465,11 @@ impl Executor {
     /// Why a durable shard does not execute the next command: it lacks the database, or has a member
     /// that does not know the type of the value. The link is tried again until that one is upgraded.
     fn not_for_shard(&self, stream: &Incoming, argv: &[&[u8]]) -> Option<String> {
-        if !self.settings.quorum {
+        if !self.core.settings.quorum {
             return None;
         }
-        let entry = self.table.find_logged(argv)?;
-        if modules::brings_any(entry.spec, argv) && !self.journal.logs_modules() {
+        let entry = self.core.table.find_logged(argv)?;
+        if modules::brings_any(entry.spec, argv) && !self.core.shard.journal.logs_modules() {
             return Some(modules::NOT_YET.into());
         }
         // A transaction may select another one first.
@@ -472,7 +479,7 @@ impl Executor {
         if let Some(find) = entry.spec.databases {
             find(argv, &mut |_, db| last = last.max(db));
         }
-        Databases::of(&self.settings).refusal(last)
+        Databases::of(&self.core.settings).refusal(last)
     }
 
     /// What the append-only file gets of a command.
@@ -499,9 +506,9 @@ impl Executor {
     fn execute_whole(&mut self, stream: &mut Incoming, data: &[u8]) {
         let mut parser = RequestParser::new();
         let mut at = 0;
-        let is_logged = self.fx.enabled();
+        let is_logged = self.core.fx.enabled();
         if is_logged {
-            self.fx.begin_unit();
+            self.core.fx.begin_unit();
         }
         stream.in_unit = true;
         // It was parsed once already.
@@ -524,7 +531,7 @@ impl Executor {
         }
         stream.in_unit = false;
         if is_logged {
-            self.fx.end_unit();
+            self.core.fx.end_unit();
         }
     }
 
@@ -532,7 +539,7 @@ impl Executor {
     pub(super) fn end_streamed(&mut self, bytes: usize, db: u16) {
         self.note_streamed(bytes, db);
         self.note_background_writes();
-        if self.settings.quorum && self.fx.len() > MIB {
+        if self.core.settings.quorum && self.core.fx.len() > MIB {
             // What many commands have written does not become one huge entry.
             self.flush_effects();
         }
@@ -549,24 +556,24 @@ impl Executor {
             }
             Err(error) => return self.complain(argv, &error),
         };
-        self.stats.commands += 1;
+        self.core.stats.commands += 1;
         match entry.run {
             Run::Data(command) => {
                 stream.reply.clear();
-                let own_words = match self.settings.quorum {
-                    true => self.table.own_words(entry.id, argv),
+                let own_words = match self.core.settings.quorum {
+                    true => self.core.table.own_words(entry.id, argv),
                     false => None,
                 };
                 let foreign = Foreign {
                     argv: own_words.as_deref().unwrap_or(argv),
                     db: stream.db,
                     proto: Proto::Resp2,
-                    now_ms: self.now.unix_ms(),
-                    rng: &mut self.rng,
+                    now_ms: self.core.now.unix_ms(),
+                    rng: &mut self.core.rng,
                     reply: &mut stream.reply,
-                    fx: &mut self.fx,
+                    fx: &mut self.core.fx,
                 };
-                if self.engine.execute_foreign(command, foreign) == Outcome::Failed {
+                if self.core.engine.execute_foreign(command, foreign) == Outcome::Failed {
                     let error = String::from_utf8_lossy(&stream.reply).into_owned();
                     self.complain(argv, error.trim_start_matches('-').trim_end());
                 }
@@ -576,7 +583,7 @@ impl Executor {
                 let db = argv.get(1).and_then(|db| parse_i64(db));
                 match db.and_then(|db| u16::try_from(db).ok()) {
                     Some(db) => {
-                        self.engine.make_database(db);
+                        self.core.engine.make_database(db);
                         stream.db = db;
                     }
                     None => self.complain(argv, "ERR DB index is out of range"),
@@ -585,22 +592,23 @@ impl Executor {
             Run::Server(_) if is(name, "ping") => {}
             Run::Server(_) if &*entry.full_name == "cluster|setslot" => {
                 // What a file says of slots is old. The slots of a durable shard are its log's matter.
-                if !stream.is_file && !self.settings.quorum {
+                if !stream.is_file && !self.core.settings.quorum {
                     self.hand_to_cluster(argv);
                 }
             }
             Run::Server(_) if &*entry.full_name == "cluster|failover" => {
-                if !stream.is_file && !self.settings.quorum {
+                if !stream.is_file && !self.core.settings.quorum {
                     stream.will = owned(argv);
                 }
             }
             Run::Server(_) if &*entry.full_name == "cluster|syncslots" => {
-                if !self.settings.quorum {
+                if !self.core.settings.quorum {
                     self.on_import_notice(argv);
                 }
             }
             Run::Server(_)
-                if &*entry.full_name == "cluster|flushslot" && !self.settings.cluster_enabled =>
+                if &*entry.full_name == "cluster|flushslot"
+                    && !self.core.settings.cluster_enabled =>
             {
                 if let Err(error) = self.flush_slot_like_primary(argv) {
                     self.complain(argv, error);
@@ -631,14 +639,14 @@ impl Executor {
             // the append-only file. Whoever listens now would get them again.
             Run::Server(_) if !changes(entry) || stream.is_file && is_message(entry) => {}
             Run::Server(f) => {
-                if let Some(error) = self.run_for_nobody(stream.db, f, argv) {
+                if let Some(error) = self.run_for_nobody(stream.db, self.functions[f], argv) {
                     self.complain(argv, &error);
                 }
             }
         }
         stream.begun_ns = self.observe_streamed(entry, stream.begun_ns);
         if !stream.is_file {
-            if self.observer.slots().is_some() {
+            if self.core.observer.slots().is_some() {
                 stream.keys = stream.keys.and(entry, argv);
             }
             self.feed_streamed(stream.db, argv);
@@ -647,7 +655,7 @@ impl Executor {
 
     fn find_streamed(&self, argv: &[&[u8]]) -> Result<&'static Entry, String> {
         let name = |at: usize| String::from_utf8_lossy(argv.get(at).copied().unwrap_or_default());
-        let Some(entry) = self.table.find_logged(argv) else {
+        let Some(entry) = self.core.table.find_logged(argv) else {
             return Err(format!("unknown command '{}'", name(0)));
         };
         if !entry.spec.arity_ok(argv.len()) || !entry.subs.is_empty() && argv.len() == 1 {
@@ -694,7 +702,7 @@ impl Executor {
 
     /// This node does not do what its primary did.
     pub(super) fn complain(&mut self, argv: &[&[u8]], error: &str) {
-        self.stats.unexpected_errors += 1;
+        self.core.stats.unexpected_errors += 1;
         self.note_refused();
         let name = String::from_utf8_lossy(argv.first().copied().unwrap_or_default());
         tracing::error!(
@@ -702,9 +710,9 @@ impl Executor {
              '{}'",
             name.to_ascii_lowercase()
         );
-        if self.config.get("propagation-error-behavior") != "ignore" {
+        if self.core.config.get("propagation-error-behavior") != "ignore" {
             self.persist.fail(OTHER_DATA);
-            self.set_ending(Ending::Done);
+            self.core.set_ending(Ending::Done);
         }
     }
 }

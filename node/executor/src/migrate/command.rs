@@ -1,13 +1,15 @@
 //! `MIGRATE`: its arguments, and what happens to the keys here. The server carries them to the other side.
 
 use super::exec::PauseId;
-use crate::executor::{Executor, HeldKind, State};
+use crate::connection::State;
+use crate::connection::output::HeldKind;
+use crate::core::control::DeferredToken;
+use crate::executor::Executor;
 use crate::journal::JournalPos;
-use crate::seam::DeferredToken;
 use holdfast_engine::{Call, Engine, Mode, Outcome, key_slot};
 use holdfast_ids::{ShardRole, SlotRanges};
-use holdfast_resp::reply::{self, Reply};
-use holdfast_resp::{Proto, parse_i64, write};
+use holdfast_resp::reply::Reply;
+use holdfast_resp::{Proto, parse_i64, reply, write};
 use std::time::Duration;
 
 /// What the arguments ask for.
@@ -135,15 +137,15 @@ impl Executor {
             db,
             slot: None,
             proto: Proto::Resp2,
-            now_ms: self.now.unix_ms(),
+            now_ms: self.core.now.unix_ms(),
             mode,
             may_block: false,
-            rng: &mut self.rng,
+            rng: &mut self.core.rng,
             reply: &mut out,
             blobs: None,
-            fx: &mut self.fx,
+            fx: &mut self.core.fx,
         };
-        match self.engine.execute(command, &mut call) {
+        match self.core.engine.execute(command, &mut call) {
             Outcome::Done | Outcome::Failed => {}
             Outcome::Block(_) => return None,
         }
@@ -164,10 +166,10 @@ impl Executor {
         db: u16,
         keys: &[Vec<u8>],
     ) -> Result<Vec<Dumped>, Hindrance> {
-        if self.is_copy() || !self.journal.lease_valid() {
+        if self.is_copy() || !self.core.shard.journal.lease_valid() {
             return Err(Hindrance::NotLeading);
         }
-        if self.are_paused_by_others(token, keys) || self.pause().is_some() {
+        if self.are_paused_by_others(token, keys) || self.core.pause().is_some() {
             return Err(Hindrance::Paused);
         }
         if self.have_moved(keys) {
@@ -204,7 +206,7 @@ impl Executor {
     /// its office since they were collected.
     pub fn sends_keys(&self, token: DeferredToken) -> Option<bool> {
         let is_in_office = self.is_paused_for(PauseId::Command(token)) && !self.is_copy();
-        is_in_office.then(|| self.journal.lease_valid())
+        is_in_office.then(|| self.core.shard.journal.lease_valid())
     }
 
     /// Deletes what the other side has, answers, and lets writes go on. `false`: nothing is deleted
@@ -236,7 +238,7 @@ impl Executor {
                     &mut answer,
                     b"ERR The keys were sent, but not deleted here: a replica is taking over",
                 );
-            } else if !self.may_go_on() {
+            } else if !self.core.may_go_on() {
                 // The next start would find the keys.
                 answer.clear();
                 write::error(
@@ -257,9 +259,9 @@ impl Executor {
                 );
             }
         }
-        let wrote = self.fx.len();
-        let needs = JournalPos(self.journal.position().0 + wrote as u64);
-        if let Some(c) = self.conns.get_mut(token.conn)
+        let wrote = self.core.fx.len();
+        let needs = JournalPos(self.core.shard.journal.position().0 + wrote as u64);
+        if let Some(c) = self.core.conns.get_mut(token.conn)
             && matches!(c.state, State::Deferred(seq) if seq == token.seq)
         {
             c.state = State::Ready;
@@ -267,13 +269,14 @@ impl Executor {
                 c.last_write = needs;
             }
             // `NOKEY`, or that keys were copied, is what a read says.
-            let has_read = answer.starts_with(b"+") && self.leadership.role() != ShardRole::Replica;
+            let has_read =
+                answer.starts_with(b"+") && self.core.shard.leadership.role() != ShardRole::Replica;
             let kind = match wrote > 0 {
                 true => HeldKind::Write,
                 false if has_read => HeldKind::Read,
                 false => HeldKind::Free,
             };
-            self.append_answer(token.conn, &answer, (needs, kind));
+            self.core.append_answer(token.conn, &answer, (needs, kind));
             self.resume(token.conn);
         }
         self.resume_slots(PauseId::Command(token));

@@ -5,12 +5,12 @@
 use super::imports::Import;
 use super::plain::PlainImports;
 use super::stream::{KeyForm, KeySink, Stream, tap_from};
-use crate::executor::{Close, ConnId, Connection, Executor, State};
+use crate::connection::{Close, ConnId, Connection, State};
+use crate::core::control::DeferredToken;
+use crate::executor::Executor;
 use crate::persist::save::is_full;
-use crate::seam::DeferredToken;
 use crate::sinks::{Around, Piece, Sink};
-use holdfast_engine::key_slot;
-use holdfast_engine::{SlotFilter, SnapshotId, SnapshotProgress};
+use holdfast_engine::{SlotFilter, SnapshotId, SnapshotProgress, key_slot};
 use holdfast_ids::{JobId, NodeId, SlotRanges, SlotSet};
 use holdfast_shard::apply::AppliedRecord;
 use holdfast_slot_migration::{
@@ -333,7 +333,10 @@ impl Executor {
         if self.is_paused_for(PauseId::End) || self.following.has_primary() {
             return None;
         }
-        Some((self.journal.serving()?, self.journal.slots()?.clone()))
+        Some((
+            self.core.shard.journal.serving()?,
+            self.core.shard.journal.slots()?.clone(),
+        ))
     }
 
     /// Ends the shard with this node, its last data node: no write is executed any more, and no slots come, until
@@ -343,7 +346,7 @@ impl Executor {
     /// Why the shard must go on.
     pub fn end_shard(&mut self, with_slots: bool) -> Result<(), Lasts> {
         self.flush_effects();
-        if !self.is_known_empty() {
+        if !self.core.is_known_empty() {
             return Err(Lasts::HasKeys);
         }
         // What is being logged may be that the shard gets slots.
@@ -351,7 +354,7 @@ impl Executor {
         if records.is_some_and(|records| !records.is_empty()) {
             return Err(Lasts::Moves);
         }
-        if let Some(slots) = self.journal.slots() {
+        if let Some(slots) = self.core.shard.journal.slots() {
             if !with_slots && !slots.owned().is_empty() {
                 return Err(Lasts::HasSlots);
             }
@@ -405,7 +408,7 @@ impl Executor {
     ///
     /// It may have yet to hear of a later one. Another node has led the shard in between then.
     pub fn speaks_for(&self, office: Option<u64>) -> bool {
-        self.serves_in(office) && self.journal.lease_valid()
+        self.serves_in(office) && self.core.shard.journal.lease_valid()
     }
 
     /// Whether the office of which the control thread has heard last is the present one.
@@ -420,7 +423,7 @@ impl Executor {
     fn leaving(&self, slots: &SlotRanges) -> Leaving {
         Leaving {
             slots: slots.clone(),
-            since_ms: self.now.mono_ms(),
+            since_ms: self.core.now.mono_ms(),
             late: false,
         }
     }
@@ -434,7 +437,7 @@ impl Executor {
         let links: Vec<ConnId> = self.migrate.imports.keys().copied().collect();
         self.migrate.imports.clear();
         for conn in links {
-            self.close_client(conn, Close::Now);
+            self.core.close_client(conn, Close::Now);
         }
         // A shard that ends does so whatever becomes of this node's office meanwhile.
         self.migrate.paused.retain(|id, _| *id == PauseId::End);
@@ -503,10 +506,10 @@ impl Executor {
     /// Slots may be served here no longer. Whoever waits for keys of such a slot starts over. So
     /// does who said `ASKING` for one that is not open any more.
     pub(crate) fn rerun_blocked_elsewhere(&mut self) {
-        if self.routing.is_none() || !self.waits_for_keys() {
+        if self.core.shard.routing.is_none() || !self.waits_for_keys() {
             return;
         }
-        if let Some(served) = self.served.with_coming() {
+        if let Some(served) = self.core.shard.served.with_coming() {
             self.rerun_blocked(|slot| !served.contains(slot));
         }
     }
@@ -516,6 +519,7 @@ impl Executor {
     pub(crate) fn rerun_blocked(&mut self, is_gone: impl Fn(u16) -> bool) {
         let waits = |keys: &[Box<[u8]>]| keys.iter().any(|key| is_gone(key_slot(key)));
         let ids: Vec<ConnId> = self
+            .core
             .conns
             .iter()
             .filter(|c| matches!(&c.state, State::Blocked(b) if waits(&b.keys)))
@@ -540,19 +544,22 @@ impl Executor {
         if self.migrate.office.is_none() && !self.moves_plainly() {
             return None;
         }
-        let keys: usize = slots.iter().map(|slot| self.engine.slot_count(slot)).sum();
+        let keys: usize = slots
+            .iter()
+            .map(|slot| self.core.engine.slot_count(slot))
+            .sum();
         let stream = Stream::default();
         let set = slots.to_set();
         let filter = SlotFilter::Only(set.clone());
         let sink = Box::new(KeySink::new(stream.clone(), form, flow.clone()));
-        let snapshot = Some(self.engine.snapshot_begin(filter, sink));
+        let snapshot = Some(self.core.engine.snapshot_begin(filter, sink));
         let export = Export {
             link: self.shown_export(),
             slots: set,
             stream,
             snapshot,
-            begun_us: self.now.mono_us,
-            commands_seen: self.stats.commands,
+            begun_us: self.core.now.mono_us,
+            commands_seen: self.core.stats.commands,
             out,
             flow,
             ended: false,
@@ -560,7 +567,7 @@ impl Executor {
         };
         self.migrate.exports.insert(job, export);
         self.encode_effects();
-        self.migrate.tapped_db = self.fx.selected_db().unwrap_or(0);
+        self.migrate.tapped_db = self.core.fx.selected_db().unwrap_or(0);
         Some(keys as u64)
     }
 
@@ -569,22 +576,22 @@ impl Executor {
         let begun_us = self.migrate.exports.get(&job)?.begun_us;
         let allowed = self.keys_allowed_since(begun_us);
         // A step gives keys to all snapshots that have not got them.
-        let is_behind = is_full(&self.engine);
+        let is_behind = is_full(&self.core.engine);
         let export = self.migrate.exports.get_mut(&job)?;
         let mut done = export.snapshot.is_none();
         let waits = !done && (is_behind || export.stream.keys() >= allowed);
         let step_keys = if allowed == u64::MAX { STEP_KEYS } else { 1 };
-        let is_busy = export.commands_seen != self.stats.commands;
-        export.commands_seen = self.stats.commands;
+        let is_busy = export.commands_seen != self.core.stats.commands;
+        export.commands_seen = self.core.stats.commands;
         if let Some(id) = export.snapshot.filter(|_| !waits) {
             let step_us = if is_busy { STEP_US_BUSY } else { STEP_US };
-            let until_us = self.host.thread_cpu_us() + step_us;
+            let until_us = self.core.host.thread_cpu_us() + step_us;
             loop {
                 let before = export.stream.keys();
-                match self.engine.snapshot_step(id, step_keys) {
+                match self.core.engine.snapshot_step(id, step_keys) {
                     SnapshotProgress::More => {}
                     SnapshotProgress::Done => {
-                        self.engine.snapshot_finish(id);
+                        self.core.engine.snapshot_finish(id);
                         export.snapshot = None;
                         done = true;
                     }
@@ -599,12 +606,12 @@ impl Executor {
                     break;
                 }
                 let is_full = export.stream.gathered() >= STEP_BYTES;
-                if is_full || self.host.thread_cpu_us() >= until_us {
+                if is_full || self.core.host.thread_cpu_us() >= until_us {
                     break;
                 }
             }
         }
-        self.stats.slots_out += export.send();
+        self.core.stats.slots_out += export.send();
         Some(ExportStep {
             keys: export.stream.keys(),
             done,
@@ -617,7 +624,7 @@ impl Executor {
         if let Some(export) = self.migrate.exports.remove(&job) {
             export.flow.ended.store(true, Ordering::Relaxed);
             if let Some(id) = export.snapshot {
-                self.engine.snapshot_abort(id);
+                self.core.engine.snapshot_abort(id);
             }
             self.encode_effects();
         }
@@ -647,7 +654,7 @@ impl Executor {
 
     /// Whether the effects that are not journaled yet are data of imports and nothing else.
     pub(crate) fn has_only_moved_data(&self) -> bool {
-        self.migrate.moved_bytes > 0 && self.migrate.moved_bytes == self.fx.len()
+        self.migrate.moved_bytes > 0 && self.migrate.moved_bytes == self.core.fx.len()
     }
 
     /// Lets writes to the slots wait from now on. Returns the position at which a job's stream ends.
@@ -660,7 +667,7 @@ impl Executor {
             return 0;
         };
         export.ended = true;
-        self.stats.slots_out += export.send();
+        self.core.stats.slots_out += export.send();
         export.stream.position()
     }
 
@@ -675,7 +682,7 @@ impl Executor {
                 || it.leaving.values().any(|left| left.slots.contains(slot))
                 // It may have come back while another node led, or be on its way back by hand.
                 || it.gone_to(slot).is_some()
-                    && !self.journal.slots().is_some_and(|slots| {
+                    && !self.core.shard.journal.slots().is_some_and(|slots| {
                         slots.owns(slot) || slots.importing(slot).is_some()
                     })
         })
@@ -691,10 +698,10 @@ impl Executor {
 
     /// Whether any of these keys is in a slot of another shard, and not on its way here by hand.
     pub(super) fn have_moved(&self, keys: &[Vec<u8>]) -> bool {
-        let Some(routing) = &self.routing else {
+        let Some(routing) = &self.core.shard.routing else {
             return false;
         };
-        let has_moved = |slot| match self.journal.slots() {
+        let has_moved = |slot| match self.core.shard.journal.slots() {
             Some(slots) => !slots.owns(slot) && slots.importing(slot).is_none(),
             None => routing.is_elsewhere(slot) && !routing.importing.contains_key(&slot),
         };
@@ -732,18 +739,23 @@ impl Executor {
         for slots in self.migrate.paused.values() {
             all.insert_all(slots);
         }
-        self.served.pause(all);
+        self.core.shard.served.pause(all);
     }
 
     /// Proposes to stage slots, unless there are keys of one of them here: returns why not then.
     /// Staging deletes such keys, and they may be the only copies.
     pub fn propose_stage(&mut self, record: SlotRecord) -> Option<SlotError> {
-        let has_keys = |slot: &u16| self.engine.slot_count(*slot) > 0;
+        let has_keys = |slot: &u16| self.core.engine.slot_count(*slot) > 0;
         if let SlotRecord::Stage { slots, .. } = &record
             && let Some(slot) = slots.iter().find(has_keys)
         {
             // The log may know why they are here. Then they are not listed as keys that can go.
-            let known = self.journal.slots().map(|slots| slots.check(&record));
+            let known = self
+                .core
+                .shard
+                .journal
+                .slots()
+                .map(|slots| slots.check(&record));
             let known = known.and_then(Result::err);
             return Some(known.unwrap_or(SlotError::HoldsKeys(slot)));
         }
@@ -793,14 +805,16 @@ impl Executor {
             }
             _ => {}
         }
-        self.journal.propose_slots(record)
+        self.core.shard.journal.propose_slots(record)
     }
 
     /// Why databases cannot be emptied now, as the text of the error: that would take hidden keys, which may be the only
     /// copies of acknowledged writes.
     pub(crate) fn kept_from_flushes(&self) -> Option<&'static str> {
         let aside = |slots: &ShardSlots| !slots.aside().is_empty();
-        if self.served.is_outranked() || self.journal.slots().is_some_and(aside) {
+        if self.core.shard.served.is_outranked()
+            || self.core.shard.journal.slots().is_some_and(aside)
+        {
             return Some(ASIDE);
         }
         let in_doubt = self.has_staging_in_doubt() || self.migrate.plain.has_complete();
@@ -810,7 +824,8 @@ impl Executor {
     /// Whether the keys of a slot are not this shard's to delete: it is importing them, has put them aside, or is about to.
     pub(crate) fn keeps_aside(&self, slot: u16) -> bool {
         let is_hidden = |slots: &ShardSlots| slots.hidden().contains(slot);
-        self.journal.slots().is_some_and(is_hidden) || self.served.may_be_outranked(slot)
+        self.core.shard.journal.slots().is_some_and(is_hidden)
+            || self.core.shard.served.may_be_outranked(slot)
     }
 
     /// Whether a staging is complete and its outcome not known.
@@ -821,7 +836,7 @@ impl Executor {
                 .values()
                 .any(|i| i.job == *job && i.closed)
         };
-        self.journal.slots().is_some_and(|slots| {
+        self.core.shard.journal.slots().is_some_and(|slots| {
             let mut stagings = slots.stagings().iter();
             stagings.any(|(job, staging)| staging.staged.is_some() || closed(job))
         })
@@ -834,7 +849,10 @@ impl Executor {
         record: SlotRecord,
         slots: &SlotRanges,
     ) -> Result<(), String> {
-        if let Some(slot) = slots.iter().find(|&slot| self.engine.slot_count(slot) > 0) {
+        if let Some(slot) = slots
+            .iter()
+            .find(|&slot| self.core.engine.slot_count(slot) > 0)
+        {
             return Err(format!(
                 "Can't assign hashslot {slot} to a different node while I still hold keys for this hash slot."
             ));

@@ -2,24 +2,17 @@
 //! this shard does not own for another reason.
 
 use crate::executor::Executor;
-use holdfast_cluster_bus as bus;
 use holdfast_engine::sha1::sha1;
 use holdfast_engine::{SlotFilter, SnapshotId, SnapshotProgress};
 use holdfast_ids::{JobId, ShardId, SlotRanges, SlotSet};
 use holdfast_rdb::RdbSink;
 use holdfast_shard::replica::RecordId;
-use holdfast_slot_migration::{Claimed, SlotRecord};
+use holdfast_slot_migration::SlotRecord;
 
 /// Keys that one step of an export passes at most.
 const STEP_KEYS: usize = 256;
 /// Keys that one step of a deletion deletes at most. Clients wait meanwhile.
 const DROPPED_AT_ONCE: usize = 1000;
-
-/// The slots of a claim that was heard on the bus.
-pub fn claimed(claim: &bus::SlotClaim) -> impl Iterator<Item = Claimed> + use<> {
-    let (epoch, owner) = (claim.epoch, claim.owner);
-    (claim.first..=claim.last).map(move |slot| Claimed { slot, epoch, owner })
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 /// Why keys are hidden.
@@ -70,10 +63,10 @@ impl Executor {
     /// All hidden keys. `None` while memory is loaded or rebuilt: it may be empty then, and nobody
     /// is to believe that there are none.
     pub fn held_slots(&self) -> Option<Vec<Held>> {
-        if !self.journal.is_whole() {
+        if !self.core.shard.journal.is_whole() {
             return None;
         }
-        let Some(slots) = self.journal.slots() else {
+        let Some(slots) = self.core.shard.journal.slots() else {
             return Some(Vec::new());
         };
         let aside = slots.aside().iter();
@@ -97,7 +90,10 @@ impl Executor {
             reason,
             slots: slots.clone(),
             shard,
-            keys: slots.iter().map(|slot| self.engine.slot_count(slot)).sum(),
+            keys: slots
+                .iter()
+                .map(|slot| self.core.engine.slot_count(slot))
+                .sum(),
         };
         let all = aside.chain(staged).chain(claims).chain(foreign);
         Some(all.map(held).collect())
@@ -107,11 +103,11 @@ impl Executor {
     fn foreign_slots(&self) -> SlotSet {
         // A shard that follows a primary has the keys of that one's slots. Without a cluster no key
         // is in a slot.
-        let is_copy = self.following.has_primary() || self.journal.origin().is_some();
-        let slots = self.journal.slots();
-        let slots = slots.filter(|_| self.settings.cluster_enabled && !is_copy);
+        let is_copy = self.following.has_primary() || self.core.shard.journal.origin().is_some();
+        let slots = self.core.shard.journal.slots();
+        let slots = slots.filter(|_| self.core.settings.cluster_enabled && !is_copy);
         let foreign = slots.map(|slots| slots.foreign()).unwrap_or_default();
-        let has_keys = |slot: &u16| self.engine.slot_count(*slot) > 0;
+        let has_keys = |slot: &u16| self.core.engine.slot_count(*slot) > 0;
         foreign.iter().filter(has_keys).collect()
     }
 
@@ -119,13 +115,16 @@ impl Executor {
     /// on. The deletions go through the shard's log, like those of clients.
     pub fn drop_foreign(&mut self, slots: &SlotRanges, from: u16) -> DropStep {
         self.flush_effects();
-        if self.journal.serving().is_none() || self.is_copy() {
+        if self.core.shard.journal.serving().is_none() || self.is_copy() {
             return DropStep::NotLeading;
         }
         // A record that is on its way may make the slots this shard's, or open them.
         let records = self.quorum().map(|it| it.replica().pending_records());
         let is_changing = records.is_none_or(|records| !records.is_empty());
-        if is_changing || self.served.is_paused() || self.journal.refusal(true).is_some() {
+        if is_changing
+            || self.core.shard.served.is_paused()
+            || self.core.shard.journal.refusal(true).is_some()
+        {
             return DropStep::Later;
         }
         let foreign = self.foreign_slots();
@@ -142,7 +141,7 @@ impl Executor {
             return DropStep::Done;
         };
         self.note_background_writes();
-        let has_more = gone == DROPPED_AT_ONCE && self.engine.slot_count(slot) > 0;
+        let has_more = gone == DROPPED_AT_ONCE && self.core.engine.slot_count(slot) > 0;
         let next = if has_more { slot } else { slot + 1 };
         // The slot is not open, so this changes nothing. Its outcome says that what stands before
         // it in the log is committed.
@@ -158,25 +157,25 @@ impl Executor {
     /// file would lack keys that may have no other copy.
     pub fn begin_held_export(&mut self, slots: &SlotRanges, sink: RdbSink) -> Option<SnapshotId> {
         let slots = SlotFilter::Only(slots.to_set());
-        let is_whole = self.journal.is_whole();
-        is_whole.then(|| self.engine.snapshot_begin(slots, Box::new(sink)))
+        let is_whole = self.core.shard.journal.is_whole();
+        is_whole.then(|| self.core.engine.snapshot_begin(slots, Box::new(sink)))
     }
 
     /// The next bytes of an export; with the last ones whether all keys are in it. `None` if it is gone.
     pub fn export_held_step(&mut self, id: SnapshotId) -> Option<(Vec<u8>, Option<bool>)> {
-        let done = match self.engine.snapshot_step(id, STEP_KEYS) {
+        let done = match self.core.engine.snapshot_step(id, STEP_KEYS) {
             SnapshotProgress::More => false,
             SnapshotProgress::Done => true,
             SnapshotProgress::Unknown => return None,
         };
         if done {
-            let sink = self.engine.snapshot_finish(id)?.into_any();
+            let sink = self.core.engine.snapshot_finish(id)?.into_any();
             let mut sink = sink.downcast::<RdbSink>().ok()?;
             sink.writer.finish();
             let complete = sink.writer.refused().is_none();
             return Some((sink.writer.take(), Some(complete)));
         }
-        let sink = self.engine.snapshot_sink(id)?.as_any_mut();
+        let sink = self.core.engine.snapshot_sink(id)?.as_any_mut();
         Some((sink.downcast_mut::<RdbSink>()?.writer.take(), None))
     }
 }

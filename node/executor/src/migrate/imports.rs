@@ -3,7 +3,8 @@
 
 use super::exec::{ExecEvent, message};
 use super::stream::{KeyForm, Target, command_len};
-use crate::executor::{Close, ConnId, Executor};
+use crate::connection::{Close, ConnId};
+use crate::executor::Executor;
 use crate::journal::JournalPos;
 use holdfast_engine::KEYS_EFFECT;
 use holdfast_ids::{JobId, ShardRole, SlotRanges, SlotSet};
@@ -91,7 +92,7 @@ impl Executor {
         if self.migrate.office.is_none() && !self.moves_plainly() {
             return false;
         }
-        let Some(c) = self.conns.get_mut(conn) else {
+        let Some(c) = self.core.conns.get_mut(conn) else {
             return false;
         };
         c.internal = true;
@@ -104,7 +105,7 @@ impl Executor {
             closed: false,
             flushed: false,
             asks_at: None,
-            told_ms: self.now.mono_ms(),
+            told_ms: self.core.now.mono_ms(),
             window: Window::new(),
             waits: false,
         };
@@ -129,13 +130,13 @@ impl Executor {
         let Some(conn) = self.import_conn(job) else {
             return;
         };
-        let upto = self.journal.position();
+        let upto = self.core.shard.journal.position();
         if message == LinkMessage::RequestPause
             && self.moves_plainly()
             && !self.is_on_follower(upto)
             && let Some(import) = self.migrate.imports.get_mut(&conn)
         {
-            import.asks_at = Some((upto, self.now.mono_ms() + REPLICA_WAIT_MS));
+            import.asks_at = Some((upto, self.core.now.mono_ms() + REPLICA_WAIT_MS));
             self.followers.wants_acks = true;
             return;
         }
@@ -145,12 +146,12 @@ impl Executor {
     fn append_message(&mut self, conn: ConnId, message: LinkMessage) {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
-        self.append_free(conn, &bytes);
+        self.core.append_free(conn, &bytes);
     }
 
     /// Sends what has waited for replicas.
     fn ask_for_pauses(&mut self) {
-        let now_ms = self.now.mono_ms();
+        let now_ms = self.core.now.mono_ms();
         let may_ask = |import: &Import| {
             let asks_at = import.asks_at;
             asks_at.is_some_and(|(upto, at)| at <= now_ms || self.is_on_follower(upto))
@@ -179,7 +180,7 @@ impl Executor {
         if let Some(conn) = self.import_conn(job) {
             self.migrate.imports.remove(&conn);
             self.encode_effects();
-            self.close_client(conn, Close::AfterReplies);
+            self.core.close_client(conn, Close::AfterReplies);
         }
     }
 
@@ -193,7 +194,7 @@ impl Executor {
 
     /// Whether a job's link has to wait, since much of its data is not committed yet.
     pub(crate) fn holds_import(&mut self, conn: ConnId) -> bool {
-        if !self.gated {
+        if !self.core.shard.gated {
             return false;
         }
         let import = self.migrate.imports.get_mut(&conn);
@@ -205,19 +206,21 @@ impl Executor {
 
     /// A command on a job's link. Never answered.
     pub(crate) fn import_command(&mut self, conn: ConnId, argv: &[&[u8]]) {
-        if self.leadership.role() == ShardRole::Replica {
+        if self.core.shard.leadership.role() == ShardRole::Replica {
             // It has waited until the office was over. Nobody would log it, and the link is about
             // to be closed.
             return;
         }
         let Some(import) = self.migrate.imports.get_mut(&conn) else {
-            return self.close_client(conn, Close::Now);
+            return self.core.close_client(conn, Close::Now);
         };
         let job = import.job;
         if let Some(message) = message(argv) {
             let executed = import.executed;
             // Where a log decides, a proposal says so.
-            if matches!(message, LinkMessage::Paused(..)) && self.journal.slots().is_none() {
+            if matches!(message, LinkMessage::Paused(..))
+                && self.core.shard.journal.slots().is_none()
+            {
                 import.closed = true;
                 self.migrate.plain.complete(job);
             }
@@ -235,9 +238,9 @@ impl Executor {
         } else if self.awaits_base() {
             Err("The append-only file cannot be written".into())
         } else if self.make_room() {
-            let before = self.fx.len();
+            let before = self.core.fx.len();
             let result = self.execute_import(conn, argv);
-            self.migrate.moved_bytes += self.fx.len() - before;
+            self.migrate.moved_bytes += self.core.fx.len() - before;
             result
         } else {
             Err("Ran out of memory (OOM): this node has reached its 'maxmemory'".into())
@@ -249,7 +252,7 @@ impl Executor {
             Ok(()) => {
                 let len = command_len(argv);
                 import.executed += len;
-                self.stats.slots_in += len;
+                self.core.stats.slots_in += len;
             }
             Err(error) => {
                 import.closed = true;
@@ -261,8 +264,10 @@ impl Executor {
 
     fn execute_import(&mut self, conn: ConnId, argv: &[&[u8]]) -> Result<(), String> {
         let told = self.told_of_keys();
-        let (Some(import), Some(c)) = (self.migrate.imports.get(&conn), self.conns.get_mut(conn))
-        else {
+        let (Some(import), Some(c)) = (
+            self.migrate.imports.get(&conn),
+            self.core.conns.get_mut(conn),
+        ) else {
             return Err("the link is gone".into());
         };
         let name = argv.first().copied().unwrap_or_default();
@@ -270,7 +275,7 @@ impl Executor {
             let number = argv.get(1).and_then(|n| holdfast_resp::parse_i64(n));
             let db = number.and_then(|n| u16::try_from(n).ok());
             c.db = db
-                .filter(|&db| db < self.settings.databases)
+                .filter(|&db| db < self.core.settings.databases)
                 .ok_or("no such database")?;
             return Ok(());
         }
@@ -281,11 +286,11 @@ impl Executor {
             return Ok(());
         }
         let mut target = Target {
-            engine: &mut self.engine,
-            rng: &mut self.rng,
-            fx: &mut self.fx,
-            now_ms: self.now.unix_ms(),
-            takes_modules: self.journal.logs_modules(),
+            engine: &mut self.core.engine,
+            rng: &mut self.core.rng,
+            fx: &mut self.core.fx,
+            now_ms: self.core.now.unix_ms(),
+            takes_modules: self.core.shard.journal.logs_modules(),
         };
         match argv {
             [name, chunk] if name.eq_ignore_ascii_case(KEYS_EFFECT) => {
@@ -301,10 +306,10 @@ impl Executor {
         // Whoever follows this node without being a member of its shard may be a Valkey. And a shard
         // may have older members.
         let is_followed = self.followers.is_active();
-        if self.journal.level() >= Some(Level::KEYS) && !is_followed {
+        if self.core.shard.journal.level() >= Some(Level::KEYS) && !is_followed {
             return Some(KeyForm::Chunks);
         }
-        let has_log = self.journal.slots().is_some();
+        let has_log = self.core.shard.journal.slots().is_some();
         let is_read = has_log || is_followed || self.log.wants_effects();
         is_read.then_some(KeyForm::Single)
     }
@@ -316,8 +321,8 @@ impl Executor {
             return;
         }
         self.ask_for_pauses();
-        let position = JournalPos(self.journal.position().0 + self.fx.len() as u64);
-        let (durable, now_ms) = (self.journal.durable(), self.now.mono_ms());
+        let position = JournalPos(self.core.shard.journal.position().0 + self.core.fx.len() as u64);
+        let (durable, now_ms) = (self.core.shard.journal.durable(), self.core.now.mono_ms());
         let mut told = Vec::new();
         let mut goes_on = false;
         for (conn, import) in &mut self.migrate.imports {
@@ -338,7 +343,7 @@ impl Executor {
             let (executed, committed) = (import.executed, import.reported);
             import.window.learn(executed, committed, now_ms);
             // The job would end if nothing were heard of it for long.
-            let seen_ms = self.conns.get(*conn).map_or(0, |c| c.last_seen_ms);
+            let seen_ms = self.core.conns.get(*conn).map_or(0, |c| c.last_seen_ms);
             let is_coming = import.waits || seen_ms > import.told_ms;
             if import.waits && !import.is_ahead() {
                 // Tried again once. It may have to wait for something else now.
@@ -352,7 +357,7 @@ impl Executor {
             }
         }
         if goes_on {
-            self.retry_parked_later();
+            self.core.retry_parked_later();
         }
         for (job, executed) in told {
             self.migrate.tell(ExecEvent::Executed(job, executed));

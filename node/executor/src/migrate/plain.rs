@@ -6,7 +6,8 @@
 //! them.
 
 use super::exec::ExecEvent;
-use crate::executor::{ConnId, Executor};
+use crate::connection::ConnId;
+use crate::executor::Executor;
 use holdfast_ids::{JobId, NodeId, ShardRole, SlotRanges};
 use holdfast_slot_migration::{ImportNotice, SlotError};
 use std::collections::BTreeMap;
@@ -66,7 +67,9 @@ pub enum Dropping {
 impl Executor {
     /// Whether this node, as a primary without a log, may give slots away and take some.
     pub(super) fn moves_plainly(&self) -> bool {
-        self.routing.is_some() && !self.settings.quorum && self.leadership.stands_alone()
+        self.core.shard.routing.is_some()
+            && !self.core.settings.quorum
+            && self.core.shard.leadership.stands_alone()
     }
 
     /// Whether writes wait since their slots are about to be another node's, and no log decides that.
@@ -115,7 +118,10 @@ impl Executor {
             // Whoever takes over was told where the stream ends.
             return Err("A failover is under way".into());
         }
-        if let Some(slot) = slots.iter().find(|slot| self.engine.slot_count(*slot) > 0) {
+        if let Some(slot) = slots
+            .iter()
+            .find(|slot| self.core.engine.slot_count(*slot) > 0)
+        {
             return Err(SlotError::HasKeys(slot).to_string());
         }
         if !self.begin_import(conn, job, slots) {
@@ -151,13 +157,13 @@ impl Executor {
             // It was refused here, or is over. No primary will say what becomes of it.
             return Dropping::Done;
         }
-        if self.leadership.role() == ShardRole::Replica {
+        if self.core.shard.leadership.role() == ShardRole::Replica {
             return Dropping::NotOurs;
         }
         if self.is_loading() || self.following.makes_way() {
             return Dropping::Later;
         }
-        let routing = self.routing.clone();
+        let routing = self.core.shard.routing.clone();
         let is_ours = |slot: u16| {
             let routing = routing.as_deref();
             routing.is_some_and(|it| it.owner(slot).is_some_and(|owner| owner.node == it.me))
@@ -165,7 +171,7 @@ impl Executor {
         let Some(import) = self.migrate.plain.0.get_mut(&job) else {
             return Dropping::Done;
         };
-        let has_keys = |slot: &u16| self.engine.slot_count(*slot) > 0 && !is_ours(*slot);
+        let has_keys = |slot: &u16| self.core.engine.slot_count(*slot) > 0 && !is_ours(*slot);
         // Nobody will claim them: databases may be emptied again.
         import.is_complete = false;
         let from = import.emptied;
@@ -190,14 +196,14 @@ impl Executor {
 
     fn drop_some_keys(&mut self, slot: u16) {
         // A primary may have had more of them than are configured here.
-        for db in (0..=u16::MAX).take(self.engine.databases_len()) {
-            let keys = self.engine.all_slot_keys(db, slot, DROPPED_AT_ONCE);
+        for db in (0..=u16::MAX).take(self.core.engine.databases_len()) {
+            let keys = self.core.engine.all_slot_keys(db, slot, DROPPED_AT_ONCE);
             if keys.is_empty() {
                 continue;
             }
             let mut argv: Vec<&[u8]> = vec![b"UNLINK"];
             argv.extend(keys.iter().map(|key| &key[..]));
-            self.execute_quietly(db, &argv);
+            self.core.execute_quietly(db, &argv);
             break;
         }
         self.note_background_writes();
@@ -210,7 +216,7 @@ impl Executor {
     /// A `MIGRATE` under way deletes nothing any more. Others may write to the key now, and this
     /// node may lead again before the other side answers.
     pub(crate) fn leave_plain_jobs(&mut self) {
-        if self.migrates() || self.served.is_paused() {
+        if self.migrates() || self.core.shard.served.is_paused() {
             self.drop_migrations();
         }
     }
@@ -218,7 +224,7 @@ impl Executor {
     /// A `CLUSTER SYNCSLOTS` of this node's primary, or of a file.
     pub(crate) fn on_import_notice(&mut self, argv: &[&[u8]]) {
         // Where a log decides, it also says which slots are hidden.
-        if !self.settings.cluster_enabled || self.settings.quorum {
+        if !self.core.settings.cluster_enabled || self.core.settings.quorum {
             return;
         }
         let Some(notice) = argv.get(2..).and_then(ImportNotice::parse) else {
@@ -239,7 +245,7 @@ impl Executor {
         let (Some(job), Ok(slots)) = (JobId::parse(job), SlotRanges::new(ranges)) else {
             return;
         };
-        if !self.settings.cluster_enabled || self.settings.quorum {
+        if !self.core.settings.cluster_enabled || self.core.settings.quorum {
             return;
         }
         self.hide_import(job, slots.clone());
@@ -280,7 +286,7 @@ impl Executor {
             .plain
             .iter()
             .flat_map(|(_, slots)| slots.iter());
-        self.engine.set_hidden_slots(slots.collect());
+        self.core.engine.set_hidden_slots(slots.collect());
     }
 
     fn tell_stream(&mut self, notice: &ImportNotice) {

@@ -19,8 +19,8 @@
 //! effect ends the chunk before it, so it finds the keys that came first.
 
 use super::exec::Flow;
-use crate::commands::{Entry, Run, Table};
 use crate::durable::modules;
+use crate::table::{Entry, Run, Table};
 use holdfast_engine::{
     Effects, Engine, Flags, Foreign, KEYS_EFFECT, Outcome, Rng, ShowKey, SnapshotSink, Type,
     ValueRef, key_slot,

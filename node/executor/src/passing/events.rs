@@ -1,9 +1,9 @@
 //! Keyspace events for subscribers at other nodes of a durable server. The primary sends them over the links, to nodes that have asked
 //! for them. So they take no room from published messages, which go over the bus.
 
-use super::LinkId;
-use super::frames::{self, Invalid, Kind, Session};
+use super::frames::{Invalid, Kind, Session};
 use super::lines::{LINK_BYTES_MAX, Passing, Port};
+use super::{LinkId, frames};
 use crate::executor::Executor;
 
 /// With so much in flight over a link its events are dropped. Clients' commands and replies need the rest.

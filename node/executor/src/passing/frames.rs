@@ -6,7 +6,7 @@
 //! Numbers are little endian. A frame of an unknown kind is skipped, and so is what stands behind the known fields: a later version
 //! can say more.
 
-use crate::executor::DurabilityChoice;
+use crate::connection::DurabilityChoice;
 use holdfast_ids::NodeId;
 use holdfast_resp::Proto;
 use std::ops::Range;

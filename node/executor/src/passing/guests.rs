@@ -4,10 +4,11 @@
 //! node cannot go on as the primary, it says how many commands of each guest it has begun, and forgets it: the other node knows what
 //! the next primary may be sent.
 
-use super::frames::{self, Choices, End, Invalid, Kind, Session};
+use super::frames::{Choices, End, Invalid, Kind, Session};
 use super::relay::LOST;
-use super::{LinkId, Side};
-use crate::executor::{AcceptInfo, Close, ConnId, Connection, Executor, Multi, OwnedArgv, State};
+use super::{LinkId, Side, frames};
+use crate::connection::{AcceptInfo, Close, ConnId, Connection, Multi, OwnedArgv, State};
+use crate::executor::Executor;
 use holdfast_acl::UserId;
 use holdfast_ids::NodeId;
 use holdfast_resp::{Limits, Parse, RequestParser};
@@ -104,9 +105,9 @@ impl Executor {
             None => return Ok(()),
         };
         // The two nodes may differ in that.
-        self.engine.make_database(choices.db);
-        let position = self.journal.position();
-        let Some(c) = self.conns.get_mut(id) else {
+        self.core.engine.make_database(choices.db);
+        let position = self.core.shard.journal.position();
+        let Some(c) = self.core.conns.get_mut(id) else {
             return Ok(());
         };
         (c.db, c.proto) = (choices.db, choices.proto);
@@ -130,7 +131,7 @@ impl Executor {
 
     /// Before commands of a guest are executed: its user may have reached this node after the session began.
     pub(super) fn admit_stranger(&mut self, id: ConnId) {
-        let guest = self.conns.get_mut(id).and_then(Connection::guest_mut);
+        let guest = self.core.conns.get_mut(id).and_then(Connection::guest_mut);
         if guest.is_some_and(|guest| guest.is_stranger) {
             self.admit_guest(id);
         }
@@ -138,7 +139,7 @@ impl Executor {
 
     /// Gives a guest the rules of its user, if there is one here, and if that may come without a password where its client has.
     fn admit_guest(&mut self, id: ConnId) {
-        let Some(c) = self.conns.get_mut(id) else {
+        let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
         let Some(guest) = c.guest_mut() else {
@@ -154,8 +155,8 @@ impl Executor {
     }
 
     fn new_guest(&mut self, link: LinkId, session: Session, peer: &[u8]) -> ConnId {
-        let client = self.new_client_id();
-        let (unix_ms, mono_ms) = (self.now.unix_ms(), self.now.mono_ms());
+        let client = self.core.new_client_id();
+        let (unix_ms, mono_ms) = (self.core.now.unix_ms(), self.core.now.mono_ms());
         let peer = std::str::from_utf8(peer)
             .ok()
             .and_then(|peer| peer.parse().ok());
@@ -164,7 +165,7 @@ impl Executor {
             fd: -1,
             ..AcceptInfo::default()
         };
-        let id = self.conns.insert(|id| {
+        let id = self.core.conns.insert(|id| {
             let mut c = Connection::new(id, client, info, unix_ms, mono_ms);
             (c.authenticated, c.was_authenticated) = (true, true);
             // Its own node limits what it takes.
@@ -203,7 +204,7 @@ impl Executor {
             end += consumed;
         }
         queue.pop();
-        let Some(c) = self.conns.get_mut(id) else {
+        let Some(c) = self.core.conns.get_mut(id) else {
             return Ok(());
         };
         c.multi = Some(Box::new(Multi {
@@ -219,10 +220,10 @@ impl Executor {
 
     /// So many bytes have reached the client of a guest.
     pub(super) fn on_room(&mut self, id: ConnId, bytes: u64) {
-        if let Some(guest) = self.conns.get_mut(id).and_then(Connection::guest_mut) {
+        if let Some(guest) = self.core.conns.get_mut(id).and_then(Connection::guest_mut) {
             let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
             guest.unread = guest.unread.saturating_sub(bytes);
-            self.mark_dirty(id);
+            self.core.mark_dirty(id);
         }
     }
 
@@ -235,7 +236,7 @@ impl Executor {
             Parting::Elsewhere(asked) => (true, asked),
         };
         let confirms = matches!(why, Parting::Elsewhere(_));
-        let durable = self.journal.durable();
+        let durable = self.core.shard.journal.durable();
         self.unblock_quietly_if(id, |c| {
             let waits = matches!(
                 c.state,
@@ -261,9 +262,9 @@ impl Executor {
     }
 
     fn unblock_quietly_if(&mut self, id: ConnId, f: impl FnOnce(&mut Connection) -> bool) {
-        if self.conns.get_mut(id).is_some_and(f) {
+        if self.core.conns.get_mut(id).is_some_and(f) {
             self.unblock_quietly(id);
-            self.mark_dirty(id);
+            self.core.mark_dirty(id);
         }
     }
 
@@ -277,7 +278,7 @@ impl Executor {
 
     /// Hands what a guest may be told to its link, and forgets it if that was all.
     pub(super) fn send_guest(&mut self, id: ConnId) {
-        let Some(c) = self.conns.get_mut(id) else {
+        let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
         let Some(Side::Guest(guest)) = c.passing.as_deref_mut() else {
@@ -316,7 +317,7 @@ impl Executor {
             frames::put_number(&mut port.out, Kind::Closed, session, 0);
             self.drop_guest(id);
         } else if may_go_on {
-            self.resume_later(id);
+            self.core.resume_later(id);
         }
         if !has_room && let Some(port) = self.passing.ports.get_mut(&link) {
             port.held_up.push(id);
@@ -325,7 +326,7 @@ impl Executor {
 
     /// A guest is gone.
     pub(super) fn drop_guest(&mut self, id: ConnId) {
-        let side = self.conns.get_mut(id).and_then(|c| c.passing.take());
+        let side = self.core.conns.get_mut(id).and_then(|c| c.passing.take());
         if let Some(Side::Guest(guest)) = side.as_deref() {
             self.passing.guests.remove(&(guest.link, guest.session));
             // Its script may run on. Nobody hears what that says.

@@ -1,11 +1,13 @@
 //! The links between nodes: which node clients' commands go to, and what comes over a link.
 
 use super::events::Dropped;
-use super::frames::{self, End, Invalid, Kind, Session};
-use super::{FromLinks, LinkId, Links, ToLinks};
-use crate::executor::{Close, ConnId, Connection, Executor, READS_MAX, Read};
+use super::frames::{End, Invalid, Kind, Session};
+use super::{FromLinks, LinkId, Links, ToLinks, frames};
+use crate::connection::{Close, ConnId, Connection};
+use crate::core::control::LinkBytes;
+use crate::executor::Executor;
+use crate::path::input::{READS_MAX, Read};
 use crate::routing::Endpoint;
-use crate::seam::LinkBytes;
 use holdfast_ids::{NodeId, ShardRole};
 use holdfast_raft_log::GroupStatus;
 use holdfast_raft_log::planted::planted;
@@ -259,7 +261,7 @@ impl Executor {
     /// When a turn is to begin for what is passed on, by the monotonic clock.
     pub(crate) fn passing_deadline_ms(&self) -> Option<u64> {
         let passing = &self.passing;
-        let now_ms = self.now.mono_ms();
+        let now_ms = self.core.now.mono_ms();
         if !passing.own.is_empty() {
             return Some(now_ms);
         }
@@ -292,10 +294,10 @@ impl Executor {
         let ports = self.passing.ports.values_mut();
         let roomy = ports.filter(|port| !port.held_up.is_empty() && port.has_room());
         let held_up: Vec<ConnId> = roomy.flat_map(|port| port.held_up.drain(..)).collect();
-        held_up.into_iter().for_each(|id| self.mark_dirty(id));
+        held_up.into_iter().for_each(|id| self.core.mark_dirty(id));
         if !self.passing.guests.is_empty() {
             let is_guest = |c: &Connection| c.is_guest();
-            for id in self.dirty.take_some(&mut self.conns, is_guest) {
+            for id in self.core.dirty.take_some(&mut self.core.conns, is_guest) {
                 self.send_guest(id);
             }
         }
@@ -313,10 +315,10 @@ impl Executor {
 
     /// The node that clients' commands go to, if one is known: `Some(None)` is this one.
     fn known_primary(&self) -> Option<Option<NodeId>> {
-        if self.leads() {
+        if self.core.leads() {
             return Some(None);
         }
-        let routing = self.routing.as_deref()?;
+        let routing = self.core.shard.routing.as_deref()?;
         // A witness hears of it from the bus alone.
         let listed = || {
             routing
@@ -324,6 +326,8 @@ impl Executor {
                 .filter(|_| routing.role == ShardRole::Witness)
         };
         let node = self
+            .core
+            .shard
             .leadership
             .other_leader()
             .or_else(|| listed().map(|owner| owner.node));
@@ -333,7 +337,7 @@ impl Executor {
     /// Where clients find the primary, if that is another node.
     pub(super) fn primary_of_clients(&self) -> Option<&Endpoint> {
         let node = self.known_primary()??;
-        let endpoint = self.routing.as_deref()?.endpoint(&node)?;
+        let endpoint = self.core.shard.routing.as_deref()?.endpoint(&node)?;
         Some(endpoint).filter(|endpoint| !endpoint.is_nowhere())
     }
 
@@ -344,10 +348,10 @@ impl Executor {
             return self.known_primary();
         };
         // The log of this node's shard hears of elections and of moved slots before the table does.
-        if self.standing_to(slot).is_some_and(|it| it.owned) {
+        if self.core.standing_to(slot).is_some_and(|it| it.owned) {
             return self.known_primary();
         }
-        let routing = self.routing.as_deref()?;
+        let routing = self.core.shard.routing.as_deref()?;
         let listed = routing.owner(slot)?.node;
         let gone_to = self.migrate.gone_to(slot).filter(|_| listed == routing.me);
         let node = gone_to.unwrap_or(listed);
@@ -356,7 +360,7 @@ impl Executor {
 
     /// Makes the link to the primary of a durable server before it is needed, and closes those that are not needed any more.
     fn tend_lines(&mut self) {
-        let now_ms = self.now.mono_ms();
+        let now_ms = self.core.now.mono_ms();
         let primary = self.known_primary();
         let passing = &mut self.passing;
         passing.barred.retain(|_, it| now_ms < it.until_ms);
@@ -369,7 +373,7 @@ impl Executor {
         if !passing.has_sessions(None) {
             self.close_line(None);
         }
-        let Some(routing) = self.routing.clone() else {
+        let Some(routing) = self.core.shard.routing.clone() else {
             return;
         };
         let is_server = self.passing.is_on;
@@ -459,7 +463,7 @@ impl Executor {
                 true => REFUSED_MS,
                 false => REDIAL_MS,
             };
-            let until_ms = self.now.mono_ms() + barred_ms;
+            let until_ms = self.core.now.mono_ms() + barred_ms;
             let barred = Barred {
                 until_ms,
                 has_refused,
@@ -518,7 +522,8 @@ impl Executor {
             let mut client = sessions.get(&(to, frame.session)).copied();
             if client.is_none() && planted("reply_to_neighbour") {
                 // Its client has gone, and another one waits.
-                let waits = |id: &ConnId| self.conns.get(*id).is_some_and(|c| c.awaits_primary());
+                let waits =
+                    |id: &ConnId| self.core.conns.get(*id).is_some_and(|c| c.awaits_primary());
                 client = sessions.values().copied().find(waits);
             }
             let Some(id) = client else {
@@ -529,17 +534,17 @@ impl Executor {
                 Some(Kind::Ended) => {
                     let end = End::decode(rest);
                     // Others may have been begun before, and will be sent again.
-                    let passed = self.conns.get(id).and_then(Connection::passed);
+                    let passed = self.core.conns.get(id).and_then(Connection::passed);
                     let is_next = passed.is_some_and(|it| it.answered() == end.begun);
                     self.on_session_over(id, end);
-                    let again_ms = self.now.mono_ms() + AGAIN_MS;
+                    let again_ms = self.core.now.mono_ms() + AGAIN_MS;
                     let asked = end.asked.filter(|_| is_next);
                     self.choose_next(id, asked, (to, again_ms));
                 }
                 Some(Kind::Closed) => {
                     self.passing.sessions.remove(&(to, frame.session));
                     self.forget_answers(id);
-                    self.close_client(id, Close::AfterReplies);
+                    self.core.close_client(id, Close::AfterReplies);
                 }
                 _ => {}
             }
@@ -574,7 +579,7 @@ impl Executor {
                 (Some(Kind::Transaction), Some(id)) => self.on_transaction(id, rest)?,
                 (Some(Kind::InputOver), Some(id)) => {
                     self.on_input_over(id);
-                    self.mark_dirty(id);
+                    self.core.mark_dirty(id);
                 }
                 (Some(Kind::Unblock), Some(id)) => {
                     self.unblock_guest(id, frames::number(rest) == 1)
@@ -595,7 +600,7 @@ impl Executor {
 
     fn unblock_guest(&mut self, id: ConnId, with_error: bool) {
         match with_error {
-            true => self.unblock_with(id, crate::commands::UNBLOCKED),
+            true => self.unblock_with(id, crate::texts::UNBLOCKED),
             false => self.unblock_as_timeout(id),
         };
     }

@@ -20,7 +20,7 @@
 mod events;
 mod frames;
 mod guests;
-mod lines;
+pub(crate) mod lines;
 mod places;
 mod relay;
 
@@ -31,8 +31,8 @@ pub use lines::ShardView;
 pub(crate) use places::{Place, Step};
 pub(crate) use relay::Passed;
 
-use crate::executor::Output;
-use crate::seam::CountedBytes;
+use crate::connection::output::Output;
+use crate::core::control::CountedBytes;
 use holdfast_ids::NodeId;
 use tokio::sync::mpsc;
 

@@ -1,8 +1,9 @@
 //! Which of a client's commands another node executes, and which this one.
 
 use super::{Passed, Side};
-use crate::commands::{Entry, Run, Special, Table};
-use crate::executor::{ConnId, Connection, Executor, Multi};
+use crate::connection::{ConnId, Connection, Multi};
+use crate::executor::Executor;
+use crate::table::{Entry, Run, Special, Table};
 use holdfast_engine::{Flags, Group, Key, key_slot};
 use holdfast_raft_log::planted::planted;
 use holdfast_resp::write;
@@ -57,17 +58,17 @@ pub(super) fn may_write(entry: &Entry, flags: Flags) -> bool {
 impl Executor {
     /// Whether this node hands most commands on.
     pub(crate) fn passes_on(&self) -> bool {
-        self.passing.is_on && !self.leads()
+        self.passing.is_on && !self.core.leads()
     }
 
     /// Before anything else is asked about a command that its client may use. What a client of a cluster's node has sent is passed on
     /// later, by [`Executor::pass_in_cluster`].
     pub(crate) fn pass(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) -> Step {
         if planted("passed_read_from_memory") {
-            self.set_readonly(id, true);
+            self.core.set_readonly(id, true);
         }
-        let leads = self.leads();
-        let Some(c) = self.conns.get(id) else {
+        let leads = self.core.leads();
+        let Some(c) = self.core.conns.get(id) else {
             return Step::Done;
         };
         let passed = match c.passing.as_deref() {
@@ -84,9 +85,9 @@ impl Executor {
             None => None,
         };
         if leads && passed.is_none_or(|passed| !passed.is_bound()) {
-            let position = self.journal.position();
+            let position = self.core.shard.journal.position();
             if passed.is_some()
-                && let Some(c) = self.conns.get_mut(id)
+                && let Some(c) = self.core.conns.get_mut(id)
             {
                 c.take_over_writes(position);
             }
@@ -119,12 +120,12 @@ impl Executor {
     /// Whether this node of a cluster passes on what clients of clusters would be sent elsewhere with: not for a client that has shown
     /// that it is one.
     fn passes_for(&self, c: &Connection) -> bool {
-        self.settings.passes_on && !c.readonly && !c.asking && !c.knows_slots && !c.is_guest()
+        self.core.settings.passes_on && !c.readonly && !c.asking && !c.knows_slots && !c.is_guest()
     }
 
     /// The slot that a client watches keys in. All its commands have to be about that one, since one node has to judge the transaction.
     pub(crate) fn watched_slot(&self, id: ConnId) -> Option<u16> {
-        let c = self.conns.get(id).filter(|c| self.passes_for(c))?;
+        let c = self.core.conns.get(id).filter(|c| self.passes_for(c))?;
         let is_over = c.watch_broken || c.multi.as_ref().is_some_and(|multi| multi.aborted);
         let here = || c.watched.keys().next().map(|(_, key)| key_slot(key));
         let elsewhere = || c.passed().and_then(Passed::watched_slot);
@@ -143,11 +144,11 @@ impl Executor {
         let is_here = place == Place::Here;
         if entry.spec.group == Group::Cluster
             && ["slots", "shards"].contains(&entry.spec.name)
-            && let Some(c) = self.conns.get_mut(id)
+            && let Some(c) = self.core.conns.get_mut(id)
         {
             c.knows_slots = true;
         }
-        let Some(c) = self.conns.get(id) else {
+        let Some(c) = self.core.conns.get(id) else {
             return Step::Here;
         };
         let passes = self.passes_for(c);
@@ -189,7 +190,7 @@ impl Executor {
         if is_exec && !c.watched.is_empty() {
             // This node watches the keys, and does not hear what becomes of them where the transaction would be executed.
             let proto = c.proto;
-            write::null_array(self.out(id), proto);
+            write::null_array(self.core.out(id), proto);
             self.discard(id);
             return Step::Done;
         }
@@ -215,7 +216,7 @@ impl Executor {
     /// This node is about to execute a command of a client that others have executed commands for, or to refuse its transaction.
     fn end_passing(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]], ends_watches: bool) {
         let writes = may_write(entry, self.flags_of(entry, argv));
-        let Some(c) = self.conns.get_mut(id) else {
+        let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
         let Some(Side::Client(passed)) = c.passing.as_deref_mut() else {
@@ -233,7 +234,7 @@ impl Executor {
 
     /// Where a client finds the primary that can be sent there (`CLIENT CAPA redirect`).
     fn redirection_of(&self, id: ConnId) -> Option<(String, u16)> {
-        let c = self.conns.get(id)?;
+        let c = self.core.conns.get(id)?;
         let may_go = c.capa_redirect && !c.awaits_primary();
         let primary = may_go.then(|| self.primary_of_clients())??;
         let (host, port) = primary.place_for(c.info.reach());
@@ -252,11 +253,11 @@ impl Executor {
         if entry.special != Special::Exec {
             return None;
         }
-        let multi = self.conns.get_mut(id)?.multi.take()?;
+        let multi = self.core.conns.get_mut(id)?.multi.take()?;
         let refusal = multi.queue.iter().find_map(|argv| {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
-            let entry = self.table.find(&argv)?;
-            match may_go_along(self.table, entry) {
+            let entry = self.core.table.find(&argv)?;
+            match may_go_along(self.core.table, entry) {
                 true => self.forbids_queued(id, entry, &argv),
                 false => Some(format!(
                     "ERR '{}' is about the node that is asked, and this transaction is the primary's",
@@ -264,12 +265,12 @@ impl Executor {
                 )),
             }
         });
-        self.conns.get_mut(id)?.multi = Some(multi);
+        self.core.conns.get_mut(id)?.multi = Some(multi);
         refusal.map(Cow::from)
     }
 
     fn goes_to_primary(&self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
-        let Some(c) = self.conns.get(id) else {
+        let Some(c) = self.core.conns.get(id) else {
             return false;
         };
         if entry.special != Special::Exec {
@@ -285,7 +286,7 @@ impl Executor {
     fn any_must_go(&self, id: ConnId, multi: &Multi) -> bool {
         multi.queue.iter().any(|argv| {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
-            let entry = self.table.find(&argv);
+            let entry = self.core.table.find(&argv);
             entry.is_some_and(|entry| self.must_go(id, entry, &argv))
         })
     }
@@ -293,12 +294,12 @@ impl Executor {
     /// Whether the primary alone can execute a command for this client. Who has said `READONLY` reads here, if there are data.
     fn must_go(&self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
         let reads_here = || {
-            let has_data = self.journal.slots().is_some();
+            let has_data = self.core.shard.journal.slots().is_some();
             let reads = matches!(entry.run, Run::Data(_)) || entry.runs_scripts;
             has_data && reads && !may_write(entry, self.flags_of(entry, argv))
         };
-        let is_reader = self.conns.get(id).is_some_and(|c| c.readonly);
-        needs_primary(self.table, entry) && !(is_reader && reads_here())
+        let is_reader = self.core.conns.get(id).is_some_and(|c| c.readonly);
+        needs_primary(self.core.table, entry) && !(is_reader && reads_here())
     }
 }
 

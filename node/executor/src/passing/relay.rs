@@ -5,14 +5,14 @@
 
 mod sending;
 
-use super::Side;
-use super::frames::{self, End, Invalid, Kind, Session};
-use crate::executor::{
-    Close, ConnId, Connection, DurabilityChoice, Executor, READ_ONLY, Replies, State, WRITE_LOST,
-};
+use super::frames::{End, Invalid, Kind, Session};
+use super::{Side, frames};
+use crate::connection::replies::Replies;
+use crate::connection::{Close, ConnId, Connection, DurabilityChoice, State};
+use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::routing::{Endpoint, Route};
-use crate::texts::Unserved;
+use crate::texts::{READ_ONLY, Unserved, WRITE_LOST};
 use holdfast_acl::UserId;
 use holdfast_ids::NodeId;
 use holdfast_raft_log::planted::planted;
@@ -234,7 +234,7 @@ impl Passed {
 
     /// The same behind the answer that the client has a part of.
     /// Returns how many bytes wait there.
-    fn tell_next(&mut self, said: Replies) -> usize {
+    pub(crate) fn tell_next(&mut self, said: Replies) -> usize {
         self.queue.front_mut().map_or(0, |first| {
             let behind = first.behind.get_or_insert_default();
             behind.append(said);
@@ -299,7 +299,7 @@ impl Connection {
         }
     }
 
-    pub(super) fn passed_mut(&mut self) -> Option<&mut Passed> {
+    pub(crate) fn passed_mut(&mut self) -> Option<&mut Passed> {
         match self.passing.as_deref_mut() {
             Some(Side::Client(passed)) => Some(passed),
             _ => None,
@@ -375,7 +375,7 @@ impl Connection {
 impl Executor {
     /// Has a command wait until all are answered that were passed on before it.
     pub(super) fn wait_for_answers(&mut self, id: ConnId, argv: &[&[u8]]) {
-        let Some(c) = self.conns.get_mut(id) else {
+        let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
         c.state = State::Parked(argv.iter().map(|arg| Box::from(*arg)).collect());
@@ -386,7 +386,7 @@ impl Executor {
 
     /// Has the primary forget what the client watches, unless that one has yet to answer.
     pub(crate) fn end_watches(&mut self, id: ConnId) {
-        let passed = self.conns.get_mut(id).and_then(Connection::passed_mut);
+        let passed = self.core.conns.get_mut(id).and_then(Connection::passed_mut);
         let passed = passed.filter(|passed| !passed.awaits_answers());
         if passed.is_some_and(Passed::unwatch) {
             self.leave_primary(id);
@@ -395,7 +395,7 @@ impl Executor {
 
     /// Ends a client's session, with all that is at the other node. Nothing of it may wait for an answer.
     pub(super) fn leave_primary(&mut self, id: ConnId) {
-        let passed = self.conns.get_mut(id).and_then(Connection::passed_mut);
+        let passed = self.core.conns.get_mut(id).and_then(Connection::passed_mut);
         if let Some((to, session)) = passed.and_then(Passed::leave)
             && self.passing.sessions.remove(&(to, session)).is_some()
             && let Some(out) = self.passing.line_out(to)
@@ -407,7 +407,7 @@ impl Executor {
     /// The next commands of a client are for this node: ends its session at any other one. Nobody can say what becomes of keys that are
     /// watched there.
     pub(super) fn leave_others(&mut self, id: ConnId, to: Option<NodeId>) {
-        let Some(c) = self.conns.get_mut(id) else {
+        let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
         let passed = c
@@ -421,20 +421,30 @@ impl Executor {
 
     /// A client of this node is gone.
     pub(crate) fn forget_passed(&mut self, id: ConnId) {
-        if self.conns.get(id).is_some_and(|c| c.passed().is_some()) {
+        if self
+            .core
+            .conns
+            .get(id)
+            .is_some_and(|c| c.passed().is_some())
+        {
             self.leave_primary(id);
         }
     }
 
     /// A client of this node sends nothing more. The primary is to know if it waits for a key.
     pub(crate) fn tell_input_over(&mut self, id: ConnId) {
-        if self.conns.get(id).is_some_and(Connection::awaits_primary) {
+        if self
+            .core
+            .conns
+            .get(id)
+            .is_some_and(Connection::awaits_primary)
+        {
             self.list_sender(id);
         }
     }
 
     pub(super) fn list_sender(&mut self, id: ConnId) {
-        let passed = self.conns.get_mut(id).and_then(Connection::passed_mut);
+        let passed = self.core.conns.get_mut(id).and_then(Connection::passed_mut);
         if let Some(passed) = passed.filter(|passed| !passed.is_listed) {
             passed.is_listed = true;
             self.passing.listed.push(id);
@@ -445,13 +455,13 @@ impl Executor {
     pub(super) fn on_passed_replies(&mut self, id: ConnId, bytes: &[u8]) {
         if self.take_passed_replies(id, bytes).is_err() {
             tracing::warn!("The primary has sent a client something that is no answer");
-            self.close_client(id, Close::Now);
+            self.core.close_client(id, Close::Now);
         }
     }
 
     fn take_passed_replies(&mut self, id: ConnId, bytes: &[u8]) -> Result<(), Invalid> {
-        let now_ms = self.now.mono_ms();
-        let Some(c) = self.conns.get_mut(id) else {
+        let now_ms = self.core.now.mono_ms();
+        let Some(c) = self.core.conns.get_mut(id) else {
             return Ok(());
         };
         let start = c.out.buf.len();
@@ -486,7 +496,7 @@ impl Executor {
             }
             if let Some(db) = command.as_ref().and_then(|it| it.selects)
                 && head.is_some_and(|head| head.kind == b'*' && head.number >= 0)
-                && db < self.settings.databases
+                && db < self.core.settings.databases
             {
                 c.db = db;
                 // So has the primary.
@@ -512,10 +522,15 @@ impl Executor {
 
     /// What was said to a client since `start` may leave, and it may go on.
     fn end_passed_replies(&mut self, id: ConnId, start: usize, was_full: bool) {
-        self.hold_reply(id, start, JournalPos(0), crate::executor::HeldKind::Free);
-        self.mark_dirty(id);
+        self.core.hold_reply(
+            id,
+            start,
+            JournalPos(0),
+            crate::connection::output::HeldKind::Free,
+        );
+        self.core.mark_dirty(id);
         self.confirm_replies(id);
-        let Some(passed) = self.conns.get_mut(id).and_then(Connection::passed_mut) else {
+        let Some(passed) = self.core.conns.get_mut(id).and_then(Connection::passed_mut) else {
             return;
         };
         let (is_answered, is_bound) = (!passed.awaits_answers(), passed.is_bound());
@@ -534,15 +549,15 @@ impl Executor {
             self.leave_primary(id);
         }
         if is_waiting {
-            self.retry_later(id);
+            self.core.retry_later(id);
         } else if may_go_on {
-            self.resume_later(id);
+            self.core.resume_later(id);
         }
     }
 
     /// Tells the primary of replies that have reached the client, if they are worth it.
     fn confirm_replies(&mut self, id: ConnId) {
-        let Some(c) = self.conns.get_mut(id) else {
+        let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
         let unread = c.out.pending_bytes() as u64;
@@ -569,7 +584,7 @@ impl Executor {
     /// Looks again at the clients that had replies to read.
     pub(super) fn confirm_owed(&mut self) {
         for id in std::mem::take(&mut self.passing.owing) {
-            if let Some(passed) = self.conns.get_mut(id).and_then(Connection::passed_mut) {
+            if let Some(passed) = self.core.conns.get_mut(id).and_then(Connection::passed_mut) {
                 passed.is_owing = false;
                 self.confirm_replies(id);
             }
@@ -579,8 +594,8 @@ impl Executor {
     /// The primary does nothing more for a client. If the link is lost, it may have begun `u64::MAX` commands. One that it has sent back
     /// goes on waiting for a primary that takes it.
     pub(super) fn on_session_over(&mut self, id: ConnId, end: End) {
-        let now_ms = self.now.mono_ms();
-        let Some(c) = self.conns.get_mut(id) else {
+        let now_ms = self.core.now.mono_ms();
+        let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
         let start = c.out.buf.len();
@@ -623,7 +638,7 @@ impl Executor {
         if is_cut || passed.queue.iter().take(lost).any(closes) {
             // The connection is still there at the end of the turn, when waiting commands are sent.
             self.forget_answers(id);
-            return self.close_client(id, Close::Now);
+            return self.core.close_client(id, Close::Now);
         }
         let mut is_lost_silently = false;
         for at in 0.. {
@@ -671,8 +686,8 @@ impl Executor {
         asked: Option<NodeId>,
         again: (Option<NodeId>, u64),
     ) {
-        let me = self.routing.as_deref().map(|routing| routing.me);
-        if let Some(passed) = self.conns.get_mut(id).and_then(Connection::passed_mut) {
+        let me = self.core.shard.routing.as_deref().map(|routing| routing.me);
+        if let Some(passed) = self.core.conns.get_mut(id).and_then(Connection::passed_mut) {
             let asked = asked.filter(|_| passed.awaits_answers());
             passed.asked = asked.map(|node| (Some(node) != me).then_some(node));
             if asked.is_none() {
@@ -689,34 +704,38 @@ impl Executor {
             return None;
         }
         let node = self.next_stop(passed)??;
-        let endpoint = self.routing.as_deref()?.endpoint(&node)?;
+        let endpoint = self.core.shard.routing.as_deref()?.endpoint(&node)?;
         Some(endpoint.clone()).filter(|_| self.passing.is_refused_by(&node))
     }
 
     /// Answers the commands of clients that no primary has taken in time.
     pub(crate) fn expire_unsent(&mut self) {
-        let (now_ms, limit_ms) = (self.now.mono_ms(), self.settings.durability_timeout_ms);
+        let (now_ms, limit_ms) = (
+            self.core.now.mono_ms(),
+            self.core.settings.durability_timeout_ms,
+        );
         let awaited = self.passing.awaited.as_ref();
         let awaited = awaited.map(|what| format!("-{what}\r\n").into_bytes());
         let refusal = awaited.as_deref().unwrap_or(NO_PRIMARY);
         // While a node loads its data for long it finds no primary. Not each command is to wait for that.
-        let since_start_ms = now_ms.saturating_sub(self.started().mono_ms());
+        let since_start_ms = now_ms.saturating_sub(self.core.started().mono_ms());
         let is_starting = self.passing.is_on && !self.passing.knows_primary();
         let limit_ms = match is_starting && since_start_ms >= limit_ms {
             true => 0,
             false => limit_ms,
         };
-        let conns = &self.conns;
+        let conns = &self.core.conns;
         self.passing.listed.retain(|id| conns.get(*id).is_some());
         for id in self.passing.listed.clone() {
             let waits = |it: &&Passed| it.sent == 0 && it.awaits_answers();
-            let passed = self.conns.get(id).and_then(Connection::passed);
+            let passed = self.core.conns.get(id).and_then(Connection::passed);
             let Some(passed) = passed.filter(waits) else {
                 continue;
             };
             let refusing = self.refusing_node(passed);
             let is_late = now_ms.saturating_sub(passed.unsent_since_ms) >= limit_ms;
             let Some(c) = self
+                .core
                 .conns
                 .get_mut(id)
                 .filter(|_| is_late || refusing.is_some())
@@ -756,21 +775,9 @@ impl Executor {
         }
     }
 
-    /// Tells a client something behind the answer that it has a part of. As much may wait there as otherwise in its output.
-    pub(crate) fn tell_behind_answer(&mut self, id: ConnId, said: Replies) {
-        let limit = self.output_limit_of(id).map_or(0, |limit| limit.hard_bytes);
-        let passed = self.conns.get_mut(id).and_then(Connection::passed_mut);
-        let waiting = passed.map_or(0, |passed| passed.tell_next(said));
-        if limit > 0 && waiting > limit {
-            self.stats.output_limit_disconnections += 1;
-            self.warn_output_limit(id);
-            self.close_client(id, Close::Now);
-        }
-    }
-
     /// `CLIENT UNBLOCK` for a client that waits at the primary. Returns whether it does.
     pub(crate) fn unblock_passed(&mut self, id: ConnId, with_error: bool) -> bool {
-        let waiting = self.conns.get(id).filter(|c| c.waits_elsewhere());
+        let waiting = self.core.conns.get(id).filter(|c| c.waits_elsewhere());
         let session = waiting.and_then(|c| c.passed()?.session);
         let Some(opened) = session else {
             return false;
@@ -784,7 +791,7 @@ impl Executor {
 
     /// The connection of a client is about to be closed: nothing that is unanswered matters.
     pub(super) fn forget_answers(&mut self, id: ConnId) {
-        if let Some(passed) = self.conns.get_mut(id).and_then(Connection::passed_mut) {
+        if let Some(passed) = self.core.conns.get_mut(id).and_then(Connection::passed_mut) {
             *passed = Passed::default();
         }
     }

@@ -1,8 +1,9 @@
 //! Reading the RDB file: at the start in steps between turns, and for `DEBUG RELOAD` at once.
 
 use super::log::{LOG_END_FIELD, LogLoad, Next};
-use super::{LoadRequest, Loaded, RdbIn};
-use crate::executor::{Ending, Executor};
+use crate::core::Ending;
+use crate::core::files::{LoadRequest, Loaded, RdbIn};
+use crate::executor::Executor;
 use crate::following::{SCRIPT_FIELD, StreamStart};
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::{Engine, LoadBatch, LoadError, LoadMode};
@@ -156,12 +157,12 @@ pub(crate) struct Reload {
 impl Executor {
     pub(crate) fn load_request(&self) -> LoadRequest {
         LoadRequest {
-            path: self.config.path(self.config.get("dbfilename")),
-            placer: self.engine.placer(),
-            limits: self.engine.limits(),
-            checksum: self.config.yes("rdbchecksum") && !self.switches.ignore_checksums,
-            relaxed: self.config.get("rdb-version-check") == "relaxed",
-            key_delay_us: self.config.int("key-load-delay"),
+            path: self.core.config.path(self.core.config.get("dbfilename")),
+            placer: self.core.engine.placer(),
+            limits: self.core.engine.limits(),
+            checksum: self.core.config.yes("rdbchecksum") && !self.core.switches.ignore_checksums,
+            relaxed: self.core.config.get("rdb-version-check") == "relaxed",
+            key_delay_us: self.core.config.int("key-load-delay"),
             databases: None,
         }
     }
@@ -172,8 +173,8 @@ impl Executor {
     /// There is a file, and it cannot be opened.
     pub fn begin_persistence(&mut self) -> Result<(), String> {
         self.persist.enable();
-        self.persist.note_start(self.now.unix_us / 1_000_000);
-        if self.config.has_append_only_file() {
+        self.persist.note_start(self.core.now.unix_us / 1_000_000);
+        if self.core.config.has_append_only_file() {
             // Its data are newer than those of an RDB file, even if there are none.
             return match self.begin_first_load()? {
                 true => Ok(()),
@@ -182,7 +183,7 @@ impl Executor {
         }
         self.look_for_manifest()?;
         let request = self.load_request();
-        match self.host.open_rdb(request) {
+        match self.core.host.open_rdb(request) {
             Ok(input) => {
                 self.begin_loading(Some(input), Purpose::Start);
                 Ok(())
@@ -206,8 +207,8 @@ impl Executor {
             input,
             total: 0,
             purpose,
-            started_s: self.now.unix_us / 1_000_000,
-            started_us: self.now.mono_us,
+            started_s: self.core.now.unix_us / 1_000_000,
+            started_us: self.core.now.mono_us,
             used_mem: 0,
             stage: Stage::Reading,
             lost: SlotSet::new(),
@@ -283,7 +284,7 @@ impl Executor {
 
     /// Whether a file is being loaded that may be there in a moment.
     pub(crate) fn is_loading_briefly(&self) -> bool {
-        let now_us = self.now.mono_us;
+        let now_us = self.core.now.mono_us;
         let loading = self.persist.loading.as_ref();
         loading.is_some_and(|it| now_us.saturating_sub(it.started_us) < SHORT_LOAD_MS * 1000)
     }
@@ -330,7 +331,7 @@ impl Executor {
         }) = &mut self.persist.loading
             && let Some(engine) = &mut load.engine
         {
-            std::mem::swap(engine, &mut self.engine);
+            std::mem::swap(engine, &mut self.core.engine);
         }
     }
 
@@ -391,18 +392,18 @@ impl Executor {
             match loading.stage {
                 Stage::Reading => {}
                 Stage::Expecting(db, slot, keys) => {
-                    if !self.engine.load_reserve(db, slot, keys) {
+                    if !self.core.engine.load_reserve(db, slot, keys) {
                         loading.stage = Stage::Reading;
                     }
                     continue;
                 }
-                Stage::Settling if self.engine.load_settle() => continue,
+                Stage::Settling if self.core.engine.load_settle() => continue,
                 Stage::Settling => return Some(true),
             }
             let Some(loaded) = loading.input.as_mut()?.poll() else {
                 // The reader is behind: it is given a moment.
                 if !loading.is_beside() {
-                    self.host.sleep(std::time::Duration::from_micros(50));
+                    self.core.host.sleep(std::time::Duration::from_micros(50));
                 }
                 return None;
             };
@@ -426,12 +427,12 @@ impl Executor {
                 Loaded::Aux(name, body) if name == SCRIPT_FIELD.as_bytes() => {
                     // Only the stream behind the file calls them. Clients bring theirs anew, as
                     // with Valkey. The cluster may say later whom this node follows.
-                    if self.follows() || self.settings.cluster_enabled {
+                    if self.core.follows() || self.core.settings.cluster_enabled {
                         self.keep_script_of_file(&body);
                     }
                 }
                 Loaded::Aux(name, value) => {
-                    let used_mem = log_aux(&name, &value, self.now.unix_us / 1_000_000);
+                    let used_mem = log_aux(&name, &value, self.core.now.unix_us / 1_000_000);
                     loading.used_mem = used_mem.unwrap_or(loading.used_mem);
                     match &mut loading.purpose {
                         Purpose::Sync(load) if name == b"repl-stream-db" => {
@@ -470,7 +471,7 @@ impl Executor {
                     failure.log();
                     let is_rdb = matches!(loading.purpose, Purpose::Start);
                     if failure.damaged && (is_rdb || self.is_loading_first_base()) {
-                        self.host.report_rdb(&self.load_request().path);
+                        self.core.host.report_rdb(&self.load_request().path);
                         tracing::warn!("Terminating server after rdb file reading failure.");
                     }
                     return Some(false);
@@ -497,22 +498,22 @@ impl Executor {
         if !well {
             self.drop_first_base();
             self.persist.fatal = Some("Fatal error loading the DB, check server logs. Exiting.");
-            self.set_ending(Ending::Done);
+            self.core.set_ending(Ending::Done);
             return;
         }
         self.log_loaded();
-        self.warn_of_unseen_database();
+        self.core.warn_of_unseen_database();
         if matches!(loading.purpose, Purpose::Log(_))
             && let Err(e) = self.open_log()
         {
             tracing::error!("{e}");
             self.persist.fatal = Some("Fatal error opening the append-only file. Exiting.");
-            return self.set_ending(Ending::Done);
+            return self.core.set_ending(Ending::Done);
         }
         self.on_first_base_loaded();
-        let us = self.now.mono_us.saturating_sub(loading.started_us);
+        let us = self.core.now.mono_us.saturating_sub(loading.started_us);
         tracing::info!("DB loaded from disk: {:.3} seconds", us as f64 / 1e6);
-        self.host.on_ready(&self.config);
+        self.core.host.on_ready(&self.core.config);
         self.update_restrictions();
         self.go_on_with_history();
         self.lose_slots(lost);
@@ -540,7 +541,7 @@ impl Executor {
         });
         self.take_open_slots(&load.open_slots);
         self.on_synced(load.start.clone(), load.db, load.kept.as_deref());
-        self.warn_of_unseen_database();
+        self.core.warn_of_unseen_database();
         load.tell(SyncEnd::Loaded, old);
     }
 
@@ -559,7 +560,7 @@ impl Executor {
     }
 
     pub(crate) fn put_definition(&mut self, kind: Kind, text: &[u8]) -> Result<(), ()> {
-        self.engine.catalog.put(kind, text).map_err(|_| {
+        self.core.engine.catalog.put(kind, text).map_err(|_| {
             tracing::error!("The file has a {} without a name", kind.title());
         })
     }
@@ -578,15 +579,15 @@ impl Executor {
         if self.may_be_copy() || !self.followers.is_active() {
             return;
         }
-        let now_ms = self.now.unix_ms();
+        let now_ms = self.core.now.unix_ms();
         for (db, key) in batch.expired(now_ms) {
-            self.fx.propagate(db as u16, &[b"DEL", key]);
+            self.core.fx.propagate(db as u16, &[b"DEL", key]);
         }
         for (db, key, fields) in batch.expired_fields(now_ms) {
             // With its last field a hash goes.
             let mut argv: Vec<&[u8]> = vec![b"HDEL", key];
             argv.extend(fields.iter().map(|field| &**field));
-            self.fx.propagate(db as u16, &argv);
+            self.core.fx.propagate(db as u16, &argv);
         }
         self.flush_effects();
     }
@@ -597,11 +598,11 @@ impl Executor {
         // The primary says when they go. And the commands behind a log's base may give them more time.
         let keeps_expired = self.may_be_copy() || loading.is_some_and(|l| l.purpose.is_log());
         let how = LoadMode {
-            now_ms: self.now.unix_ms(),
+            now_ms: self.core.now.unix_ms(),
             keeps_expired,
             merge,
         };
-        let counts = self.engine.load(batch, how);
+        let counts = self.core.engine.load(batch, how);
         let counts = counts.map_err(|e| match e {
             LoadError::Database(_) => format!(
                 "FATAL: Data file was created with a server configured to handle more than {} databases. Exiting",
@@ -623,7 +624,7 @@ impl Executor {
     /// # Errors
     /// It cannot be loaded, or not whole; what is wrong has been logged.
     pub(crate) fn load_now(&mut self, reload: Reload) -> Result<(), ()> {
-        let mut input = match self.host.open_rdb(self.load_request()) {
+        let mut input = match self.core.host.open_rdb(self.load_request()) {
             Ok(input) => input,
             Err(e) => {
                 tracing::warn!("Can't open the RDB file for reading: {e}");
@@ -641,14 +642,14 @@ impl Executor {
                 Loaded::Accepted => {
                     if reload.flush {
                         tracing::info!("RDB signature and version check passed. Flushing old data");
-                        self.engine.flush(None);
-                        self.engine.catalog.clear_all();
+                        self.core.engine.flush(None);
+                        self.core.engine.catalog.clear_all();
                     }
                 }
                 Loaded::EmptyKey(key) => self.skip_empty(&key),
                 Loaded::Definition(kind, text) => {
                     let name = kind.name_of(&text).unwrap_or_default();
-                    let is_there = self.engine.catalog.of(kind).has(&name);
+                    let is_there = self.core.engine.catalog.of(kind).has(&name);
                     if !reload.flush && !reload.merge && is_there {
                         let name = String::from_utf8_lossy(&name);
                         tracing::warn!("{kind:?} '{name}' already exists");
@@ -659,7 +660,7 @@ impl Executor {
                 // It was known here when the file was written.
                 Loaded::SlotImport(..) => {}
                 Loaded::Aux(name, value) => {
-                    log_aux(&name, &value, self.now.unix_us / 1_000_000);
+                    log_aux(&name, &value, self.core.now.unix_us / 1_000_000);
                 }
                 Loaded::Keys(mut batch) => {
                     if let Err(e) = self.put_keys(&mut batch, reload.merge) {
@@ -669,10 +670,10 @@ impl Executor {
                     input.give_back(batch);
                 }
                 Loaded::Expect { db, slot, keys } => {
-                    while self.engine.load_reserve(db, slot, keys) {}
+                    while self.core.engine.load_reserve(db, slot, keys) {}
                 }
                 Loaded::End => {
-                    while self.engine.load_settle() {}
+                    while self.core.engine.load_settle() {}
                     self.log_loaded();
                     return Ok(());
                 }

@@ -1,11 +1,13 @@
 //! Writing the RDB file: `SAVE`, `BGSAVE`, `save` points.
 
+use super::delay_us;
 use super::log::LOG_END_FIELD;
 use super::pace::Pace;
 use super::pressure::{PENDING_BYTES_MAX, Pressure};
-use super::{RdbOut, SaveRequest, delay_us};
+use crate::core::files::{RdbOut, SaveRequest};
+use crate::core::host::Host;
 use crate::durable::exec::ShardSnapshot;
-use crate::executor::{Executor, Host};
+use crate::executor::Executor;
 use crate::following::SCRIPT_FIELD;
 use crate::journal::JournalPos;
 use holdfast_engine::{Engine, SlotFilter, SnapshotId, SnapshotProgress};
@@ -235,7 +237,7 @@ impl Saving {
 
 impl Executor {
     fn now_s(&self) -> u64 {
-        self.now.unix_us / 1_000_000
+        self.core.now.unix_us / 1_000_000
     }
 
     /// `temporary`: the file's name until it is whole.
@@ -245,15 +247,15 @@ impl Executor {
         }
         self.persist.figures.saves += 1;
         self.persist.last_try_s = self.now_s();
-        let path = self.config.path(self.config.get("dbfilename"));
+        let path = self.core.config.path(self.core.config.get("dbfilename"));
         let request = SaveRequest {
             temporary,
             path,
             as_commands: false,
             notes_time: false,
             send: None,
-            checksum: self.config.yes("rdbchecksum"),
-            incremental_sync: self.config.yes("rdb-save-incremental-fsync"),
+            checksum: self.core.config.yes("rdbchecksum"),
+            incremental_sync: self.core.config.yes("rdb-save-incremental-fsync"),
         };
         let saving = self.begin_snapshot(request, RdbVersion::V80, Keys::Own)?;
         self.persist.saving = Some(saving);
@@ -269,7 +271,7 @@ impl Executor {
     /// Where an RDB file is until it is whole.
     pub(crate) fn temporary_rdb(&mut self) -> PathBuf {
         let name = self.temporary_name();
-        self.config.path(&name)
+        self.core.config.path(&name)
     }
 
     /// Begins a snapshot of everything, on its way to a file or to followers.
@@ -282,7 +284,7 @@ impl Executor {
         version: RdbVersion,
         keys: Keys,
     ) -> Result<Saving, String> {
-        if let Some(text) = self.journal.refusal(false) {
+        if let Some(text) = self.core.shard.journal.refusal(false) {
             // Memory is being loaded: the file would be empty, and take the place of a good one.
             return Err(text.into());
         }
@@ -292,24 +294,30 @@ impl Executor {
         }
         self.flush_effects();
         let for_followers = request.send.is_some();
-        let out = self.host.create_rdb(request).map_err(|e| e.to_string())?;
+        let out = self
+            .core
+            .host
+            .create_rdb(request)
+            .map_err(|e| e.to_string())?;
         let writer = self.begin_rdb(version, keys == Keys::None, for_followers);
         let keys_total = self.all_keys();
         let seen_bytes = writer.pending_bytes();
-        let slots = match self.journal.slots() {
+        let slots = match self.core.shard.journal.slots() {
             _ if keys == Keys::None => SlotFilter::Only(Default::default()),
             // Keys that are on their way to this shard, or were put aside, are not its own.
-            Some(slots) if self.settings.cluster_enabled && keys == Keys::Left => {
+            Some(slots) if self.core.settings.cluster_enabled && keys == Keys::Left => {
                 let hidden = slots.hidden();
                 let is_shown = |slot: &u16| !hidden.contains(*slot);
                 SlotFilter::Only((0..SLOTS).filter(is_shown).collect())
             }
-            Some(slots) if self.settings.cluster_enabled => SlotFilter::Only(slots.owned().clone()),
+            Some(slots) if self.core.settings.cluster_enabled => {
+                SlotFilter::Only(slots.owned().clone())
+            }
             _ => SlotFilter::All,
         };
         let mut sink = RdbSink::of(writer);
-        sink.access = Some((self.engine.config().eviction, self.now.unix_ms()));
-        let id = self.engine.snapshot_begin(slots, Box::new(sink));
+        sink.access = Some((self.core.engine.config().eviction, self.core.now.unix_ms()));
+        let id = self.core.engine.snapshot_begin(slots, Box::new(sink));
         self.persist.figures.snapshots += 1;
         Ok(Saving {
             id,
@@ -317,12 +325,12 @@ impl Executor {
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             pressure: Pressure::new(),
-            pace: Pace::new(self.now.mono_us),
+            pace: Pace::new(self.core.now.mono_us),
             stage: Stage::Snapshot,
-            needs: self.journal.position(),
-            changes: self.fx.dirty(),
+            needs: self.core.shard.journal.position(),
+            changes: self.core.fx.dirty(),
             started_s: self.now_s(),
-            started_us: self.now.mono_us,
+            started_us: self.core.now.mono_us,
             keys_total,
             keys_done: 0,
             seen_bytes,
@@ -333,8 +341,8 @@ impl Executor {
     }
 
     fn all_keys(&self) -> u64 {
-        (0..self.settings.databases)
-            .map(|db| self.engine.dbsize(db) as u64)
+        (0..self.core.settings.databases)
+            .map(|db| self.core.engine.dbsize(db) as u64)
             .sum()
     }
 
@@ -345,12 +353,12 @@ impl Executor {
         without_keys: bool,
         for_followers: bool,
     ) -> RdbWriter {
-        let compress = self.config.yes("rdbcompression");
+        let compress = self.core.config.yes("rdbcompression");
         let mut writer = RdbWriter::with_compression(version, compress);
         let mut number = |name: &str, n: u64| writer.aux(name, n.to_string().as_bytes());
         number("redis-bits", u64::from(usize::BITS));
-        number("ctime", self.now.unix_us / 1_000_000);
-        number("used-mem", self.host.memory().0);
+        number("ctime", self.core.now.unix_us / 1_000_000);
+        number("used-mem", self.core.host.memory().0);
         number("aof-base", 0);
         writer.aux("valkey-ver", crate::COMPATIBLE_VALKEY_VERSION.as_bytes());
         if let Some(end) = self.log_end().filter(|_| !for_followers) {
@@ -358,20 +366,24 @@ impl Executor {
         }
         if self.followers.is_active() {
             // A primary selects it again.
-            self.fx.reset_stream();
+            self.core.fx.reset_stream();
             let db = self.streamed_db().unwrap_or(0);
             writer.aux("repl-stream-db", db.to_string().as_bytes());
             writer.aux("repl-id", self.followers.id.as_bytes());
-            let at = self.journal.position().to_string();
+            let at = self.core.shard.journal.position().to_string();
             writer.aux("repl-offset", at.as_bytes());
-            for body in self.scripts.streamed_bodies().filter(|_| self.follows()) {
+            for body in self
+                .scripts
+                .streamed_bodies()
+                .filter(|_| self.core.follows())
+            {
                 writer.aux(SCRIPT_FIELD, body);
             }
         }
         if for_followers && let Some(text) = self.open_slots_text() {
             writer.aux("cluster-slot-states", text.as_bytes());
         }
-        for (kind, text) in self.engine.catalog.iter() {
+        for (kind, text) in self.core.engine.catalog.iter() {
             writer.definition(kind, text);
         }
         if without_keys {
@@ -386,19 +398,19 @@ impl Executor {
 
     /// Tells the reader of a file how many keys will come.
     pub(crate) fn write_sizes(&self, writer: &mut RdbWriter) {
-        for db in 0..self.settings.databases {
-            let keys = self.engine.dbsize(db) as u64;
+        for db in 0..self.core.settings.databases {
+            let keys = self.core.engine.dbsize(db) as u64;
             if keys > 0 {
                 writer.select_db(u32::from(db));
-                writer.resize_db(keys, self.engine.expiries_len(db) as u64);
+                writer.resize_db(keys, self.core.engine.expiries_len(db) as u64);
             }
         }
     }
 
     /// Goes on with the save: some steps, and what is there is handed over.
     pub(super) fn save_turn(&mut self) {
-        let (allowed, durable) = (self.keys_allowed(), self.journal.durable());
-        let now_us = self.now.mono_us;
+        let (allowed, durable) = (self.keys_allowed(), self.core.shard.journal.durable());
+        let now_us = self.core.now.mono_us;
         let Some(saving) = &mut self.persist.saving else {
             return;
         };
@@ -410,7 +422,13 @@ impl Executor {
             }
             return;
         }
-        saving.feed(&mut self.engine, allowed, now_us, durable, &*self.host);
+        saving.feed(
+            &mut self.core.engine,
+            allowed,
+            now_us,
+            durable,
+            &*self.core.host,
+        );
         if let Some(outcome) = saving.outcome() {
             self.end_background_save(outcome);
         }
@@ -437,11 +455,11 @@ impl Executor {
 
     /// The same for any snapshot that began then, by the monotonic clock.
     pub(crate) fn keys_allowed_since(&self, started_us: u64) -> u64 {
-        let delay = self.config.int("rdb-key-save-delay");
+        let delay = self.core.config.int("rdb-key-save-delay");
         if delay == 0 {
             return u64::MAX;
         }
-        let passed = self.now.mono_us.saturating_sub(started_us);
+        let passed = self.core.now.mono_us.saturating_sub(started_us);
         match u64::try_from(delay) {
             Ok(us) => passed / us,
             Err(_) => passed.saturating_mul(delay.unsigned_abs()),
@@ -454,7 +472,7 @@ impl Executor {
         let is_copy = self.is_copy();
         self.give_up_stuck_save(is_copy);
         let savings = [self.persist.saving.as_mut(), self.log.rewriting_mut()];
-        let engine = &mut self.engine;
+        let engine = &mut self.core.engine;
         let mut savings = savings.into_iter().flatten();
         savings.any(|saving| saving.is_behind(engine, is_copy))
     }
@@ -462,14 +480,14 @@ impl Executor {
     /// Has clients go on without a save if the disk hangs. Nothing else may need it. The next save
     /// begins when the disk goes on.
     fn give_up_stuck_save(&mut self, is_copy: bool) {
-        let now_ms = self.now.mono_ms();
+        let now_ms = self.core.now.mono_ms();
         let Some(saving) = &mut self.persist.saving else {
             return;
         };
-        let waits = saving.is_behind(&mut self.engine, is_copy);
+        let waits = saving.is_behind(&mut self.core.engine, is_copy);
         if saving.pressure.is_stuck(waits, now_ms) {
             tracing::warn!("Background saving is given up: the disk hangs, and clients wait");
-            self.engine.snapshot_abort(saving.id);
+            self.core.engine.snapshot_abort(saving.id);
             saving.waiting.clear();
             saving.waiting_bytes = 0;
             saving.out.give_up();
@@ -492,7 +510,7 @@ impl Executor {
     pub(crate) fn save_now(&mut self) -> Result<(), String> {
         // As in Valkey. There is never more than one such file.
         let temporary = format!("temp-{}.rdb", std::process::id());
-        let began = self.begin_save(self.config.path(&temporary));
+        let began = self.begin_save(self.core.config.path(&temporary));
         let saving = self.persist.saving.take();
         let result = began.and_then(|()| match saving {
             Some(saving) => self.run_save(saving),
@@ -517,23 +535,23 @@ impl Executor {
     /// # Errors
     /// What went wrong.
     pub(super) fn run_save(&mut self, mut saving: Saving) -> Result<u64, String> {
-        let delay = self.config.int("rdb-key-save-delay");
+        let delay = self.core.config.int("rdb-key-save-delay");
         while saving.stage == Stage::Snapshot {
             let before = saving.keys_done;
             let keys = if delay == 0 { 1024 } else { 1 };
-            save_step(&mut self.engine, &mut saving, keys);
-            saving.catch_up(&mut self.engine);
+            save_step(&mut self.core.engine, &mut saving, keys);
+            saving.catch_up(&mut self.core.engine);
             if let Some(rewriting) = self.log.rewriting_mut() {
-                rewriting.catch_up(&mut self.engine);
+                rewriting.catch_up(&mut self.core.engine);
             }
-            if is_full(&self.engine) {
+            if is_full(&self.core.engine) {
                 // Each step gives keys to all snapshots that have not got them. Nothing is sent
                 // meanwhile: all data would be in memory a second time.
                 self.give_up_sent("all data had to be saved at once");
             }
             if delay != 0 {
                 let us = delay_us(delay, saving.keys_done - before);
-                self.host.sleep(std::time::Duration::from_micros(us));
+                self.core.host.sleep(std::time::Duration::from_micros(us));
             }
         }
         saving.out.finish();
@@ -565,7 +583,7 @@ impl Executor {
     /// Gives a snapshot up, if it is not done.
     pub(crate) fn end_snapshot(&mut self, saving: Option<Saving>) {
         if let Some(saving) = saving {
-            self.engine.snapshot_abort(saving.id);
+            self.core.engine.snapshot_abort(saving.id);
         }
     }
 
@@ -611,7 +629,7 @@ impl Executor {
         if let Some(saving) = self.persist.saving.take() {
             self.persist.figures.last_took_s = Some(saving.running_s(self.now_s()));
             self.persist.figures.last_early_bytes = saving.early_bytes;
-            self.engine.snapshot_abort(saving.id);
+            self.core.engine.snapshot_abort(saving.id);
             self.set_sync_policy();
         }
     }
@@ -621,7 +639,7 @@ impl Executor {
             return;
         };
         // Done already, unless it failed before its end.
-        self.engine.snapshot_abort(saving.id);
+        self.core.engine.snapshot_abort(saving.id);
         let now_s = self.now_s();
         self.persist.figures.last_took_s = Some(saving.running_s(now_s));
         self.persist.figures.last_early_bytes = saving.early_bytes;
@@ -645,7 +663,7 @@ impl Executor {
     /// Whether this replica has given its data up for those of its primary, which have not come.
     /// Should they never come, the RDB file is all that is left.
     pub(crate) fn lacks_data(&self) -> bool {
-        self.follows() && !self.followers.is_active() && self.engine.is_empty()
+        self.core.follows() && !self.followers.is_active() && self.core.engine.is_empty()
     }
 
     /// Begins what is due: a scheduled save, or one by a `save` point.

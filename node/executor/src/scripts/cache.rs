@@ -1,6 +1,6 @@
 //! Scripts that were sent once and are called by their SHA-1.
 
-use crate::config::split_bytes;
+use holdfast_config::split_bytes;
 use holdfast_script::{FLAGS, Interpreter, Script};
 use std::collections::BTreeMap;
 

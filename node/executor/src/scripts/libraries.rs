@@ -1,6 +1,6 @@
 //! Functions as they are loaded. Their text is the engine's: it is data.
 
-use crate::config::split_bytes;
+use holdfast_config::split_bytes;
 use holdfast_engine::catalog::{Definitions, Kind};
 use holdfast_script::{Function, Interpreter};
 use std::collections::{BTreeMap, BTreeSet};

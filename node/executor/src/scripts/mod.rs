@@ -11,10 +11,13 @@ mod libraries;
 pub(crate) use cache::{Cache, Known};
 pub(crate) use libraries::{Found, Policy};
 
-use crate::commands::Entry;
-use crate::executor::{ConnId, Current, Now, OwnedArgv, Replies};
+use crate::connection::replies::Replies;
+use crate::connection::{ConnId, OwnedArgv};
+use crate::core::current::Current;
+use crate::core::host::Now;
 use crate::following::Replayed;
 use crate::seam::ToExecutor;
+use crate::table::Entry;
 use crate::texts::{BUSY_FUNCTION, BUSY_SCRIPT};
 use holdfast_engine::{Effects, Flags, Rng};
 use holdfast_script::{Interpreter, LogLevel, Options, Script};

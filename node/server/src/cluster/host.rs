@@ -365,7 +365,7 @@ impl ClusterHost {
         // The executor may be busy: this must not hold the bus up.
         let (executor, back) = (self.executor.clone(), self.looked_up_in.clone());
         tokio::task::spawn(async move {
-            let is_empty = executor.read(|executor| executor.is_known_empty());
+            let is_empty = executor.read(|executor| executor.core.is_known_empty());
             if let Ok(is_empty) = is_empty.await {
                 command.keyspace_empty = is_empty;
                 // The control thread ends only with the process.

@@ -548,7 +548,7 @@ fn is_far_behind(committed: Option<u64>, applied: Option<u64>) -> bool {
 /// This node leads, and has to load all of its data before it can serve. Whether another one leads instead: not if there is
 /// little to load, which is done sooner.
 async fn has_handed_over(state: &Shard, group: &Group, office: Office) -> bool {
-    let used = state.read(|executor| executor.used_memory()).await;
+    let used = state.read(|executor| executor.core.used_memory()).await;
     let is_much = match office {
         // The simulator has little data, and is to see both.
         Office::Leader(office) if cfg!(madsim) => office.term.is_multiple_of(2),

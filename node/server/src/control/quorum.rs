@@ -692,7 +692,10 @@ async fn without_writes(
     let _ = tokio::time::timeout(PAUSE_LIMIT, executor.run(pause)).await;
     // Whoever waits for an earlier write gets its answer from this node.
     let all_committed = async {
-        while let Ok(true) = executor.read_now(|executor| executor.awaits_commit()).await {
+        while let Ok(true) = executor
+            .read_now(|executor| executor.core.awaits_commit())
+            .await
+        {
             tokio::time::sleep(COMMIT_POLL).await;
         }
     };

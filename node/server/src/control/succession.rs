@@ -111,7 +111,7 @@ pub async fn succeed(
     let (host, port) = loop {
         let followed = executor.read(|ex| {
             let followed = ex.followed().filter(|_| ex.is_linked());
-            (followed, ex.journal.lease_valid())
+            (followed, ex.core.shard.journal.lease_valid())
         });
         match followed.await.map_err(refused)? {
             (Some(place), true) => break place,
@@ -378,7 +378,7 @@ impl OldPrimary {
             warn!("The old primary's clients wait on: somebody else may have paused them before");
             return;
         }
-        let leads = executor.read_now(|ex| ex.journal.lease_valid());
+        let leads = executor.read_now(|ex| ex.core.shard.journal.lease_valid());
         if matches!(timeout(RENEWAL, leads).await, Ok(Ok(true))) {
             return self.resume().await;
         }

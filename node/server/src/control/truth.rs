@@ -89,7 +89,7 @@ impl Truth {
         tokio::spawn(async move {
             let answer = executor
                 .read_now(|executor| {
-                    let (followed, has_data) = (executor.followed(), executor.has_data());
+                    let (followed, has_data) = (executor.followed(), executor.core.has_data());
                     let slots = executor.quorum().map(|journal| journal.replica().slots());
                     Spoken {
                         followed,

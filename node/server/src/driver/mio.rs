@@ -180,7 +180,7 @@ impl MioDriver {
         driver.set_io_threads();
         driver.listen(false)?;
         // One of several nodes, as a witness, has its bus.
-        if driver.listeners.is_empty() && !driver.executor.settings.has_bus {
+        if driver.listeners.is_empty() && !driver.executor.core.settings.has_bus {
             let text = "Configured to not listen anywhere, exiting.";
             return Err(io::Error::other(text));
         }
@@ -195,7 +195,7 @@ impl MioDriver {
 
     fn show_title(&mut self) {
         if let Some(title) = &self.title
-            && let Err(e) = title.set(&self.executor.config.title(title.program()))
+            && let Err(e) = title.set(&self.executor.core.config.title(title.program()))
         {
             tracing::debug!("The title of the process stays: {e}");
             self.title = None;
@@ -203,7 +203,7 @@ impl MioDriver {
     }
 
     fn listen(&mut self, runs: bool) -> io::Result<()> {
-        let new = listeners(&self.executor.config, &self.tls, runs)?;
+        let new = listeners(&self.executor.core.config, &self.tls, runs)?;
         self.listeners = new;
         for (i, listener) in self.listeners.iter_mut().enumerate() {
             let token = Token(FIRST_LISTENER + i);
@@ -255,15 +255,16 @@ impl MioDriver {
                         {
                             let conn = s.conn;
                             if s.stream.wants_write() {
-                                self.executor.mark_dirty(conn);
+                                self.executor.core.mark_dirty(conn);
                             }
                             if self
                                 .executor
+                                .core
                                 .conns
                                 .get(conn)
                                 .is_some_and(|c| !c.out.is_empty())
                             {
-                                self.executor.mark_dirty(conn);
+                                self.executor.core.mark_dirty(conn);
                             }
                         }
                         if event.is_readable() || event.is_read_closed() || event.is_error() {
@@ -285,7 +286,8 @@ impl MioDriver {
                     self.executor.on_message(message);
                 }
             }
-            if self.accept_pending && self.executor.now.mono_ms() >= self.accept_not_before_ms {
+            if self.accept_pending && self.executor.core.now.mono_ms() >= self.accept_not_before_ms
+            {
                 self.accept();
             }
             self.read_all();
@@ -315,7 +317,7 @@ impl MioDriver {
             self.revive_stalled();
             self.remotes.revive_stalled(&mut self.executor);
             self.remotes.end_turn();
-            if self.executor.ending() == Ending::Done {
+            if self.executor.core.ending() == Ending::Done {
                 self.remotes.stop();
                 return Ok(self.executor);
             }
@@ -323,7 +325,7 @@ impl MioDriver {
     }
 
     fn must_poll(&mut self) -> bool {
-        let turn_us = self.executor.now.mono_us;
+        let turn_us = self.executor.core.now.mono_us;
         let is_due = turn_us.saturating_sub(self.polled_us) >= UNPOLLED_US_MAX;
         let busy = !is_due && self.executor.takes_input() && self.remotes.has_work();
         self.turns_unpolled = match busy {
@@ -352,7 +354,7 @@ impl MioDriver {
 
     fn timeout_of_own(&self) -> Duration {
         let can_accept = self.accept_pending && self.accept_not_before_ms == 0;
-        if self.executor.has_dirty()
+        if self.executor.core.has_dirty()
             || (!self.unread.is_empty() && self.executor.takes_input())
             || self.links.has_unread()
             || can_accept
@@ -378,8 +380,8 @@ impl MioDriver {
     }
 
     fn accept(&mut self) {
-        let mut room = self.executor.settings.accepts_per_turn_max;
-        let mut tls_room = self.executor.settings.tls_accepts_per_turn_max;
+        let mut room = self.executor.core.settings.accepts_per_turn_max;
+        let mut tls_room = self.executor.core.settings.tls_accepts_per_turn_max;
         self.accept_not_before_ms = 0;
         let mut pending = false;
         for i in 0..self.listeners.len() {
@@ -407,7 +409,8 @@ impl MioDriver {
                         ) => {}
                     Err(e) => {
                         tracing::warn!("Accepting client connection: {e}");
-                        self.accept_not_before_ms = self.executor.now.mono_ms() + ACCEPT_PAUSE_MS;
+                        self.accept_not_before_ms =
+                            self.executor.core.now.mono_ms() + ACCEPT_PAUSE_MS;
                         return;
                     }
                 }
@@ -417,7 +420,7 @@ impl MioDriver {
     }
 
     fn add(&mut self, mut stream: Stream, info: AcceptInfo) {
-        stream.set_options(self.executor.settings.tcp_keepalive_s, info.is_local());
+        stream.set_options(self.executor.core.settings.tcp_keepalive_s, info.is_local());
         let conn = match self.executor.on_accept(info) {
             Ok(conn) => conn,
             Err(text) => {
@@ -429,7 +432,7 @@ impl MioDriver {
         if stream.is_handshaking() {
             let limit = HANDSHAKE_LIMIT.as_millis() as u64;
             self.handshakes
-                .push_back((self.executor.now.mono_ms() + limit, conn));
+                .push_back((self.executor.core.now.mono_ms() + limit, conn));
         }
         if self.remotes.is_used() {
             return self.remotes.adopt(&mut self.executor, conn, stream);
@@ -466,7 +469,7 @@ impl MioDriver {
             return;
         }
         let mut events = std::mem::take(&mut self.remote_events);
-        let (clock, end_us) = (&self.clock, self.executor.now.mono_us + READING_US_MAX);
+        let (clock, end_us) = (&self.clock, self.executor.core.now.mono_us + READING_US_MAX);
         let is_late = || clock.now().mono_us >= end_us;
         let remotes = &mut self.remotes;
         if !remotes.execute(&mut self.executor, &mut events, is_late) {
@@ -477,7 +480,7 @@ impl MioDriver {
             match event {
                 Event::InputOver(conn) => {
                     self.executor.on_input_over(conn);
-                    self.executor.mark_dirty(conn);
+                    self.executor.core.mark_dirty(conn);
                 }
                 Event::Closed(conn) => {
                     self.remotes.remove(conn);
@@ -499,7 +502,7 @@ impl MioDriver {
         let conn = wire.conn;
         self.remotes.remove(conn);
         let (stream, unwritten, query) = wire.into_parts();
-        if let Some(c) = self.executor.conns.get_mut(conn) {
+        if let Some(c) = self.executor.core.conns.get_mut(conn) {
             c.out.write_here(unwritten);
         }
         if let Err(e) = self.keep(conn, stream) {
@@ -509,13 +512,13 @@ impl MioDriver {
         if !query.is_empty() {
             self.executor.on_bytes(conn, &query);
         }
-        self.executor.mark_dirty(conn);
+        self.executor.core.mark_dirty(conn);
         self.want_read(conn.index);
     }
 
     /// Has as many I/O threads as the configuration says, beside this one.
     fn set_io_threads(&mut self) {
-        let count = usize::try_from(self.executor.config.int("io-threads") - 1).unwrap_or(0);
+        let count = usize::try_from(self.executor.core.config.int("io-threads") - 1).unwrap_or(0);
         let before = self.remotes.used();
         if count == before {
             return;
@@ -543,12 +546,12 @@ impl MioDriver {
     /// What clients may send, for those who look at it elsewhere.
     fn framing(&self) -> Framing {
         Framing {
-            table: self.executor.table,
+            table: self.executor.core.table,
             limits: Limits {
-                bulk_bytes_max: self.executor.settings.bulk_bytes_max,
+                bulk_bytes_max: self.executor.core.settings.bulk_bytes_max,
                 authenticated: true,
             },
-            query_bytes_max: self.executor.settings.query_buffer_bytes_max,
+            query_bytes_max: self.executor.core.settings.query_buffer_bytes_max,
         }
     }
 
@@ -597,6 +600,7 @@ impl MioDriver {
         if !self.executor.wants_bytes(conn) {
             if self
                 .executor
+                .core
                 .conns
                 .get(conn)
                 .is_some_and(|c| c.close == Close::Open)
@@ -614,7 +618,7 @@ impl MioDriver {
         let room = &mut self.buffer[*at..*at + READ_BYTES];
         let result = socket.stream.read(room);
         if socket.stream.take_write_ready() {
-            self.executor.mark_dirty(conn);
+            self.executor.core.mark_dirty(conn);
         }
         match result {
             Ok(0) => {
@@ -653,7 +657,7 @@ impl MioDriver {
         };
         let conn = socket.conn;
         if socket.stream.take_write_ready() {
-            self.executor.mark_dirty(conn);
+            self.executor.core.mark_dirty(conn);
         }
         let more = match read {
             Ok(0) => None,
@@ -707,7 +711,7 @@ impl MioDriver {
         let lacks_memory = self.executor.lacks_memory();
         for id in &dirty {
             self.write_one(*id);
-            if lacks_memory && let Some(c) = self.executor.conns.get_mut(*id) {
+            if lacks_memory && let Some(c) = self.executor.core.conns.get_mut(*id) {
                 c.out.give_room_back();
             }
         }
@@ -734,7 +738,7 @@ impl MioDriver {
             let Some(Some(socket)) = self.sockets.get_mut(id.index as usize) else {
                 return;
             };
-            let Some(c) = self.executor.conns.get_mut(id) else {
+            let Some(c) = self.executor.core.conns.get_mut(id) else {
                 return;
             };
             if c.close == Close::Now {
@@ -746,17 +750,17 @@ impl MioDriver {
             }
             if written >= WRITE_BYTES_MAX {
                 // The socket is still writable, so that no event will say so.
-                self.executor.mark_dirty(id);
+                self.executor.core.mark_dirty(id);
                 break;
             }
             match socket.stream.write_parts(c.out.ready()) {
                 // A socket never takes nothing; without progress there would be no end here.
                 Ok((0, _)) => break,
                 Ok((n, full)) => {
-                    self.executor.stats.writes += 1;
+                    self.executor.core.stats.writes += 1;
                     c.out.on_written(n);
                     c.bytes_out += n as u64;
-                    self.executor.stats.bytes_out += n as u64;
+                    self.executor.core.stats.bytes_out += n as u64;
                     written += n;
                     if full {
                         break;
@@ -778,7 +782,7 @@ impl MioDriver {
     fn go_on_with_tls_writes(&mut self) {
         for socket in self.sockets.iter().flatten() {
             if matches!(socket.stream, Stream::Tls(_)) {
-                self.executor.mark_dirty(socket.conn);
+                self.executor.core.mark_dirty(socket.conn);
             }
         }
         self.remotes.write_all();
@@ -786,7 +790,7 @@ impl MioDriver {
 
     /// Gives up handshakes that take too long, and the oldest when there are too many.
     fn end_handshakes(&mut self) {
-        let now = self.executor.now.mono_ms();
+        let now = self.executor.core.now.mono_ms();
         let mut too_many = false;
         if self.handshakes.len() > HANDSHAKES_LISTED_MAX {
             let sockets = &self.sockets;
@@ -815,10 +819,10 @@ impl MioDriver {
                 socket.stream.log_failure(&reason);
                 self.close(index);
             } else if remote {
-                if let Some(c) = self.executor.conns.get_mut(conn) {
+                if let Some(c) = self.executor.core.conns.get_mut(conn) {
                     c.close_when(Close::Now);
                 }
-                self.executor.mark_dirty(conn);
+                self.executor.core.mark_dirty(conn);
             }
             self.handshakes.pop_front();
         }
@@ -875,7 +879,7 @@ impl MioDriver {
             self.set_io_threads();
         }
         if changed.contains(&"bind-source-addr") {
-            let source = self.executor.config.get("bind-source-addr");
+            let source = self.executor.core.config.get("bind-source-addr");
             self.tls.connect_from(source);
         }
     }

@@ -174,7 +174,7 @@ impl Remotes {
         let thread = self.pick();
         let flow = Arc::new(Flow::default());
         let mut raw = true;
-        if let Some(c) = executor.conns.get_mut(conn) {
+        if let Some(c) = executor.core.conns.get_mut(conn) {
             c.out.write_elsewhere(flow.clone());
             raw = !(c.authenticated && c.query.is_empty());
         }
@@ -194,7 +194,7 @@ impl Remotes {
         });
         let wire = Box::new(Wire::new(conn, stream, flow, raw));
         self.threads[thread].send(ToIo::Adopt(wire));
-        executor.mark_dirty(conn);
+        executor.core.mark_dirty(conn);
     }
 
     /// Gives a connection that has come back to another thread.
@@ -202,7 +202,7 @@ impl Remotes {
         let thread = self.pick();
         if let Some(remote) = self.get_mut(wire.conn) {
             (remote.thread, remote.leaving) = (thread, false);
-            executor.mark_dirty(wire.conn);
+            executor.core.mark_dirty(wire.conn);
             self.threads[thread].send(ToIo::Adopt(wire));
         }
     }
@@ -265,7 +265,7 @@ impl Remotes {
                     Some(FromIo::InputOver(conn)) => events.push(Event::InputOver(conn)),
                     // What it sent before is in the batch, and executed first.
                     Some(FromIo::Closed(conn)) => events.push(Event::Closed(conn)),
-                    Some(FromIo::Look(conn)) => executor.mark_dirty(conn),
+                    Some(FromIo::Look(conn)) => executor.core.mark_dirty(conn),
                     Some(FromIo::Released(wire)) => events.push(Event::Released(wire)),
                     None => break,
                 }
@@ -282,7 +282,7 @@ impl Remotes {
             parcel.large.clear();
             if let Some(remote) = self.get_mut(conn) {
                 remote.parcel = Some(parcel);
-                executor.mark_dirty(conn);
+                executor.core.mark_dirty(conn);
             }
         }
         self.batch = batch;
@@ -315,7 +315,7 @@ impl Remotes {
         let Some(Some(remote)) = self.conns.get_mut(conn.index as usize) else {
             return;
         };
-        let Some(c) = executor.conns.get_mut(conn) else {
+        let Some(c) = executor.core.conns.get_mut(conn) else {
             return;
         };
         if remote.conn != conn {
@@ -356,7 +356,7 @@ impl Remotes {
                 self.stalled.push(conn);
             }
         }
-        let Some(c) = executor.conns.get_mut(conn) else {
+        let Some(c) = executor.core.conns.get_mut(conn) else {
             return;
         };
         let mut written = 0;
@@ -371,8 +371,8 @@ impl Remotes {
             (close, remote.closing) = (Close::AfterReplies, true);
         }
         if written > 0 {
-            executor.stats.bytes_out += written as u64;
-            executor.stats.writes += 1;
+            executor.core.stats.bytes_out += written as u64;
+            executor.core.stats.writes += 1;
         }
         if own || written > 0 || remote.closing {
             let parcel = vessel.unwrap_or_default();
@@ -402,10 +402,11 @@ impl Remotes {
             let wanted = executor.wants_bytes(*conn);
             if wanted {
                 remote.stalled = false;
-                executor.mark_dirty(*conn);
+                executor.core.mark_dirty(*conn);
             }
             !wanted
                 && executor
+                    .core
                     .conns
                     .get(*conn)
                     .is_some_and(|c| c.close == Close::Open)

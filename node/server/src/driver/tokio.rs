@@ -99,7 +99,7 @@ pub async fn run(
         }
         executor.on_turn_over();
         executor.config_changed.clear();
-        if executor.ending() == Ending::Done {
+        if executor.core.ending() == Ending::Done {
             acceptor.abort();
             return Ok(executor);
         }
@@ -126,7 +126,7 @@ fn on_event(executor: &mut Executor, peers: &mut BTreeMap<ConnId, Peer>, event: 
             if let Some(peer) = peers.get_mut(&conn) {
                 peer.busy = false;
             }
-            executor.mark_dirty(conn);
+            executor.core.mark_dirty(conn);
         }
         Event::Closed(conn) => {
             peers.remove(&conn);
@@ -140,7 +140,7 @@ fn hand_out(executor: &mut Executor, peers: &mut BTreeMap<ConnId, Peer>, id: Con
         return;
     };
     executor.check_output_limit(id);
-    let Some(c) = executor.conns.get_mut(id) else {
+    let Some(c) = executor.core.conns.get_mut(id) else {
         return;
     };
     if c.close == Close::Now {
@@ -160,8 +160,8 @@ fn hand_out(executor: &mut Executor, peers: &mut BTreeMap<ConnId, Peer>, id: Con
     c.out.on_written(n);
     c.bytes_out += n as u64;
     let close = c.close == Close::AfterReplies && c.out.is_empty() && !c.awaits_primary();
-    executor.stats.bytes_out += n as u64;
-    executor.stats.writes += u64::from(n > 0);
+    executor.core.stats.bytes_out += n as u64;
+    executor.core.stats.writes += u64::from(n > 0);
     if n == 0 && !close {
         return;
     }

@@ -354,7 +354,7 @@ impl Shard {
         let _turn = self.take_turn().await?;
         let look = |executor: &Executor| {
             let last = executor.quorum().and_then(|j| j.replica().last_applied());
-            (executor.journal.is_trusted(), last)
+            (executor.core.shard.journal.is_trusted(), last)
         };
         let (is_trusted, last) = self.read(look).await?;
         if is_trusted {

@@ -89,14 +89,14 @@ pub(super) struct SlotNote {
 /// It has ended.
 pub async fn collect(executor: &ExecutorHandle) -> Result<Notes, ExecutorGone> {
     let (mut notes, commands) = executor
-        .read_now(|ex| (head(ex), ex.table.entries().len()))
+        .read_now(|ex| (head(ex), ex.core.table.entries().len()))
         .await?;
     for from in (0..commands).step_by(COMMANDS_A_STEP) {
         let more = executor.read_now(move |ex| some_commands(ex, from)).await?;
         notes.commands.extend(more);
     }
     if executor
-        .read_now(|ex| ex.observer.slots().is_some())
+        .read_now(|ex| ex.core.observer.slots().is_some())
         .await?
     {
         for from in (0..SLOTS).step_by(usize::from(SLOTS_A_STEP)) {
@@ -109,30 +109,43 @@ pub async fn collect(executor: &ExecutorHandle) -> Result<Notes, ExecutorGone> {
 
 fn head(ex: &Executor) -> Notes {
     let sections: Vec<String> = SECTIONS.iter().map(|s| s.to_string()).collect();
-    let errors = ex.stats.errors.iter();
+    let errors = ex.core.stats.errors.iter();
     Notes {
         info: info_text(ex, &sections),
         role: crate::commands::role_name(ex),
-        cluster: (ex.routing.as_ref())
-            .filter(|_| ex.settings.cluster_enabled)
+        cluster: (ex.core.shard.routing.as_ref())
+            .filter(|_| ex.core.settings.cluster_enabled)
             .map(|it| (it.is_well, it.slots_assigned())),
-        uptime_s: (ex.now.mono_us - ex.started().mono_us) / 1_000_000,
+        uptime_s: (ex.core.now.mono_us - ex.core.started().mono_us) / 1_000_000,
         errors: errors.map(|(code, n)| (code.clone(), *n)).collect(),
-        databases: (0..ex.settings.databases)
-            .map(|db| (db, ex.engine.dbsize(db), ex.engine.expiries_len(db)))
+        databases: (0..ex.core.settings.databases)
+            .map(|db| {
+                (
+                    db,
+                    ex.core.engine.dbsize(db),
+                    ex.core.engine.expiries_len(db),
+                )
+            })
             .filter(|(_, keys, _)| *keys > 0)
             .collect(),
         migrations: ex.migrate.figures(),
-        commits: (ex.commits.waited.total() > 0).then(|| Durations::from(&ex.commits.waited)),
+        commits: (ex.core.shard.commits.waited.total() > 0)
+            .then(|| Durations::from(&ex.core.shard.commits.waited)),
         commands: Vec::new(),
         slots: Vec::new(),
     }
 }
 
 fn some_commands(ex: &Executor, from: usize) -> Vec<CommandNote> {
-    let entries = ex.table.entries().iter().skip(from).take(COMMANDS_A_STEP);
+    let entries = ex
+        .core
+        .table
+        .entries()
+        .iter()
+        .skip(from)
+        .take(COMMANDS_A_STEP);
     let noted = entries.filter_map(|e| {
-        let s = ex.stats.of(e.id)?;
+        let s = ex.core.stats.of(e.id)?;
         (s.calls + s.rejected + s.failed > 0).then(|| CommandNote {
             name: &e.full_name,
             calls: s.calls,
@@ -146,13 +159,13 @@ fn some_commands(ex: &Executor, from: usize) -> Vec<CommandNote> {
 }
 
 fn some_slots(ex: &Executor, from: u16) -> Vec<SlotNote> {
-    let Some(traffic) = ex.observer.slots() else {
+    let Some(traffic) = ex.core.observer.slots() else {
         return Vec::new();
     };
     (from..from + SLOTS_A_STEP)
         .map(|slot| SlotNote {
             slot,
-            keys: ex.engine.slot_count(slot),
+            keys: ex.core.engine.slot_count(slot),
             traffic: traffic[usize::from(slot)],
         })
         .filter(|s| s.keys > 0 || s.traffic != SlotTraffic::default())

@@ -415,7 +415,7 @@ impl Task {
         let logs = self
             .cx
             .executor
-            .read(|ex| ex.journal.level() >= Some(Level::UNITS));
+            .read(|ex| ex.core.shard.journal.level() >= Some(Level::UNITS));
         logs.await.unwrap_or(false)
     }
 

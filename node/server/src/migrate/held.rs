@@ -53,8 +53,8 @@ pub fn claims_of(slots: &ShardSlots) -> Vec<bus::SlotClaim> {
 /// claims stand.
 pub async fn give_up(executor: &ExecutorHandle, waiters: &Waiters, claims: Vec<bus::SlotClaim>) {
     let records = executor.read(move |ex| {
-        let slots = ex.journal.slots()?;
-        if ex.journal.level() < Some(Level::UNITS) {
+        let slots = ex.core.shard.journal.slots()?;
+        if ex.core.shard.journal.level() < Some(Level::UNITS) {
             return None;
         }
         Some(slots.give_up(claims.iter().flat_map(claimed), || JobId(rand::random())))
@@ -169,7 +169,9 @@ async fn execute(
     })?;
     let job = it.name;
     let taken = cx.taken;
-    let leads = cx.executor.read(|ex| ex.journal.serving().is_some());
+    let leads = cx
+        .executor
+        .read(|ex| ex.core.shard.journal.serving().is_some());
     if command != "exportheldslots" && !leads.await.map_err(refused)? {
         // Replicas list them as well. What else is to be done would be done in the wrong place.
         return Err(ShardError::NotLeader);
@@ -222,7 +224,7 @@ async fn execute(
 async fn drop_job(cx: &HeldContext, held: &Held) -> Result<(), ShardError> {
     let job = held.name;
     let is_claim = cx.executor.read(move |ex| {
-        let log = ex.journal.slots();
+        let log = ex.core.shard.journal.slots();
         log.is_some_and(|log| log.claims().contains_key(&job))
     });
     let is_claim = is_claim.await.map_err(refused)?;

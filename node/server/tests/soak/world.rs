@@ -159,7 +159,7 @@ impl World {
 
     /// Sends so many bytes.
     pub fn run(&mut self, bytes: u64) {
-        while self.sent < bytes && self.ex.ending() == Ending::Running {
+        while self.sent < bytes && self.ex.core.ending() == Ending::Running {
             self.turn();
         }
     }
@@ -191,7 +191,7 @@ impl World {
         }
         self.execute();
         if self.gated && self.rng.below(3) == 0 {
-            let upto = self.ex.journal.position();
+            let upto = self.ex.core.shard.journal.position();
             self.ex.on_durable(upto);
         }
         self.ex.end_turn();
@@ -251,7 +251,7 @@ impl World {
     }
 
     fn check_query(&self, conn: ConnId) {
-        if let Some(c) = self.ex.conns.get(conn) {
+        if let Some(c) = self.ex.core.conns.get(conn) {
             let len = c.unexecuted_bytes();
             let bound = QUERY_BYTES_MAX + READ_BYTES;
             assert!(
@@ -279,7 +279,7 @@ impl World {
                 client.deaf = self.rng.below(50);
             }
             let some = self.rng.below(4) == 0;
-            let Some(c) = self.ex.conns.get_mut(client.conn) else {
+            let Some(c) = self.ex.core.conns.get_mut(client.conn) else {
                 continue;
             };
             if c.close == Close::Now {
@@ -311,16 +311,20 @@ impl World {
                 replies += 1;
             }
             client.received.drain(..at);
-            let done = ex.conns.get(client.conn).is_none_or(|c| match c.close {
-                Close::Open => false,
-                Close::AfterReplies => c.out.is_empty(),
-                Close::Now => true,
-            });
+            let done = ex
+                .core
+                .conns
+                .get(client.conn)
+                .is_none_or(|c| match c.close {
+                    Close::Open => false,
+                    Close::AfterReplies => c.out.is_empty(),
+                    Close::Now => true,
+                });
             if done {
                 ex.on_closed(client.conn);
             }
         }
         self.replies += replies;
-        self.clients.retain(|c| ex.conns.get(c.conn).is_some());
+        self.clients.retain(|c| ex.core.conns.get(c.conn).is_some());
     }
 }

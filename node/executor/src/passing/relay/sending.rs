@@ -1,13 +1,14 @@
 //! What other nodes are sent of clients' commands.
 
-use super::super::Side;
-use super::super::frames::{self, Choices, End, Kind, Session};
+use super::super::frames::{Choices, End, Kind, Session};
 use super::super::places::may_write;
+use super::super::{Side, frames};
 use super::{Chosen, Command, LOST, Opened, Passed};
-use crate::commands::{Entry, Run, Special};
-use crate::executor::{ConnId, Connection, DurabilityChoice, Executor, ReplyMode};
+use crate::connection::{ConnId, Connection, DurabilityChoice, ReplyMode};
+use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::scripts::{Cache, sha_of};
+use crate::table::{Entry, Run, Special};
 use holdfast_engine::Flags;
 use holdfast_ids::NodeId;
 use holdfast_resp::write;
@@ -22,27 +23,27 @@ impl Executor {
         argv: &[&[u8]],
         slot: Option<u16>,
     ) {
-        let now_ms = self.now.mono_ms();
+        let now_ms = self.core.now.mono_ms();
         let is_exec = entry.special == Special::Exec;
         let is_watch = entry.spec.name == "watch";
         let mut writes = self.may_write_there(entry, argv, slot);
         // To say something twice would be as bad as to write it.
         let mut says = entry.spec.flags.has(Flags::PUBSUB);
         let queue = match is_exec {
-            true => self.conns.get_mut(id).and_then(|c| c.multi.take()),
+            true => self.core.conns.get_mut(id).and_then(|c| c.multi.take()),
             false => None,
         };
         let mut read = Vec::new();
         for argv in queue.iter().flat_map(|multi| &multi.queue) {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
-            if let Some(entry) = self.table.find(&argv) {
+            if let Some(entry) = self.core.table.find(&argv) {
                 writes |= self.may_write_there(entry, &argv, slot);
                 says |= entry.spec.flags.has(Flags::PUBSUB);
                 self.note_passed_read(id, entry, &argv, slot, &mut read);
             }
         }
         self.note_passed_read(id, entry, argv, slot, &mut read);
-        let Some(c) = self.conns.get_mut(id) else {
+        let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
         c.commands += 1;
@@ -108,7 +109,7 @@ impl Executor {
 
     /// Whether a slot is this node's shard's. Commands without one are about that shard, too.
     fn is_of_shard(&self, slot: Option<u16>) -> bool {
-        slot.is_none_or(|slot| self.standing_to(slot).is_some_and(|it| it.owned))
+        slot.is_none_or(|slot| self.core.standing_to(slot).is_some_and(|it| it.owned))
     }
 
     /// With `CLIENT TRACKING`: the client is about to know these keys. Those in `stale` it is to forget behind the answer: this node does
@@ -150,11 +151,11 @@ impl Executor {
 
     /// Sends a node what a client has for it, unless that has to wait.
     pub(in crate::passing) fn send_passed(&mut self, id: ConnId) {
-        let now_ms = self.now.mono_ms();
-        if let Some(passed) = self.conns.get_mut(id).and_then(Connection::passed_mut) {
+        let now_ms = self.core.now.mono_ms();
+        if let Some(passed) = self.core.conns.get_mut(id).and_then(Connection::passed_mut) {
             passed.is_listed = false;
         }
-        let Some(passed) = self.conns.get(id).and_then(Connection::passed) else {
+        let Some(passed) = self.core.conns.get(id).and_then(Connection::passed) else {
             return;
         };
         let Some(first) = passed.queue.front() else {
@@ -174,8 +175,8 @@ impl Executor {
                 return self.on_session_over(id, End::default());
             }
         }
-        let leads = self.leads();
-        let Some(c) = self.conns.get_mut(id) else {
+        let leads = self.core.leads();
+        let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
         let asks = c.passed().is_some_and(|passed| passed.asked.is_some());
@@ -205,7 +206,8 @@ impl Executor {
             let user = self.access.users.get(chosen.user);
             let is_written_elsewhere = passed.async_write_at.is_some_and(|at| at != to);
             // What a primary has yet to commit is lost when it is deposed.
-            let is_lost = c.last_write == LOST || !leads && c.last_write > self.journal.durable();
+            let is_lost =
+                c.last_write == LOST || !leads && c.last_write > self.core.shard.journal.durable();
             let first = passed
                 .queue
                 .front()

@@ -28,7 +28,7 @@ impl Executor {
     /// The RDB file that is loaded at the start was saved when the append-only file ended there.
     pub(crate) fn note_log_end(&mut self, end: &[u8]) {
         if let Some(last) = self.log.manifest.incr.last()
-            && let Ok((bytes, _)) = self.host.file_head(&self.log_path(&last.name))
+            && let Ok((bytes, _)) = self.core.host.file_head(&self.log_path(&last.name))
         {
             self.log.has_led |= end == end_of(&last.name, bytes);
         }
@@ -37,9 +37,9 @@ impl Executor {
     /// The RDB file was saved. If there is an append-only file that is not written any more, a start
     /// that is to load it has to know.
     pub(crate) fn note_saved(&mut self) {
-        let file = self.config.get("dbfilename");
-        let is_beside = self.config.path(file) == self.config.log_path(file);
-        let rests = self.persist.enabled && !self.config.has_append_only_file();
+        let file = self.core.config.get("dbfilename");
+        let is_beside = self.core.config.path(file) == self.core.config.log_path(file);
+        let rests = self.persist.enabled && !self.core.config.has_append_only_file();
         let manifest = &self.log.manifest;
         if !rests || !is_beside || manifest.is_empty() || manifest.saved != Saved::No {
             return;
@@ -59,7 +59,7 @@ impl Executor {
     /// # Errors
     /// It cannot, or nobody knows whether it should.
     pub(super) fn begin_with_rdb(&mut self) -> Result<(), String> {
-        let path = self.config.path(self.config.get("dbfilename"));
+        let path = self.core.config.path(self.core.config.get("dbfilename"));
         let lacks_data = self.log.manifest.is_empty() || self.log.manifest.saved != Saved::No;
         if !lacks_data || !self.is_file(&path) {
             return Ok(());
@@ -73,18 +73,18 @@ impl Executor {
                 dir.display()
             ));
         }
-        let head = self.host.file_head(&path);
+        let head = self.core.host.file_head(&path);
         let (bytes, _) =
             head.map_err(|e| format!("Fatal error: can't open the RDB file {shown}: {e}"))?;
         if bytes == 0 {
             return Err(format!("The RDB file {shown} is empty: it is damaged"));
         }
         let mut manifest = self.log.manifest.clone();
-        let base = manifest.new_base(self.config.get("appendfilename"), true);
+        let base = manifest.new_base(self.core.config.get("appendfilename"), true);
         manifest.settle(0);
         let to = self.log_path(&base);
-        let made = self.host.make_dir(&dir);
-        let linked = made.and_then(|()| self.host.link_file(&path, &to));
+        let made = self.core.host.make_dir(&dir);
+        let linked = made.and_then(|()| self.core.host.link_file(&path, &to));
         linked.map_err(|e| format!("Can't begin the append-only file with {shown}: {e}"))?;
         tracing::info!(
             "The append-only file {} {shown}",
@@ -129,7 +129,7 @@ impl Executor {
         {
             tracing::error!("The RDB file {} cannot be loaded", path.display());
             // It takes no room as long as the other name is there.
-            let _ = self.host.remove_file(&self.log_path(&base.name));
+            let _ = self.core.host.remove_file(&self.log_path(&base.name));
         }
     }
 }

@@ -1,11 +1,13 @@
 //! Reading the append-only file: its base first, then the effects since, in order.
 
 use super::super::load::Purpose;
-use super::super::{LogIn, RdbIn};
 use super::{LogState, Manifest, Part, UNNOTED_BYTES};
-use crate::executor::{ConnId, Executor};
+use crate::connection::ConnId;
+use crate::core::control::DeferredToken;
+use crate::core::files::{LogIn, RdbIn};
+use crate::executor::Executor;
 use crate::following::{FileEnd, FileStream};
-use crate::seam::{DeferredToken, ToExecutor};
+use crate::seam::ToExecutor;
 use holdfast_resp::write;
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -79,7 +81,7 @@ impl Executor {
     /// # Errors
     /// The manifest is damaged.
     pub(crate) fn look_for_manifest(&mut self) -> Result<(), Failure> {
-        match self.host.file_head(&self.manifest_path()) {
+        match self.core.host.file_head(&self.manifest_path()) {
             Ok(_) => self.read_manifest(),
             Err(_) => Ok(()),
         }
@@ -91,7 +93,7 @@ impl Executor {
     /// It is damaged, or cannot be read.
     fn read_manifest(&mut self) -> Result<(), Failure> {
         let path = self.manifest_path();
-        self.log.manifest = match self.host.read_file(&path) {
+        self.log.manifest = match self.core.host.read_file(&path) {
             Ok(text) => Manifest::parse(&text).map_err(|bad| {
                 tracing::warn!("*** FATAL AOF MANIFEST FILE ERROR ***");
                 if let Some((number, line)) = &bad.line {
@@ -114,7 +116,7 @@ impl Executor {
     /// Whether there is such a file. One that cannot be read is there: it may have all the data.
     pub(super) fn is_file(&self, path: &Path) -> bool {
         use std::io::ErrorKind::{IsADirectory, NotFound};
-        match self.host.file_head(path) {
+        match self.core.host.file_head(path) {
             Ok(_) => true,
             Err(e) => !matches!(e.kind(), NotFound | IsADirectory),
         }
@@ -125,7 +127,7 @@ impl Executor {
         let dir = self.log_dir();
         // The process before this one may have been killed between a rename and its sync. The new
         // manifest is read all the same, and whatever is logged from now on depends on it.
-        if let Err(e) = self.host.sync_dir(&dir)
+        if let Err(e) = self.core.host.sync_dir(&dir)
             && e.kind() != std::io::ErrorKind::NotFound
         {
             let dir = dir.display();
@@ -135,8 +137,8 @@ impl Executor {
         }
         self.read_manifest()?;
         let mut manifest = self.log.manifest.clone();
-        let file = self.config.get("appendfilename").to_owned();
-        let (old, new) = (self.config.path(&file), self.log_path(file.as_bytes()));
+        let file = self.core.config.get("appendfilename").to_owned();
+        let (old, new) = (self.core.config.path(&file), self.log_path(file.as_bytes()));
         let is_cut_short = manifest.incr.is_empty()
             && manifest
                 .base
@@ -146,14 +148,15 @@ impl Executor {
         if (manifest.is_empty() || is_cut_short) && self.is_file(&old) {
             manifest.adopt_old(&file);
             let moved = self
+                .core
                 .host
                 .make_dir(&dir)
                 .and_then(|()| self.write_manifest(manifest))
-                .and_then(|()| self.host.rename_file(&old, &new));
+                .and_then(|()| self.core.host.rename_file(&old, &new));
             moved.map_err(|e| format!("Error trying to move the old AOF file {file}: {e}"))?;
             tracing::info!(
                 "Successfully migrated an old-style AOF file ({file}) into the AOF directory ({}).",
-                self.config.get("appenddirname")
+                self.core.config.get("appenddirname")
             );
         }
         Ok(())
@@ -183,7 +186,7 @@ impl Executor {
         let parts: VecDeque<Part> = self.log.manifest.parts().cloned().collect();
         for part in &parts {
             let name = String::from_utf8_lossy(&part.name);
-            let head = self.host.file_head(&self.log_path(&part.name));
+            let head = self.core.host.file_head(&self.log_path(&part.name));
             let (bytes, _) = head
                 .map_err(|e| format!("Unable to obtain the AOF file {name} length. stat: {e}"))?;
             if bytes == 0 && part.is_rdb() {
@@ -198,7 +201,7 @@ impl Executor {
         let load = LogLoad {
             rest: parts,
             now: None,
-            started_us: self.now.mono_us,
+            started_us: self.core.now.mono_us,
             takes_turns,
             asked: None,
         };
@@ -216,11 +219,11 @@ impl Executor {
             let path = self.log_path(&part.name);
             let fail =
                 |e| format!("Fatal error: can't open the append log file {name} for reading: {e}");
-            let (bytes, head) = self.host.file_head(&path).map_err(fail)?;
+            let (bytes, head) = self.core.host.file_head(&path).map_err(fail)?;
             if bytes == 0 {
                 continue;
             }
-            load.started_us = self.now.mono_us;
+            load.started_us = self.core.now.mono_us;
             load.now = Some(Reading {
                 name: name.clone(),
                 path: path.clone(),
@@ -237,7 +240,7 @@ impl Executor {
                 request.path = path;
                 // It can be a primary's file as that wrote it, which was read then.
                 request.relaxed = true;
-                return Ok(Next::Rdb(self.host.open_rdb(request).map_err(fail)?));
+                return Ok(Next::Rdb(self.core.host.open_rdb(request).map_err(fail)?));
             }
             self.read_commands(load, 0)?;
             return Ok(Next::Commands);
@@ -254,7 +257,7 @@ impl Executor {
             return Ok(false);
         };
         // If that cannot be told, there may be commands behind it.
-        let (length, _) = self.host.file_head(&reading.path).map_err(|e| {
+        let (length, _) = self.core.host.file_head(&reading.path).map_err(|e| {
             let name = &reading.name;
             format!("Unable to obtain the AOF file {name} length. stat: {e}")
         })?;
@@ -271,7 +274,7 @@ impl Executor {
         let Some(reading) = &mut load.now else {
             return Ok(());
         };
-        let input = self.host.open_log_in(&reading.path, from);
+        let input = self.core.host.open_log_in(&reading.path, from);
         reading.input = Some(input.map_err(|e| {
             format!(
                 "Fatal error: can't open the append log file {} for reading: {e}",
@@ -284,7 +287,7 @@ impl Executor {
 
     fn log_part_read(&mut self, load: &mut LogLoad) {
         if let Some(reading) = load.now.take() {
-            let us = self.now.mono_us.saturating_sub(load.started_us);
+            let us = self.core.now.mono_us.saturating_sub(load.started_us);
             tracing::info!(
                 "DB loaded from AOF file {}: {:.3} seconds",
                 reading.name,
@@ -308,7 +311,7 @@ impl Executor {
             let piece = match next {
                 None => return Ok(true),
                 Some(None) => {
-                    self.host.sleep(std::time::Duration::from_micros(50));
+                    self.core.host.sleep(std::time::Duration::from_micros(50));
                     return Ok(false);
                 }
                 Some(Some(piece)) => piece.map_err(|e| {
@@ -346,7 +349,7 @@ impl Executor {
         };
         // A next file may have been begun that nothing was ever written to.
         let is_empty = |part: &Part| {
-            let head = self.host.file_head(&self.log_path(&part.name));
+            let head = self.core.host.file_head(&self.log_path(&part.name));
             matches!(head, Ok((0, _)))
         };
         let is_last = load.rest.iter().all(is_empty);
@@ -357,9 +360,9 @@ impl Executor {
             self.cut_commands(reading, is_last && (!is_base || load.rest.is_empty()))?;
         }
         if is_last {
-            let syncs = self.config.get("appendfsync") != "no";
+            let syncs = self.core.config.get("appendfsync") != "no";
             let from = reading.unsynced_from(syncs);
-            let written = self.host.write_back(&reading.path, from);
+            let written = self.core.host.write_back(&reading.path, from);
             written.map_err(|e| format!("Error syncing the AOF file {}: {e}", reading.name))?;
         }
         self.log_part_read(load);
@@ -373,7 +376,7 @@ impl Executor {
             tracing::warn!("Revert incomplete MULTI/EXEC transaction in AOF file {name}");
         }
         let valid = reading.from + reading.stream.executed();
-        if !self.config.yes("aof-load-truncated") {
+        if !self.core.config.yes("aof-load-truncated") {
             return Err(format!(
                 "Unexpected end of file reading the append only file {name}. You can: 1) Make a backup of your AOF file, \
                  then use 'holdfast check-aof --fix <filename.manifest>'. 2) Alternatively you can set the \
@@ -385,7 +388,7 @@ impl Executor {
         }
         tracing::warn!("!!! Warning: short read while loading the AOF file {name}!!!");
         tracing::warn!("!!! Truncating the AOF {name} at offset {valid} !!!");
-        let cut = self.host.cut_file(path, valid);
+        let cut = self.core.host.cut_file(path, valid);
         cut.map_err(|e| format!("Error truncating the AOF file {name}: {e}"))?;
         tracing::warn!("AOF {name} loaded anyway because aof-load-truncated is enabled");
         Ok(())
@@ -394,8 +397,8 @@ impl Executor {
     /// Loads the files as they are on the disk (`DEBUG LOADAOF`). Returns whether that has
     /// succeeded. `None`: the client waits, and will be told.
     pub(crate) fn reload_log(&mut self, id: ConnId) -> Option<bool> {
-        let is_own = self.is_alone() && !self.followers.is_active();
-        if !is_own || self.log.state != LogState::On || self.is_executing_transaction() {
+        let is_own = self.core.is_alone() && !self.followers.is_active();
+        if !is_own || self.log.state != LogState::On || self.core.is_executing_transaction() {
             // Nobody may see a part of it.
             return Some(self.load_log_now().is_ok());
         }
@@ -405,7 +408,7 @@ impl Executor {
         let begun = self.begin_log_load(true);
         let begun = begun.inspect_err(|e| tracing::error!("{e}"));
         if begun == Ok(true) {
-            let asked = self.await_answer(id);
+            let asked = self.core.await_answer(id);
             if let Some(load) = self.log_being_loaded() {
                 load.asked = Some(asked);
             }
@@ -431,7 +434,7 @@ impl Executor {
 
     /// What is executed from now on is logged behind what was there.
     fn go_on_logging(&mut self) {
-        self.persist.saved_changes = self.fx.dirty();
+        self.persist.saved_changes = self.core.fx.dirty();
         if let Err(e) = self.open_log() {
             tracing::error!("{e}");
             // It is tried again with a base of its own.
@@ -449,7 +452,7 @@ impl Executor {
             out.drain();
         }
         // What is in the files is not to be logged once more.
-        self.fx.set_enabled(false);
+        self.core.fx.set_enabled(false);
         let loaded = self.load_files_now();
         self.encode_effects();
         loaded

@@ -1,6 +1,6 @@
 //! The manifest of the append-only file: which files it consists of, in Valkey's words.
 
-use crate::config::{quote, split_bytes};
+use holdfast_config::{quote, split_bytes};
 
 const LINE_BYTES_MAX: usize = 1024;
 

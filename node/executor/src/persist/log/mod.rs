@@ -23,7 +23,7 @@ pub(crate) use load::{LogLoad, NOT_RELOADED, Next};
 pub use manifest::{BadManifest, Manifest, Part, Saved};
 
 use super::save::{Keys, Saving};
-use super::{LogOut, SaveRequest, SyncPolicy};
+use crate::core::files::{LogOut, SaveRequest, SyncPolicy};
 use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::sinks::{Around, Piece, Sink};
@@ -237,7 +237,9 @@ impl Executor {
     /// Where it was begun, and where the next start looks for it. `CONFIG SET dir` is for
     /// RDB files. If a rewrite went there, a start would find the older files, or none.
     fn log_dir(&self) -> PathBuf {
-        self.config.log_path(self.config.get("appenddirname"))
+        self.core
+            .config
+            .log_path(self.core.config.get("appenddirname"))
     }
 
     fn log_path(&self, name: &[u8]) -> PathBuf {
@@ -246,20 +248,20 @@ impl Executor {
     }
 
     fn manifest_path(&self) -> PathBuf {
-        let name = format!("{}.manifest", self.config.get("appendfilename"));
+        let name = format!("{}.manifest", self.core.config.get("appendfilename"));
         self.log_path(name.as_bytes())
     }
 
     fn temporary_incr(&self) -> PathBuf {
-        let name = format!("temp-{}.incr", self.config.get("appendfilename"));
+        let name = format!("temp-{}.incr", self.core.config.get("appendfilename"));
         self.log_path(name.as_bytes())
     }
 
     /// What `appendfsync` asks for. During a rewrite it may be less, but for `always`: replies wait for that.
     fn sync_policy(&self) -> SyncPolicy {
-        let rests = self.config.yes("no-appendfsync-on-rewrite")
+        let rests = self.core.config.yes("no-appendfsync-on-rewrite")
             && (self.log.rewrite.is_some() || self.is_saving());
-        match policy(self.config.get("appendfsync")) {
+        match policy(self.core.config.get("appendfsync")) {
             SyncPolicy::EverySecond if rests => SyncPolicy::Never,
             policy => policy,
         }
@@ -273,11 +275,17 @@ impl Executor {
         let (path, text) = (self.manifest_path(), manifest.text());
         let known = &self.log.manifest;
         for part in manifest.parts().filter(|part| !known.names(&part.name)) {
-            self.host.permit_as(&self.log_path(&part.name), &path);
+            self.core.host.permit_as(&self.log_path(&part.name), &path);
         }
-        let written = self.host.replace_file(&path, &text);
+        let written = self.core.host.replace_file(&path, &text);
         // If only its directory could not be synced, it is there all the same.
-        if written.is_ok() || self.host.read_file(&path).is_ok_and(|there| there == text) {
+        if written.is_ok()
+            || self
+                .core
+                .host
+                .read_file(&path)
+                .is_ok_and(|there| there == text)
+        {
             self.log.manifest = manifest;
         }
         written
@@ -287,14 +295,14 @@ impl Executor {
     fn put_files(&mut self, files: &[(PathBuf, Vec<u8>)], manifest: Manifest) -> io::Result<()> {
         let rename = |(from, name): &(PathBuf, Vec<u8>)| {
             let to = self.log_path(name);
-            self.host.rename_file(from, &to)
+            self.core.host.rename_file(from, &to)
         };
         let renamed = files.iter().try_for_each(rename);
         let put = renamed.and_then(|()| self.write_manifest(manifest));
         if put.is_err() {
             for (from, name) in files {
                 // It has its new name, unless that is what has failed.
-                let _ = self.host.remove_file(from);
+                let _ = self.core.host.remove_file(from);
                 self.drop_unnamed(name);
             }
         }
@@ -305,7 +313,7 @@ impl Executor {
     fn drop_unnamed(&self, name: &[u8]) {
         if !self.log.manifest.names(name) {
             // It may be gone already.
-            let _ = self.host.remove_file(&self.log_path(name));
+            let _ = self.core.host.remove_file(&self.log_path(name));
         }
     }
 
@@ -314,9 +322,9 @@ impl Executor {
     /// # Errors
     /// They cannot be.
     pub(super) fn open_log(&mut self) -> Result<(), String> {
-        let file = self.config.get("appendfilename").to_owned();
+        let file = self.core.config.get("appendfilename").to_owned();
         let dir = self.log_dir();
-        self.host.make_dir(&dir).map_err(|e| {
+        self.core.host.make_dir(&dir).map_err(|e| {
             format!(
                 "Can't open or create append-only dir {}: {e}",
                 dir.display()
@@ -325,7 +333,7 @@ impl Executor {
         let mut manifest = self.log.manifest.clone();
         manifest.saved = Saved::No;
         if manifest.is_empty() {
-            let is_rdb = self.config.yes("aof-use-rdb-preamble");
+            let is_rdb = self.core.config.yes("aof-use-rdb-preamble");
             let name = manifest.new_base(&file, is_rdb);
             let path = self.log_path(&name);
             self.save_base_now(path, is_rdb)?;
@@ -343,10 +351,10 @@ impl Executor {
         );
         if is_new {
             // A crash may have left one that no manifest names.
-            let emptied = self.host.replace_file(&path, b"");
+            let emptied = self.core.host.replace_file(&path, b"");
             emptied.map_err(|e| format!("Can't create the append-only file {shown}: {e}"))?;
         }
-        let out = self.host.open_log_out(&path, self.sync_policy());
+        let out = self.core.host.open_log_out(&path, self.sync_policy());
         let out = out.map_err(|e| format!("Can't open the append-only file {shown}: {e}"))?;
         let written = self.write_manifest(manifest);
         written.map_err(|e| format!("Can't write the AOF manifest: {e}"))?;
@@ -354,7 +362,11 @@ impl Executor {
             true => tracing::info!("Creating AOF incr file {shown} on server start"),
             false => tracing::info!("Opening AOF incr file {shown} on server start"),
         }
-        let bytes = self.host.file_head(&path).map_or(0, |(bytes, _)| bytes);
+        let bytes = self
+            .core
+            .host
+            .file_head(&path)
+            .map_or(0, |(bytes, _)| bytes);
         self.begin_logging(out);
         self.log.out_bytes += bytes;
         (self.log.state, self.log.has_led) = (LogState::On, true);
@@ -370,7 +382,7 @@ impl Executor {
         (self.log.given, self.log.noted_at) = (0, 0);
         self.log.out_bytes = 0;
         self.log.offsets.clear();
-        self.log.synced = self.journal.position();
+        self.log.synced = self.core.shard.journal.position();
         self.log.noted_s = 0;
         self.encode_effects();
         self.select_in_log();
@@ -379,7 +391,7 @@ impl Executor {
     /// What comes next is for the database that the primary's stream has selected, if there is
     /// one. The file may have selected none yet, or another one.
     pub(crate) fn select_in_log(&mut self) {
-        self.fx.reset_stream();
+        self.core.fx.reset_stream();
         if let Some(db) = self.streamed_db() {
             let mut bytes = Vec::new();
             holdfast_resp::write::command(&mut bytes, &["SELECT", &db.to_string()]);
@@ -389,28 +401,33 @@ impl Executor {
 
     /// What this turn has said to clients leaves once all that was executed before is on the disk.
     pub(crate) fn hold_unsynced(&mut self) {
-        let Some(out) = self.log.out.as_ref().filter(|_| self.settings.syncs_always) else {
+        let Some(out) = self
+            .log
+            .out
+            .as_ref()
+            .filter(|_| self.core.settings.syncs_always)
+        else {
             return;
         };
         if out.synced() >= self.log.given || planted("reply_before_log_sync") {
             return;
         }
-        self.hold_replies(JournalPos(self.log.given));
+        self.core.hold_replies(JournalPos(self.log.given));
     }
 
     /// With `appendfsync always`: whether writes wait until a start would find them.
     #[inline]
     pub(crate) fn awaits_base(&self) -> bool {
-        self.settings.syncs_always && self.log.lacks_base()
+        self.core.settings.syncs_always && self.log.lacks_base()
     }
 
     /// With `appendfsync always`: has the disk take what was logged, once it has what it was given
     /// before. `more_comes`: that is worth a short wait.
     pub(crate) fn commit_log(&mut self, more_comes: bool) {
-        let now_us = self.now.mono_us;
+        let now_us = self.core.now.mono_us;
         let log = &mut self.log;
         let since_us = log.gathers_since_us.take().unwrap_or(now_us);
-        let out = log.out.as_mut().filter(|_| self.settings.syncs_always);
+        let out = log.out.as_mut().filter(|_| self.core.settings.syncs_always);
         let Some(out) = out else { return };
         let syncing = out.syncing();
         // The end of a sync begins a turn.
@@ -426,7 +443,7 @@ impl Executor {
     /// Up to where replies may leave, by the count of [`Executor::hold_unsynced`]. `None`: the journal says that.
     pub(crate) fn released_by_log(&self) -> Option<JournalPos> {
         let out = self.log.out.as_ref()?;
-        let released = match self.settings.syncs_always {
+        let released = match self.core.settings.syncs_always {
             true => out.synced(),
             false => u64::MAX,
         };
@@ -436,7 +453,7 @@ impl Executor {
     /// How much the disk has while clients wait for it to take more. `None`: nobody waits for it.
     pub fn awaits_disk(&self) -> Option<u64> {
         let log = &self.log;
-        let out = log.out.as_ref().filter(|_| self.settings.syncs_always);
+        let out = log.out.as_ref().filter(|_| self.core.settings.syncs_always);
         let synced = out.map(|out| out.synced());
         let synced = synced.filter(|synced| *synced < log.given);
         match self.waits_for_disk() {
@@ -449,7 +466,7 @@ impl Executor {
     pub(crate) fn bytes_for_log(&self) -> u64 {
         let log = &self.log;
         let Some(out) = &log.out else { return 0 };
-        match self.settings.syncs_always {
+        match self.core.settings.syncs_always {
             true => log.given.saturating_sub(out.synced()),
             false => out.unwritten(),
         }
@@ -457,7 +474,7 @@ impl Executor {
 
     /// Whether so much waits for the disk that clients have to.
     pub(crate) fn is_log_behind(&self) -> bool {
-        self.settings.syncs_always && self.bytes_for_log() > BEHIND_BYTES
+        self.core.settings.syncs_always && self.bytes_for_log() > BEHIND_BYTES
     }
 
     /// Whether a replica is to take no more of its primary's stream for now. What a full disk does
@@ -477,7 +494,7 @@ impl Executor {
             self.log.last_rewrite_ok = Some(false);
             // Each further try would wait for the disk, and may leave another file behind.
             self.log.failures += 1;
-            self.drop_unnamed_log(self.now.mono_ms());
+            self.drop_unnamed_log(self.core.now.mono_ms());
         }
         began.map_err(drop)
     }
@@ -493,20 +510,20 @@ impl Executor {
     fn try_rewrite(&mut self) -> io::Result<()> {
         self.flush_effects();
         let dir = self.log_dir();
-        self.host.make_dir(&dir)?;
+        self.core.host.make_dir(&dir)?;
         let incr = match self.log.state {
             LogState::Off => None,
             LogState::Waiting => Some(self.temporary_incr()),
             LogState::On => {
                 let mut manifest = self.log.manifest.clone();
-                let name = manifest.new_incr(self.config.get("appendfilename"));
+                let name = manifest.new_incr(self.core.config.get("appendfilename"));
                 let path = self.log_path(&name);
                 // A file that is not the last one has to be whole.
                 if let Some(out) = &mut self.log.out {
                     out.settle()?;
                 }
                 // The manifest names no file that is not there.
-                self.host.replace_file(&path, b"")?;
+                self.core.host.replace_file(&path, b"")?;
                 self.write_manifest(manifest)?;
                 Some(path)
             }
@@ -520,17 +537,17 @@ impl Executor {
                     self.select_in_log();
                 }
                 _ => {
-                    self.host.replace_file(&path, b"")?;
-                    let out = self.host.open_log_out(&path, policy)?;
+                    self.core.host.replace_file(&path, b"")?;
+                    let out = self.core.host.open_log_out(&path, policy)?;
                     self.begin_logging(out);
                 }
             }
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             tracing::info!("Creating AOF incr file {name} on background rewrite");
         }
-        let is_rdb = self.config.yes("aof-use-rdb-preamble");
+        let is_rdb = self.core.config.yes("aof-use-rdb-preamble");
         let name = format!("temp-rewriteaof-bg-{}.aof", std::process::id());
-        let file = self.config.log_path(&name);
+        let file = self.core.config.log_path(&name);
         let request = self.base_request(file.clone(), is_rdb);
         let saving = self.begin_snapshot(request, RdbVersion::V80, Keys::Own);
         let saving = saving.map_err(io::Error::other)?;
@@ -540,8 +557,8 @@ impl Executor {
             saving,
             file,
             is_rdb,
-            started_s: self.now.unix_us / 1_000_000,
-            started_ms: self.now.mono_ms(),
+            started_s: self.core.now.unix_us / 1_000_000,
+            started_ms: self.core.now.mono_ms(),
         });
         self.set_sync_policy();
         tracing::info!(
@@ -556,12 +573,12 @@ impl Executor {
         SaveRequest {
             path,
             // A file cannot be renamed to another disk.
-            temporary: self.config.log_path(&temporary),
-            checksum: self.config.yes("rdbchecksum"),
-            incremental_sync: self.config.yes("aof-rewrite-incremental-fsync"),
+            temporary: self.core.config.log_path(&temporary),
+            checksum: self.core.config.yes("rdbchecksum"),
+            incremental_sync: self.core.config.yes("aof-rewrite-incremental-fsync"),
             send: None,
             as_commands: !is_rdb,
-            notes_time: self.settings.log_notes_time,
+            notes_time: self.core.settings.log_notes_time,
         }
     }
 
@@ -573,20 +590,26 @@ impl Executor {
 
     /// Goes on with a rewrite.
     pub(super) fn rewrite_turn(&mut self) {
-        let (now_us, durable) = (self.now.mono_us, self.journal.durable());
+        let (now_us, durable) = (self.core.now.mono_us, self.core.shard.journal.durable());
         let allowed = self.rewrite_keys_allowed();
         let Some(rewrite) = &mut self.log.rewrite else {
             return;
         };
         let saving = &mut rewrite.saving;
-        saving.feed(&mut self.engine, allowed, now_us, durable, &*self.host);
+        saving.feed(
+            &mut self.core.engine,
+            allowed,
+            now_us,
+            durable,
+            &*self.core.host,
+        );
         let Some(outcome) = saving.outcome() else {
             return;
         };
         let Some(rewrite) = self.log.rewrite.take() else {
             return;
         };
-        let now_s = self.now.unix_us / 1_000_000;
+        let now_s = self.core.now.unix_us / 1_000_000;
         self.log.last_took_s = Some(now_s.saturating_sub(rewrite.started_s));
         let result = match outcome {
             Ok(()) => {
@@ -615,7 +638,7 @@ impl Executor {
         // From now on nobody gives the file this name.
         self.end_snapshot(Some(rewrite.saving));
         // It may not be there.
-        let _ = self.host.remove_file(&rewrite.file);
+        let _ = self.core.host.remove_file(&rewrite.file);
     }
 
     /// The first base has failed: what was logged beside it is worth nothing. It begins again, but
@@ -630,14 +653,14 @@ impl Executor {
             tracing::info!("Removing the temp incr aof file {name} in the background");
             self.encode_effects();
             // Nobody names it.
-            let _ = self.host.remove_file(&path);
+            let _ = self.core.host.remove_file(&path);
         }
         self.log.is_scheduled = true;
-        let now_ms = self.now.mono_ms();
+        let now_ms = self.core.now.mono_ms();
         let pause_ms = BASE_RETRY_MS.max(now_ms.saturating_sub(begun_ms));
         self.log.base_not_before_ms = now_ms + pause_ms;
         // Who waits for it hears that it may take long.
-        self.retry_parked_later();
+        self.core.retry_parked_later();
     }
 
     /// The first base was put off, and the process ends. Without it the next start would begin
@@ -646,10 +669,10 @@ impl Executor {
     /// # Errors
     /// It cannot be written.
     pub(crate) fn write_first_base(&mut self) -> Result<(), String> {
-        let file = self.config.get("appendfilename").to_owned();
-        let is_rdb = self.config.yes("aof-use-rdb-preamble");
+        let file = self.core.config.get("appendfilename").to_owned();
+        let is_rdb = self.core.config.yes("aof-use-rdb-preamble");
         let dir = self.log_dir();
-        self.host.make_dir(&dir).map_err(|e| e.to_string())?;
+        self.core.host.make_dir(&dir).map_err(|e| e.to_string())?;
         let mut manifest = self.log.manifest.clone();
         let name = manifest.new_base(&file, is_rdb);
         let path = self.log_path(&name);
@@ -666,7 +689,7 @@ impl Executor {
     }
 
     fn put_base(&mut self, rewrite: &Rewrite) -> io::Result<()> {
-        let file = self.config.get("appendfilename").to_owned();
+        let file = self.core.config.get("appendfilename").to_owned();
         let mut manifest = self.log.manifest.clone();
         let base = manifest.new_base(&file, rewrite.is_rdb);
         let mut files = vec![(rewrite.file.clone(), base)];
@@ -677,7 +700,7 @@ impl Executor {
         self.put_files(&files, manifest)?;
         if self.log.state == LogState::Waiting {
             (self.log.state, self.log.has_led) = (LogState::On, true);
-            self.retry_parked_later();
+            self.core.retry_parked_later();
         }
         self.measure_log();
         // What has come meanwhile counts, too. Otherwise the next rewrite would begin at once where
@@ -689,7 +712,7 @@ impl Executor {
 
     /// Notes how long the files are.
     pub(super) fn measure_log(&mut self) {
-        let length = |part: &Part| self.host.file_head(&self.log_path(&part.name));
+        let length = |part: &Part| self.core.host.file_head(&self.log_path(&part.name));
         let length = |part: &Part| length(part).map_or(0, |(bytes, _)| bytes);
         let base = self.log.manifest.base.as_ref().map_or(0, length);
         let all = self.log.manifest.parts().map(length).sum();
@@ -699,7 +722,7 @@ impl Executor {
     /// Removes files that nobody needs. Until they are gone the manifest knows them: behind a crash
     /// nobody else would.
     pub(crate) fn drop_old_logs(&mut self) {
-        if self.config.yes("aof-disable-auto-gc") || self.log.manifest.history.is_empty() {
+        if self.core.config.yes("aof-disable-auto-gc") || self.log.manifest.history.is_empty() {
             return;
         }
         let mut manifest = self.log.manifest.clone();
@@ -723,7 +746,7 @@ impl Executor {
     /// Takes over directives that have been changed. If a first base cannot be begun now, that is tried again later.
     pub(crate) fn take_log_settings(&mut self, changed: &[&'static str]) {
         if changed.contains(&"appendonly") {
-            match self.config.has_append_only_file() {
+            match self.core.config.has_append_only_file() {
                 true => self.start_log(),
                 false if self.log.state == LogState::Off => {}
                 false => self.stop_log(),
@@ -733,7 +756,7 @@ impl Executor {
             self.set_sync_policy();
             self.release_held();
             // Writes may have waited for a base.
-            self.retry_parked_later();
+            self.core.retry_parked_later();
         }
         if changed.contains(&"aof-disable-auto-gc") {
             self.drop_old_logs();
@@ -750,7 +773,7 @@ impl Executor {
     /// for it ([`Executor::awaits_base`]), and are refused once it could not be written. They do
     /// not wait where `CONFIG SET` has begun the first file: nothing was promised there before.
     pub(crate) fn resume_log(&mut self) {
-        if self.config.has_append_only_file() && self.log.state == LogState::Off {
+        if self.core.config.has_append_only_file() && self.log.state == LogState::Off {
             self.log.has_rested = true;
             self.start_log();
         }
@@ -770,7 +793,7 @@ impl Executor {
             );
             self.cancel_rewrite();
         }
-        if self.is_saving() || self.is_executing_transaction() {
+        if self.is_saving() || self.core.is_executing_transaction() {
             self.log.is_scheduled = true;
             tracing::info!(
                 "AOF was enabled but there is already another background operation. An AOF background was scheduled to \
@@ -787,28 +810,29 @@ impl Executor {
     /// # Errors
     /// It cannot, and a base has to be written.
     pub(crate) fn start_log_with_file(&mut self, from: &Path) -> io::Result<()> {
-        let file = self.config.get("appendfilename").to_owned();
+        let file = self.core.config.get("appendfilename").to_owned();
         let dir = self.log_dir();
-        self.host.make_dir(&dir)?;
+        self.core.host.make_dir(&dir)?;
         let mut manifest = self.log.manifest.clone();
         let base = manifest.new_base(&file, true);
         manifest.settle(0);
         let incr = manifest.new_incr(&file);
         let to = self.log_path(&base);
-        self.host.rename_file(from, &to)?;
+        self.core.host.rename_file(from, &to)?;
         let path = self.log_path(&incr);
         // The manifest comes last. No start would succeed if it named a base that has gone back.
         let opened = self
+            .core
             .host
             .replace_file(&path, b"")
-            .and_then(|()| self.host.open_log_out(&path, self.sync_policy()))
+            .and_then(|()| self.core.host.open_log_out(&path, self.sync_policy()))
             .and_then(|out| self.write_manifest(manifest).map(|()| out));
         let out = match opened {
             Ok(out) => out,
             Err(e) => {
                 if !self.log.manifest.names(&base) {
                     // Where it was it is of use.
-                    let _ = self.host.rename_file(&to, from);
+                    let _ = self.core.host.rename_file(&to, from);
                 }
                 return Err(e);
             }
@@ -833,7 +857,7 @@ impl Executor {
         }
         if self.log.state == LogState::Waiting {
             // Nobody names it; it may not be there.
-            let _ = self.host.remove_file(&self.temporary_incr());
+            let _ = self.core.host.remove_file(&self.temporary_incr());
         }
         self.log.state = LogState::Off;
         self.log.has_rested = false;
@@ -841,7 +865,7 @@ impl Executor {
         self.log.offsets.clear();
         self.encode_effects();
         self.release_held();
-        self.retry_parked_later();
+        self.core.retry_parked_later();
         self.unblock_who_wait_for_log();
     }
 
@@ -866,7 +890,7 @@ impl Executor {
             return;
         }
         let is_put_off = match self.log.state {
-            LogState::Waiting => self.now.mono_ms() < self.log.base_not_before_ms,
+            LogState::Waiting => self.core.now.mono_ms() < self.log.base_not_before_ms,
             _ => self.log.is_scheduled && (!self.settles_soon() || self.is_rewrite_limited()),
         };
         if self.log.is_scheduled && !is_put_off || self.has_log_grown() {
@@ -879,7 +903,7 @@ impl Executor {
     /// runs: others have written just before that.
     pub(crate) fn look_at_log(&mut self) {
         self.log.note_synced();
-        let now_ms = self.now.mono_ms();
+        let now_ms = self.core.now.mono_ms();
         let Some(out) = &mut self.log.out else { return };
         if now_ms.saturating_sub(self.log.synced_at_ms) >= 1000 {
             self.log.synced_at_ms = now_ms;
@@ -898,11 +922,11 @@ impl Executor {
 
     /// Whether the files have grown so much that a rewrite is worth it.
     fn has_log_grown(&mut self) -> bool {
-        let percent = self.config.size("auto-aof-rewrite-percentage") as u64;
+        let percent = self.core.config.size("auto-aof-rewrite-percentage") as u64;
         let log = &self.log;
         if log.state != LogState::On
             || percent == 0
-            || log.bytes <= self.config.size("auto-aof-rewrite-min-size") as u64
+            || log.bytes <= self.core.config.size("auto-aof-rewrite-min-size") as u64
         {
             return false;
         }
@@ -916,7 +940,7 @@ impl Executor {
 
     /// Each failure leaves a file behind: after some in a row, the next try waits longer and longer.
     fn is_rewrite_limited(&mut self) -> bool {
-        let now_s = self.now.unix_us / 1_000_000;
+        let now_s = self.core.now.unix_us / 1_000_000;
         let log = &mut self.log;
         let (at_s, minutes) = log.not_before;
         if log.failures < FAILURES_AT_ONCE {

@@ -92,7 +92,7 @@ impl Task {
             let slots = self
                 .cx
                 .executor
-                .read(|ex| ex.journal.slots().cloned())
+                .read(|ex| ex.core.shard.journal.slots().cloned())
                 .await;
             if let Ok(Some(slots)) = slots {
                 views.splice(0..0, followed_views(&slots));

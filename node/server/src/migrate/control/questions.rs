@@ -64,7 +64,12 @@ impl Task {
             Err(error) => write::error(&mut bytes, format!("ERR {error}").as_bytes()),
         }
         let answer = move |ex: &Executor| {
-            let is_introduced = ex.routing.as_ref().is_some_and(|it| it.introduced);
+            let is_introduced = ex
+                .core
+                .shard
+                .routing
+                .as_ref()
+                .is_some_and(|it| it.introduced);
             if !ex.speaks_for(office) {
                 return b"-NOTPRIMARY This node holds no lease of its office\r\n".to_vec();
             }

@@ -91,7 +91,7 @@ impl Task {
     async fn propose_stage(&mut self, job: JobId, record: SlotRecord) {
         let info = self.cx.executor.read_now(|ex| {
             let mut info = String::new();
-            ex.journal.info(&mut info);
+            ex.core.shard.journal.info(&mut info);
             info
         });
         if let Ok(info) = info.await {

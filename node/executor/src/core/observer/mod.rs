@@ -1,0 +1,557 @@
+//! Measuring: how long each command takes, and who is to hear of it.
+//!
+//! The clock is read before the commands of a batch and behind each: where one ends the next begins. Small commands of constant
+//! time are measured some at a time, since reading the clock takes a tenth of what they do, and each is taken to have used an equal
+//! part; not where somebody wants to know what took less than a millisecond. All that is rare (a slow command, a large one, somebody
+//! who monitors) is behind one comparison of each figure.
+
+pub(crate) mod commandlog;
+pub(crate) mod histogram;
+pub(crate) mod latency;
+pub(crate) mod stats;
+
+use crate::connection::ConnId;
+use crate::table::{Entry, Special};
+use crate::ticks::Ticks;
+use commandlog::{CommandLog, LogKind, secrets};
+use holdfast_config::Observed;
+use holdfast_engine::key_slot;
+use latency::LatencyMonitor;
+use smallvec::SmallVec;
+
+/// Slots of a cluster.
+const SLOTS: usize = 16384;
+
+/// Commands that are measured together, at most.
+pub(crate) const GROUP_MAX: usize = 8;
+/// A request or a reply of so many bytes is not small.
+pub(crate) const SMALL_BYTES: usize = 4096;
+/// With a threshold below this each command is measured by itself.
+const GROUPED_FROM_NS: u64 = 1_000_000;
+
+/// What commands on the keys of a slot have used.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SlotTraffic {
+    /// Nanoseconds of execution.
+    pub ns: u64,
+    pub bytes_in: u64,
+    pub bytes_out: u64,
+}
+
+/// Bytes of `MULTI`, as clients send it.
+const MULTI_BYTES: u64 = b"*1\r\n$5\r\nMULTI\r\n".len() as u64;
+
+/// Where the keys of some commands are.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum KeySlots {
+    #[default]
+    None,
+    One(u16),
+    Several,
+}
+
+impl KeySlots {
+    /// With those of another command.
+    pub(crate) fn and(mut self, entry: &Entry, argv: &[&[u8]]) -> KeySlots {
+        // Arguments that fit no rule have been refused by the command itself.
+        let _ = entry.spec.each_key(argv, &mut |i, _| {
+            let slot = argv.get(i).map(|key| key_slot(key));
+            self = match (self, slot) {
+                (_, None) => self,
+                (KeySlots::None, Some(slot)) => KeySlots::One(slot),
+                (KeySlots::One(it), Some(slot)) if it == slot => self,
+                _ => KeySlots::Several,
+            };
+        });
+        self
+    }
+}
+
+/// What the transaction or the script that is being executed has done so far.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Parts {
+    pub(crate) keys: KeySlots,
+    /// Bytes in which its commands came.
+    pub(crate) bytes_in: u64,
+}
+
+/// What was measured last, what is worth a note, and the notes.
+#[derive(Debug)]
+pub struct Observer {
+    pub(crate) ticks: Ticks,
+    /// When what is under way began.
+    pub(crate) at_ns: u64,
+    /// More commands of the same batch may follow.
+    pub(crate) in_batch: bool,
+    /// The clock is read in microseconds: those of a slot add up to those of its commands.
+    pub(crate) in_whole_us: bool,
+    /// Commands since `at_ns`, by their ids.
+    pub(crate) group: SmallVec<[u16; GROUP_MAX]>,
+    /// Bytes of the request that is being executed.
+    pub(crate) request_bytes: usize,
+    /// Figures from which on a command is looked at more closely.
+    pub(crate) slow_ns: u64,
+    pub(crate) request_bytes_noted: usize,
+    pub(crate) reply_bytes_noted: usize,
+    /// Every command is: somebody monitors, or traffic of slots is counted.
+    pub(crate) all_noted: bool,
+    pub(crate) settings: Observed,
+    pub(crate) monitors: Vec<ConnId>,
+    pub(crate) turn_ns: u64,
+    /// The turn did more than to wait.
+    pub(crate) commands_at_turn: u64,
+    /// `SLOWLOG`, `COMMANDLOG`
+    pub log: CommandLog,
+    /// `LATENCY`
+    pub latency: LatencyMonitor,
+    pub(crate) slots: Option<Box<[SlotTraffic]>>,
+    pub(crate) parts: Parts,
+    /// How long the effects were when the command under way began, and which database was selected.
+    pub(crate) effects: (usize, Option<u16>),
+}
+
+impl Observer {
+    /// Nanoseconds by the clock that measures.
+    pub fn now_ns(&self) -> u64 {
+        self.ticks.now()
+    }
+
+    pub(crate) fn new(ticks: Ticks, settings: &Observed) -> Observer {
+        let mut observer = Observer {
+            ticks,
+            at_ns: 0,
+            in_batch: false,
+            in_whole_us: false,
+            group: SmallVec::new(),
+            request_bytes: 0,
+            slow_ns: 0,
+            request_bytes_noted: 0,
+            reply_bytes_noted: 0,
+            all_noted: false,
+            settings: Observed::default(),
+            monitors: Vec::new(),
+            turn_ns: 0,
+            commands_at_turn: 0,
+            log: CommandLog::default(),
+            latency: LatencyMonitor::default(),
+            slots: None,
+            parts: Parts::default(),
+            effects: (0, None),
+        };
+        observer.configure(settings);
+        observer
+    }
+
+    /// Takes over what has changed in the configuration.
+    pub(crate) fn configure(&mut self, settings: &Observed) {
+        self.settings = *settings;
+        let from = |kind: LogKind| settings.logs[kind as usize].from;
+        let slow_us = [
+            from(LogKind::Slow),
+            Some(settings.latency_ms.saturating_mul(1000)).filter(|us| *us > 0),
+        ];
+        let slow_us = slow_us.into_iter().flatten().min();
+        self.slow_ns = slow_us.map_or(u64::MAX, |us| us.saturating_mul(1000));
+        let bytes = |kind| from(kind).map_or(usize::MAX, |n| n as usize);
+        self.request_bytes_noted = bytes(LogKind::LargeRequest);
+        self.reply_bytes_noted = bytes(LogKind::LargeReply);
+        match (settings.slots, &self.slots) {
+            (true, None) => self.slots = Some(vec![SlotTraffic::default(); SLOTS].into()),
+            (false, _) => self.slots = None,
+            (true, Some(_)) => {}
+        }
+        self.update();
+    }
+
+    pub(crate) fn update(&mut self) {
+        self.in_whole_us = self.slots.is_some();
+        self.all_noted = !self.monitors.is_empty() || self.in_whole_us;
+    }
+
+    /// What the clock is called.
+    pub fn clock(&self) -> &'static str {
+        self.ticks.name()
+    }
+
+    /// The traffic of all slots, if it is counted.
+    pub fn slots(&self) -> Option<&[SlotTraffic]> {
+        self.slots.as_deref()
+    }
+
+    /// Begins to count anew (`CONFIG RESETSTAT`).
+    pub fn reset_slots(&mut self) {
+        if let Some(slots) = &mut self.slots {
+            slots.fill(SlotTraffic::default());
+        }
+    }
+
+    /// What has changed its owner is counted anew.
+    pub(crate) fn reset_moved_slots(&mut self, has_moved: impl Fn(u16) -> bool) {
+        let slots = self.slots.as_deref_mut().unwrap_or_default();
+        for (traffic, slot) in slots.iter_mut().zip(0..) {
+            if has_moved(slot) {
+                *traffic = SlotTraffic::default();
+            }
+        }
+    }
+
+    /// Adds a command to the traffic of its slot, and with it what it has executed.
+    pub(crate) fn count_traffic(&mut self, entry: &Entry, argv: &[&[u8]], mut used: SlotTraffic) {
+        let ends_transaction = entry.special == Special::Exec;
+        let parts = match ends_transaction || entry.runs_scripts {
+            true => std::mem::take(&mut self.parts),
+            false => Parts::default(),
+        };
+        used.bytes_in += parts.bytes_in;
+        used.bytes_in += if ends_transaction { MULTI_BYTES } else { 0 };
+        self.charge(parts.keys.and(entry, argv), used);
+    }
+
+    /// Adds what was used to the traffic of the slot that has the keys, if it is one.
+    pub(crate) fn charge(&mut self, keys: KeySlots, used: SlotTraffic) {
+        if let KeySlots::One(slot) = keys
+            && let Some(slots) = &mut self.slots
+            && let Some(traffic) = slots.get_mut(usize::from(slot))
+        {
+            traffic.ns += used.ns;
+            traffic.bytes_in += used.bytes_in;
+            traffic.bytes_out += used.bytes_out;
+        }
+    }
+
+    /// Subscribers of a shard channel were sent a message: so many bytes in all.
+    pub(crate) fn count_message(&mut self, channel: &[u8], bytes: usize) {
+        if let Some(slots) = &mut self.slots
+            && let Some(traffic) = slots.get_mut(usize::from(key_slot(channel)))
+        {
+            traffic.bytes_out += bytes as u64;
+        }
+    }
+
+    #[inline]
+    fn look(&self) -> u64 {
+        let now_ns = self.ticks.now();
+        match self.in_whole_us {
+            true => now_ns - now_ns % 1000,
+            false => now_ns,
+        }
+    }
+
+    /// What follows is a command, or something else worth measuring.
+    #[inline]
+    pub(crate) fn start(&mut self) {
+        self.at_ns = self.look();
+    }
+
+    /// Commands of a batch follow.
+    #[inline]
+    pub(crate) fn start_batch(&mut self) {
+        self.in_batch = self.slow_ns >= GROUPED_FROM_NS && !self.all_noted;
+        self.start();
+    }
+
+    /// When what is under way began.
+    #[inline]
+    pub(crate) fn at_ns(&self) -> u64 {
+        self.at_ns
+    }
+
+    /// Nanoseconds since then; what follows begins now.
+    #[inline]
+    pub(crate) fn lap(&mut self, begin_ns: u64) -> u64 {
+        self.at_ns = self.look();
+        self.at_ns.saturating_sub(begin_ns)
+    }
+}
+
+/// Bytes of a command as clients send it.
+pub(crate) fn bytes_on_wire(argv: &[&[u8]]) -> usize {
+    let digits = |n: usize| n.checked_ilog10().unwrap_or(0) as usize + 1;
+    let header = |n: usize| digits(n) + 3;
+    header(argv.len())
+        + argv
+            .iter()
+            .map(|a| header(a.len()) + a.len() + 2)
+            .sum::<usize>()
+}
+
+/// The arguments of a command that nobody else should see.
+pub(crate) fn secret_arguments(entry: &Entry, argv: &[&[u8]]) -> Vec<usize> {
+    secrets(&entry.full_name, argv, holdfast_config::is_sensitive)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::connection::parcel::Parcel;
+    use crate::followers::Stage;
+    use crate::following::{self, FileStream, StreamStart};
+    use crate::tests::Test;
+    use holdfast_resp::{Limits, Parse, RequestParser};
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    /// An executor whose clock goes on with each look, and how often it was looked at.
+    fn looked_at() -> (Test, &'static AtomicU64) {
+        let looks: &'static AtomicU64 = Box::leak(Box::default());
+        let mut t = Test::new(false);
+        t.ex.core.observer.ticks = Ticks::Looks(looks);
+        (t, looks)
+    }
+
+    fn wire(lines: &[&str]) -> Vec<u8> {
+        let mut out = String::new();
+        for line in lines {
+            let words: Vec<&str> = line.split(' ').collect();
+            out += &format!("*{}\r\n", words.len());
+            words
+                .iter()
+                .for_each(|w| out += &format!("${}\r\n{w}\r\n", w.len()));
+        }
+        out.into_bytes()
+    }
+
+    fn figures(t: &Test, name: &str) -> (u64, u64) {
+        let entry = t.ex.core.table.by_name(name.as_bytes()).unwrap();
+        let s = t.ex.core.stats.of(entry.id).unwrap();
+        assert_eq!(s.latency.as_ref().map_or(0, |l| l.total()), s.calls);
+        (s.calls, s.ns)
+    }
+
+    #[test]
+    fn small_commands_of_a_pipeline_are_measured_together() {
+        let (mut t, looks) = looked_at();
+        let id = t.connect();
+        let begin = looks.load(Ordering::Relaxed);
+        t.ex.on_bytes(id, &wire(&["GET k"; 16]));
+        assert_eq!((looks.load(Ordering::Relaxed) - begin) / 100, 3);
+        // Parts of a nanosecond are lost.
+        assert_eq!(figures(&t, "get"), (16, 2 * 8 * 12));
+        assert_eq!(
+            (t.ex.core.stats.commands, t.ex.core.stats.command_ns),
+            (16, 200)
+        );
+
+        // Others are measured by themselves, and what was before them is measured first.
+        t.ex.on_bytes(
+            id,
+            &wire(&["GET k", "GET k", "CONFIG RESETSTAT", "GET k", "KEYS x"]),
+        );
+        assert_eq!(figures(&t, "get"), (1, 100));
+        assert_eq!(figures(&t, "keys"), (1, 100));
+        assert_eq!(figures(&t, "config|resetstat"), (1, 100));
+
+        // So are all where less than a millisecond is of interest, and what a transaction does.
+        t.ex.on_bytes(id, &wire(&["MULTI", "SET a b", "SET a b", "EXEC"]));
+        assert_eq!(figures(&t, "set"), (2, 200));
+        assert_eq!(figures(&t, "exec"), (1, 300));
+        t.send(
+            id,
+            "CONFIG SET slowlog-log-slower-than 0\nCONFIG RESETSTAT\n",
+        );
+        t.ex.on_bytes(id, &wire(&["GET k"; 3]));
+        assert_eq!(figures(&t, "get"), (3, 300));
+    }
+
+    /// These commands as an I/O thread sends them.
+    fn parcel(t: &Test, lines: &[&str]) -> Parcel {
+        let (data, mut parcel, mut at) = (wire(lines), Parcel::default(), 0);
+        let mut parser = RequestParser::new();
+        while at < data.len() {
+            let rest = &data[at..];
+            let Ok(Parse::Command { consumed }) = parser.parse(rest, &Limits::default()) else {
+                panic!("no command at {at}");
+            };
+            let argv: Vec<&[u8]> = parser.args(rest).collect();
+            at += consumed;
+            parcel.push(&data, &argv, t.ex.core.table.find(&argv), at);
+        }
+        parcel.bytes = data;
+        parcel
+    }
+
+    #[test]
+    fn commands_of_io_threads_are_measured_alike() {
+        let (mut t, looks) = looked_at();
+        let id = t.connect();
+        let send = |t: &mut Test, lines: &[&str]| {
+            // Time in which nothing happens.
+            looks.fetch_add(5000, Ordering::Relaxed);
+            let mut parcel = parcel(t, lines);
+            t.ex.on_requests(id, &mut parcel);
+        };
+        send(&mut t, &["GET k"; 16]);
+        assert_eq!(figures(&t, "get"), (16, 2 * 8 * 12));
+        send(&mut t, &["GET k"]);
+        assert_eq!(figures(&t, "get"), (17, 2 * 8 * 12 + 100));
+        send(&mut t, &["KEYS x"]);
+        assert_eq!(figures(&t, "keys"), (1, 100));
+
+        send(&mut t, &["CONFIG SET commandlog-request-larger-than 100"]);
+        let long = format!("SET k {}", "v".repeat(100));
+        send(&mut t, &["GET k", &long, "GET k"]);
+        send(&mut t, &["GET k"]);
+        let log = t.ex.core.observer.log.entries(LogKind::LargeRequest);
+        let log: Vec<u64> = log.map(|e| e.value).collect();
+        assert_eq!(log, [wire(&[&long]).len() as u64]);
+    }
+
+    #[test]
+    fn a_command_that_waits_is_counted_and_logged_when_it_has_its_answer() {
+        let (mut t, _) = looked_at();
+        let (a, b) = (t.connect(), t.connect());
+        t.send(a, "CONFIG SET slowlog-log-slower-than 0\n");
+        t.ex.on_bytes(b, &wire(&["BLPOP l 0"]));
+        assert_eq!(figures(&t, "blpop"), (0, 0));
+        assert_eq!(t.ex.core.conns[b].commands, 0);
+        t.send(a, "LPUSH l x\n");
+        assert_eq!(figures(&t, "blpop"), (1, 200));
+        assert_eq!(t.ex.core.conns[b].commands, 1);
+        let log: Vec<&[u8]> =
+            t.ex.core
+                .observer
+                .log
+                .entries(LogKind::Slow)
+                .map(|e| &*e.argv[0])
+                .collect();
+        assert_eq!(log[..2], [&b"BLPOP"[..], b"LPUSH"]);
+    }
+
+    #[test]
+    fn monitors_see_every_command_once_and_no_password() {
+        let (mut t, _) = looked_at();
+        let (a, m) = (t.connect(), t.connect());
+        t.send(m, "MONITOR\n");
+        t.send(
+            a,
+            "SET k v\nAUTH secret\nMULTI\nGET k\nEXEC\nCONFIG GET port\nnone\n",
+        );
+        t.send(a, "BLPOP l 0\n");
+        let seen = t.read(m);
+        let seen: Vec<&str> = seen
+            .lines()
+            .map(|l| l.split_once("] ").map_or(l, |(_, command)| command))
+            .collect();
+        let expect = [
+            "+OK",
+            "\"SET\" \"k\" \"v\"",
+            "\"AUTH\" \"(redacted)\"",
+            "\"MULTI\"",
+            "\"GET\" \"k\"",
+            "\"EXEC\"",
+            "\"BLPOP\" \"l\" \"0\"",
+        ];
+        assert_eq!(seen, expect);
+        t.send(m, "RESET\n");
+        assert_eq!(t.read(m).lines().last(), Some("+RESET"));
+        t.send(a, "LPUSH l 1\nGET k\n");
+        assert_eq!(t.read(m), "");
+    }
+
+    /// What a transaction or a script executes is a part of what it takes itself.
+    #[test]
+    fn slots_are_charged_once() {
+        let (mut t, _) = looked_at();
+        t.ex.core.observer.slots = Some(vec![SlotTraffic::default(); SLOTS].into());
+        t.ex.core.observer.update();
+        let id = t.connect();
+        let charge = |t: &mut Test, lines: &[&str]| -> Vec<(usize, SlotTraffic)> {
+            t.ex.core.observer.reset_slots();
+            t.ex.on_bytes(id, &wire(lines));
+            let all = t.ex.core.observer.slots().into_iter().flatten().copied();
+            let used = |(_, traffic): &(usize, SlotTraffic)| *traffic != SlotTraffic::default();
+            all.enumerate().filter(used).collect()
+        };
+        let slot = usize::from(key_slot(b"k"));
+        let traffic = |ns, lines: &[&str], bytes_out| SlotTraffic {
+            ns,
+            bytes_in: wire(lines).len() as u64,
+            bytes_out,
+        };
+
+        let script = "for\ti=1,100000\tdo\tend\tredis.call('set','k',1)redis.call('get','k')";
+        let eval = format!("EVAL {script} 0");
+        let eval = [&eval[..]];
+        let charged = charge(&mut t, &eval);
+        let (_, ns) = figures(&t, "eval");
+        assert!(ns > 0 && ns % 1000 == 0, "{ns}");
+        assert_eq!(charged, [(slot, traffic(ns, &eval, 5))]);
+        let both = "EVAL redis.call('set','k',1)redis.call('set','other',1) 0";
+        assert_eq!(charge(&mut t, &[both]), []);
+
+        let transaction = ["MULTI", "SET k v", "GET k", "EXEC"];
+        let charged = charge(&mut t, &transaction);
+        let (_, ns) = figures(&t, "exec");
+        let reply = b"*2\r\n+OK\r\n$1\r\nv\r\n".len() as u64;
+        assert_eq!(charged, [(slot, traffic(ns, &transaction, reply))]);
+
+        // What others are sent for a command counts, too.
+        let listener = t.connect();
+        t.ex.on_bytes(listener, &wire(&["SSUBSCRIBE k"]));
+        let publish = ["SPUBLISH k hello"];
+        let charged = charge(&mut t, &publish);
+        let (_, ns) = figures(&t, "spublish");
+        let sent = 4 + wire(&["smessage k hello"]).len() as u64;
+        assert_eq!(charged, [(slot, traffic(ns, &publish, sent))]);
+
+        let follower = t.connect();
+        t.ex.followers.handshake(follower).stage = Stage::Online;
+        t.ex.core.fx.set_enabled(true);
+        t.ex.core.fx.reset_stream();
+        let set = ["SET k v"];
+        let [(_, charged)] = charge(&mut t, &set)[..] else {
+            panic!("one slot");
+        };
+        assert_eq!(charged.bytes_out, 5 + wire(&set).len() as u64);
+    }
+
+    /// It has the same bytes of requests as its primary.
+    #[test]
+    fn a_replica_charges_slots_for_its_primarys_stream() {
+        let (mut t, _) = looked_at();
+        t.ex.core.observer.slots = Some(vec![SlotTraffic::default(); SLOTS].into());
+        let charged = |t: &mut Test| -> Vec<(usize, SlotTraffic)> {
+            let all = t.ex.core.observer.slots().into_iter().flatten().copied();
+            let used = |(_, traffic): &(usize, SlotTraffic)| *traffic != SlotTraffic::default();
+            let charged = all.enumerate().filter(used).collect();
+            t.ex.core.observer.reset_slots();
+            charged
+        };
+        let set = wire(&["SET k v"]);
+        let transaction = wire(&["MULTI", "SET k v", "INCR {k}n", "EXEC"]);
+        let several = wire(&["MULTI", "SET k v", "SET other v", "EXEC"]);
+
+        // Nobody has sent what is in a file.
+        let mut file = FileStream::default();
+        assert!(t.ex.execute_file(&mut file, &set).is_ok());
+        assert_eq!(charged(&mut t), []);
+
+        t.ex.replica_of("primary".into(), 6379);
+        t.ex.adopt_stream(StreamStart {
+            id: "s".repeat(40),
+            offset: 100,
+        });
+        let link = t.ex.following.last_link();
+        t.ex.note_link(link, following::Stage::Connected);
+        for (stream, ns) in [(&set, 100), (&transaction, 200)] {
+            // It may come in pieces.
+            let (begin, end) = stream.split_at(stream.len() / 2);
+            assert!(t.ex.apply_stream(link, begin).is_some());
+            assert!(t.ex.apply_stream(link, end).is_some());
+            let traffic = SlotTraffic {
+                ns,
+                bytes_in: stream.len() as u64,
+                bytes_out: 0,
+            };
+            assert_eq!(charged(&mut t), [(usize::from(key_slot(b"k")), traffic)]);
+        }
+        assert!(t.ex.apply_stream(link, &several).is_some());
+        assert_eq!(charged(&mut t), []);
+    }
+
+    #[test]
+    fn bytes_of_a_command() {
+        let wire = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$10\r\n0123456789\r\n";
+        assert_eq!(bytes_on_wire(&[b"SET", b"k", b"0123456789"]), wire.len());
+        assert_eq!(bytes_on_wire(&[b""]), b"*1\r\n$0\r\n\r\n".len());
+    }
+}

@@ -1,0 +1,277 @@
+//! The checks that a command passes, whoever calls it. They change nothing, except that the log of users notes what was refused.
+//! What a refusal leads to is the caller's matter. Who executes the command is decided in [`crate::path::route`].
+
+use super::route::Elsewhere;
+use crate::connection::ConnId;
+use crate::executor::Executor;
+use crate::routing::Route;
+use crate::scripts::Run;
+use crate::sessions::access::Forbidden;
+use crate::table::Entry;
+use crate::texts::{MASTER_DOWN, NO_REPLICAS, OUT_OF_MEMORY, READ_ONLY};
+use holdfast_acl::{Context, Denied};
+use holdfast_engine::Flags;
+
+/// Who calls a command.
+#[derive(Clone, Copy)]
+pub(crate) enum Caller<'a> {
+    Client,
+    /// A client that has begun a transaction: the command is to be queued.
+    Transaction,
+    /// `EXEC`, for what was queued.
+    Exec,
+    /// A client that has waited for a key.
+    Woken,
+    Script(&'a Run),
+}
+
+/// Why a command is not executed.
+#[derive(Debug)]
+pub(crate) enum Refusal {
+    /// The command of this full name is not called with so many arguments.
+    Arity(&'static str),
+    /// The configuration does not let this client execute it. The name is that of the command or of its container.
+    Protected(&'static str),
+    /// The command of this full name cannot be part of a transaction.
+    NotInTransaction(&'static str),
+    /// Scripts may not call it.
+    NotFromScript,
+    /// This script may not write.
+    ReadOnlyScript,
+    /// The script has keys of another slot already.
+    OtherSlot,
+    /// The user may not.
+    Forbidden(Forbidden),
+    /// The server does not take it in its present state. The text has its code word.
+    State(&'static str),
+    /// What a script is told of keys that this node does not serve.
+    NotServed(String),
+}
+
+impl Executor {
+    /// Whether the caller may execute a command at all, whatever state the server is in.
+    #[inline(always)]
+    pub(crate) fn permits(
+        &mut self,
+        caller: Caller<'_>,
+        id: ConnId,
+        entry: &'static Entry,
+        argv: &[&[u8]],
+    ) -> Result<(), Box<Refusal>> {
+        // Most commands that clients send are of this kind.
+        let special = Flags::PROTECTED.and(Flags::NO_MULTI);
+        let is_plain = !entry.spec.flags.has_any(special)
+            && self.access.users.is_plain()
+            && !matches!(caller, Caller::Script(_));
+        match is_plain && entry.spec.arity_ok(argv.len()) {
+            true => Ok(()),
+            false => self.permits_special(caller, id, entry, argv),
+        }
+    }
+
+    fn permits_special(
+        &mut self,
+        caller: Caller<'_>,
+        id: ConnId,
+        entry: &'static Entry,
+        argv: &[&[u8]],
+    ) -> Result<(), Box<Refusal>> {
+        if !entry.spec.arity_ok(argv.len()) {
+            return Err(Box::new(Refusal::Arity(&entry.full_name)));
+        }
+        let flags = entry.spec.flags;
+        if flags.has(Flags::PROTECTED) && !self.permits_protected(id, entry) {
+            let container = entry.parent.map(|parent| self.core.table.entry(parent));
+            let name = container.unwrap_or(entry).spec.name;
+            return Err(Box::new(Refusal::Protected(name)));
+        }
+        let read_only = match caller {
+            Caller::Transaction if flags.has(Flags::NO_MULTI) => {
+                return Err(Box::new(Refusal::NotInTransaction(&entry.full_name)));
+            }
+            Caller::Script(_) if flags.has(Flags::NOSCRIPT) && !self.scripts.call_anything => {
+                return Err(Box::new(Refusal::NotFromScript));
+            }
+            Caller::Script(run) => run.is_read_only,
+            _ => false,
+        };
+        if !self.access.users.is_plain()
+            && let Some(forbidden) = self.forbids(id, entry, argv, caller.context())
+        {
+            return Err(Box::new(Refusal::Forbidden(forbidden)));
+        }
+        if read_only && flags.has_any(Flags::WRITE.and(Flags::MAY_REPLICATE)) {
+            return Err(Box::new(Refusal::ReadOnlyScript));
+        }
+        Ok(())
+    }
+
+    /// Why a queued command may not be executed any more: the rules may have changed since.
+    pub(crate) fn forbids_queued(
+        &mut self,
+        id: ConnId,
+        entry: &'static Entry,
+        argv: &[&[u8]],
+    ) -> Option<String> {
+        let permitted = self.permits(Caller::Exec, id, entry, argv);
+        permitted.err().map(|refusal| refusal.for_exec())
+    }
+
+    fn permits_protected(&self, id: ConnId, entry: &Entry) -> bool {
+        let client = self.core.conns.get(self.core.client_behind(id));
+        let local = client.is_some_and(|c| c.info.is_local());
+        match entry.spec.name {
+            "debug" => self.core.settings.debug_command.permits(local),
+            "module" => self.core.settings.module_command.permits(local),
+            _ => entry
+                .parent
+                .is_some_and(|p| self.permits_protected(id, self.core.table.entry(p))),
+        }
+    }
+
+    /// Why the server does not take a command in its present state. `has`: whether the command, or one that it executes, has a flag.
+    #[inline]
+    pub(crate) fn cannot_take(
+        &self,
+        while_loading: bool,
+        has: impl Fn(Flags) -> bool,
+    ) -> Option<&'static str> {
+        if self.is_out_of_memory() && has(Flags::DENYOOM) {
+            return Some(OUT_OF_MEMORY);
+        }
+        if self.persist.restricts()
+            && let Some(text) = self.persistence_forbids(while_loading, &has)
+        {
+            return Some(text);
+        }
+        let lacks_copies = self.core.settings.replicas_min > 0
+            && !self.is_copy()
+            && has(Flags::WRITE)
+            && self.lacks_followers();
+        lacks_copies.then_some(NO_REPLICAS)
+    }
+
+    /// Whether memory was full when the last command of a client came.
+    pub(crate) fn is_out_of_memory(&self) -> bool {
+        self.core.settings.memory_bytes_max > 0 && self.memory.is_full()
+    }
+}
+
+impl Caller<'_> {
+    /// How the log of users calls it.
+    fn context(self) -> Context {
+        match self {
+            Caller::Client | Caller::Woken => Context::TopLevel,
+            Caller::Transaction | Caller::Exec => Context::Multi,
+            Caller::Script(_) => Context::Lua,
+        }
+    }
+}
+
+impl Refusal {
+    /// What a client is told, with the code word.
+    pub(crate) fn for_client(&self) -> String {
+        match self {
+            Refusal::Arity(name) => {
+                format!("ERR wrong number of arguments for '{name}' command")
+            }
+            Refusal::Protected(name) => {
+                let upper = name.to_ascii_uppercase();
+                format!(
+                    "ERR {upper} command not allowed. If the enable-{name}-command option is set to \"local\", you can run it from a local connection, otherwise you need to set this option in the configuration file, and then restart the server."
+                )
+            }
+            Refusal::NotInTransaction(name) => {
+                format!("ERR Command '{name}' not allowed inside a transaction")
+            }
+            Refusal::Forbidden(forbidden) => forbidden.text.clone(),
+            Refusal::State(text) => (*text).into(),
+            Refusal::NotFromScript
+            | Refusal::ReadOnlyScript
+            | Refusal::OtherSlot
+            | Refusal::NotServed(_) => format!("ERR {}", self.for_script()),
+        }
+    }
+
+    /// What a client is told whose command could be queued, but may not be executed any more.
+    pub(crate) fn for_exec(&self) -> String {
+        let denied = match self {
+            Refusal::Forbidden(forbidden) => forbidden.denied,
+            _ => None,
+        };
+        let reason = match denied {
+            Some(Denied::Command) => "no permission to execute the command or subcommand",
+            Some(Denied::Key) => "no permission to touch the specified keys",
+            Some(Denied::Channel) => {
+                "no permission to access one of the channels used as arguments"
+            }
+            Some(Denied::Database) => "no permission",
+            None => return self.for_client(),
+        };
+        format!(
+            "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This command is no longer allowed for the following reason: {reason}"
+        )
+    }
+
+    /// What a script is told. With a code word only if it begins with `-`.
+    pub(crate) fn for_script(&self) -> String {
+        match self {
+            Refusal::Arity(_) => "Wrong number of args calling command from script".into(),
+            Refusal::NotFromScript => "This Valkey command is not allowed from script".into(),
+            Refusal::ReadOnlyScript => {
+                "Write commands are not allowed from read-only scripts.".into()
+            }
+            Refusal::OtherSlot => {
+                "Script attempted to access keys that do not hash to the same slot".into()
+            }
+            Refusal::NotServed(text) => text.clone(),
+            Refusal::Forbidden(forbidden) => match forbidden.text.strip_prefix("NOPERM ") {
+                Some(reason) => format!("ACL failure in script: {reason}"),
+                None => format!("-{}", forbidden.text),
+            },
+            Refusal::Protected(_) | Refusal::NotInTransaction(_) | Refusal::State(_) => {
+                format!("-{}", self.for_client())
+            }
+        }
+    }
+
+    /// Why a script cannot call a command here. `name` is the command's.
+    pub(crate) fn of_script(elsewhere: Elsewhere<'_>, name: &str) -> Refusal {
+        let text = match elsewhere {
+            Elsewhere::Refused(MASTER_DOWN) => {
+                "Can not execute the command on a stale replica".into()
+            }
+            Elsewhere::Refused(text) => return Refusal::State(text),
+            Elsewhere::Redirect(..) => return Refusal::State(READ_ONLY),
+            Elsewhere::Soon | Elsewhere::Behind => {
+                return Refusal::State(
+                    "TRYAGAIN The keys of this slot are on their way to another node",
+                );
+            }
+            Elsewhere::Route(Route::Down) => {
+                format!("Can not execute a command '{name}' while the cluster is down")
+            }
+            Elsewhere::Route(Route::DownReadOnly) => format!(
+                "Can not execute a write command '{name}' while the cluster is down and readonly"
+            ),
+            Elsewhere::Route(_) => "Attempted to access a non local key in a cluster node".into(),
+        };
+        Refusal::NotServed(text)
+    }
+}
+
+/// Whether `CONFIG SET` names a directive on which a file depends that is being read.
+pub(crate) fn names_fixed(argv: &[&[u8]]) -> bool {
+    let fixed = ["dir", "appendonly", "repl-diskless-load"];
+    let mut names = argv.iter().skip(2).step_by(2);
+    names.any(|name| {
+        fixed
+            .iter()
+            .any(|fixed| name.eq_ignore_ascii_case(fixed.as_bytes()))
+    })
+}
+
+/// Whether a command would change how a file is read that is being loaded.
+pub(crate) fn is_fixed_while_loading(entry: &Entry, argv: &[&[u8]]) -> bool {
+    entry.full_name == "config|set" && names_fixed(argv)
+}

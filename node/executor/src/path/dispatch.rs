@@ -1,0 +1,680 @@
+//! One command of a client: found, checked, routed, executed, its reply held if it depends on something.
+
+use super::checks::{Caller, is_fixed_while_loading};
+use crate::connection::{Close, ConnId, Multi, ReplyMode, State};
+use crate::core::observer::bytes_on_wire;
+use crate::executor::Executor;
+use crate::journal::JournalPos;
+use crate::migrate::exec::PauseId;
+use crate::passing::Step;
+use crate::table::{Entry, Run, Special};
+use crate::texts::{LOADING, NO_PRIMARY, NOT_LOGGED};
+use holdfast_engine::{Call, Command, Flags, Group, Mode, Outcome};
+use holdfast_resp::{Proto, write};
+use smallvec::SmallVec;
+
+const NO_AUTH: &str = "NOAUTH Authentication required.";
+
+/// To a client that gets the stream, or is shown every command.
+const FOLLOWER: &str = "ERR Replica can't interact with the keyspace";
+/// What it may not send.
+const ABOUT_KEYS: Flags = Flags::READONLY.and(Flags::WRITE).and(Flags::MAY_REPLICATE);
+
+/// How the engine answers when a reply would be longer than it makes any.
+const REPLY_TOO_LONG: &[u8] = b"-ERR reply exceeds the output buffer limit";
+/// With more effects than this a turn becomes several entries.
+const TURN_BYTES_MAX: usize = crate::durable::MIB;
+/// Fields of a hash that are looked at before a command that names none, as their time may have passed.
+const EXPIRED_FIELDS_MAX: usize = 1000;
+/// What an argument takes in the log beside its own bytes, at most.
+const ARGUMENT_OVERHEAD: usize = 16;
+/// A client with more bytes of replies may be above its limit before the turn ends: it may have sent
+/// thousands of commands at once.
+const REPLIES_UNWATCHED: usize = 1 << 20;
+
+/// About how many bytes a command's effects have, if it is logged as it was sent.
+pub(crate) fn bytes_of<'a>(argv: impl Iterator<Item = &'a [u8]>) -> usize {
+    argv.map(|arg| arg.len() + ARGUMENT_OVERHEAD).sum()
+}
+
+impl Executor {
+    /// Executes a command of a client.
+    pub(crate) fn dispatch(&mut self, id: ConnId, argv: &[&[u8]]) {
+        self.dispatch_found(id, self.core.table.find(argv), argv);
+    }
+
+    /// [`Executor::dispatch`] with the command's row at hand.
+    pub(crate) fn dispatch_found(
+        &mut self,
+        id: ConnId,
+        entry: Option<&'static Entry>,
+        argv: &[&[u8]],
+    ) {
+        let Some(c) = self.core.conns.get_mut(id) else {
+            return;
+        };
+        if c.internal {
+            let waits = self.awaits_base() && !self.log.base_has_failed();
+            // Another node is about to lead: what is executed now would not be logged.
+            let waits = waits || self.is_paused_for(PauseId::HandOver);
+            let waits = waits || self.holds_import(id);
+            if waits || self.scripts.is_paused() {
+                return self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
+            }
+            self.import_command(id, argv);
+            self.after_effects();
+            return self.bound_turn();
+        }
+        if let Some(side) = &mut c.passing {
+            side.begin_command();
+        }
+        let start = c.out.buf.len();
+        if c.reply == ReplyMode::SkipNext {
+            c.reply = ReplyMode::Skip;
+        }
+        let was_asking = c.asking;
+        self.core.current.begin(id, start);
+        match entry {
+            Some(entry) => self.checked(id, entry, argv),
+            None => self.unknown_command(id, argv),
+        }
+        if let Some(c) = self.core.conns.get_mut(id)
+            && matches!(c.state, State::Parked(_))
+        {
+            // What was said for it (`CLIENT REPLY SKIP`, `CLIENT CACHING`, `ASKING`) holds when it is executed.
+            if c.reply == ReplyMode::Skip {
+                c.reply = ReplyMode::SkipNext;
+            }
+            self.core.current.end();
+            return;
+        }
+        if self.scripts.is_paused() && self.core.is_scripting(id) {
+            // What follows a command follows when its script has ended.
+            self.core.current.end();
+            return;
+        }
+        if self.caching.is_active() {
+            self.after_tracked_command(id, entry);
+        }
+        let depends = self.core.current.depends();
+        if self.core.shard.gated
+            && depends.wrote
+            && let Some(entry) = entry
+        {
+            self.time_commit(id, entry, argv, depends.needs);
+        }
+        self.after_command(id, self.core.current.reply_start(), was_asking);
+        self.bound_turn();
+    }
+
+    /// What many commands of one turn have written does not become one huge entry.
+    fn bound_turn(&mut self) {
+        if self.core.shard.gated
+            && self.core.fx.len() > TURN_BYTES_MAX
+            && self.large_writes.executing().is_none()
+        {
+            self.settle_group();
+            self.flush_effects();
+            self.core.observer.start();
+        }
+    }
+
+    /// [`Executor::dispatch`] for a command that was kept.
+    pub(crate) fn execute_owned(&mut self, id: ConnId, argv: &[Box<[u8]>]) {
+        let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+        self.execute_kept(id, &argv);
+    }
+
+    /// The same where the arguments have been collected.
+    pub(crate) fn execute_kept(&mut self, id: ConnId, argv: &[&[u8]]) {
+        self.core.observer.start();
+        self.core.observer.request_bytes = bytes_on_wire(argv);
+        if let Some(side) = self.core.conns.get_mut(id).and_then(|c| c.passing.as_mut()) {
+            side.repeat_command();
+        }
+        self.dispatch(id, argv);
+        if let Some(c) = self.core.conns.get_mut(id)
+            && !matches!(c.state, State::Parked(_))
+        {
+            // The next command has a time of its own.
+            c.waits_since_ms = None;
+        }
+    }
+
+    /// Ends a command, whose reply begins at `start`.
+    // Part of every command.
+    #[inline(always)]
+    pub(crate) fn after_command(&mut self, id: ConnId, start: usize, was_asking: bool) {
+        let Some(c) = self.core.conns.get_mut(id) else {
+            self.core.current.end();
+            return;
+        };
+        // A client that is closed for its memory has been stripped of all replies.
+        let start = start.min(c.out.buf.len());
+        let has_much = c.out.buf.len() > REPLIES_UNWATCHED;
+        // It holds for a whole transaction.
+        if was_asking && c.multi.is_none() {
+            c.asking = false;
+        }
+        let is_passing = c.passing.is_some();
+        if let Some(whole) = &mut c.in_turn {
+            // The rest of it is still to come.
+            whole.add(c.out.take_since(start), self.core.current.take_depends());
+        } else if c.reply != ReplyMode::On {
+            match c.reply {
+                ReplyMode::Skip => {
+                    // The control thread's answer is still to come.
+                    if !matches!(c.state, State::Deferred(_)) {
+                        c.reply = ReplyMode::On;
+                    }
+                    if !self.core.current.has_pushed() {
+                        c.out.truncate(start);
+                    }
+                }
+                ReplyMode::Off if self.core.current.has_pushed() => {}
+                ReplyMode::Off if c.follows && c.out.bytes_since(start) > 0 => {
+                    let reply = c.out.buf.split_off(start);
+                    c.out.truncate(start);
+                    self.on_reply_to_follower(id, &reply);
+                }
+                ReplyMode::Off => c.out.truncate(start),
+                ReplyMode::On | ReplyMode::SkipNext => {}
+            }
+        }
+        if is_passing && let Some(c) = self.core.conns.get_mut(id) {
+            c.hold_behind_answers(start);
+        }
+        if self.core.shard.gated {
+            self.core.gate_reply(id, start);
+            if self.channels.is_open && !self.scripts.is_paused() {
+                self.settle_messages();
+            }
+        } else {
+            self.note_position(id);
+        }
+        // Not before: what the client is told until here comes behind its reply. In front of that
+        // mark it would let the reply leave.
+        self.core.current.end();
+        if self.slept_us > 0 {
+            self.wake();
+        }
+        if self.core.current.keeps_pushes() {
+            self.deliver_self_pushes(id);
+        }
+        if has_much {
+            self.check_output_limit(id);
+        }
+        self.after_effects();
+    }
+
+    /// Under `durability async`: a client has executed a command. Its `WAIT` is about all that was
+    /// executed up to now, as in Valkey.
+    #[inline]
+    pub(crate) fn note_position(&mut self, id: ConnId) {
+        if !self.followers.is_active() && !self.log.wants_effects() {
+            return;
+        }
+        let written = match self.core.follows() {
+            // It is no part of the stream.
+            true => 0,
+            false => self.core.fx.len() as u64,
+        };
+        let end = self.core.shard.journal.position().0 + written;
+        if let Some(c) = self.core.conns.get_mut(id) {
+            c.last_write = JournalPos(end);
+        }
+    }
+
+    /// What must follow a command's effects: keyspace events, news for listeners, and clients that may go on.
+    #[inline]
+    pub(crate) fn after_effects(&mut self) {
+        if self.tracking {
+            self.deliver_events();
+            self.tell_changes(None);
+            self.core.fx.clear_touched();
+            self.serve_ready();
+        }
+    }
+
+    fn checked(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) {
+        if self.core.settings.certificates_name_users {
+            self.log_in_by_certificate(id);
+        }
+        if entry.special == Special::Exec {
+            self.forget_doomed(id);
+        }
+        let Some(c) = self.core.conns.get_mut(id) else {
+            return;
+        };
+        c.last_command = entry.id;
+        let flags = entry.spec.flags;
+        let is_fed = c.monitor || c.reply == ReplyMode::Off && c.follows;
+        if is_fed && flags.has_any(ABOUT_KEYS) {
+            return self.reject(id, entry, FOLLOWER);
+        }
+        // Strangers learn nothing, not even which commands there are.
+        let in_multi = c.multi.is_some();
+        let is_passing = self.passing.is_on || c.passing.is_some();
+        if !c.authenticated && !flags.has(Flags::NO_AUTH) && !self.lets_strangers_in() {
+            return self.reject(id, entry, NO_AUTH);
+        }
+        if !entry.subs.is_empty() && argv.len() > 1 {
+            self.core.mark_transaction_failed(id);
+            self.core.stats.reject(entry.id);
+            return unknown_subcommand(self, id, argv);
+        }
+        let caller = match in_multi {
+            true => Caller::Transaction,
+            false => Caller::Client,
+        };
+        if let Err(refusal) = self.permits(caller, id, entry, argv) {
+            return self.reject(id, entry, &refusal.for_client());
+        }
+        let step = match is_passing {
+            true => self.pass(id, entry, argv),
+            false => Step::Here,
+        };
+        if step == Step::Done {
+            return;
+        }
+        if self.scripts.is_paused() && !self.lets_pass(entry) {
+            if self.load_forbids(flags.has(Flags::LOADING), |flag| flags.has(flag)) {
+                // The script may be one of the file. In Valkey, too, the load is named first.
+                return match self.is_loading_briefly() {
+                    true => self.wait_for_load(id, argv),
+                    false => self.reject(id, entry, LOADING),
+                };
+            }
+            return match self.busy_text() {
+                Some(text) => self.reject(id, entry, text),
+                None => self.park(id, argv.iter().map(|a| Box::from(*a)).collect()),
+            };
+        }
+        let flags = self.flags_of(entry, argv);
+        if step == Step::Here && self.check_route(id, entry, argv).is_err() {
+            return;
+        }
+        // Clients before keys: what they are owed may be what memory is full of.
+        if self.core.settings.client_bytes_max > 0 && self.is_evicted(id) {
+            return;
+        }
+        if self.core.settings.memory_bytes_max > 0 && !self.scripts.is_paused() {
+            let has_room = self.ahead_of_reply(id, Executor::make_room);
+            self.memory.note_full(!has_room);
+        }
+        if self.caching.is_active() && self.tracks_too_much() {
+            self.ahead_of_reply(id, Executor::bound_tracking);
+        }
+        // Who asks whether a server is well is to hear that it cannot save.
+        let asks = self.persist.restricts() && entry.spec.name == "ping";
+        let has = |flag| asks && flag == Flags::WRITE || self.has_flags(id, entry, argv, flag);
+        // What a transaction has queued may need the data.
+        let while_loading = flags.has(Flags::LOADING)
+            && (!self.persist.restricts() || self.have_all_flag(id, entry, argv, Flags::LOADING));
+        if self.persist.restricts()
+            && self.is_loading_briefly()
+            && (self.load_forbids(while_loading, has) || is_fixed_while_loading(entry, argv))
+        {
+            return self.wait_for_load(id, argv);
+        }
+        if let Some(text) = self.cannot_take(while_loading, has) {
+            return self.reject(id, entry, text);
+        }
+        if let Some(text) = self.refuses_subscriber(id, entry) {
+            return self.reject(id, entry, &text);
+        }
+        let is_paused = self.core.pause.is_some() && self.is_paused(id, entry, argv);
+        if is_paused || self.waits_for_base(id, entry, argv) {
+            if !is_paused && self.log.base_has_failed() {
+                return self.reject(id, entry, NOT_LOGGED);
+            }
+            return self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
+        }
+        if in_multi && matches!(entry.special, Special::None | Special::Subscriber) {
+            self.queue(id, entry, argv);
+            return;
+        }
+        if self.core.engine.has_snapshots() && self.waits_for_snapshot(id, entry, argv) {
+            return;
+        }
+        if self.core.shard.gated && self.logs_first(id, entry, argv) {
+            return;
+        }
+        self.run(id, entry, argv, !in_multi);
+    }
+
+    /// Why a client that speaks RESP2 may not send a command: it has subscriptions.
+    pub(crate) fn refuses_subscriber(&self, id: ConnId, entry: &Entry) -> Option<String> {
+        let subscribes = matches!(
+            entry.special,
+            Special::Subscriber | Special::SubscriberNotQueued
+        );
+        let c = self.core.conns.get(id).filter(|_| !subscribes)?;
+        let is_refused = c.proto == Proto::Resp2 && c.subs.as_ref().is_some_and(|s| !s.is_empty());
+        is_refused.then(|| {
+            format!(
+                "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
+                entry.full_name
+            )
+        })
+    }
+
+    /// Does something before the command under way: what its client is told of it comes before the reply.
+    fn ahead_of_reply<T>(&mut self, id: ConnId, f: impl FnOnce(&mut Executor) -> T) -> T {
+        let client = self.core.current.set_client(None);
+        let result = f(self);
+        self.core.current.set_client(client);
+        if let Some(c) = self.core.conns.get(id) {
+            self.core.current.set_reply_start(c.out.buf.len());
+        }
+        result
+    }
+
+    /// Whether a command, or one in the transaction that it ends, has any of these flags.
+    pub(crate) fn has_flags(
+        &self,
+        id: ConnId,
+        entry: &Entry,
+        argv: &[&[u8]],
+        flags: Flags,
+    ) -> bool {
+        if self.flags_of(entry, argv).has_any(flags) {
+            return true;
+        }
+        let queue = self.core.conns.get(id).and_then(|c| c.multi.as_ref());
+        entry.special == Special::Exec
+            && queue.is_some_and(|m| {
+                m.queue.iter().any(|argv| {
+                    let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+                    let entry = self.core.table.find(&argv);
+                    entry.is_some_and(|e| self.flags_of(e, &argv).has_any(flags))
+                })
+            })
+    }
+
+    /// Whether a command, and all in the transaction that it ends, have a flag.
+    pub(crate) fn have_all_flag(
+        &self,
+        id: ConnId,
+        entry: &Entry,
+        argv: &[&[u8]],
+        flag: Flags,
+    ) -> bool {
+        let queue = self.core.conns.get(id).and_then(|c| c.multi.as_ref());
+        let queue = queue.filter(|_| entry.special == Special::Exec);
+        self.flags_of(entry, argv).has(flag)
+            && queue.is_none_or(|m| {
+                m.queue.iter().all(|argv| {
+                    let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+                    let entry = self.core.table.find(&argv);
+                    entry.is_some_and(|e| self.flags_of(e, &argv).has(flag))
+                })
+            })
+    }
+
+    /// Executes a checked command.
+    pub(crate) fn run(
+        &mut self,
+        id: ConnId,
+        entry: &'static Entry,
+        argv: &[&[u8]],
+        may_block: bool,
+    ) {
+        let grouped = self.observe_next(entry);
+        let begin_ns = self.core.observer.at_ns();
+        let start = self.core.conns.get(id).map_or(0, |c| c.out.buf.len());
+        match entry.run {
+            Run::Data(command) => {
+                self.run_data(id, entry.id, command, argv, may_block);
+            }
+            Run::Server(f) => {
+                self.functions[f](self, id, argv);
+                // The error itself was counted when it was written.
+                if self
+                    .core
+                    .conns
+                    .get(id)
+                    .is_some_and(|c| c.out.buf.get(start) == Some(&b'-'))
+                {
+                    self.core.stats.fail_quietly(entry.id);
+                }
+            }
+        }
+        match grouped {
+            true => self.observe_grouped(id, entry, argv, start),
+            false => self.observe(id, entry, argv, begin_ns, start),
+        }
+    }
+
+    /// How a command is executed while data are imported (`import-mode`): nothing expires, but only the client from which the data
+    /// come sees what should have. What others overwrite is deleted first.
+    #[cold]
+    fn import_mode_of(&mut self, id: ConnId, command: &'static Command, argv: &[&[u8]]) -> Mode {
+        let Some(c) = self.core.conns.get(id) else {
+            return Mode::Replica;
+        };
+        let db = c.db;
+        if c.import_source {
+            return Mode::Import;
+        }
+        let spec = &command.resolve(argv).spec;
+        if !spec.flags.has(Flags::WRITE) {
+            return Mode::Replica;
+        }
+        let mut keys = Vec::new();
+        // Arguments that fit no rule are refused by the command itself.
+        let _ = spec.each_key(argv, &mut |i, _| keys.extend(argv.get(i)));
+        let mut reply = Vec::new();
+        for key in keys {
+            let mut call = Call {
+                argv,
+                db,
+                slot: None,
+                proto: Proto::Resp2,
+                now_ms: self.core.now.unix_ms(),
+                mode: Mode::Primary,
+                may_block: false,
+                rng: &mut self.core.rng,
+                reply: &mut reply,
+                blobs: None,
+                fx: &mut self.core.fx,
+            };
+            self.core.engine.exists(&mut call, key);
+        }
+        Mode::Import
+    }
+
+    fn run_data(
+        &mut self,
+        id: ConnId,
+        entry: u16,
+        command: &'static Command,
+        argv: &[&[u8]],
+        may_block: bool,
+    ) {
+        let before = self.core.fx.len();
+        let keeps = !command.spec.flags.has(Flags::WRITE) && self.keeps_still(command, argv);
+        // A replica that takes writes of its own executes them as a primary would.
+        let writes = self.core.follows() && command.spec.flags.has(Flags::WRITE);
+        let mode = if self.is_copy() && !writes || keeps {
+            Mode::Replica
+        } else if self.core.settings.import_mode {
+            self.import_mode_of(id, command, argv)
+        } else {
+            Mode::Primary
+        };
+        let Some(c) = self.core.conns.get_mut(id) else {
+            return;
+        };
+        if command.spec.group == Group::Module && command.spec.has_unknown_keys() {
+            self.core
+                .engine
+                .show_only(self.access.users.readable(c.user));
+        }
+        let start = c.out.buf.len();
+        let now_ms = self.core.now.unix_ms();
+        if self.core.shard.gated
+            && mode == Mode::Primary
+            && command.spec.group == Group::Hash
+            && let Some(key) = argv.get(1)
+        {
+            // Another primary's clock may be behind this one. What a client does not see any more is gone there, too.
+            let shows_any = matches!(command.spec.name, "hrandfield" | "hscan");
+            // Among the words are values. If one is a field that has expired, no harm is done.
+            let named = argv
+                .get(2..)
+                .filter(|words| !words.is_empty() && !shows_any);
+            let due = (now_ms, EXPIRED_FIELDS_MAX);
+            let fx = &mut self.core.fx;
+            self.core.engine.expire_fields_of(c.db, key, named, due, fx);
+        }
+        // The other members of the shard know no names of `rename-command`.
+        let own_words = match self.core.shard.gated {
+            true => self.core.table.own_words(entry, argv),
+            false => None,
+        };
+        let mut call = Call {
+            argv: own_words.as_deref().unwrap_or(argv),
+            db: c.db,
+            slot: None,
+            proto: c.proto,
+            now_ms,
+            mode,
+            may_block,
+            rng: &mut self.core.rng,
+            reply: &mut c.out.buf,
+            // Scripts are given the reply in one piece.
+            blobs: (id != ConnId::SCRIPT).then_some(&mut c.out.blobs),
+            fx: &mut self.core.fx,
+        };
+        self.core.engine.set_no_touch(c.no_touch);
+        match self.core.engine.execute(command, &mut call) {
+            Outcome::Done => {
+                if self.persist.is_flushall(command) {
+                    // A file holds no part of a transaction that others are sent as a whole.
+                    match self.core.fx.is_in_unit() && !self.core.fx.is_empty() {
+                        true => self.persist.note_flushed(),
+                        false => self.persistence_on_flushall(),
+                    }
+                }
+            }
+            Outcome::Failed => {
+                let error = &c.out.buf[start..];
+                let too_long = error.starts_with(REPLY_TOO_LONG);
+                self.core.stats.fail(entry, error);
+                if too_long {
+                    self.close_for_long_reply(id);
+                }
+            }
+            Outcome::Block(block) => {
+                let db = c.db;
+                self.core.gate_expired(before);
+                self.block(id, db, argv, *block);
+                return;
+            }
+        }
+        if writes && mode == Mode::Primary {
+            let db = self.core.conns.get(id).map_or(0, |c| c.db);
+            self.note_own_write(db, command, argv);
+        }
+        if self.core.engine.lists_keys() {
+            self.after_listened(self.core.client_behind(id), command, argv);
+        }
+        if self.core.shard.gated {
+            self.core.note_dependence(id, command, argv, before);
+        }
+    }
+
+    /// A reply was given up on the way because of its length: it is above the client's limit as well, if there is one.
+    #[cold]
+    fn close_for_long_reply(&mut self, id: ConnId) {
+        let Some(limit) = self.core.output_limit_of(id).map(|l| l.hard_bytes) else {
+            return;
+        };
+        if limit > 0 && limit <= self.core.engine.config().reply_bytes_max {
+            self.core.stats.output_limit_disconnections += 1;
+            self.core.warn_output_limit(id);
+            self.core.close_client(id, Close::Now);
+        }
+    }
+
+    pub(crate) fn queue(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) {
+        let Some(c) = self.core.conns.get_mut(id) else {
+            return;
+        };
+        let multi = c.multi.get_or_insert_with(|| Box::new(Multi::default()));
+        if entry.spec.name == "select"
+            && let Some(db) = argv.get(1).and_then(|db| holdfast_resp::parse_i64(db))
+        {
+            // What is no database is refused when it is executed, and leaves the selected one.
+            multi.db = u16::try_from(db).unwrap_or(multi.db);
+        }
+        // An aborted transaction will not run: what follows need not be kept.
+        if !multi.aborted {
+            multi.bytes += argv.iter().map(|a| a.len() + 16).sum::<usize>();
+            multi
+                .queue
+                .push(argv.iter().map(|a| Box::from(*a)).collect());
+        }
+        write::simple(&mut c.out.buf, "QUEUED");
+    }
+
+    pub(crate) fn reject(&mut self, id: ConnId, entry: &Entry, text: &str) {
+        let waits = [LOADING, NO_PRIMARY].contains(&text);
+        let awaited = self.passing.awaited.clone().filter(|_| waits);
+        let text = awaited.as_deref().unwrap_or(text);
+        self.core.mark_transaction_failed(id);
+        self.core.stats.reject(entry.id);
+        if entry.special == Special::Exec {
+            // The reason replaces the transaction, which is over.
+            let reason = text.strip_prefix("ERR ").unwrap_or(text);
+            let text = format!("EXECABORT Transaction discarded because of: {reason}");
+            self.discard(id);
+            return self.core.reply_error(id, &text);
+        }
+        self.core.reply_error(id, text);
+    }
+
+    fn unknown_command(&mut self, id: ConnId, argv: &[&[u8]]) {
+        // A web page may have made a browser send us an HTTP request whose body holds commands.
+        if argv[0].eq_ignore_ascii_case(b"post") || argv[0].eq_ignore_ascii_case(b"host:") {
+            tracing::warn!(
+                "Possible SECURITY ATTACK detected. It looks like somebody is sending POST or Host: commands to \
+                 Holdfast. Connection aborted."
+            );
+            return self.core.close_client(id, Close::Now);
+        }
+        self.core.mark_transaction_failed(id);
+        if self.core.conns.get(id).is_some_and(|c| !c.authenticated) && !self.lets_strangers_in() {
+            return self.core.reply_error(id, NO_AUTH);
+        }
+        self.core.stats.unknown_commands += 1;
+        let name = String::from_utf8_lossy(argv[0].get(..128).unwrap_or(argv[0]));
+        let mut args = String::new();
+        for a in &argv[1..] {
+            if args.len() >= 128 {
+                break;
+            }
+            let room = 128 - args.len();
+            args.push_str(&format!(
+                "'{}' ",
+                String::from_utf8_lossy(a.get(..room).unwrap_or(a))
+            ));
+        }
+        self.core.reply_error(
+            id,
+            &format!("ERR unknown command '{name}', with args beginning with: {args}"),
+        );
+    }
+}
+
+/// The error for a container's unknown subcommand.
+pub(crate) fn unknown_subcommand(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+    let sub = String::from_utf8_lossy(argv.get(1).copied().unwrap_or_default()).into_owned();
+    let sub: String = sub.chars().take(128).collect();
+    let name = String::from_utf8_lossy(argv[0]).to_ascii_uppercase();
+    ex.core.reply_error(
+        id,
+        &format!("ERR unknown subcommand '{sub}'. Try {name} HELP."),
+    );
+}

@@ -1,0 +1,369 @@
+//! The reply gate at work: holding, releasing, and what becomes of held replies when the office is lost.
+
+use crate::connection::output::{HeldKind, UNIT_END};
+use crate::connection::{Close, ConnId, OwnedArgv, State};
+use crate::executor::Executor;
+use crate::journal::JournalPos;
+use crate::passing::Parting;
+use crate::texts::{Unserved, WRITE_LOST};
+use holdfast_ids::ShardRole;
+
+/// A write of unknown outcome.
+const WRITE_LATE: &[u8] =
+    b"-UNCERTAIN The write was not confirmed by the quorum in time and may still take effect\r\n";
+
+/// Parked commands executed at once, when they may go on.
+const RETRIES_A_TURN: usize = 256;
+/// If they take longer than this, the others go on with the next turn. The control thread's messages
+/// wait meanwhile, and a node that says nothing for long loses its office.
+const RETRYING_NS_MAX: u64 = 100_000_000;
+/// In place of a message about a write of unknown outcome.
+const NO_MESSAGE: &[u8] = b"";
+
+impl Executor {
+    /// All up to `upto` is durable: what waited for it leaves.
+    pub fn on_durable(&mut self, upto: JournalPos) {
+        self.core.shard.journal.on_durable(upto);
+        self.core.shard.leadership.hear_quorum();
+        let durable = self.core.shard.journal.durable();
+        self.core.shard.gate.on_durable(durable);
+        self.each_sink(|sink, around| sink.on_durable(durable, around));
+        self.note_commits(durable);
+        self.note_progress();
+        self.release_committed();
+    }
+
+    /// The shard's log has given this node another part, or has begun another term. A leader that becomes a replica answers
+    /// held reads with an error at once, since this memory may never be confirmed. Held writes wait for
+    /// [`Executor::on_durable`], [`Executor::fail_held_writes`] or their timeout.
+    pub fn on_role(&mut self, role: ShardRole, term: u64) {
+        let has_led = self.core.leads();
+        if !self.core.shard.leadership.set(role, term) {
+            return;
+        }
+        self.core.holding.abandon_round();
+        // A new leader has yet to hear its quorum. The silence of an earlier one says nothing.
+        self.core.shard.leadership.hear_quorum();
+        // Before any client's command: the shard may follow a primary, and take no writes.
+        self.follow_as_logged();
+        if has_led {
+            // Before their held replies become errors: the next primary may answer instead.
+            self.end_guests();
+            self.core.shard.leadership.on_lead_lost();
+            self.end_committed_stream();
+            self.abandon_commit();
+            let lost = self.unserved().read_lost;
+            self.core.holding.fail(&mut self.core.conns, |out| {
+                out.replace(|kind, _, _| (kind == HeldKind::Read).then_some(lost))
+            });
+            self.release_held();
+            self.core.shard.gate.clear();
+            self.displace_waiting();
+            self.unblock_writers(
+                b"-UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)\r\n",
+            );
+            for c in self.core.conns.iter_mut() {
+                c.watch_broken |= !c.watched.is_empty();
+                if let Some(whole) = &mut c.in_turn {
+                    whole.lose_office();
+                }
+            }
+        }
+        if self.core.leads() {
+            // Positions of an earlier term may not release replies that were given in it.
+            self.fail_held_writes();
+            self.core.shard.leadership.on_lead();
+            // Clients that have waited for a leader go on below.
+            self.count_near_members();
+        }
+        self.show_role();
+        self.update_tracking();
+        self.redirect_displaced();
+        self.retry_parked();
+    }
+
+    /// What clients are told whose commands were not executed, in words that they know.
+    pub(crate) fn unserved(&self) -> &'static Unserved {
+        match self.passing.is_on {
+            true => &Unserved::IN_SERVER,
+            false => &Unserved::IN_CLUSTER,
+        }
+    }
+
+    /// The shard's log has been read. Only now this node can hear who leads, so clients wait for
+    /// that as from the begin of an election.
+    pub fn end_log_read(&mut self) {
+        if let Some(journal) = self.quorum_mut() {
+            journal.loaded();
+        }
+        self.core
+            .shard
+            .leadership
+            .on_log_read(self.core.now.mono_ms());
+        self.core.warn_of_unseen_database();
+        self.retry_parked();
+    }
+
+    /// A replica notes whether it hears a leader. To ask with each read would take too long. Once
+    /// it refuses reads, those who wait for a key are told, too. Nothing may come here any more.
+    pub(crate) fn watch_leader(&mut self) {
+        let (now_ms, timeout_ms) = (self.core.now.mono_ms(), self.core.settings.node_timeout_ms);
+        self.core
+            .shard
+            .leadership
+            .watch_leader(&*self.core.shard.journal, now_ms, timeout_ms);
+        if self.waits_for_keys() && self.core.is_cut_off() {
+            self.rerun_blocked(|_| true);
+        }
+    }
+
+    /// Who has waited for a leader in vain is answered.
+    pub(crate) fn watch_election(&mut self) {
+        let is_unled = !self.core.leads()
+            && !self
+                .core
+                .shard
+                .leadership
+                .is_soon_led(self.core.now.mono_ms());
+        if is_unled && self.core.postponed.has_parked() {
+            self.retry_parked();
+        }
+    }
+
+    pub(crate) fn show_role(&self) {
+        let replica = role_name(self) == "slave";
+        self.core.host.show_as_replica(replica);
+        // The log says what is wrong.
+        let _refused = self.core.host.set_oom_score(&self.core.config, replica);
+    }
+
+    /// Answers every held write that is not durable: the memory that it changed is given up.
+    pub fn fail_held_writes(&mut self) {
+        let durable = self.core.shard.journal.durable();
+        // `WAIT` must not take what others write there later for what was lost.
+        self.core.conns.iter_mut().for_each(|c| {
+            if c.last_write > durable {
+                c.last_write = JournalPos(u64::MAX);
+            }
+        });
+        let outgoing = &mut self.channels.outgoing;
+        outgoing.drop_lost(|needs, _| needs > durable);
+        self.core.holding.fail(&mut self.core.conns, |out| {
+            out.free_invalidations(|needs, _| needs > durable);
+            out.replace(|kind, needs, _| match kind {
+                HeldKind::Write if needs > durable => Some(WRITE_LOST),
+                HeldKind::Message if needs > durable => Some(NO_MESSAGE),
+                _ => None,
+            })
+        });
+        self.release_held();
+    }
+
+    /// Releases whatever may leave. The lease is asked at most once, after all commands of the turn have executed.
+    ///
+    /// Where the quorum's answers take longer than a lease, there is never one. The quorum goes on
+    /// to follow this node, so nobody takes its place. Reads are confirmed by its next answer then.
+    pub(crate) fn release_held(&mut self) {
+        self.release_published();
+        if self.core.holding.len() == 0 {
+            return;
+        }
+        let durable = match self.core.shard.gated {
+            true => self.core.shard.journal.durable(),
+            false => self.released_by_log().unwrap_or(JournalPos(u64::MAX)),
+        };
+        let by_lease = !self.core.settings.reads_ask_quorum;
+        let (conns, journal) = (&mut self.core.conns, &mut *self.core.shard.journal);
+        let resumable =
+            self.core
+                .holding
+                .release(conns, journal, durable, by_lease, &mut self.core.dirty);
+        if !self.core.shard.gated || self.core.current.client().is_some() {
+            // This turn has been logged, and its replies are held. What these clients do now would
+            // be answered before it is on the disk: they go on with the next turn. Nor does anybody
+            // go on within another one's command.
+            return self.core.postponed.unblock_all(resumable);
+        }
+        for id in resumable {
+            self.resume(id);
+        }
+    }
+
+    /// Answers what has waited longer than `durability-timeout`: held replies, large writes, and
+    /// commands for slots whose new owner does not take them.
+    pub(crate) fn expire_held(&mut self) {
+        let now = self.core.now.mono_ms();
+        let limit = self.core.settings.durability_timeout_ms;
+        self.expire_large_writes(limit);
+        if self.migrate.expire_leaving(now, limit) {
+            self.retry_parked();
+        }
+        // While parts of a large write are committed the quorum answers, and what stands behind them will be, too.
+        let progress_ms = self.large_writes.progress_ms;
+        let late = |since: u64| now.saturating_sub(since.max(progress_ms)) >= limit;
+        let durable = self.core.shard.journal.durable();
+        // The quorum is asked about a script once that has ended.
+        let is_lost = |needs: JournalPos, since: u64| needs != UNIT_END && late(since);
+        let outgoing = &mut self.channels.outgoing;
+        outgoing.drop_lost(|needs, since| needs > durable && is_lost(needs, since));
+        let mut any = false;
+        let unanswered = self.unserved().no_quorum_read;
+        self.core.holding.fail(&mut self.core.conns, |out| {
+            if !out.held_since_ms().is_some_and(late) {
+                return 0;
+            }
+            any = true;
+            out.free_invalidations(|_, since| late(since));
+            out.replace(|kind, needs, since| match kind {
+                HeldKind::Write if late(since) => Some(WRITE_LATE),
+                HeldKind::Read if late(since) => Some(unanswered),
+                HeldKind::Message if is_lost(needs, since) => Some(NO_MESSAGE),
+                _ => None,
+            })
+        });
+        self.note_late_commit(limit);
+        if any {
+            self.release_held();
+        }
+    }
+
+    /// A primary that is cut off from its quorum keeps its office. Who waits there for a key, or for a slot to be
+    /// served again, is told after `durability-timeout`: another node may serve the key by now.
+    pub(crate) fn watch_quorum(&mut self) {
+        self.let_writes_go_on();
+        let now_ms = self.core.now.mono_ms();
+        if !self
+            .core
+            .shard
+            .leadership
+            .watch_quorum(&*self.core.shard.journal, now_ms)
+        {
+            return;
+        }
+        // What is in flight will be committed when the others are back.
+        self.core.shard.commits.rest(now_ms);
+        if self.core.quorum_is_silent() {
+            self.unblock_all(self.unserved().no_quorum_read);
+            self.retry_parked();
+        }
+    }
+
+    /// Has a command wait until its slot is served again, unless only the quorum could end that and does not answer.
+    pub(crate) fn wait_for_slot(&mut self, id: ConnId, argv: &[&[u8]]) {
+        if !self.core.quorum_is_silent() {
+            return self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
+        }
+        if self.core.conns.get(id).is_some_and(|c| c.is_guest()) {
+            return self.end_guest(id, Parting::Refused);
+        }
+        self.core
+            .reply_raw_error(id, self.unserved().no_quorum_read);
+        match argv.first() {
+            Some(name) if name.eq_ignore_ascii_case(b"exec") => self.discard(id),
+            _ => self.core.mark_transaction_failed(id),
+        }
+    }
+
+    /// Keeps a command until its slot is served again, here or elsewhere ([`Executor::retry_parked`]).
+    pub(crate) fn park(&mut self, id: ConnId, argv: OwnedArgv) {
+        let writes_wait = self.writes_wait();
+        let Some(c) = self.core.conns.get_mut(id) else {
+            return;
+        };
+        c.state = State::Parked(argv);
+        self.core.postponed.park(id);
+        if c.input_over && writes_wait && !c.internal {
+            // As in `on_input_over`, which may have come while this was being tried again.
+            c.close_when(Close::AfterReplies);
+            self.core.mark_dirty(id);
+        }
+    }
+
+    /// Keeps a command until a load that has just begun is over, or takes longer than most.
+    pub(crate) fn wait_for_load(&mut self, id: ConnId, argv: &[&[u8]]) {
+        if let Some(c) = self.core.conns.get_mut(id) {
+            c.state = State::Parked(argv.iter().map(|a| Box::from(*a)).collect());
+            self.core.postponed.await_load(id);
+        }
+    }
+
+    /// Has such commands looked at again with the next turn, if it is time to.
+    pub(crate) fn end_wait_for_load(&mut self) {
+        if self.core.postponed.awaits_load() && !self.is_loading_briefly() {
+            self.core.postponed.end_load();
+        }
+    }
+
+    /// Executes the commands that were parked; those that still have to wait are parked again.
+    ///
+    /// Not within another command: they go on with the end of the turn then. A transaction would
+    /// see what they write. What its client is told of them would part its reply. And if one of
+    /// them is a script that is suspended, that one's client would get the rest of the reply.
+    pub fn retry_parked(&mut self) {
+        self.core.retry_parked_later();
+        if self.core.current.client().is_none() && !self.core.is_executing_transaction() {
+            self.retry_some();
+        }
+    }
+
+    /// Executes some of the parked commands that may be tried again; the others have their turn later.
+    pub(crate) fn retry_some(&mut self) {
+        if !self.core.may_go_on() {
+            return;
+        }
+        let mut end_ns = None;
+        for _ in 0..RETRIES_A_TURN {
+            // Those who wait for keys come first, and no input is read before they are served: not even `SCRIPT KILL`.
+            if self.is_serving() {
+                return;
+            }
+            let Some(id) = self.core.postponed.next_retry() else {
+                return;
+            };
+            let c = self.core.conns.get(id);
+            if c.is_some_and(|c| c.held_back && !c.input_over) && self.holds_writes_back() {
+                // Its words may be long, and need not be copied once more.
+                self.core.postponed.park(id);
+                continue;
+            }
+            let Some(c) = self.core.conns.get_mut(id) else {
+                continue;
+            };
+            if !matches!(c.state, State::Parked(_)) {
+                continue;
+            }
+            let State::Parked(argv) = std::mem::replace(&mut c.state, State::Ready) else {
+                continue;
+            };
+            c.held_back = false;
+            if c.close != Close::Open {
+                continue;
+            }
+            self.execute_owned(id, &argv);
+            self.go_on_in_turn(id);
+            // A reply that was not held must leave, too: nobody reads from this connection just now.
+            self.core.mark_dirty(id);
+            self.resume(id);
+            // Mostly there is one, and no need to know the time.
+            if self.core.postponed.has_retries() {
+                let now_ns = self.core.observer.now_ns();
+                if now_ns >= *end_ns.get_or_insert(now_ns + RETRYING_NS_MAX) {
+                    return;
+                }
+            }
+        }
+    }
+}
+
+/// What a node calls itself: `master` or `slave`. Proxies and clients look for a `master` to write
+/// to, so a witness is none, nor is a node of a durable shard that does not lead.
+pub fn role_name(ex: &Executor) -> &'static str {
+    let is_copy = ex.core.shard.routing.as_ref().is_some_and(|routing| {
+        // The table hears of a lost office later, and at the start it says nothing yet.
+        routing.role != ShardRole::Primary || ex.core.follows_log()
+    });
+    match ex.following.has_primary() || is_copy {
+        true => "slave",
+        false => "master",
+    }
+}

@@ -1,0 +1,291 @@
+//! `MULTI`, `EXEC`, `WATCH`: what happens to the state; the commands are in [`crate::commands`].
+
+use super::checks::Caller;
+use crate::connection::in_turn::{Depends, InTurn};
+use crate::connection::replies::Replies;
+use crate::connection::{Close, ConnId, OwnedArgv, State, Watched};
+use crate::executor::Executor;
+use crate::table::{Entry, Run};
+use holdfast_engine::{Flags, Mode};
+use holdfast_resp::write;
+use smallvec::SmallVec;
+use std::collections::VecDeque;
+
+/// Commands of `CLUSTER` that say whose slots are whose, and that the control thread of a node
+/// without a log answers at once.
+const SLOT_CHANGES: [&str; 5] = [
+    "addslots",
+    "addslotsrange",
+    "bumpepoch",
+    "delslots",
+    "delslotsrange",
+];
+
+impl Executor {
+    /// `EXEC` has come. What it will not execute is forgotten before anything is asked about it, as
+    /// whose its keys are: the client is to hear why the transaction ends.
+    pub(crate) fn forget_doomed(&mut self, id: ConnId) {
+        if let Some(c) = self.core.conns.get_mut(id)
+            && let Some(multi) = &mut c.multi
+            && (multi.aborted || c.watch_broken)
+        {
+            // The memory of its words goes.
+            self.core.fx.set_logged(Vec::new());
+            (multi.queue, multi.bytes) = (Vec::new(), 0);
+        }
+    }
+
+    /// Executes what is queued, as one unit of effects.
+    pub(crate) fn exec(&mut self, id: ConnId) {
+        let Some(c) = self.core.conns.get_mut(id) else {
+            return;
+        };
+        let Some(mut multi) = c.multi.take() else {
+            return self.core.reply_error(id, "ERR EXEC without MULTI");
+        };
+        let proto = c.proto;
+        let broken = c.watch_broken || self.watched_key_expired(id);
+        self.unwatch(id);
+        if multi.aborted || broken {
+            // The memory of its words goes.
+            self.core.fx.set_logged(Vec::new());
+        }
+        if multi.aborted {
+            return self.core.reply_error(
+                id,
+                "EXECABORT Transaction discarded because of previous errors.",
+            );
+        }
+        if broken {
+            return write::null_array(self.core.out(id), proto);
+        }
+        write::array(self.core.out(id), multi.queue.len());
+        // Without data there is no unit.
+        let is_plain = |entry: &Entry| {
+            let others = Flags::WRITE.and(Flags::BLOCKING);
+            let has_data = entry.runs_scripts || entry.spec.flags.has_any(others);
+            matches!(entry.run, Run::Server(_)) && !has_data
+        };
+        let in_turn = |argv: &OwnedArgv| {
+            let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+            self.core.table.find(&argv).is_some_and(is_plain)
+        };
+        let asks_cluster = |argv: &OwnedArgv| {
+            let asks = [&b"cluster"[..], b"debug"];
+            asks.iter().any(|name| argv[0].eq_ignore_ascii_case(name))
+        };
+        let asks_cluster =
+            self.core.settings.cluster_enabled && multi.queue.iter().any(asks_cluster);
+        if asks_cluster && multi.queue.iter().all(in_turn) {
+            return self.exec_in_turn(id, multi.queue.into());
+        }
+        self.core.fx.begin_unit();
+        let queue = self.go_on_with_transaction(id, std::mem::take(&mut multi.queue));
+        if self.scripts.is_paused() {
+            return;
+        }
+        // The unit's frame is part of what the reply depends on.
+        self.core.settle_unit();
+        if let Some(logged) = self.large_writes.executing() {
+            logged.queue = queue;
+        }
+    }
+
+    /// Executes commands of a transaction, and ends its unit, unless a script among them is set aside: what is behind that waits with
+    /// it. Returns what was executed.
+    pub(crate) fn go_on_with_transaction(
+        &mut self,
+        id: ConnId,
+        mut queue: Vec<OwnedArgv>,
+    ) -> Vec<OwnedArgv> {
+        self.core.current.set_within(true);
+        // As in Valkey, what it publishes leaves behind it.
+        self.core.control.hold();
+        let mut at = 0;
+        while let Some(argv) = queue.get(at) {
+            at += 1;
+            self.execute_queued(id, argv);
+            if self.scripts.is_paused() {
+                self.keep_transaction(queue.split_off(at));
+                self.core.current.set_within(false);
+                self.core.control.release();
+                return queue;
+            }
+            self.deliver_events();
+        }
+        self.core.current.set_within(false);
+        self.core.control.release();
+        self.core.fx.end_unit();
+        queue
+    }
+
+    fn execute_queued(&mut self, id: ConnId, argv: &OwnedArgv) {
+        let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+        match self.core.table.find(&argv) {
+            // The rules may have changed since it was queued.
+            Some(entry) => match self.permits(Caller::Exec, id, entry, &argv) {
+                Ok(()) => self.run(id, entry, &argv, false),
+                Err(refusal) => self.core.reply_error(id, &refusal.for_exec()),
+            },
+            None => self.core.reply_error(id, "ERR unknown command"),
+        }
+    }
+
+    /// Executes a transaction with `CLUSTER` commands and without any for data, as tools send them. They have no effects,
+    /// and most of them are answered by the control thread. So each waits for the one before it.
+    /// Other clients' commands may come between.
+    ///
+    /// Changes of slots at the beginning are sent together. `valkey-cli --cluster fix` gives a slot up
+    /// that it adds again with the next command. If others heard of the first one alone, a node to
+    /// which the slot's keys come by hand would take it, and the keys here would be deleted.
+    fn exec_in_turn(&mut self, id: ConnId, mut queue: VecDeque<OwnedArgv>) {
+        let first = self.core.next_deferred;
+        let changes = self.count_slot_changes(id, &queue);
+        self.core.control.gather();
+        for argv in queue.drain(..changes) {
+            self.execute_queued(id, &argv);
+        }
+        self.core.control.send_gathered();
+        loop {
+            if let Some(c) = self.core.conns.get_mut(id)
+                && let State::Deferred(last) = c.state
+            {
+                c.in_turn = Some(Box::new(InTurn {
+                    queue,
+                    earlier: first..last,
+                    begun: Replies::default(),
+                    depends: Depends::default(),
+                    lost: None,
+                }));
+                return;
+            }
+            let Some(argv) = queue.pop_front() else {
+                return;
+            };
+            self.execute_queued(id, &argv);
+        }
+    }
+
+    /// How many commands at the beginning of a transaction can be sent together. With a log each of
+    /// them has to be committed before the next one.
+    fn count_slot_changes(&mut self, id: ConnId, queue: &VecDeque<OwnedArgv>) -> usize {
+        if self.core.settings.quorum {
+            return 0;
+        }
+        let is_change = |argv: &&OwnedArgv| {
+            let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+            let found = self.core.table.find(&argv);
+            let change = found.filter(|entry| SLOT_CHANGES.contains(&entry.spec.name));
+            // One that is refused has its answer at once, and would be in front of the others.
+            change.is_some_and(|entry| self.permits(Caller::Exec, id, entry, &argv).is_ok())
+        };
+        queue.iter().take_while(is_change).count()
+    }
+
+    /// Goes on with them when one has been answered.
+    pub(crate) fn go_on_in_turn(&mut self, id: ConnId) {
+        while let Some(c) = self.core.conns.get_mut(id)
+            && matches!(c.state, State::Ready)
+            && let Some(whole) = &mut c.in_turn
+        {
+            let is_open = c.close == Close::Open;
+            match whole.queue.pop_front() {
+                Some(argv) if is_open => self.execute_owned(id, &argv),
+                _ => self.end_in_turn(id),
+            }
+            self.core.mark_dirty(id);
+        }
+    }
+
+    /// All of them have been answered.
+    fn end_in_turn(&mut self, id: ConnId) {
+        let Some(c) = self.core.conns.get_mut(id) else {
+            return;
+        };
+        let Some(whole) = c.in_turn.take() else {
+            return;
+        };
+        let start = c.out.buf.len();
+        if let Some(error) = whole.lost {
+            c.out.buf.extend_from_slice(error);
+            self.core.current.resume(Depends::default());
+        } else {
+            self.core.current.resume(whole.depends);
+            c.out.put_back(whole.begun);
+        }
+        self.after_command(id, start, false);
+    }
+
+    /// Forgets a transaction and its watches.
+    pub(crate) fn discard(&mut self, id: ConnId) {
+        // The memory of its words goes.
+        self.core.fx.set_logged(Vec::new());
+        if let Some(c) = self.core.conns.get_mut(id) {
+            c.multi = None;
+        }
+        self.unwatch(id);
+        self.end_watches(id);
+    }
+
+    pub(crate) fn watch(&mut self, id: ConnId, key: &[u8]) {
+        let Some(db) = self.core.conns.get(id).map(|c| c.db) else {
+            return;
+        };
+        let was = if self.core.key_exists(db, key) {
+            Watched::Present
+        } else if self.core.key_info(db, key, Mode::Apply).is_some() {
+            Watched::Expired
+        } else {
+            Watched::Absent
+        };
+        let Some(c) = self.core.conns.get_mut(id) else {
+            return;
+        };
+        let key = (db, Box::from(key));
+        if c.watched.contains_key(&key) {
+            return;
+        }
+        c.watched.insert(key.clone(), was);
+        self.watchers.add(key, id);
+        self.update_tracking();
+    }
+
+    /// Watches nothing any more.
+    pub(crate) fn unwatch(&mut self, id: ConnId) {
+        let Some(c) = self.core.conns.get_mut(id) else {
+            return;
+        };
+        c.watch_broken = false;
+        if c.watched.is_empty() {
+            return;
+        }
+        for key in std::mem::take(&mut c.watched).into_keys() {
+            self.watchers.remove(&key, id);
+        }
+        self.update_tracking();
+    }
+
+    /// Whether anybody watches a key.
+    pub(crate) fn watches(&self) -> bool {
+        !self.watchers.is_empty()
+    }
+
+    /// Keys of these slots begin to come from another node, or have gone to one. See `Watchers::break_in`.
+    pub(crate) fn break_watches_in(&mut self, moves: impl Fn(u16) -> bool) {
+        self.watchers.break_in(&mut self.core.conns, moves);
+    }
+
+    /// Whether a key that was there when it was watched has expired since, noticed by nobody.
+    fn watched_key_expired(&mut self, id: ConnId) -> bool {
+        let Some(c) = self.core.conns.get(id) else {
+            return false;
+        };
+        let keys: Vec<(u16, Box<[u8]>)> = c
+            .watched
+            .iter()
+            .filter(|(_, was)| **was == Watched::Present)
+            .map(|(key, _)| key.clone())
+            .collect();
+        keys.iter().any(|(db, key)| !self.core.key_exists(*db, key))
+    }
+}

@@ -1,0 +1,74 @@
+//! How far the work is that the clock asks for: when it is due, and where it goes on.
+
+/// See the module's description.
+#[derive(Debug)]
+pub(crate) struct Upkeep {
+    /// When it is due, by the monotonic clock in milliseconds.
+    next_ms: u64,
+    /// The last turn has done it.
+    is_done: bool,
+    /// Where the next look at some of the clients begins.
+    next_client: usize,
+    /// There is more to expire or to free, which does not wait for the clock.
+    expires_more: bool,
+    /// Commands executed until the last look at expiry and freeing.
+    commands_seen: u64,
+}
+
+impl Upkeep {
+    pub fn new(now_ms: u64) -> Upkeep {
+        Upkeep {
+            next_ms: now_ms,
+            is_done: false,
+            next_client: 0,
+            expires_more: false,
+            commands_seen: 0,
+        }
+    }
+
+    pub fn next_ms(&self) -> u64 {
+        self.next_ms
+    }
+
+    pub fn is_due(&self, now_ms: u64) -> bool {
+        now_ms >= self.next_ms
+    }
+
+    /// It is due `hz` times a second.
+    pub fn plan_next(&mut self, now_ms: u64, hz: u64) {
+        self.next_ms = now_ms + 1000 / hz;
+    }
+
+    /// Whether the turn has done it.
+    pub fn is_done(&self) -> bool {
+        self.is_done
+    }
+
+    pub fn set_done(&mut self, is_done: bool) {
+        self.is_done = is_done;
+    }
+
+    /// Where the next look at some of the clients begins.
+    pub fn next_client(&self) -> usize {
+        self.next_client
+    }
+
+    pub fn set_next_client(&mut self, next: usize) {
+        self.next_client = next;
+    }
+
+    /// A look at expiry and freeing begins, after so many commands. Returns whether there were any since the last one.
+    pub fn begin_expiry(&mut self, commands: u64) -> bool {
+        self.expires_more = false;
+        std::mem::replace(&mut self.commands_seen, commands) != commands
+    }
+
+    /// It has more to do than one turn may take.
+    pub fn go_on_expiring(&mut self) {
+        self.expires_more = true;
+    }
+
+    pub fn expires_more(&self) -> bool {
+        self.expires_more
+    }
+}

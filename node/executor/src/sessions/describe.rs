@@ -1,0 +1,184 @@
+//! A client as `CLIENT LIST` and the log show it.
+
+use crate::connection::output::FIRST_CHUNK_BYTES;
+use crate::connection::tracking::redirection;
+use crate::connection::{Close, ConnId, Connection, State};
+use crate::core::Core;
+use holdfast_acl::Users;
+use holdfast_resp::Proto;
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+
+/// The letters of a client's state.
+pub(crate) fn flags_of(c: &Connection) -> String {
+    let mut flags = String::new();
+    if c.follows {
+        flags.push('S');
+    }
+    if c.monitor {
+        flags.push('O');
+    }
+    if c.is_primary {
+        flags.push('M');
+    }
+    if c.is_subscriber() {
+        flags.push('P');
+    }
+    if c.multi.is_some() {
+        flags.push('x');
+    }
+    if matches!(
+        c.state,
+        State::Blocked(_) | State::Deferred(_) | State::Parked(_) | State::Logging(_)
+    ) || c.waits_elsewhere()
+    {
+        flags.push('b');
+    }
+    if let Some(tracking) = &c.tracking {
+        flags.push('t');
+        if tracking.broken {
+            flags.push('R');
+        }
+        if tracking.is_bcast() {
+            flags.push('B');
+        }
+    }
+    if c.watch_broken {
+        flags.push('d');
+    }
+    match c.close {
+        Close::Open => {}
+        Close::AfterReplies => flags.push('c'),
+        Close::Now => flags.push('A'),
+    }
+    if c.info.unix_path.is_some() {
+        flags.push('U');
+    }
+    if c.readonly {
+        flags.push('r');
+    }
+    if c.no_evict {
+        flags.push('e');
+    }
+    if c.no_touch {
+        flags.push('T');
+    }
+    if c.import_source {
+        flags.push('I');
+    }
+    if c.internal {
+        flags.push('i');
+    }
+    if c.exports {
+        flags.push('E');
+    }
+    if flags.is_empty() {
+        flags.push('N');
+    }
+    flags
+}
+
+/// One of a connection's two addresses, as `CLIENT LIST` shows it.
+pub(crate) fn address_of(c: &Connection, address: Option<SocketAddr>) -> String {
+    match (address, &c.info.unix_path) {
+        (Some(a), _) => a.to_string(),
+        (None, Some(path)) => format!("{path}:0"),
+        (None, None) => "?:0".into(),
+    }
+}
+
+/// A client's line of `CLIENT LIST`, without its command's arguments.
+pub(crate) fn client_line(core: &Core, users: &Users, id: ConnId) -> String {
+    let c = core.conns.get(id);
+    c.map(|c| describe(core, users, c, id, &[], false))
+        .unwrap_or_default()
+}
+
+/// The same for the log. With `hide-user-data-from-log` it is without names that people have
+/// chosen.
+pub(crate) fn client_for_log(core: &Core, users: &Users, id: ConnId) -> String {
+    let hides = core.config.yes("hide-user-data-from-log");
+    let c = core.conns.get(id);
+    c.map(|c| describe(core, users, c, id, &[], hides))
+        .unwrap_or_default()
+}
+
+/// One line of `CLIENT LIST`.
+pub(crate) fn describe(
+    core: &Core,
+    users: &Users,
+    c: &Connection,
+    me: ConnId,
+    argv: &[&[u8]],
+    hides: bool,
+) -> String {
+    let argv_bytes = match c.conn == me {
+        true => argv.iter().map(|arg| arg.len()).sum(),
+        false => c.argv_bytes(),
+    };
+    // What Valkey keeps in a buffer and what it keeps in a list lie together here.
+    let (first, listed) = match c.conn == me {
+        true => (0, 0),
+        false => {
+            let listed = c.out.listed_bytes();
+            (c.out.pending_bytes().min(FIRST_CHUNK_BYTES), listed)
+        }
+    };
+    // The sum has whole blocks, too.
+    let total = c.memory() + (first + listed).saturating_sub(c.out.pending_bytes());
+    let events = if first == 0 { "r" } else { "rw" };
+    let flags = flags_of(c);
+    let (subs, psubs, ssubs) = c.subs.as_ref().map_or((0, 0, 0), |s| {
+        (s.channels.len(), s.patterns.len(), s.shard_channels.len())
+    });
+    let address = |a| address_of(c, a);
+    let text = |b: &[u8]| String::from_utf8_lossy(b).into_owned();
+    let lib = |k: &str| c.lib.get(k).map(|v| text(v)).unwrap_or_default();
+    let cmd = match c.last_command {
+        u16::MAX => "NULL".to_string(),
+        n => core.table.entry(n).full_name.clone(),
+    };
+    let user = users.get(c.user).filter(|_| !c.is_primary);
+    let user = user.map_or_else(|| "(superuser)".into(), |user| text(user.name()));
+    let shown = |name: String| match hides {
+        true => "*redacted*".into(),
+        false => name,
+    };
+    let multi_mem = c.multi.as_ref().map_or(0, |m| m.bytes);
+    let mut s = String::with_capacity(400);
+    // Writing to a string does not fail.
+    let _ = write!(
+        s,
+        "id={} addr={} laddr={} fd={} name={} age={} idle={} flags={flags} capa={} db={} sub={subs} psub={psubs} ssub={ssubs} multi={} watch={} qbuf={} qbuf-free={} argv-mem={argv_bytes} multi-mem={multi_mem} rbs={} rbp={} obl={first} oll={} omem={listed} tot-mem={} events={events} cmd={cmd} user={} redir={} resp={} lib-name={} lib-ver={} tot-net-in={} tot-net-out={} tot-cmds={}",
+        c.id,
+        address(c.info.peer),
+        address(c.info.local),
+        c.info.fd,
+        shown(text(&c.name)),
+        core.now.unix_ms().saturating_sub(c.created_ms) / 1000,
+        core.now.mono_ms().saturating_sub(c.last_seen_ms) / 1000,
+        if c.capa_redirect { "r" } else { "" },
+        c.db,
+        match &c.multi {
+            Some(m) => m.queue.len() as i64,
+            None if c.had_multi => 0,
+            None => -1,
+        },
+        c.watched_keys(),
+        c.query_len(),
+        c.query_free(),
+        c.out.largest_room().min(FIRST_CHUNK_BYTES),
+        c.out.peak().min(FIRST_CHUNK_BYTES),
+        listed.div_ceil(FIRST_CHUNK_BYTES),
+        total,
+        shown(user),
+        redirection(c.tracking.as_deref()),
+        if c.proto == Proto::Resp3 { 3 } else { 2 },
+        lib("lib-name"),
+        lib("lib-ver"),
+        c.bytes_in,
+        c.bytes_out,
+        c.commands,
+    );
+    s
+}

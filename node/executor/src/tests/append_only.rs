@@ -1,0 +1,1023 @@
+//! The append-only file and its rewriting, on a disk that is a map.
+
+mod bases;
+mod disk;
+mod power;
+mod unsaved;
+
+use super::Test;
+use super::replication::File;
+use crate::connection::output::HeldKind;
+use crate::connection::{ConnId, HELD_PER_CONNECTION_MAX};
+use crate::core::Ending;
+use crate::core::files::Loaded;
+use crate::core::host::Host;
+use crate::followers;
+use crate::following::{FileStream, Stage, StreamFacts, StreamStart};
+use crate::journal::JournalPos;
+use crate::path::shutdown::ShutdownOptions;
+use crate::persist::load::{Purpose, SHORT_LOAD_MS, SyncLoad};
+use crate::persist::log::LogState;
+use crate::sinks::Piece;
+use bytes::Bytes;
+use disk::{Behind, Disk, node, node_on_slow_disk};
+use holdfast_resp::write;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Logs this. The stream is at `end` behind it.
+fn append(t: &mut Test, bytes: &[u8], end: u64) {
+    let journal = t.ex.core.shard.journal.plain().expect("no log of a shard");
+    journal.set_position(JournalPos(end));
+    t.ex.pour(Piece::of_file(bytes));
+}
+
+/// A rewrite has made the next file, and could not open it: what came went on in the one before.
+#[test]
+fn a_file_that_was_cut_is_loaded_if_those_behind_it_are_empty() {
+    let whole = "*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n";
+    let torn = format!("{whole}*3\r\n$3\r\nSE");
+    let manifest = "file a seq 1 type i\nfile b seq 2 type i\n";
+    // It was whole when the next one was begun.
+    let base = "file a seq 1 type b\nfile b seq 1 type i\n";
+    for (manifest, next, is_loaded) in [
+        (manifest, "", true),
+        (manifest, whole, false),
+        (base, "", false),
+    ] {
+        let (mut t, files, dir) = node(&[("appendonly", "yes")]);
+        for (name, content) in [
+            ("appendonly.aof.manifest", manifest),
+            ("a", &torn[..]),
+            ("b", next),
+        ] {
+            let written = files.replace_file(&dir.join(name), content.as_bytes());
+            written.expect("a file");
+        }
+        assert_eq!(t.ex.begin_persistence(), Ok(()));
+        while t.ex.is_loading() {
+            t.pass(1);
+        }
+        assert_eq!(t.ex.fatal().is_none(), is_loaded);
+        if is_loaded {
+            let id = t.connect();
+            t.send(id, "GET k\n");
+            assert_eq!(t.read(id), "$1\nv\n");
+            assert_eq!(files.get(&dir.join("a")).expect("cut"), whole.as_bytes());
+        }
+    }
+}
+
+/// A power failure may leave zeros where something was to be written. What stands behind them may
+/// begin in the last line of a command, and look whole.
+#[test]
+fn a_file_with_a_hole_stops_the_start() {
+    let mut incr = Vec::new();
+    write::command(&mut incr, &["SET", "a", "1"]);
+    incr.extend_from_slice(&[0; 100]);
+    incr.extend_from_slice(b"2\r\n");
+    write::command(&mut incr, &["SET", "c", "3"]);
+    let mut t = starting_from(&incr);
+    while t.ex.is_loading() {
+        t.pass(1);
+    }
+    assert!(t.ex.fatal().is_some());
+}
+
+/// It was copied where there was no room. Behind it are some changes of data that are missing.
+#[test]
+fn an_empty_base_stops_the_start() {
+    for incr in ["", "*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n"] {
+        for (base, is_damaged) in [("a.1.base.rdb", true), ("a.1.base.aof", false)] {
+            let (mut t, files, dir) = node(&[("appendonly", "yes")]);
+            let manifest = format!("file {base} seq 1 type b\nfile b seq 1 type i\n");
+            files.put(&dir.join("appendonly.aof.manifest"), manifest.as_bytes());
+            files.put(&dir.join(base), b"");
+            files.put(&dir.join("b"), incr.as_bytes());
+            assert_eq!(t.ex.begin_persistence().is_err(), is_damaged, "{base}");
+        }
+    }
+}
+
+/// Somebody else may have copied it there. The node would begin without any data.
+#[test]
+fn an_old_file_that_cannot_be_read_stops_the_start() {
+    let (mut t, files, dir) = node(&[("appendonly", "yes")]);
+    // Reads beside `appendonlydir` fail.
+    files.put(dir.parent().expect("a directory"), b"");
+    assert!(t.ex.begin_persistence().is_err());
+}
+
+/// What clients write there would be gone at the next start.
+#[test]
+fn a_node_that_cannot_log_ends() {
+    let (mut t, files, dir) = node(&[("appendonly", "yes")]);
+    files.put(
+        &dir.join("appendonly.aof.manifest"),
+        b"file a seq 1 type i\n",
+    );
+    files.put(&dir.join("a"), b"*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n");
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    // From now on it cannot be opened.
+    files.is_stuck.store(true, Ordering::Relaxed);
+    while t.ex.is_loading() {
+        t.pass(1);
+    }
+    assert!(t.ex.fatal().is_some());
+    assert_eq!(t.ex.core.ending(), Ending::Done);
+}
+
+/// The next start would execute it twice.
+#[test]
+fn what_is_loaded_while_the_server_runs_is_not_logged_again() {
+    let incr = b"*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n";
+    let (mut t, files, dir) = node(&[("appendonly", "yes")]);
+    let (path, manifest) = (dir.join("a"), dir.join("appendonly.aof.manifest"));
+    files.replace_file(&path, incr).expect("a file");
+    let written = files.replace_file(&manifest, b"file a seq 1 type i\n");
+    written.expect("a file");
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    while t.ex.is_loading() {
+        t.pass(1);
+    }
+    assert_eq!(t.ex.load_log_now(), Ok(()));
+    t.pass(1);
+    assert_eq!(files.get(&path).expect("a file"), incr);
+}
+
+/// A node that has begun to load an append-only file of these commands.
+fn starting(commands: &[&[&str]]) -> Test {
+    let mut incr = Vec::new();
+    commands
+        .iter()
+        .for_each(|argv| write::command(&mut incr, argv));
+    starting_from(&incr)
+}
+
+/// The same with the bytes of the file.
+fn starting_from(incr: &[u8]) -> Test {
+    let directives = [("appendonly", "yes"), ("enable-debug-command", "yes")];
+    let (mut t, files, dir) = node(&directives);
+    let manifest = b"file a seq 1 type i\n";
+    for (name, content) in [("appendonly.aof.manifest", &manifest[..]), ("a", incr)] {
+        let written = files.replace_file(&dir.join(name), content);
+        written.expect("a file");
+    }
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    t
+}
+
+/// Redis before 5 has written such files. Whoever watches the server is to hear that it is there.
+#[test]
+fn others_hear_of_a_load_while_a_long_script_of_the_file_runs() {
+    let script = "redis.call('set', 'k', 1) for i = 1, 1000000 do end redis.call('incr', 'k')";
+    let mut t = starting(&[&["EVAL", script, "0"], &["INCR", "k"]]);
+    while t.ex.is_loading() {
+        t.pass(1);
+    }
+    t.slice_scripts();
+    let (id, other) = (t.connect(), t.connect());
+    t.send(id, "DEBUG LOADAOF\nDBSIZE\n");
+    for _ in 0..10 {
+        t.pass(1);
+    }
+    assert!(t.ex.scripts.is_paused());
+    t.send(other, "PING\n");
+    assert_eq!(t.read(other), "", "it may be a short load");
+    t.pass(SHORT_LOAD_MS);
+    let loading = "-LOADING Valkey is loading the dataset in memory\n";
+    assert_eq!((&t.read(other)[..], &t.read(id)[..]), (loading, ""));
+    t.finish_scripts();
+    while t.ex.is_loading() {
+        t.pass(1);
+    }
+    assert_eq!(t.read(id), "+OK\n:1\n");
+    t.send(other, "GET k\nINCR k\n");
+    assert_eq!(t.read(other), "$1\n3\n:4\n");
+}
+
+/// What it was to write would be missing.
+#[test]
+fn a_long_script_of_the_file_that_fails_stops_the_start() {
+    let script = "for i = 1, 100000 do end redis.call('nosuchcommand')";
+    let mut t = starting(&[&["EVAL", script, "0"]]);
+    t.slice_scripts();
+    let mut was_paused = false;
+    while t.ex.is_loading() {
+        t.pass(1);
+        was_paused |= t.ex.scripts.is_paused();
+    }
+    assert!(was_paused && t.ex.fatal().is_some());
+}
+
+/// Earlier versions have written messages there. And a note of the time may be anywhere.
+#[test]
+fn a_start_publishes_no_old_message() {
+    let mut incr = Vec::new();
+    write::command(&mut incr, &["PUBLISH", "c", "m"]);
+    write::command(&mut incr, &["MULTI"]);
+    incr.extend_from_slice(b"#TS:1\r\n");
+    write::command(&mut incr, &["PUBLISH", "c", "m"]);
+    write::command(&mut incr, &["SET", "k", "v"]);
+    write::command(&mut incr, &["EXEC"]);
+    let mut t = starting_from(&incr);
+    let [listener, id] = [(); 2].map(|()| t.connect());
+    t.send(listener, "SUBSCRIBE c\n");
+    while t.ex.is_loading() {
+        t.pass(1);
+    }
+    assert_eq!(t.ex.fatal(), None);
+    let subscribed = "*3\n$9\nsubscribe\n$1\nc\n:1\n";
+    assert_eq!(t.read(listener), subscribed);
+    t.send(id, "GET k\n");
+    assert_eq!(t.read(id), "$1\nv\n");
+}
+
+/// Half of the data would take the place of the file that has all.
+#[test]
+fn nothing_is_reloaded_while_a_file_is_loaded() {
+    let (mut t, files, _) = node(&[("enable-debug-command", "yes")]);
+    t.ex.persist.enable();
+    t.ex.begin_loading(None, Purpose::Start);
+    let id = t.connect();
+    t.send(id, "DEBUG RELOAD\nDEBUG LOADAOF\n");
+    let loading = "-LOADING Valkey is loading the dataset in memory\n";
+    assert_eq!(t.read(id), loading.repeat(2));
+    assert!(files.get(&t.ex.core.config.path("dump.rdb")).is_err());
+}
+
+/// A crash has come before the manifest had its name.
+#[test]
+fn a_file_that_no_manifest_names_is_begun_anew() {
+    let (mut t, files, dir) = node(&[("appendonly", "yes")]);
+    let path = dir.join("appendonly.aof.1.incr.aof");
+    let old = files.replace_file(&path, b"*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n");
+    old.expect("a file");
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    assert_eq!(files.get(&path).expect("a file"), b"");
+}
+
+/// It has been full before it was started, maybe because of files that nobody needs.
+#[test]
+fn a_node_starts_on_a_full_disk() {
+    let (mut t, files, dir) = node(&[("appendonly", "yes")]);
+    let manifest = b"file old seq 1 type h\nfile a seq 2 type i\n";
+    files.put(&dir.join("appendonly.aof.manifest"), manifest);
+    files.put(&dir.join("old"), b"*1\r\n$4\r\nPING\r\n");
+    files.put(&dir.join("a"), b"*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n");
+    files.is_full.store(true, Ordering::Relaxed);
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    while t.ex.is_loading() {
+        t.pass(1);
+    }
+    assert_eq!(t.ex.fatal(), None);
+    let id = t.connect();
+    t.send(id, "GET n\n");
+    assert_eq!(t.read(id), "$1\n1\n");
+    assert!(files.get(&dir.join("old")).is_err());
+}
+
+/// Whoever switches it off because the disk is full wants to go on.
+#[test]
+fn writes_are_refused_only_for_a_file_that_is_wanted() {
+    let (mut t, files, _) = node(&[("appendonly", "yes")]);
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    files.is_full.store(true, Ordering::Relaxed);
+    t.pass(1000);
+    let id = t.connect();
+    t.send(id, "SET k v\n");
+    assert!(t.read(id).starts_with("-MISCONF Errors writing"));
+    t.send(id, "CONFIG SET appendonly no\nSET k v\n");
+    assert_eq!(t.read(id), "+OK\n+OK\n");
+}
+
+/// After a crash a start would read half of the new files, and half of the old ones.
+#[test]
+fn files_that_are_begun_while_the_server_runs_have_no_old_names() {
+    let (mut t, files, dir) = node(&[]);
+    let manifest = |n: u8| {
+        format!(
+            "file appendonly.aof.{n}.base.rdb seq {n} type b\n\
+             file appendonly.aof.{n}.incr.aof seq {n} type i\n"
+        )
+    };
+    let path = dir.join("appendonly.aof.manifest");
+    let name = |kind: &str| dir.join(format!("appendonly.aof.1.{kind}"));
+    let old = ["base.rdb", "incr.aof"].map(name);
+    files.put(&path, manifest(1).as_bytes());
+    old.iter().for_each(|old| files.put(old, b""));
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    files.completes.store(true, Ordering::Relaxed);
+    let id = t.connect();
+    t.send(id, "CONFIG SET appendonly yes\n");
+    t.pass(1);
+    let text = files.get(&path).expect("a manifest");
+    assert_eq!(String::from_utf8_lossy(&text), manifest(2));
+    assert!(old.iter().all(|old| files.get(old).is_err()));
+}
+
+/// The disk would stay full.
+#[test]
+fn a_base_goes_that_no_manifest_can_name() {
+    let (mut t, files, dir) = node(&[("appendonly", "yes")]);
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    let id = t.connect();
+    t.send(id, "BGREWRITEAOF\n");
+    assert!(t.ex.log.rewriting().is_some());
+    files.is_full.store(true, Ordering::Relaxed);
+    files.completes.store(true, Ordering::Relaxed);
+    t.pass(1);
+    assert!(t.ex.log.rewriting().is_none());
+    let has_base = |n: u8| {
+        let base = dir.join(format!("appendonly.aof.{n}.base.rdb"));
+        files.get(&base).is_ok()
+    };
+    assert!(has_base(1) && !has_base(2));
+}
+
+/// It may be whole just then.
+#[test]
+fn a_base_goes_that_is_given_up() {
+    let (mut t, files, _) = node(&[("appendonly", "yes")]);
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    let id = t.connect();
+    t.send(id, "BGREWRITEAOF\n");
+    let name = format!("temp-rewriteaof-bg-{}.aof", std::process::id());
+    let base = t.ex.core.config.path(&name);
+    files.put(&base, b"VALKEY");
+    t.send(id, "CONFIG SET appendonly no\n");
+    assert!(files.get(&base).is_err());
+}
+
+/// `CONFIG SET dir` is for RDB files. If a rewrite followed it, the next start would find the files
+/// before that, and lack what was written since.
+#[test]
+fn the_files_stay_where_the_next_start_looks_for_them() {
+    let directives = [("appendonly", "yes"), ("enable-protected-configs", "yes")];
+    let (mut t, files, dir) = node(&directives);
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    let id = t.connect();
+    t.send(id, "CONFIG SET dir /backups\n");
+    assert_eq!(t.read(id), "+OK\n");
+    t.send(id, "BGREWRITEAOF\n");
+    files.completes.store(true, Ordering::Relaxed);
+    (0..10).for_each(|_| t.pass(1000));
+    assert!(t.ex.log.rewriting().is_none());
+    let manifest = files.get(&dir.join("appendonly.aof.manifest"));
+    let manifest = String::from_utf8(manifest.expect("a manifest")).expect("text");
+    assert!(manifest.contains("appendonly.aof.2.base.rdb"), "{manifest}");
+}
+
+/// Where much is written there would always be one.
+#[test]
+fn a_rewrite_is_not_followed_by_another_one_at_once() {
+    let (mut t, files, _) = node(&[
+        ("appendonly", "yes"),
+        ("auto-aof-rewrite-min-size", "1"),
+        ("auto-aof-rewrite-percentage", "100"),
+    ]);
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    let id = t.connect();
+    t.send(id, "BGREWRITEAOF\n");
+    // More than the base has.
+    t.send(id, "SET k v\n");
+    files.completes.store(true, Ordering::Relaxed);
+    (0..10).for_each(|_| t.pass(1000));
+    assert_eq!(t.ex.log.rewrites, 1);
+}
+
+/// The next start looks for the data there, and nowhere else.
+#[test]
+fn a_first_base_that_was_put_off_is_written_at_the_end() {
+    let (mut t, files, dir) = node(&[]);
+    t.ex.persist.enable();
+    let id = t.connect();
+    t.send(id, "SET k v\nBGSAVE\nCONFIG SET appendonly yes\n");
+    assert!(t.ex.is_saving() && t.ex.log.rewriting().is_none());
+    t.ex.begin_shutdown(ShutdownOptions::default(), None);
+    assert_eq!(t.ex.core.ending(), Ending::Done);
+    let manifest = files.get(&dir.join("appendonly.aof.manifest"));
+    let wanted = b"file appendonly.aof.1.base.rdb seq 1 type b\n";
+    assert_eq!(manifest.expect("a manifest"), wanted);
+    assert!(files.get(&dir.join("appendonly.aof.1.base.rdb")).is_ok());
+}
+
+/// As a save by a `save` point does.
+#[test]
+fn a_scheduled_save_waits_for_a_rewrite() {
+    let (mut t, ..) = node(&[]);
+    t.ex.persist.enable();
+    let id = t.connect();
+    t.send(id, "BGREWRITEAOF\nBGSAVE SCHEDULE\n");
+    t.send(id, "BGSAVE CANCEL\nBGSAVE CANCEL\nBGSAVE SCHEDULE\n");
+    assert_eq!(
+        t.read(id),
+        "+Background append only file rewriting started\n\
+         +Background saving scheduled\n\
+         +Scheduled background saving cancelled\n\
+         -ERR Background saving is currently not in progress or scheduled\n\
+         +Background saving scheduled\n"
+    );
+    t.pass(1000);
+    assert!(!t.ex.is_saving());
+    // That ends the rewrite.
+    t.ex.stop_log();
+    t.pass(1000);
+    assert!(t.ex.is_saving());
+}
+
+/// A disk that is full would be so most of the time, and the executor busy with nothing else.
+#[test]
+fn a_first_base_that_has_failed_is_put_off() {
+    let (mut t, files, _) = node(&[]);
+    t.ex.persist.enable();
+    let id = t.connect();
+    t.send(id, "CONFIG SET appendonly yes\n");
+    t.pass(3000);
+    assert!(t.ex.log.rewriting().is_some());
+    files.is_stuck.store(true, Ordering::Relaxed);
+    t.pass(0);
+    files.is_stuck.store(false, Ordering::Relaxed);
+    t.pass(2900);
+    assert!(t.ex.log.rewriting().is_none());
+    t.pass(100);
+    assert!(t.ex.log.rewriting().is_some());
+}
+
+/// Each one leaves a file that the manifest names, and may fail again a moment later.
+#[test]
+fn rewrites_that_cannot_begin_leave_few_files() {
+    for is_asked_for in [false, true] {
+        let percentage = if is_asked_for { "0" } else { "100" };
+        let (mut t, files, dir) = node(&[
+            ("appendonly", "yes"),
+            ("auto-aof-rewrite-min-size", "1"),
+            ("auto-aof-rewrite-percentage", percentage),
+        ]);
+        assert_eq!(t.ex.begin_persistence(), Ok(()));
+        let id = t.connect();
+        files.is_stuck.store(true, Ordering::Relaxed);
+        // `BGREWRITEAOF` has come during a save.
+        t.ex.log.is_scheduled = is_asked_for;
+        t.send(id, "SET k v\n");
+        (0..100).for_each(|_| t.pass(100));
+        let manifest = files.get(&dir.join("appendonly.aof.manifest"));
+        let manifest = String::from_utf8(manifest.expect("a manifest")).expect("a text");
+        assert_eq!(manifest.matches("type i\n").count(), 4, "{manifest}");
+    }
+}
+
+/// Each try waits for the disk, and the log tells of it.
+#[test]
+fn rewrites_for_which_there_is_no_room_are_put_off() {
+    let (mut t, files, _) = node(&[
+        ("appendonly", "yes"),
+        ("auto-aof-rewrite-min-size", "1"),
+        ("auto-aof-rewrite-percentage", "100"),
+    ]);
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    let id = t.connect();
+    t.send(id, "SET k v\n");
+    files.is_full.store(true, Ordering::Relaxed);
+    (0..100).for_each(|_| t.pass(100));
+    assert_eq!(t.ex.log.failures, 3);
+}
+
+/// Everybody would wait until the disk has all that was logged before.
+#[test]
+fn a_rewrite_begins_when_little_is_left_to_be_synced() {
+    let (mut t, ..) = node(&[("auto-aof-rewrite-min-size", "1")]);
+    t.ex.persist.enable();
+    let disk = Arc::<Disk>::default();
+    t.ex.begin_logging(Box::new(Behind {
+        given: 0,
+        disk: disk.clone(),
+    }));
+    t.ex.log.state = LogState::On;
+    let id = t.connect();
+    t.send(id, "SET k v\n");
+    // It has grown.
+    t.pass(1000);
+    assert!(t.ex.log.rewriting().is_none());
+    t.send(id, "BGREWRITEAOF\n");
+    let scheduled = "+OK\n+Background append only file rewriting scheduled\n";
+    assert_eq!(t.read(id), scheduled);
+    t.pass(1000);
+    assert!(t.ex.log.rewriting().is_none());
+    disk.synced.store(u64::MAX, Ordering::Relaxed);
+    t.pass(1000);
+    assert!(t.ex.log.rewriting().is_some());
+}
+
+/// The disk has enough to do.
+#[test]
+fn syncs_rest_while_other_files_are_written_if_that_is_wanted() {
+    for command in ["BGREWRITEAOF\n", "BGSAVE\n"] {
+        let (mut t, files, _) = node(&[
+            ("appendonly", "yes"),
+            ("appendfsync", "everysec"),
+            ("no-appendfsync-on-rewrite", "yes"),
+        ]);
+        assert_eq!(t.ex.begin_persistence(), Ok(()));
+        let id = t.connect();
+        t.send(id, command);
+        assert!(files.rests.load(Ordering::Relaxed), "{command}");
+        files.completes.store(true, Ordering::Relaxed);
+        t.pass(1);
+        assert!(!files.rests.load(Ordering::Relaxed), "{command}");
+    }
+}
+
+/// Others have written just before it.
+#[test]
+fn the_disk_is_told_of_each_second_while_a_script_runs() {
+    let (mut t, disk) = node_on_slow_disk();
+    t.slice_scripts();
+    let id = t.connect();
+    t.send(id, "EVAL \"for i = 1, 1000000 do end\" 0\n");
+    let before = disk.ticks.load(Ordering::Relaxed);
+    t.pass(1000);
+    assert!(t.ex.scripts.is_paused());
+    assert_eq!(disk.ticks.load(Ordering::Relaxed), before + 1);
+}
+
+/// It may be something else, or somebody else's.
+#[test]
+fn a_node_that_logs_nothing_needs_no_directory_for_that() {
+    let (mut t, files, dir) = node(&[]);
+    files.put(&dir, b"");
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+}
+
+/// The next start would look for a base that is not there.
+#[test]
+fn no_manifest_names_a_primarys_file_behind_which_nothing_can_be_logged() {
+    let (mut t, files, dir) = node(&[("appendonly", "yes")]);
+    let file = t.ex.core.config.path("dump.rdb");
+    files.replace_file(&file, b"VALKEY").expect("a file");
+    files.is_stuck.store(true, Ordering::Relaxed);
+    assert!(t.ex.start_log_with_file(&file).is_err());
+    assert!(files.get(&file).is_ok());
+    assert!(files.get(&dir.join("appendonly.aof.manifest")).is_err());
+}
+
+/// The link was lost while a file was being loaded, and another one has come meanwhile. What is
+/// logged from now on goes on behind the first one. Nor is it one that `dbfilename` names by now.
+#[test]
+fn only_the_file_that_was_loaded_becomes_a_base() {
+    for has_next in [false, true] {
+        let (mut t, files, _) = node(&[("appendonly", "yes")]);
+        t.ex.persist.enable();
+        let path = t.ex.core.config.path("dump.rdb");
+        files.replace_file(&path, b"VALKEY").expect("a file");
+        t.ex.replica_of("primary".into(), 6379);
+        let link = t.ex.following.last_link();
+        let start = StreamStart {
+            id: "s".repeat(40),
+            offset: 100,
+        };
+        let mut load = SyncLoad::new(start, false, Box::new(|_, _| {}));
+        load.kept = Some(path.clone());
+        let file = File([Loaded::Accepted, Loaded::End].into());
+        t.ex.load_sync(link, Box::new(file), load);
+        assert!(!has_next || t.ex.make_way_for_sync(link));
+        let other = t.ex.core.config.path("other.rdb");
+        files.put(&other, b"VALKEY");
+        let renamed = t.ex.core.config.force("dbfilename", "other.rdb");
+        renamed.expect("a name");
+        while t.ex.is_loading() {
+            t.pass(1);
+        }
+        assert_eq!(files.get(&path).is_ok(), has_next);
+        assert!(files.get(&other).is_ok());
+    }
+}
+
+/// It may have to take its primary's place, and crash then. The primary follows it, and has
+/// acknowledged everything.
+#[test]
+fn a_replica_has_what_is_on_its_disk() {
+    let set = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n";
+    let end = 100 + set.len() as u64;
+    for (policy, known) in [("always", 100), ("everysec", end)] {
+        let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", policy)]);
+        t.ex.replica_of("primary".into(), 6379);
+        t.ex.adopt_stream(StreamStart {
+            id: "s".repeat(40),
+            offset: 100,
+        });
+        assert_eq!(t.ex.begin_persistence(), Ok(()));
+        let facts = Arc::<StreamFacts>::default();
+        t.ex.show_stream_in(facts.clone());
+        let link = t.ex.following.last_link();
+        t.ex.note_link(link, Stage::Connected);
+        files.is_stuck.store(true, Ordering::Relaxed);
+        let at = t.ex.apply_stream(link, set).expect("the link is wanted");
+        t.pass(1);
+        assert_eq!((at.executed, at.offset), (end, known));
+        assert_eq!(facts.offset(), known);
+        files.is_stuck.store(false, Ordering::Relaxed);
+        let at = t.ex.stream_at(link).expect("the link is wanted");
+        t.pass(1);
+        assert_eq!((at.offset, facts.offset()), (end, end));
+    }
+}
+
+/// Clients may move to a replica before it takes its primary's place. Nobody else has what they
+/// write there.
+#[test]
+fn a_replicas_file_has_what_clients_write_there() {
+    let (mut t, files, dir) = node(&[("appendonly", "yes")]);
+    t.ex.replica_of("primary".into(), 6379);
+    t.ex.adopt_stream(StreamStart {
+        id: "s".repeat(40),
+        offset: 100,
+    });
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    let link = t.ex.following.last_link();
+    t.ex.note_link(link, Stage::Connected);
+    let (client, waiting) = (t.connect(), t.connect());
+    t.send(client, "CONFIG SET replica-read-only no\n");
+    t.send(waiting, "BLPOP list 0\n");
+    let mut end = 100;
+    for (streamed, written) in [
+        ("SELECT 2", "INCR n"),
+        ("INCR n", "SELECT 1\nINCR n"),
+        ("INCR n", "MULTI\nINCR n\nSELECT 0\nINCR n\nEXEC"),
+        ("SELECT 0", "PUBLISH c m"),
+        ("RPUSH list a b", "RPUSH list c"),
+    ] {
+        let words: Vec<&str> = streamed.split(' ').collect();
+        let mut command = Vec::new();
+        write::command(&mut command, &words);
+        end += command.len() as u64;
+        assert!(t.ex.apply_stream(link, &command).is_some());
+        t.send(client, &format!("{written}\n"));
+        assert_eq!(t.ex.core.shard.journal.position().0, end, "{written}");
+    }
+    // What has yet to be logged is none of the history that begins now.
+    t.ex.core.fx.propagate(0, &[b"INCR", b"n"]);
+    t.ex.replica_of_nobody();
+    assert_eq!(t.ex.core.shard.journal.position().0, end);
+    t.send(client, "INCR n\nSELECT 2\nINCR n\n");
+
+    let file = files.get(&dir.join("appendonly.aof.1.incr.aof"));
+    let file = file.expect("a file");
+    let mut again = Test::new(false);
+    let loaded = again.ex.execute_file(&mut FileStream::default(), &file);
+    assert!(loaded.is_ok());
+    let id = again.connect();
+    t.read(client);
+    let look = "LRANGE list 0 -1\nGET n\nSELECT 1\nGET n\nSELECT 2\nGET n\n";
+    again.send(id, look);
+    let told = again.read(id);
+    assert_eq!(told, "*2\n$1\nb\n$1\nc\n$1\n4\n+OK\n$1\n2\n+OK\n$1\n3\n");
+}
+
+/// It is old when the file is read. A Valkey would take the slot back then.
+#[test]
+fn no_file_says_whose_a_slot_was() {
+    let words = ["CLUSTER", "SETSLOT", "1", "STABLE"];
+    let mut command = Vec::new();
+    write::command(&mut command, &words);
+    for is_replica in [false, true] {
+        let (mut t, files, _) = node(&[("appendonly", "yes")]);
+        if is_replica {
+            t.ex.replica_of("primary".into(), 6379);
+        }
+        t.ex.adopt_stream(StreamStart {
+            id: "s".repeat(40),
+            offset: 100,
+        });
+        assert_eq!(t.ex.begin_persistence(), Ok(()));
+        if is_replica {
+            let link = t.ex.following.last_link();
+            t.ex.note_link(link, Stage::Connected);
+            assert!(t.ex.apply_stream(link, &command).is_some());
+        } else {
+            t.ex.send_setslot(&words.map(Bytes::from));
+        }
+        assert_eq!(
+            t.ex.core.shard.journal.position().0,
+            100 + command.len() as u64
+        );
+        let has_it = |file: &Vec<u8>| String::from_utf8_lossy(file).contains("SETSLOT");
+        assert!(!files.lock().values().any(has_it), "{is_replica}");
+    }
+}
+
+/// At the next start whoever listens would get them again.
+#[test]
+fn no_file_has_messages() {
+    for is_replica in [false, true] {
+        let (mut t, files, _) = node(&[("appendonly", "yes")]);
+        if is_replica {
+            t.ex.replica_of("primary".into(), 6379);
+        }
+        t.ex.adopt_stream(StreamStart {
+            id: "s".repeat(40),
+            offset: 100,
+        });
+        assert_eq!(t.ex.begin_persistence(), Ok(()));
+        let lines = "PUBLISH c m\nMULTI\nSET k v\nPUBLISH c m\nEXEC\n";
+        if is_replica {
+            let link = t.ex.following.last_link();
+            t.ex.note_link(link, Stage::Connected);
+            let mut stream = Vec::new();
+            for line in lines.lines() {
+                let words: Vec<&str> = line.split(' ').collect();
+                write::command(&mut stream, &words);
+            }
+            assert!(t.ex.apply_stream(link, &stream).is_some());
+            let end = 100 + stream.len() as u64;
+            assert_eq!(t.ex.core.shard.journal.position().0, end);
+        } else {
+            let id = t.connect();
+            t.send(id, lines);
+        }
+        let has = |word: &str| {
+            let has_it = |file: &Vec<u8>| String::from_utf8_lossy(file).contains(word);
+            files.lock().values().any(has_it)
+        };
+        assert!(has("SET") && !has("PUBLISH"), "{is_replica}");
+    }
+}
+
+/// `redis.set_repl`
+#[test]
+fn files_and_replicas_get_what_a_script_writes_for_them() {
+    let (mut t, files, _) = node(&[("appendonly", "yes")]);
+    t.ex.adopt_stream(StreamStart {
+        id: "s".repeat(40),
+        offset: 100,
+    });
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    let (replica, client) = (t.connect(), t.connect());
+    t.ex.followers.handshake(replica).stage = followers::Stage::Online;
+    let mut script = String::new();
+    for (to, key) in [("ALL", 'a'), ("NONE", 'b'), ("AOF", 'c'), ("REPLICA", 'd')] {
+        script += &format!("redis.set_repl(redis.REPL_{to}) redis.call('set', '{key}', 1) ");
+    }
+    t.send(client, &format!("EVAL \"{script}\" 0\nDBSIZE\n"));
+    assert_eq!(t.read(client), "$-1\n:4\n");
+    let keys = |text: &str| -> String {
+        let has = |key: &char| text.contains(&format!("\n{key}\n"));
+        ('a'..='d').filter(has).collect()
+    };
+    let streamed = keys(&t.read(replica));
+    let text = |file: &Vec<u8>| String::from_utf8_lossy(file).replace("\r\n", "\n");
+    let all: String = files.lock().values().map(text).collect();
+    assert_eq!((streamed, keys(&all)), ("ad".to_owned(), "ac".to_owned()));
+    // What only the file has does not advance the stream.
+    let before = t.ex.core.shard.journal.position();
+    let script = "redis.set_repl(redis.REPL_AOF) redis.call('set', 'e', 1)";
+    t.send(client, &format!("EVAL \"{script}\" 0\n"));
+    assert_eq!(t.ex.core.shard.journal.position(), before);
+    assert_eq!(t.read(replica), "");
+    let has_it = |file: &Vec<u8>| text(file).contains("\ne\n");
+    assert!(files.lock().values().any(has_it));
+}
+
+/// Each time something more is logged before the thread says what it has begun to sync.
+#[test]
+fn what_is_on_the_disk_is_known_however_much_comes() {
+    let (mut t, disk) = node_on_slow_disk();
+    for given in 1..=10 {
+        append(&mut t, b"x", 100 * given);
+        disk.syncing.store(given - 1, Ordering::Relaxed);
+        disk.finish();
+    }
+    assert_eq!(t.ex.log.synced(), Some(JournalPos(900)));
+}
+
+/// A client with so many replies that wait for the disk that its next command has to wait as well.
+fn client_with_many_replies(t: &mut Test) -> ConnId {
+    let id = t.connect();
+    let c = &mut t.ex.core.conns[id];
+    for at in 0..HELD_PER_CONNECTION_MAX {
+        c.out.buf.push(b'.');
+        c.out.hold(at, JournalPos(1), HeldKind::Write, 0, 0);
+    }
+    t.ex.core.holding.add(c);
+    id
+}
+
+#[test]
+fn a_client_that_goes_on_is_not_answered_before_the_disk_has_its_write() {
+    let (mut t, disk) = node_on_slow_disk();
+    let id = client_with_many_replies(&mut t);
+    t.send(id, "SET k v\n");
+    assert_eq!(t.read(id), "");
+    disk.synced.store(1, Ordering::Relaxed);
+    t.pass(0);
+    assert_eq!(t.read(id), ".".repeat(HELD_PER_CONNECTION_MAX));
+    assert_eq!(t.ex.next_deadline_ms(), t.now.mono_ms());
+    t.pass(0);
+    assert_eq!(t.read(id), "");
+    disk.finish();
+    t.pass(0);
+    assert_eq!(t.read(id), "+OK\n");
+}
+
+/// A part of what has been said since would leave with the sync of an earlier write.
+#[test]
+fn a_message_behind_a_reply_does_not_let_it_leave_before_its_sync() {
+    let (mut t, disk) = node_on_slow_disk();
+    let id = t.connect();
+    t.send(id, "HELLO 3\nCLIENT TRACKING ON BCAST\n");
+    t.read(id);
+    t.send(id, "SET k 1\n");
+    t.send(id, "SET k 2\n");
+    for _ in 0..2 {
+        assert_eq!(t.read(id), "");
+        disk.finish();
+        t.pass(0);
+        assert_eq!(t.read(id), "+OK\n>2\n$10\ninvalidate\n*1\n$1\nk\n");
+    }
+}
+
+/// Whoever pipes commands into a connection closes his side behind the last one.
+#[test]
+fn a_client_that_sends_nothing_more_goes_on_all_the_same() {
+    let (mut t, disk) = node_on_slow_disk();
+    let id = client_with_many_replies(&mut t);
+    t.send(id, "SET k v\n");
+    assert!(!t.ex.on_input_over(id));
+    disk.synced.store(1, Ordering::Relaxed);
+    t.pass(0);
+    assert_eq!(t.read(id), ".".repeat(HELD_PER_CONNECTION_MAX));
+    assert!(
+        !t.ex.is_over(id),
+        "its command is executed in the next turn"
+    );
+    t.pass(0);
+    disk.finish();
+    t.pass(0);
+    assert_eq!(t.read(id), "+OK\n");
+    assert!(t.ex.is_over(id));
+}
+
+/// Otherwise they would take turns for good: some write while the others wait for a sync.
+#[test]
+fn clients_that_one_sync_has_answered_share_the_next_one() {
+    let (mut t, disk) = node_on_slow_disk();
+    let [a, b, c] = [(); 3].map(|()| t.connect());
+    t.send(a, "SET k 1\n");
+    let first = disk.syncing();
+    assert!(first > 0, "one alone waits for nobody");
+    t.send(b, "SET k 2\n");
+    t.send(c, "SET k 3\n");
+    assert_eq!(disk.syncing(), first, "the disk is busy");
+    disk.finish();
+    t.pass(0);
+    assert_eq!(t.read(a), "+OK\n");
+    let second = disk.syncing();
+    assert!(second > first);
+    t.send(a, "SET k 4\n");
+    disk.finish();
+    t.pass(0);
+    assert_eq!((t.read(b), t.read(c)), ("+OK\n".into(), "+OK\n".into()));
+    assert_eq!(t.ex.next_deadline_ms(), t.now.mono_ms());
+    t.send(b, "SET k 5\n");
+    assert_eq!(disk.syncing(), second, "others may write, too");
+    t.pass(0);
+    assert_eq!(disk.syncing() - second, second - first);
+    disk.finish();
+    t.pass(0);
+    assert_eq!((t.read(a), t.read(b)), ("+OK\n".into(), "+OK\n".into()));
+}
+
+/// There is always one more that writes.
+#[test]
+fn a_sync_waits_for_further_clients_only_for_a_moment() {
+    let (mut t, disk) = node_on_slow_disk();
+    let [a, b] = [(); 2].map(|()| t.connect());
+    t.ex.on_bytes(a, b"SET k v\r\n");
+    t.send(b, "SET k v\n");
+    let turns = (1..10).find(|_| {
+        assert_eq!(disk.syncing(), 0);
+        t.now.mono_us += 500;
+        let id = t.connect();
+        t.send(id, "SET k v\n");
+        disk.syncing() > 0
+    });
+    assert_eq!(turns, Some(4));
+}
+
+/// Nothing else limits what waits for the disk.
+#[test]
+fn a_replica_takes_no_more_than_its_disk() {
+    let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);
+    t.ex.replica_of("primary".into(), 6379);
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    let link = t.ex.following.last_link();
+    t.ex.note_link(link, Stage::Connected);
+    files.is_stuck.store(true, Ordering::Relaxed);
+    let at = t.ex.apply_stream(link, long_write().as_bytes());
+    assert!(at.is_some_and(|at| at.is_held));
+    files.is_stuck.store(false, Ordering::Relaxed);
+    assert!(t.ex.stream_at(link).is_some_and(|at| !at.is_held));
+}
+
+/// More than may wait for a disk.
+fn long_write() -> String {
+    let value = "v".repeat(65 << 20);
+    let len = value.len();
+    format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${len}\r\n{value}\r\n")
+}
+
+/// What a full disk does not take stays in memory.
+#[test]
+fn a_replica_takes_no_more_than_its_disk_has_room_for() {
+    let (mut t, ..) = node(&[]);
+    t.ex.replica_of("primary".into(), 6379);
+    let link = t.ex.following.last_link();
+    t.ex.note_link(link, Stage::Connected);
+    let disk = Arc::<Disk>::default();
+    t.ex.begin_logging(Box::new(Behind {
+        given: 0,
+        disk: disk.clone(),
+    }));
+    t.ex.log.state = LogState::On;
+    let at = t.ex.apply_stream(link, long_write().as_bytes());
+    assert!(at.is_some_and(|at| at.is_held));
+    disk.synced.store(u64::MAX, Ordering::Relaxed);
+    assert!(t.ex.stream_at(link).is_some_and(|at| !at.is_held));
+}
+
+/// The deletion of each key that goes would wait there as well.
+#[test]
+fn no_key_is_evicted_for_what_waits_for_a_full_disk() {
+    let (mut t, files, _) = node(&[]);
+    t.ex.begin_logging(Box::new(Behind {
+        given: 0,
+        disk: Arc::default(),
+    }));
+    t.ex.log.state = LogState::On;
+    let id = t.connect();
+    t.send(id, "SET k v\n");
+    t.ex.pour(Piece::of_file(&vec![b'x'; 8 << 20]));
+    files.used_memory.store(8 << 20, Ordering::Relaxed);
+    t.send(
+        id,
+        "CONFIG SET maxmemory-policy allkeys-random maxmemory 1mb\n",
+    );
+    t.send(id, "SET more v\nDBSIZE\n");
+    assert_eq!(t.read(id), "+OK\n+OK\n+OK\n:2\n");
+}
+
+/// It would take the place of the primary's file, and be loaded as if it were that.
+#[test]
+fn nothing_is_saved_until_a_primarys_file_is_loaded() {
+    let (mut t, ..) = node(&[("save", "1 1")]);
+    t.ex.persist.enable();
+    let id = t.connect();
+    t.send(id, "SET k v\n");
+    t.ex.replica_of("primary".into(), 6379);
+    let link = t.ex.following.last_link();
+    t.pass(5000);
+    assert!(t.ex.is_saving());
+    assert!(!t.ex.make_way_for_sync(link + 1), "it is another link's");
+    assert!(t.ex.make_way_for_sync(link));
+    t.pass(5000);
+    assert!(!t.ex.is_saving());
+    t.send(id, "BGSAVE\nSAVE\n");
+    let loading = "-LOADING Valkey is loading the dataset in memory\n";
+    assert_eq!(t.read(id), format!("+OK\n{loading}{loading}"));
+    // The file cannot be loaded.
+    t.ex.on_link_down(link);
+    t.pass(5000);
+    assert!(t.ex.is_saving());
+}
+
+/// The system would keep for half a minute what the operator wants on the disk each second.
+#[test]
+fn a_running_node_syncs_as_it_is_told() {
+    let (mut t, files, _) = node(&[("appendonly", "yes")]);
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    let id = t.connect();
+    for (policy, rests) in [("no", true), ("everysec", false), ("always", false)] {
+        t.send(id, &format!("CONFIG SET appendfsync {policy}\n"));
+        assert_eq!(t.read(id), "+OK\n");
+        assert_eq!(files.rests.load(Ordering::Relaxed), rests, "{policy}");
+    }
+}
+
+/// With the power goes what only the system's memory has.
+#[test]
+fn a_write_counts_as_logged_once_it_is_synced() {
+    let (mut t, ..) = node(&[("appendfsync", "everysec")]);
+    let disk = Arc::<Disk>::default();
+    t.ex.begin_logging(Box::new(Behind {
+        given: 0,
+        disk: disk.clone(),
+    }));
+    t.ex.log.state = LogState::On;
+    let client = t.connect();
+    t.send(client, "SET k v\nWAITAOF 1 0 0\n");
+    t.pass(10);
+    assert_eq!(t.read(client), "+OK\n");
+    disk.synced.store(u64::MAX, Ordering::Relaxed);
+    t.pass(10);
+    assert_eq!(t.read(client), "*2\n:1\n:0\n");
+}

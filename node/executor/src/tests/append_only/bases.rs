@@ -1,0 +1,185 @@
+//! Who waits for the first base of an append-only file.
+
+use super::*;
+use holdfast_engine::key_slot;
+use holdfast_ids::{JobId, NodeId, SlotRanges};
+
+/// A replica has loaded its primary's file as it came, and takes the primary's place. A start would
+/// find what was here before that file.
+#[test]
+fn writes_wait_for_a_base_that_has_the_primarys_data() {
+    let (mut t, files, dir) = node(&[
+        ("appendonly", "yes"),
+        ("appendfsync", "always"),
+        ("replica-read-only", "no"),
+    ]);
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    t.ex.replica_of("primary".into(), 6379);
+    let link = t.ex.following.last_link();
+    let (client, waiting, other) = (t.connect(), t.connect(), t.connect());
+    t.send(waiting, "BLPOP list 0\n");
+    let start = StreamStart {
+        id: "s".repeat(40),
+        offset: 100,
+    };
+    let file = File([Loaded::Accepted, Loaded::End].into());
+    let load = SyncLoad::new(start, false, Box::new(|_, _| {}));
+    t.ex.load_sync(link, Box::new(file), load);
+    while t.ex.is_loading() {
+        t.pass(1);
+    }
+    let mut push = Vec::new();
+    write::command(&mut push, &["RPUSH", "list", "a"]);
+    let at = t.ex.apply_stream(link, &push);
+    assert_eq!(at.expect("the link is wanted").offset, 0);
+    t.send(other, "CONFIG SET replica-read-only yes\nPFCOUNT k\n");
+    t.send(other, "CONFIG SET replica-read-only no\n");
+    assert_eq!(t.read(other), "+OK\n:0\n+OK\n");
+
+    t.ex.replica_of_nobody();
+    t.send(client, "SET k v\n");
+    t.send(other, "PUBLISH c m\nGET k\n");
+    assert_eq!(t.read(other), ":0\n$-1\n");
+    assert_eq!((&t.read(client)[..], &t.read(waiting)[..]), ("", ""));
+
+    files.completes.store(true, Ordering::Relaxed);
+    (0..10).for_each(|_| t.pass(1000));
+    assert_eq!(t.read(client), "+OK\n");
+    assert_eq!(t.read(waiting), "*2\n$4\nlist\n$1\na\n");
+    let manifest = files.get(&dir.join("appendonly.aof.manifest"));
+    let wanted = b"file appendonly.aof.2.base.rdb seq 2 type b\n\
+                   file appendonly.aof.2.incr.aof seq 2 type i\n";
+    assert_eq!(manifest.expect("a manifest"), wanted);
+    let incr = files.get(&dir.join("appendonly.aof.2.incr.aof"));
+    let incr = String::from_utf8(incr.expect("a file")).expect("text");
+    assert!(incr.contains("$3\r\nSET\r\n$1\r\nk\r\n"), "{incr}");
+}
+
+/// The disk may be full for long, and nobody would say so.
+#[test]
+fn writes_are_refused_once_such_a_base_has_failed() {
+    let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    t.ex.stop_log();
+    t.ex.resume_log();
+    let [waiting, other] = [(); 2].map(|()| t.connect());
+    t.send(waiting, "SET k v\n");
+    assert_eq!(t.read(waiting), "");
+    files.is_stuck.store(true, Ordering::Relaxed);
+    (0..10).for_each(|_| t.pass(1000));
+    assert!(t.read(waiting).starts_with("-MISCONF Errors writing"));
+    t.send(other, "SET k v\n");
+    assert!(t.read(other).starts_with("-MISCONF Errors writing"));
+
+    files.is_stuck.store(false, Ordering::Relaxed);
+    files.completes.store(true, Ordering::Relaxed);
+    (0..10).for_each(|_| t.pass(1000));
+    t.send(other, "GET k\nSET k v\n");
+    assert_eq!(t.read(other), "$-1\n+OK\n");
+}
+
+/// Should the primary be lost, a replica that has less would take its place otherwise.
+#[test]
+fn a_replica_without_a_base_counts_for_elections() {
+    let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    t.ex.replica_of("primary".into(), 6379);
+    t.ex.adopt_stream(StreamStart {
+        id: "s".repeat(40),
+        offset: 100,
+    });
+    let facts = Arc::<StreamFacts>::default();
+    t.ex.show_stream_in(facts.clone());
+    let link = t.ex.following.last_link();
+    t.ex.note_link(link, Stage::Connected);
+    t.ex.stop_log();
+    t.ex.resume_log();
+    t.pass(1);
+    // The primary is told nothing, and an operator's failover waits.
+    assert_eq!((facts.offset(), facts.can_take_over()), (100, false));
+    let at = t.ex.stream_at(link).expect("the link is wanted");
+    assert_eq!(at.offset, 0);
+    files.completes.store(true, Ordering::Relaxed);
+    (0..10).for_each(|_| t.pass(1000));
+    assert_eq!((facts.offset(), facts.can_take_over()), (100, true));
+}
+
+/// Nobody counts what is written before the base is begun.
+#[test]
+fn nothing_is_on_the_disk_without_a_base() {
+    let (mut t, files, _) = node(&[]);
+    t.ex.persist.enable();
+    let [client, other] = [(); 2].map(|()| t.connect());
+    t.send(other, "BGSAVE\nCONFIG SET appendonly yes\n");
+    t.send(client, "SET k v\nWAITAOF 1 0 0\n");
+    assert_eq!(t.read(client), "+OK\n");
+    files.completes.store(true, Ordering::Relaxed);
+    (0..10).for_each(|_| t.pass(1000));
+    assert_eq!(t.read(client), "*2\n:1\n:0\n");
+}
+
+/// They may fail for a reason of their own.
+#[test]
+fn a_first_base_does_not_wait_for_saves_that_fail() {
+    let (mut t, files, _) = node(&[("save", "1 1")]);
+    t.ex.persist.enable();
+    let id = t.connect();
+    t.send(id, "SET k v\nBGSAVE\nCONFIG SET appendonly yes\n");
+    assert!(t.ex.is_saving() && t.ex.log.rewriting().is_none());
+    files.is_stuck.store(true, Ordering::Relaxed);
+    t.pass(6000);
+    assert!(!t.ex.is_saving());
+    files.is_stuck.store(false, Ordering::Relaxed);
+    t.pass(1000);
+    assert!(t.ex.log.rewriting().is_some());
+}
+
+/// Otherwise a crash would leave this node the slots without their keys.
+#[test]
+fn keys_of_slots_that_come_wait_for_such_a_base() {
+    let (mut t, files, _) = node(&[
+        ("cluster-enabled", "yes"),
+        ("appendonly", "yes"),
+        ("appendfsync", "always"),
+    ]);
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    t.ex.stop_log();
+    t.ex.resume_log();
+    let (link, slot) = (t.connect(), key_slot(b"foo"));
+    let (job, source) = (JobId([1; 20]), NodeId([2; 20]));
+    let slots = SlotRanges::single(slot);
+    let begun = t.ex.begin_plain_import(link, job, source, &slots);
+    assert_eq!(begun, Ok(()));
+    t.send(link, "SET foo 1\n");
+    assert_eq!(t.ex.core.engine.slot_count(slot), 0);
+    files.completes.store(true, Ordering::Relaxed);
+    (0..10).for_each(|_| t.pass(1000));
+    assert_eq!(t.ex.core.engine.slot_count(slot), 1);
+}
+
+/// A slow one would hold the base up, and clients' writes with it.
+#[test]
+fn followers_get_no_file_before_such_a_base_is_there() {
+    let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);
+    assert_eq!(t.ex.begin_persistence(), Ok(()));
+    t.ex.stop_log();
+    t.ex.resume_log();
+    let follower = t.connect();
+    t.send(follower, "PSYNC ? -1\n");
+    t.pass(1);
+    assert_eq!(t.read(follower), "");
+    files.completes.store(true, Ordering::Relaxed);
+    (0..10).for_each(|_| t.pass(1));
+    assert!(t.read(follower).starts_with("+FULLRESYNC "));
+}
+
+/// It may take minutes, and before the command nothing was promised.
+#[test]
+fn nobody_waits_for_a_first_base() {
+    let (mut t, ..) = node(&[("appendfsync", "always")]);
+    t.ex.persist.enable();
+    let id = t.connect();
+    t.send(id, "CONFIG SET appendonly yes\nSET k v\n");
+    assert_eq!(t.ex.log.state, LogState::Waiting);
+    assert_eq!(t.read(id), "+OK\n+OK\n");
+}

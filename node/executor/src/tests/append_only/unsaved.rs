@@ -1,0 +1,148 @@
+//! What is saved, and when, although no client changes anything; and what is not.
+
+use super::*;
+use crate::core::files::Failure;
+use crate::tests::logged::leader;
+use disk::Files;
+use holdfast_shard::entry::Level;
+
+/// Nothing may be written for days, also if this node takes the primary's place. A crash would
+/// bring back what was here before.
+#[test]
+fn a_primarys_data_are_saved_unless_its_file_stays() {
+    for (is_kept, appendonly) in [(true, "no"), (true, "yes"), (false, "no")] {
+        let (mut t, files, _) = node(&[("save", "1 1"), ("appendonly", appendonly)]);
+        t.ex.persist.enable();
+        let path = t.ex.core.config.path("dump.rdb");
+        files.put(&path, b"VALKEY");
+        t.ex.replica_of("primary".into(), 6379);
+        let start = StreamStart {
+            id: "s".repeat(40),
+            offset: 100,
+        };
+        let mut load = SyncLoad::new(start, false, Box::new(|_, _| {}));
+        load.kept = is_kept.then(|| path.clone());
+        let file = File([Loaded::Accepted, Loaded::End].into());
+        t.ex.load_sync(t.ex.following.last_link(), Box::new(file), load);
+        while t.ex.is_loading() {
+            t.pass(1);
+        }
+        t.pass(5000);
+        let stays = is_kept && files.get(&path).is_ok();
+        assert_eq!(t.ex.is_saving(), !stays, "{is_kept}, {appendonly}");
+    }
+}
+
+/// The RDB file may be older than the append-only file, and is all that is left if that is switched
+/// off.
+#[test]
+fn what_a_start_has_read_of_the_append_only_file_is_saved() {
+    let mut t = starting(&[&["SET", "k", "v"]]);
+    while t.ex.is_loading() {
+        t.pass(1);
+    }
+    let id = t.connect();
+    t.send(id, "CONFIG SET save \"1 1\"\n");
+    t.pass(5000);
+    assert!(t.ex.is_saving());
+}
+
+/// Its primary is lost while it sends its data. The RDB file may be the last that has any.
+#[test]
+fn nobody_saves_that_there_are_no_data_any_more() {
+    let (mut t, files, _) = node(&[("save", "1 1")]);
+    t.ex.persist.enable();
+    let id = t.connect();
+    t.send(id, "SET k v\n");
+    let path = t.ex.core.config.path("dump.rdb");
+    files.put(&path, b"k");
+    t.ex.replica_of("primary".into(), 6379);
+    let start = StreamStart {
+        id: "s".repeat(40),
+        offset: 100,
+    };
+    let load = SyncLoad::new(start, false, Box::new(|_, _| {}));
+    let pieces = [Loaded::Accepted, Loaded::Failed(Failure::default())];
+    t.ex.load_sync(
+        t.ex.following.last_link(),
+        Box::new(File(pieces.into())),
+        load,
+    );
+    while t.ex.is_loading() {
+        t.pass(1);
+    }
+    t.pass(5000);
+    assert!(!t.ex.is_saving());
+    t.ex.begin_shutdown(ShutdownOptions::default(), None);
+    assert_ne!(t.ex.core.ending(), Ending::Running);
+    assert_eq!(files.get(&path).expect("a file"), b"k");
+}
+
+/// Nobody might notice for months that there is no new file.
+#[test]
+fn writes_are_refused_once_no_save_can_begin() {
+    let (mut t, files, _) = node(&[("save", "1 1")]);
+    t.ex.persist.enable();
+    files.is_stuck.store(true, Ordering::Relaxed);
+    let id = t.connect();
+    t.send(id, "BGSAVE\n");
+    t.read(id);
+    t.send(id, "SET k v\n");
+    let refused = t.read(id);
+    assert!(refused.starts_with("-MISCONF "), "{refused}");
+}
+
+/// A restore from it would bring back what clients were told has failed.
+#[test]
+fn no_file_of_a_shard_is_complete_before_all_in_it_is_committed() {
+    let mut t = Test::new(true);
+    let files = Files::default();
+    files.completes.store(true, Ordering::Relaxed);
+    t.ex.core.host = Box::new(files.clone());
+    t.ex.persist.enable();
+    let id = t.connect();
+    t.send(id, "SET k v\nBGSAVE\n");
+    for is_committed in [false, true] {
+        if is_committed {
+            t.commit_all();
+        }
+        (0..10).for_each(|_| t.pass(10));
+        assert_eq!(t.ex.is_saving(), !is_committed);
+    }
+}
+
+/// The file would have a part of the data, and take the place of a good one.
+#[test]
+fn a_shard_saves_nothing_while_a_primarys_data_come() {
+    let mut t = leader(Level::NEWEST);
+    t.ex.core.host = Box::new(Files::default());
+    let id = t.connect();
+    t.send(id, "REPLICAOF primary 6379\n");
+    let start = StreamStart {
+        id: "s".repeat(40),
+        offset: 100,
+    };
+    for (piece, is_saved) in [(Loaded::Accepted, false), (Loaded::End, true)] {
+        t.ex.log_file_piece(1, piece, &start);
+        assert_eq!(t.ex.begin_background_save().is_ok(), is_saved);
+    }
+}
+
+#[test]
+fn a_shutdown_saves_as_its_client_says() {
+    for (save, word, is_saved) in [
+        ("", "", false),
+        ("", "SAVE", true),
+        ("1 1", "", true),
+        ("1 1", "NOSAVE", false),
+    ] {
+        let (mut t, files, _) = node(&[("save", save)]);
+        t.ex.persist.enable();
+        let id = t.connect();
+        t.send(id, &format!("SET k v\nSHUTDOWN {word}\n"));
+        t.pass(10);
+        assert_eq!(t.ex.core.ending(), Ending::Done);
+        let path = t.ex.core.config.path("dump.rdb");
+        assert_eq!(files.get(&path).is_ok(), is_saved, "{save} {word}");
+    }
+}

@@ -1,0 +1,380 @@
+//! Several clients at once do whatever clients may do at the leader of a durable shard. Another
+//! member applies each entry of the log, and must have the same data then.
+//!
+//! Everything follows from a seed. A failure shows it, with what was done last.
+
+pub(super) use diary::{Diary, shown_line};
+
+use super::Test;
+use super::large_write::{UnitJournal, journal};
+use crate::connection::ConnId;
+use crate::executor::Executor;
+use crate::path::large_write::Lengths;
+use calls::Calls;
+use diary::shown;
+use held::held;
+use holdfast_engine::{ApplyState, Engine, EngineConfig, Group, Rng, key_slot};
+use holdfast_ids::ShardRole;
+use holdfast_rdb::DumpCodec;
+use holdfast_resp::write;
+use rare::Rare;
+
+#[path = "../../../engine/tests/common/calls.rs"]
+mod calls;
+#[path = "../../../engine/tests/common/diary.rs"]
+mod diary;
+#[path = "../../../engine/tests/common/held.rs"]
+mod held;
+#[path = "../../../engine/tests/common/rare.rs"]
+mod rare;
+
+const SEEDS: u64 = 8;
+/// Turns of one seed.
+const TURNS: usize = 700;
+/// Both members are compared so often, in turns.
+const COMPARED_EVERY: usize = 20;
+const CLIENTS: usize = 8;
+
+/// Calls commands. Each has its number of words in front of it. The first argument is for how many
+/// steps the script does nothing behind each.
+const SCRIPT: &str = "local at = 2 \
+    while ARGV[at] do \
+        local last = at + tonumber(ARGV[at]) \
+        redis.pcall(unpack(ARGV, at + 1, last)) \
+        for i = 1, tonumber(ARGV[1]) do end \
+        at = last + 1 \
+    end";
+
+const LIBRARY: &str = "#!lua name=l\n\
+    redis.register_function('f', function() return redis.call('incr', '{t}a') end)";
+
+#[test]
+fn a_member_that_applies_the_log_has_the_same_data() {
+    let mut served = 0;
+    for seed in 0..SEEDS {
+        let mut world = World::new(seed);
+        for turn in 1..=TURNS {
+            world.turn();
+            if turn % COMPARED_EVERY == 0 {
+                world.compare();
+            }
+        }
+        world.compare();
+        served += world.served;
+    }
+    // Only then two units of effects are in one entry whose long words stand elsewhere in the log.
+    assert!(served > 0, "nobody was served behind a large write");
+}
+
+struct World {
+    words: Words,
+    diary: Diary,
+    t: Test,
+    /// The data of the other member.
+    copy: Engine,
+    clients: Vec<ConnId>,
+    /// So many large writes have served clients that had waited for them.
+    served: usize,
+}
+
+impl World {
+    fn new(seed: u64) -> World {
+        let settings = [("durability", "quorum"), ("durability-timeout", "1000")];
+        let mut t = Test::with(false, &settings);
+        t.ex.set_journal(Box::<UnitJournal>::default());
+        t.ex.on_role(ShardRole::Primary, 1);
+        t.ex.core.rng = Rng::new(seed);
+        t.slice_scripts();
+        t.ex.large_writes.lengths = Lengths {
+            write: 1 << 10,
+            refer: 32,
+            part: 1 << 9,
+            in_flight: 4 << 10,
+        };
+        // Clients could have the engine allocate all of the machine's memory.
+        let config = t.ex.core.engine.config_mut();
+        (config.bulk_bytes_max, config.reply_bytes_max) = (1 << 16, 1 << 16);
+        let clients = (0..CLIENTS).map(|_| t.connect()).collect();
+        let config = EngineConfig {
+            hash_seed: [seed, 17],
+            ..EngineConfig::default()
+        };
+        World {
+            words: Words::new(seed),
+            diary: Diary::new(seed),
+            t,
+            copy: Engine::new(config, Box::new(DumpCodec::default())),
+            clients,
+            served: 0,
+        }
+    }
+
+    fn turn(&mut self) {
+        let passed_ms = match self.words.rng.below(100) {
+            0 => 2000,
+            1..5 => 100,
+            _ => self.words.rng.below(4),
+        };
+        self.t.now.unix_us += passed_ms * 1000;
+        self.t.now.mono_us += passed_ms * 1000;
+        self.t.ex.begin_turn(self.t.now);
+        if self.words.rng.below(2) == 0 {
+            self.commit();
+        }
+        for _ in 0..=self.words.rng.below(4) {
+            self.act();
+        }
+        // Behind an entry that is on its way, effects of several turns gather.
+        journal(&mut self.t).in_flight = self.words.rng.index(2);
+        self.t.ex.end_turn();
+        self.follow();
+        self.receive();
+    }
+
+    /// All entries are committed, and some of the parts of large writes. As in a shard, parts wait
+    /// while a script runs.
+    fn commit(&mut self) {
+        self.t.commit_all();
+        if self.t.ex.scripts.is_paused() {
+            return;
+        }
+        let proposed = &mut journal(&mut self.t).proposed;
+        let some = self.words.rng.index(proposed.len() + 1);
+        let parts: Vec<(u64, usize)> = proposed.drain(..some).collect();
+        if !parts.is_empty() {
+            self.note(format!("{some} parts are committed"));
+            self.t.ex.on_parts_logged(&parts);
+        }
+    }
+
+    /// A client does something, unless it waits.
+    fn act(&mut self) {
+        let i = self.words.rng.index(CLIENTS);
+        let id = self.clients[i];
+        let c = &self.t.ex.core.conns[id];
+        let (is_ready, in_multi) = (c.is_ready(), c.multi.is_some());
+        if !is_ready {
+            // Some wait for ever.
+            if self.words.rng.below(10) == 0 {
+                self.note(format!("client {i} hangs up"));
+                self.t.ex.on_closed(id);
+                self.clients[i] = self.t.connect();
+            }
+            return;
+        }
+        if !self.t.ex.takes_input() {
+            return;
+        }
+        let words = match self.words.rng.below(20) {
+            0..4 if in_multi => vec![b"EXEC".to_vec()],
+            4 if in_multi => vec![b"DISCARD".to_vec()],
+            5 => self.words.script(),
+            _ => self.words.command(),
+        };
+        self.send(i, &words);
+    }
+}
+
+pub(crate) struct Words {
+    pub rng: Rng,
+    calls: Calls,
+    rare: Rare,
+}
+
+impl Words {
+    pub fn new(seed: u64) -> Words {
+        Words {
+            rng: Rng::new(seed),
+            calls: Calls::new(),
+            rare: Rare::default(),
+        }
+    }
+
+    pub fn script(&mut self) -> Vec<Vec<u8>> {
+        let steps = 1500 * self.rng.below(3);
+        let mut words = vec![b"EVAL".to_vec(), SCRIPT.into(), b"0".to_vec()];
+        words.push(steps.to_string().into_bytes());
+        for _ in 0..=self.rng.below(4) {
+            let command = self.command();
+            words.push(command.len().to_string().into_bytes());
+            words.extend(command);
+        }
+        words
+    }
+
+    pub fn command(&mut self) -> Vec<Vec<u8>> {
+        match self.rng.below(8) {
+            0..4 => return self.sensible_command(),
+            4 => return self.rare.draw(&mut self.rng),
+            _ => {}
+        }
+        loop {
+            let mut words = self.calls.draw(&mut self.rng);
+            // It takes long and changes nothing.
+            if words[0] == b"pfselftest" {
+                continue;
+            }
+            let last = words.len() - 1;
+            if last > 0 && self.rng.below(4) == 0 {
+                let at = match self.rng.below(2) {
+                    0 => last,
+                    _ => 1 + self.rng.index(last),
+                };
+                words[at] = self.word();
+            }
+            return words;
+        }
+    }
+
+    /// Random words rarely have clients wait for each other, or change much at once.
+    fn sensible_command(&mut self) -> Vec<Vec<u8>> {
+        let rng = &mut self.rng;
+        let mut key = |group: Group| format!("{{t}}{}{}", group as u8, rng.below(2));
+        let (l, m) = (key(Group::List), key(Group::List));
+        let (s, z, h) = (key(Group::Stream), key(Group::SortedSet), key(Group::Hash));
+        let n = rng.below(3);
+        let line = match rng.below(50) {
+            0..7 => format!("XREADGROUP GROUP g c{n} BLOCK 0 STREAMS {s} >"),
+            7 => format!("XREADGROUP GROUP h c{n} NOACK BLOCK 0 STREAMS {s} >"),
+            8 => format!("XREAD BLOCK 0 STREAMS {s} $"),
+            9..13 => format!("XGROUP CREATE {s} g $ MKSTREAM"),
+            13 => format!("XGROUP CREATE {s} h 0 MKSTREAM"),
+            14..21 => format!("XADD {s} * f WORD"),
+            21 => format!("XADD {s} MAXLEN 9 * f WORD g WORD"),
+            22 => format!("BLPOP {l} {m} 0"),
+            23 => format!("BLMOVE {l} {m} LEFT RIGHT 0"),
+            24 => format!("BLMPOP 0 2 {l} {m} RIGHT COUNT 2"),
+            25..28 => format!("RPUSH {l} a WORD"),
+            28 => format!("BZMPOP 0 1 {z} MAX COUNT 2"),
+            29 => format!("ZADD {z} 1 a 2 WORD"),
+            30 => format!("HSET {h} f WORD g w"),
+            31 => format!("HPEXPIRE {h} 50 FIELDS 1 f"),
+            32 => format!("PEXPIRE {l} 50"),
+            33 => "SET {t}a WORD PX 50".into(),
+            34 => format!("MOVE {l} {n}"),
+            35 => format!("COPY {l} {m} DB {n} REPLACE"),
+            36 => format!("SWAPDB 0 {n}"),
+            // Most are in the first one, and so meet each other.
+            37 | 38 => format!("SELECT {}", n / 2),
+            39..43 => "MULTI".into(),
+            43 => format!("WATCH {l} {s}"),
+            44 => "CLIENT PAUSE 20 WRITE".into(),
+            45 => "CLIENT PAUSE 5 ALL".into(),
+            46 => "CLIENT UNPAUSE".into(),
+            47 => "FUNCTION LOAD REPLACE LIBRARY".into(),
+            48 => "FCALL f 0".into(),
+            _ => ["FLUSHALL", "FLUSHDB", "FUNCTION FLUSH", "PING"][rng.index(4)].into(),
+        };
+        let words = line.split(' ').map(|word| match word {
+            "WORD" => self.word(),
+            "LIBRARY" => LIBRARY.into(),
+            word => word.into(),
+        });
+        words.collect()
+    }
+
+    /// A word that may be too long to be copied into effects, or for one entry. The longest ones
+    /// come into memory of their own, which may stay where it is as a value.
+    pub fn word(&mut self) -> Vec<u8> {
+        const LENGTHS: [usize; 8] = [1, 31, 32, 100, 600, 1100, 1500, 3000];
+        let len = match self.rng.below(40) {
+            0 => 40_000,
+            _ => LENGTHS[self.rng.index(LENGTHS.len())],
+        };
+        vec![b'a' + self.rng.below(26) as u8; len]
+    }
+
+    /// A client says this.
+    pub fn send(&mut self, ex: &mut Executor, id: ConnId, words: &[Vec<u8>]) {
+        let mut bytes = Vec::new();
+        write::command(&mut bytes, words);
+        // What comes in one piece has no memory of its own.
+        let (first, rest) = bytes.split_at(1 + self.rng.index(bytes.len() - 1));
+        ex.on_bytes(id, first);
+        ex.on_bytes(id, rest);
+    }
+
+    /// A client was told this. Commands that name entries of streams are to find some.
+    pub fn note_told(&mut self, told: &str) {
+        for line in told.lines().filter(|line| is_entry(line)) {
+            self.calls.note_id(line.as_bytes());
+            self.rare.note_id(line.as_bytes());
+        }
+    }
+}
+
+impl World {
+    fn send(&mut self, i: usize, words: &[Vec<u8>]) {
+        self.note(format!("client {i}: {}", shown_line(words)));
+        self.words.send(&mut self.t.ex, self.clients[i], words);
+    }
+
+    fn note(&mut self, line: String) {
+        self.diary.note(self.t.now.mono_ms(), line);
+    }
+
+    /// The other member applies what was logged.
+    fn follow(&mut self) {
+        for (effects, repeated) in std::mem::take(&mut journal(&mut self.t).entries) {
+            let told = || shown_effects(&effects);
+            assert_eq!(Engine::check_effects(&effects), Ok(()), "{}", told());
+            // Each member has a clock of its own.
+            let now_ms = self.t.now.unix_ms() / 2;
+            let mut state = ApplyState::default();
+            let applied = self.copy.apply(&effects, &mut state, now_ms);
+            assert_eq!(applied, Ok(()), "{}", told());
+            // A unit of several effects would begin with `MULTI`.
+            let begins_alone = effects.starts_with(b"*2\r\n$6\r\nSELECT\r\n");
+            if begins_alone && repeated < effects.len() {
+                let mut words = effects.windows(6);
+                self.served += usize::from(words.any(|word| word == b"XCLAIM"));
+            }
+        }
+    }
+
+    fn receive(&mut self) {
+        for id in &self.clients {
+            self.words.note_told(&self.t.read(*id));
+        }
+    }
+
+    fn compare(&mut self) {
+        // What has been executed is in the log then.
+        self.t.finish_scripts();
+        self.t.ex.flush_effects();
+        self.follow();
+        assert_same_data(&self.t.ex.core.engine, &self.copy);
+    }
+}
+
+pub(crate) fn assert_same_data(leader: &Engine, copy: &Engine) {
+    let slot = key_slot(b"{t}");
+    for db in 0..leader.databases_len() as u16 {
+        for key in leader.all_slot_keys(db, slot, usize::MAX) {
+            let (ours, theirs) = (held(leader, db, &key), held(copy, db, &key));
+            assert_eq!(ours, theirs, "{} in database {db}", shown(&key));
+        }
+    }
+    // The other has no more keys, and the same ones of any other name.
+    assert!(leader.digest() == copy.digest(), "other data");
+    assert!(leader.catalog.iter().eq(copy.catalog.iter()));
+}
+
+/// Whether a line is the id of an entry of a stream.
+fn is_entry(line: &str) -> bool {
+    let is_number = |part: &str| part.parse::<u64>().is_ok();
+    let parts = line.split_once('-');
+    parts.is_some_and(|(ms, number)| is_number(ms) && is_number(number))
+}
+
+/// The beginning and the end.
+pub(crate) fn shown_effects(effects: &[u8]) -> String {
+    const ENDS: usize = 1000;
+    match effects.len() {
+        0..=2000 => effects.escape_ascii().to_string(),
+        len => {
+            let (begin, end) = (&effects[..ENDS], &effects[len - ENDS..]);
+            format!("{} ... {}", begin.escape_ascii(), end.escape_ascii())
+        }
+    }
+}

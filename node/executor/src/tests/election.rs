@@ -1,0 +1,740 @@
+//! What clients of a shard's other nodes hear while its leader changes.
+
+use super::Test;
+use crate::core::control::{ToControl, control_queue};
+use crate::durable::journal::QuorumJournal;
+use crate::routing::{Endpoint, Routing};
+use crate::seam::ToExecutor;
+use holdfast_ids::{MemberId, NodeId, ShardId, ShardRole, SlotRanges, SlotSet};
+use holdfast_raft_log as raft;
+use holdfast_rdb::DumpCodec;
+use holdfast_shard::apply::AppliedRecord;
+use holdfast_shard::replica::Replica;
+use holdfast_slot_migration::{Applied, ShardSlots, SlotRecord};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+fn id(n: u8) -> NodeId {
+    NodeId([n; 20])
+}
+
+/// The table of a replica of the second node, which has all slots.
+pub(crate) fn table_of_replica() -> Arc<Routing> {
+    let mut routing = table(2);
+    if let Some(routing) = Arc::get_mut(&mut routing) {
+        routing.role = ShardRole::Replica;
+        routing.primary = Some(id(2));
+    }
+    routing
+}
+
+/// Two nodes of one shard. This is the first; the table gives all slots to `owner`.
+pub(crate) fn table(owner: u8) -> Arc<Routing> {
+    let end = |n: u8| Endpoint {
+        node: id(n),
+        ip: "10.0.0.1".into(),
+        host: "10.0.0.1".into(),
+        host_v6: "10.0.0.1".into(),
+        port: 7000 + u16::from(n),
+        tls_port: 0,
+    };
+    let owned = (0..16384).map(|slot| (slot, usize::from(owner) - 1));
+    let mut routing = Routing::new(id(1), vec![end(1), end(2)], owned);
+    routing.state_ok = true;
+    routing.shard.insert(id(2));
+    Arc::new(routing)
+}
+
+#[test]
+fn clients_are_sent_to_the_new_leader_once_log_and_table_agree() {
+    let mut t = Test::new(true);
+    let client = t.connect();
+    t.ex.core.shard.served.own(SlotSet::full());
+    t.ex.core.shard.routing = Some(table(1));
+    t.ex.core.note_leader(false, None);
+    t.ex.on_role(ShardRole::Replica, 2);
+    t.send(client, "SET x 1\n");
+    assert_eq!(t.read(client), "", "nobody leads yet");
+    t.ex.core.note_leader(false, Some(id(2)));
+    t.ex.retry_parked();
+    assert_eq!(t.read(client), "", "the other one may not serve yet");
+    t.ex.core.shard.routing = Some(table(2));
+    t.ex.retry_parked();
+    assert_eq!(t.read(client), "-MOVED 16287 10.0.0.1:7002\n");
+
+    // Nobody waits for ever.
+    t.ex.core.note_leader(false, None);
+    t.send(client, "SET x 1\n");
+    assert_eq!(t.read(client), "");
+    t.pass(2000);
+    assert_ne!(t.read(client), "");
+}
+
+/// It hears nobody meanwhile. Clients tell the application of `-CLUSTERDOWN`.
+#[test]
+fn who_reads_its_log_sends_clients_to_the_last_known_owner() {
+    let directives = [
+        ("durability", "quorum"),
+        ("cluster-enabled", "yes"),
+        ("cluster-node-timeout", "5000"),
+    ];
+    let mut t = Test::with(false, &directives);
+    let client = t.connect();
+    let show = |t: &mut Test, owner: u8, is_same_shard: bool| {
+        let mut routing = Routing::clone(&table(owner));
+        routing.role = ShardRole::Replica;
+        if !is_same_shard {
+            routing.shard.remove(&id(2));
+        }
+        t.ex.on_message(ToExecutor::Routing(Arc::new(routing)));
+        t.pass(1);
+    };
+    let get = |t: &mut Test| {
+        t.send(client, "GET x\n");
+        t.read(client)
+    };
+    let moved = "-MOVED 16287 10.0.0.1:7002\n";
+    let loading = "-LOADING Valkey is loading the dataset in memory\n";
+    assert_eq!(get(&mut t), "", "the file is not read yet");
+    show(&mut t, 2, true);
+    assert_eq!(t.read(client), moved);
+
+    show(&mut t, 1, true);
+    assert_eq!(get(&mut t), "", "this node has led");
+    t.pass(2000);
+    assert_eq!(t.read(client), loading);
+
+    // The other one may be reading its log, too, and name this node.
+    show(&mut t, 2, true);
+    assert_eq!(get(&mut t), moved);
+    t.pass(5000);
+    assert_eq!(get(&mut t), loading);
+    show(&mut t, 2, false);
+    assert_eq!(get(&mut t), moved);
+}
+
+/// However long that took: it could hear of no leader before.
+#[test]
+fn clients_wait_for_a_leader_from_the_end_of_reading_the_log() {
+    let mut t = Test::with(false, &[("durability", "quorum")]);
+    let client = t.connect();
+    let slots = ShardSlots::new(ShardId([9; 20]));
+    let replica = Replica::new(MemberId([1; 20]), slots);
+    let journal = QuorumJournal::new(replica, Default::default()).loading(true);
+    t.ex.set_journal(Box::new(journal));
+    t.ex.core.shard.served.own(SlotSet::full());
+    t.ex.core.shard.routing = Some(table(1));
+    t.pass(60_000);
+    t.send(client, "GET x\n");
+    assert!(t.read(client).starts_with("-LOADING "));
+    t.ex.end_log_read();
+    t.send(client, "GET x\n");
+    assert_eq!(t.read(client), "");
+    t.ex.core.note_leader(false, Some(id(2)));
+    t.ex.core.shard.routing = Some(table(2));
+    t.ex.retry_parked();
+    assert_eq!(t.read(client), "-MOVED 16287 10.0.0.1:7002\n");
+}
+
+/// Its client may give up the connection a little after that time.
+#[test]
+fn who_waits_for_a_key_waits_no_longer_because_of_an_election() {
+    let mut t = Test::new(true);
+    let (worker, producer) = (t.connect(), t.connect());
+    t.ex.core.shard.served.own(SlotSet::full());
+    t.ex.core.shard.routing = Some(table(1));
+    let lose_office = |t: &mut Test| {
+        t.ex.core.note_leader(false, None);
+        t.ex.on_role(ShardRole::Replica, 2);
+    };
+    let lead_again = |t: &mut Test| {
+        t.ex.core.note_leader(true, None);
+        t.ex.on_role(ShardRole::Primary, 3);
+    };
+    t.send(worker, "BLPOP x 1\n");
+    t.pass(600);
+    lose_office(&mut t);
+    lead_again(&mut t);
+    t.pass(399);
+    assert_eq!(t.read(worker), "");
+    t.pass(1);
+    assert_eq!(t.read(worker), "*-1\n");
+
+    // The time of a command that was served is not that of the next one.
+    t.send(worker, "BLPOP x 1\n");
+    lose_office(&mut t);
+    t.send(producer, "RPUSH x job\n");
+    t.pass(500);
+    lead_again(&mut t);
+    t.pass(1);
+    t.commit_all();
+    assert_eq!(t.read(worker), "*2\n$1\nx\n$3\njob\n");
+    t.send(worker, "BLPOP x 1\n");
+    t.pass(999);
+    assert_eq!(t.read(worker), "");
+    t.pass(1);
+    assert_eq!(t.read(worker), "*-1\n");
+}
+
+/// Others may list this node as the new leader before it has taken its office.
+#[test]
+fn a_write_without_keys_waits_for_the_new_leader() {
+    let mut t = Test::new(true);
+    let client = t.connect();
+    t.ex.core.shard.routing = Some(table(1));
+    t.ex.core.note_leader(false, None);
+    t.ex.on_role(ShardRole::Replica, 2);
+    t.send(client, "FLUSHALL\n");
+    assert_eq!(t.read(client), "", "nobody leads yet");
+    t.ex.core.note_leader(true, None);
+    t.ex.on_role(ShardRole::Primary, 3);
+    t.pass(1);
+    t.commit_all();
+    assert_eq!(t.read(client), "+OK\n");
+
+    t.ex.core.note_leader(false, Some(id(2)));
+    t.ex.on_role(ShardRole::Replica, 4);
+    t.send(client, "FLUSHALL\n");
+    assert!(t.read(client).starts_with("-READONLY "));
+}
+
+/// It would take an element for nobody.
+#[test]
+fn who_hangs_up_while_nobody_leads_waits_for_no_key_any_more() {
+    let mut t = Test::new(true);
+    let (worker, producer) = (t.connect(), t.connect());
+    t.ex.core.shard.served.own(SlotSet::full());
+    t.ex.core.shard.routing = Some(table(1));
+    t.send(worker, "BLPOP x 0\n");
+    t.ex.core.note_leader(false, None);
+    t.ex.on_role(ShardRole::Replica, 2);
+    t.send(producer, "RPUSH x job\n");
+    assert!(!t.ex.on_input_over(worker));
+    t.ex.core.note_leader(true, None);
+    t.ex.on_role(ShardRole::Primary, 3);
+    t.pass(1);
+    t.send(producer, "LLEN x\n");
+    t.commit_all();
+    assert_eq!(t.read(producer), ":1\n:1\n");
+    assert!(t.ex.is_over(worker));
+}
+
+/// Subscribers there are to hear no sooner than those here of what may be lost.
+#[test]
+fn other_nodes_are_told_of_messages_that_nothing_can_disprove() {
+    let mut t = Test::new(true);
+    let (control, mut inbox) = control_queue();
+    t.ex.core.control = control;
+    t.ex.core.settings.has_bus = true;
+    t.ex.core.shard.routing = Some(table(1));
+    let client = t.connect();
+    let mut published = || {
+        let told = std::iter::from_fn(|| inbox.try_recv().ok());
+        told.filter(|it| matches!(it, ToControl::Publish { .. }))
+            .count()
+    };
+    for alone in ["PUBLISH c m\n", "MULTI\nPUBLISH c m\nEXEC\n"] {
+        t.send(client, alone);
+        assert_eq!(published(), 1);
+    }
+    // The last one stays behind the other.
+    let transaction = "MULTI\nSET x 1\nPUBLISH c m\nEXEC\n";
+    t.send(client, &format!("{transaction}PUBLISH c m\n"));
+    assert_eq!(published(), 0);
+    t.commit_all();
+    assert_eq!(published(), 2);
+
+    t.send(client, transaction);
+    t.ex.fail_held_writes();
+    t.commit_all();
+    assert_eq!(published(), 0, "the write is lost");
+    t.send(client, transaction);
+    t.pass(1500);
+    t.commit_all();
+    assert_eq!(published(), 0, "the quorum does not answer");
+    assert_eq!(t.ex.link_bytes.get(), 0);
+}
+
+/// The quorum is not asked before that, and has all its time from then on.
+#[test]
+fn a_message_waits_for_the_end_of_its_script_however_long_that_takes() {
+    let mut t = Test::new(true);
+    let (control, mut inbox) = control_queue();
+    t.ex.core.control = control;
+    t.ex.core.settings.has_bus = true;
+    t.ex.core.shard.routing = Some(table(1));
+    t.slice_scripts();
+    let (subscriber, client) = (t.connect(), t.connect());
+    t.send(subscriber, "SUBSCRIBE c\n");
+    t.read(subscriber);
+    let script = "redis.call('PUBLISH', 'c', redis.call('INCR', 'n')) \
+                  for i = 1, 1000000 do end redis.call('PUBLISH', 'c', 2)";
+    t.send(client, &format!("EVAL \"{script}\" 0\n"));
+    t.pass(1500);
+    assert!(t.ex.scripts.is_paused());
+    t.finish_scripts();
+    t.pass(500);
+    assert_eq!(t.read(subscriber), "");
+    t.commit_all();
+    let message = "*3\n$7\nmessage\n$1\nc\n$1\n";
+    assert_eq!(t.read(subscriber), format!("{message}1\n{message}2\n"));
+    let told = std::iter::from_fn(|| inbox.try_recv().ok());
+    let published = told.filter(|it| matches!(it, ToControl::Publish { .. }));
+    assert_eq!(published.count(), 2);
+}
+
+/// On a replica, too, where nothing else would wake it.
+#[test]
+fn a_reader_that_waits_for_a_key_is_sent_on_when_the_slot_leaves() {
+    let mut t = Test::new(true);
+    let reader = t.connect();
+    t.ex.core.shard.routing = Some(table_of_replica());
+    t.ex.core.shard.served.own(SlotSet::full());
+    t.ex.core.note_leader(false, Some(id(2)));
+    t.ex.on_role(ShardRole::Replica, 2);
+    t.send(reader, "READONLY\nXREAD BLOCK 0 STREAMS x $\n");
+    assert_eq!(t.read(reader), "+OK\n");
+    t.ex.core.shard.served.own(SlotSet::new());
+    let slots = SlotRanges::new(&[(16287, 16287)]).unwrap();
+    let record = SlotRecord::Unassign {
+        slots: slots.clone(),
+    };
+    let applied = AppliedRecord {
+        mine: None,
+        record,
+        outcome: Ok(Applied::Unassigned(slots)),
+    };
+    t.ex.migrate_on_records(&[applied]);
+    assert_eq!(t.read(reader), "-MOVED 16287 10.0.0.1:7002\n");
+}
+
+/// A replica that is far behind gets a snapshot. No entry that follows says what has become of the
+/// slot.
+#[test]
+fn a_reader_is_also_sent_on_when_a_snapshot_lacks_the_slot() {
+    let mut t = Test::new(false);
+    let reader = t.connect();
+    let replica = |slots| Replica::new(MemberId([1; 20]), slots);
+    let mut slots = ShardSlots::new(ShardId([9; 20]));
+    let all = SlotRecord::Assign {
+        slots: SlotRanges::all(),
+        taken: 1,
+    };
+    assert!(slots.apply(&all).is_ok());
+    let journal = QuorumJournal::new(replica(slots), Default::default());
+    t.ex.set_journal(Box::new(journal));
+    t.ex.core.shard.routing = Some(table_of_replica());
+    t.ex.own_slots();
+    t.ex.core.note_leader(false, Some(id(2)));
+    t.ex.on_role(ShardRole::Replica, 2);
+    t.send(reader, "READONLY\nXREAD BLOCK 0 STREAMS x $\n");
+    assert_eq!(t.read(reader), "+OK\n");
+    let engine = t.ex.core.empty_engine(Box::new(DumpCodec::default()));
+    let without_slots = replica(ShardSlots::new(ShardId([9; 20])));
+    t.ex.begin_turn(t.now);
+    assert!(t.ex.install_state(engine, without_slots).is_some());
+    t.ex.end_turn();
+    assert_eq!(t.read(reader), "-MOVED 16287 10.0.0.1:7002\n");
+}
+
+/// Proxies send writers to whoever calls itself a master.
+#[test]
+fn only_who_leads_a_durable_shard_is_a_master() {
+    let mut t = Test::new(true);
+    let client = t.connect();
+    let role = |t: &mut Test| {
+        t.send(client, "INFO replication\n");
+        let told = t.read(client);
+        let role = told.lines().find_map(|line| line.strip_prefix("role:"));
+        role.map(str::to_owned)
+    };
+    // The bus has yet to say what this node is.
+    t.ex.core.shard.routing = Some(Arc::new(Routing::empty(id(1))));
+    assert_eq!(role(&mut t).as_deref(), Some("master"));
+    t.ex.on_role(ShardRole::Replica, 2);
+    assert_eq!(role(&mut t).as_deref(), Some("slave"));
+}
+
+/// As in `CLUSTER NODES`. Some clients write to every node that calls itself a master.
+#[test]
+fn a_witness_is_a_replica_of_itself() {
+    let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
+    let client = t.connect();
+    let mut routing = Routing::clone(&table(2));
+    routing.role = ShardRole::Witness;
+    routing.primary = Some(id(1));
+    t.ex.core.shard.routing = Some(Arc::new(routing));
+    t.send(client, "INFO replication\nHELLO\n");
+    let told = t.read(client);
+    for line in [
+        "role:slave",
+        "master_host:10.0.0.1",
+        "master_port:7001",
+        "master_link_status:up",
+        "replica",
+    ] {
+        assert!(told.contains(&format!("\n{line}\n")), "{told}");
+    }
+}
+
+/// Some clients send commands without a key to any node of the cluster. They follow a redirection there, too.
+#[test]
+fn a_witness_sends_those_on_who_ask_for_data() {
+    let mut t = Test::new(false);
+    let client = t.connect();
+    let mut routing = Routing::clone(&table(2));
+    routing.role = ShardRole::Witness;
+    routing.primary = Some(id(1));
+    t.ex.core.shard.routing = Some(Arc::new(routing));
+    for command in [
+        "DBSIZE",
+        "RANDOMKEY",
+        "SCAN 0",
+        "KEYS *",
+        "FLUSHALL",
+        "EVAL return{} 0",
+        "EVALSHA 0 0",
+        "FUNCTION LIST",
+        "FUNCTION FLUSH",
+        "FUNCTION DUMP",
+    ] {
+        t.send(client, &format!("{command}\n"));
+        let told = t.read(client);
+        assert_eq!(told, "-MOVED 0 10.0.0.1:7002\n", "{command}");
+    }
+    t.send(client, "MULTI\nDBSIZE\nEXEC\n");
+    assert!(t.read(client).contains("-EXECABORT"));
+    // Clients load scripts into every node, and fail if one refuses.
+    for command in [
+        "PING",
+        "SCRIPT LOAD return",
+        "SCRIPT EXISTS 0",
+        "SCRIPT FLUSH",
+        "FUNCTION STATS",
+        "OBJECT HELP",
+        "PUBLISH channel message",
+        "CONFIG GET port",
+        "CLIENT ID",
+        "COMMAND COUNT",
+        "WATCH",
+        "MULTI\nPING\nEXEC",
+    ] {
+        t.send(client, &format!("{command}\n"));
+        let told = t.read(client);
+        assert!(
+            !told.contains("MOVED") && !told.is_empty(),
+            "{command}: {told}"
+        );
+    }
+    // It is in no cluster yet. `valkey-cli --cluster add-node` wants it to be empty.
+    let mut alone = Routing::empty(id(1));
+    alone.role = ShardRole::Witness;
+    t.ex.core.shard.routing = Some(Arc::new(alone));
+    t.send(client, "DBSIZE\n");
+    assert_eq!(t.read(client), ":0\n");
+}
+
+/// Clients may be told a name, or no address at all.
+#[test]
+fn a_replica_names_its_primary_by_its_address() {
+    let mut t = Test::new(true);
+    let client = t.connect();
+    let primary = Endpoint {
+        node: id(2),
+        ip: "10.0.0.2".into(),
+        host: String::new(),
+        host_v6: String::new(),
+        port: 0,
+        tls_port: 7002,
+    };
+    let mut routing = Routing::new(id(1), vec![primary], std::iter::empty());
+    routing.role = ShardRole::Replica;
+    routing.primary = Some(id(2));
+    t.ex.core.shard.routing = Some(Arc::new(routing));
+    t.ex.on_role(ShardRole::Replica, 2);
+    t.send(client, "INFO replication\nROLE\n");
+    let told = t.read(client);
+    for line in [
+        "master_host:10.0.0.2",
+        "master_port:7002",
+        "master_link_status:up",
+        "connected",
+    ] {
+        assert!(told.contains(&format!("\n{line}\n")), "{told}");
+    }
+}
+
+/// Its shard may have gone on without it.
+#[test]
+fn a_replica_that_hears_no_leader_does_not_answer_for_ever() {
+    let mut t = Test::with(true, &[("cluster-node-timeout", "5000")]);
+    let reader = t.connect();
+    let follow = |t: &mut Test, reads_when_down| {
+        let mut routing = table(2);
+        if let Some(routing) = Arc::get_mut(&mut routing) {
+            routing.role = ShardRole::Replica;
+            routing.primary = Some(id(2));
+            routing.reads_when_down = reads_when_down;
+        }
+        t.ex.core.shard.routing = Some(routing);
+    };
+    follow(&mut t, false);
+    t.ex.core.shard.served.own(SlotSet::full());
+    t.ex.core.note_leader(false, Some(id(2)));
+    t.ex.on_role(ShardRole::Replica, 2);
+    t.send(reader, "READONLY\n");
+    assert_eq!(t.read(reader), "+OK\n");
+    let waiting = t.connect();
+    t.send(waiting, "READONLY\nXREAD BLOCK 0 STREAMS x $\n");
+    let get = |t: &mut Test, unled_s| {
+        t.journal().unled_s = unled_s;
+        t.pass(100);
+        t.send(reader, "GET k\n");
+        t.read(reader)
+    };
+    assert_eq!(get(&mut t, None), "$-1\n");
+    assert_eq!(get(&mut t, Some(4)), "$-1\n");
+    assert_eq!(t.read(waiting), "+OK\n");
+    let down = "-CLUSTERDOWN The cluster is down\n";
+    assert_eq!(get(&mut t, Some(5)), down);
+    assert_eq!(t.read(waiting), down);
+    assert_eq!(get(&mut t, Some(-1)), down);
+    follow(&mut t, true);
+    assert_eq!(get(&mut t, Some(5)), "$-1\n");
+    t.ex.core.settings.serves_stale_data = false;
+    assert!(get(&mut t, Some(1)).starts_with("-MASTERDOWN "));
+    assert_eq!(get(&mut t, None), "$-1\n");
+}
+
+/// It was away for an hour, and takes minutes to get what it has missed.
+#[test]
+fn a_replica_that_is_back_answers_once_it_has_caught_up() {
+    let mut t = Test::with(true, &[("cluster-node-timeout", "5000")]);
+    let reader = t.connect();
+    t.ex.core.shard.routing = Some(table_of_replica());
+    t.ex.core.shard.served.own(SlotSet::full());
+    t.ex.core.note_leader(false, Some(id(2)));
+    t.ex.on_role(ShardRole::Replica, 2);
+    t.send(reader, "READONLY\n");
+    assert_eq!(t.read(reader), "+OK\n");
+    let get = |t: &mut Test, unled_s, told_entries| {
+        t.journal().unled_s = unled_s;
+        t.journal().told_entries = told_entries;
+        t.pass(100);
+        t.send(reader, "GET k\n");
+        t.read(reader)
+    };
+    let down = "-CLUSTERDOWN The cluster is down\n";
+    assert_eq!(get(&mut t, None, (7, 5)), "$-1\n", "it was not away");
+    assert_eq!(get(&mut t, Some(3600), (7, 7)), down);
+    assert_eq!(get(&mut t, None, (90, 7)), down);
+    assert_eq!(get(&mut t, Some(1), (90, 8)), down);
+    assert_eq!(get(&mut t, None, (95, 9)), down);
+    // More has been written since.
+    assert_eq!(get(&mut t, None, (200, 95)), "$-1\n");
+}
+
+/// It was cut off from its quorum for an hour. Another primary was elected at once.
+#[test]
+fn a_former_primary_that_is_back_answers_once_it_has_caught_up() {
+    let mut t = Test::with(true, &[("cluster-node-timeout", "5000")]);
+    let reader = t.connect();
+    let an_hour_ago = raft::Clock::here().now().before(Duration::from_secs(3600));
+    t.journal().followed_since = Some(an_hour_ago);
+    t.pass(100);
+    // It has yet to hear that it leads no longer.
+    t.journal().followed_since = None;
+    t.pass(100);
+    t.ex.core.shard.routing = Some(table_of_replica());
+    t.ex.core.shard.served.own(SlotSet::full());
+    t.ex.core.note_leader(false, Some(id(2)));
+    t.ex.on_role(ShardRole::Replica, 2);
+    t.send(reader, "READONLY\n");
+    assert_eq!(t.read(reader), "+OK\n");
+    let get = |t: &mut Test, told_entries| {
+        t.journal().told_entries = told_entries;
+        t.pass(100);
+        t.send(reader, "GET k\n");
+        t.read(reader)
+    };
+    let down = "-CLUSTERDOWN The cluster is down\n";
+    assert_eq!(get(&mut t, (90, 7)), down);
+    assert_eq!(get(&mut t, (95, 90)), "$-1\n");
+}
+
+/// It has heard no other leader since its start.
+#[test]
+fn who_may_read_from_a_replica_waits_on_where_the_primary_has_become_one() {
+    let mut t = Test::with(true, &[("cluster-node-timeout", "5000")]);
+    t.ex.core.shard.routing = Some(table(1));
+    t.ex.core.shard.served.own(SlotSet::full());
+    t.ex.core.note_leader(true, Some(id(1)));
+    let waiting = t.connect();
+    t.send(waiting, "READONLY\nXREAD BLOCK 0 STREAMS x $\n");
+    assert_eq!(t.read(waiting), "+OK\n");
+    t.journal().unled_s = Some(-1);
+    t.ex.on_role(ShardRole::Replica, 2);
+    t.ex.core.note_leader(false, None);
+    for _ in 0..40 {
+        t.pass(100);
+    }
+    assert_eq!(t.read(waiting), "");
+    for _ in 0..20 {
+        t.pass(100);
+    }
+    assert!(t.read(waiting).starts_with("-CLUSTERDOWN"));
+}
+
+/// Its deletion would have to be logged first. The node that takes over may have a clock that is behind.
+#[test]
+fn a_read_in_a_paused_slot_does_not_say_that_a_key_has_expired() {
+    let mut t = Test::new(true);
+    t.ex.core.shard.routing = Some(table(1));
+    let a = t.connect();
+    t.send(a, "SET k v PX 100\nSET l v\n");
+    t.commit_all();
+    assert_eq!(t.read(a), "+OK\n+OK\n");
+    t.ex.core.shard.served.pause(SlotSet::full());
+    t.pass(200);
+    t.send(a, "GET l\nGET k\n");
+    assert_eq!(t.read(a), "$1\nv\n");
+    t.ex.core.shard.served.pause(SlotSet::new());
+    t.ex.retry_parked();
+    t.pass(1);
+    t.commit_all();
+    assert_eq!(t.read(a), "$-1\n");
+}
+
+#[test]
+fn a_read_in_a_paused_slot_does_not_say_that_a_field_has_expired() {
+    let mut t = Test::new(true);
+    t.ex.core.shard.routing = Some(table(1));
+    let a = t.connect();
+    t.send(a, "HSET h f 1 g 2\nHPEXPIRE h 100 FIELDS 1 f\n");
+    t.commit_all();
+    t.read(a);
+    t.ex.core.shard.served.pause(SlotSet::full());
+    t.send(a, "HGET h f\n");
+    assert_eq!(t.read(a), "$1\n1\n");
+    t.pass(200);
+    t.send(a, "HGET h f\n");
+    assert_eq!(t.read(a), "");
+    t.ex.core.shard.served.pause(SlotSet::new());
+    t.ex.retry_parked();
+    t.pass(1);
+    t.commit_all();
+    assert_eq!(t.read(a), "$-1\n");
+}
+
+/// It deletes the key as ever, and says so once that is committed.
+#[test]
+fn a_read_beside_paused_slots_deletes_what_has_expired() {
+    let mut t = Test::new(true);
+    t.ex.core.switches.active_expire = false;
+    t.ex.core.shard.routing = Some(table(1));
+    let a = t.connect();
+    t.send(a, "SET k v PX 100\n");
+    t.commit_all();
+    assert_eq!(t.read(a), "+OK\n");
+    t.ex.core.shard.served.pause([0].into_iter().collect());
+    t.pass(200);
+    t.send(a, "GET k\n");
+    assert_eq!(t.read(a), "", "its deletion is not committed");
+    t.commit_all();
+    assert_eq!(t.read(a), "$-1\n");
+}
+
+/// Another node may lead before the pause is over. Its clock may be behind.
+#[test]
+fn a_read_while_clients_pause_writes_deletes_what_has_expired() {
+    let mut t = Test::new(true);
+    let a = t.connect();
+    t.send(a, "SET k v PX 100\nCLIENT PAUSE 100000 WRITE\n");
+    t.commit_all();
+    assert_eq!(t.read(a), "+OK\n+OK\n");
+    t.pass(200);
+    t.send(a, "GET k\n");
+    assert_eq!(t.read(a), "", "its deletion is not committed");
+    t.commit_all();
+    assert_eq!(t.read(a), "$-1\n");
+}
+
+/// `CLUSTER GETKEYSINSLOT` is no data command, and shows keys all the same.
+#[test]
+fn keys_of_a_slot_are_shown_once_they_are_committed() {
+    let mut t = Test::new(true);
+    t.ex.core.settings.cluster_enabled = true;
+    t.ex.core.shard.routing = Some(table(1));
+    let (a, b) = (t.connect(), t.connect());
+    t.send(a, "SET x 1\n");
+    t.send(
+        b,
+        "CLUSTER COUNTKEYSINSLOT 16287\nCLUSTER GETKEYSINSLOT 16287 9\nMEMORY USAGE x\n",
+    );
+    assert_eq!(t.read(b), "");
+    t.commit_all();
+    assert!(t.read(b).starts_with(':'));
+}
+
+/// The slot may have keys at the next leader.
+#[test]
+fn a_leader_without_a_lease_does_not_say_that_it_has_emptied_an_empty_slot() {
+    let mut t = Test::new(true);
+    t.ex.core.settings.cluster_enabled = true;
+    t.ex.core.shard.routing = Some(table(1));
+    let client = t.connect();
+    t.lease.store(false, Ordering::Relaxed);
+    t.send(client, "CLUSTER FLUSHSLOT 7\n");
+    assert_eq!(t.read(client), "");
+    t.lease.store(true, Ordering::Relaxed);
+    t.pass(1);
+    assert_eq!(t.read(client), "+OK\n");
+}
+
+/// The first node has all slots. The keys of that of `x` are on their way to the second one.
+fn table_with_an_open_slot() -> Arc<Routing> {
+    let mut routing = table(1);
+    if let Some(routing) = Arc::get_mut(&mut routing)
+        && let Some(other) = routing.endpoint(&id(2)).cloned()
+    {
+        routing.migrating.insert(16287, other);
+    }
+    routing
+}
+
+/// Another node may lead by now, and the key be back in its shard.
+#[test]
+fn a_leader_without_a_lease_sends_nobody_after_a_key() {
+    let mut t = Test::new(true);
+    let client = t.connect();
+    t.ex.core.shard.routing = Some(table_with_an_open_slot());
+    t.ex.core.shard.served.own(SlotSet::full());
+    t.lease.store(false, Ordering::Relaxed);
+    t.send(client, "GET x\n");
+    assert_eq!(t.read(client), "");
+    t.lease.store(true, Ordering::Relaxed);
+    t.pass(1);
+    assert_eq!(t.read(client), "-ASK 16287 10.0.0.1:7002\n");
+}
+
+/// The clock of the next leader may be behind this one. The key would be there again, while others
+/// have made another one at its new place.
+#[test]
+fn nobody_is_sent_after_an_expired_key_before_its_deletion_is_committed() {
+    let mut t = Test::new(true);
+    t.ex.core.switches.active_expire = false;
+    let client = t.connect();
+    t.send(client, "SET x v PX 100\n");
+    t.commit_all();
+    assert_eq!(t.read(client), "+OK\n");
+    t.ex.core.shard.routing = Some(table_with_an_open_slot());
+    t.ex.core.shard.served.own(SlotSet::full());
+    t.pass(200);
+    t.send(client, "GET x\n");
+    assert_eq!(t.read(client), "");
+    t.commit_all();
+    assert_eq!(t.read(client), "$-1\n");
+    t.send(client, "GET x\n");
+    assert_eq!(t.read(client), "-ASK 16287 10.0.0.1:7002\n");
+}

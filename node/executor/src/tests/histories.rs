@@ -1,0 +1,1098 @@
+//! A member of a durable shard loses its office and wins it again, while several clients do
+//! whatever clients may do.
+//!
+//! The test is the rest of the shard, and the control thread. It has the log, and decides what is
+//! committed and what is lost. The executor hears of all that late, or not at all. What clients
+//! were told is compared with the log.
+//!
+//! Everything follows from a seed. A failure shows it, with what was done last.
+
+use super::Test;
+use super::copies::{Diary, Words, assert_same_data, shown_effects, shown_line};
+use super::election::{table, table_of_replica};
+use crate::connection::{Close, ConnId, State};
+use crate::core::Ending;
+use crate::core::control::{ControlInbox, ToControl, control_queue};
+use crate::durable::exec::AppliedBatch;
+use crate::durable::journal::{GroupCell, QuorumJournal};
+use crate::durable::played::{Group, ME, OTHER};
+use crate::executor::Executor;
+use crate::migrate::exec::PauseId;
+use crate::path::large_write::Lengths;
+use crate::requests::{ApplyEntries, Ask, EndHandOver, EndScriptOfOtherOffice};
+use crate::routing::Routing;
+use crate::seam::ToExecutor;
+use bytes::Bytes;
+use holdfast_engine::{ApplyState, Engine, EngineConfig, Group as CommandGroup, Rng, Type};
+use holdfast_ids::{MemberId, ShardId, SlotRanges};
+use holdfast_raft_log::{Committed, Office, OfficeId};
+use holdfast_rdb::DumpCodec;
+use holdfast_resp::{parse_i64, write};
+use holdfast_shard::entry::{Body, Entry, Level};
+use holdfast_shard::replica::{Replica, Step};
+use holdfast_slot_migration::{ShardSlots, SlotRecord};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, channel};
+use tokio::sync::oneshot;
+
+const SEEDS: u64 = 24;
+/// Turns of one seed in which anything may happen.
+const TURNS: usize = 150;
+/// Turns of 100 ms behind them. All that has a limit is over then.
+const QUIET_TURNS: usize = 70;
+/// Turns behind these. Nothing more falls due.
+const LAST_TURNS: usize = 15;
+/// Turns within which the process ends.
+const ENDING_TURNS: usize = 400;
+const CLIENTS: usize = 8;
+
+/// No other command names these keys.
+const REGISTER: &str = "{t}register";
+const LIST: &str = "{t}list";
+/// The first argument is for how many steps a script does nothing. This one does so between its
+/// writes,
+const WRITING: &str = "redis.call('SET', KEYS[1], ARGV[2]) \
+    for i = 1, tonumber(ARGV[1]) do end \
+    redis.call('RPUSH', KEYS[2], ARGV[3]) \
+    return 'done'";
+/// and this one before it looks at all keys.
+const READING: &str = "for i = 1, tonumber(ARGV[1]) do end return redis.call('KEYS', '*')";
+
+#[test]
+fn what_clients_were_told_holds_whoever_leads() {
+    let (mut rebuilt, mut replaced) = (0, 0);
+    for seed in 0..SEEDS {
+        let mut world = World::new(seed);
+        for _ in 0..TURNS {
+            world.turn();
+        }
+        match seed % 4 {
+            0 => world.end(),
+            _ => world.come_to_rest(),
+        }
+        world.check_transactions();
+        rebuilt += world.rebuilt;
+        replaced += world.replaced;
+    }
+    assert!(rebuilt > 0, "nothing was lost");
+    assert!(replaced > 0, "no snapshot has come");
+}
+
+/// Where a mark is written.
+#[derive(Clone, Copy, PartialEq)]
+enum Place {
+    /// A string that each mark replaces.
+    Register,
+    /// A list that takes one mark behind the other.
+    List,
+    /// It is the name of a key.
+    Name,
+    /// Where others may wait for it, and take it elsewhere.
+    Queue,
+}
+
+/// A word that a client writes, and no other one does.
+struct Mark {
+    place: Place,
+    /// How often it is in the effects of the log.
+    times: usize,
+    /// The first of all marks in the log has 1, and so on.
+    number: usize,
+    /// Its client was told that it was not written.
+    is_refused: bool,
+}
+
+/// What a client waits for.
+enum Asked {
+    /// The reply of a command.
+    Command,
+    /// That a command is queued.
+    Queued,
+    Exec,
+    Discard,
+    /// The end of [`WRITING`].
+    Script,
+    /// What the register has: at least the mark of this number.
+    Register(usize),
+}
+
+struct Client {
+    id: ConnId,
+    /// What it has asked, with the marks that it writes. The first reply is for the first.
+    asked: VecDeque<(Asked, Vec<usize>)>,
+    /// The marks of its transaction.
+    queued: Vec<usize>,
+    /// It has said `READONLY`.
+    reads_copies: bool,
+    /// It sends nothing more.
+    is_leaving: bool,
+}
+
+/// How the others treat this node while it leads.
+#[derive(Clone, Copy, PartialEq)]
+enum Quorum {
+    Answers,
+    /// Its answers take longer than a lease.
+    AnswersLate,
+    IsSilent,
+}
+
+/// The news of an office on its way to the executor.
+enum News {
+    Nothing,
+    /// The control thread has it.
+    Comes(Office),
+    /// The executor says whether it has to build its memory anew.
+    Told(Receiver<bool>),
+    Rebuild,
+}
+
+/// What the control thread does with the shard's data.
+enum Work {
+    Nothing,
+    /// Entries wait for the end of a script.
+    Applies(Receiver<AppliedBatch>),
+    /// Memory is given up. At least so many entries are to be in the next one.
+    Drops(Receiver<Engine>, usize),
+    /// So many entries are put into memory. That takes so many steps yet.
+    Loads {
+        upto: usize,
+        steps: u64,
+    },
+    Installs(Receiver<Option<Engine>>),
+}
+
+/// What a member makes of the log alone.
+struct Member {
+    engine: Engine,
+    replica: Replica,
+}
+
+impl Member {
+    fn new(engine: Engine) -> Member {
+        let mut slots = ShardSlots::new(ShardId([9; 20]));
+        let all = SlotRecord::Assign {
+            slots: SlotRanges::all(),
+            taken: 1,
+        };
+        assert!(slots.apply(&all).is_ok());
+        let replica = Replica::new(ME, slots).at_level(Level::NEWEST);
+        Member { engine, replica }
+    }
+
+    /// Applies the next entry. Returns its effects.
+    fn apply(&mut self, entry: &Committed, now_ms: u64) -> Bytes {
+        match self.replica.on_committed(entry) {
+            Ok(Step::Nothing) => Bytes::new(),
+            Ok(Step::Effects(effects)) => {
+                let mut state = ApplyState::default();
+                let applied = self.engine.apply(&effects, &mut state, now_ms);
+                assert_eq!(applied, Ok(()), "{}", shown_effects(&effects));
+                effects
+            }
+            other => panic!("entry {}: {other:?}", entry.index),
+        }
+    }
+}
+
+struct World {
+    words: Words,
+    diary: Diary,
+    t: Test,
+    /// By which scripts are measured.
+    clock: &'static AtomicU64,
+    inbox: ControlInbox,
+    /// The shard's group, as this node has it.
+    group: Group,
+    tables: [Arc<Routing>; 2],
+    /// Which of them the executor has.
+    shown_table: Option<usize>,
+
+    /// All that is committed.
+    log: Vec<Committed>,
+    /// The same as data.
+    copy: Member,
+    term: u64,
+    /// The office in which this node can have something committed. `None`: the other one leads.
+    office: Option<OfficeId>,
+    quorum: Quorum,
+    /// So many entries are committed as far as this node's group knows,
+    heard: usize,
+    /// and so many were given to the executor.
+    given: usize,
+    /// The last office that the control thread has noticed.
+    noticed: Office,
+    news: News,
+    work: Work,
+    /// Writes wait while the office is handed over.
+    hands_over: bool,
+    /// The process waits for another leader.
+    awaits_successor: bool,
+
+    clients: Vec<Client>,
+    marks: Vec<Mark>,
+    /// How many of them are in the log.
+    written: usize,
+    /// The number of the last mark of which a client knows that the register has had it.
+    known: usize,
+    transactions: Vec<Vec<usize>>,
+    /// So often memory was given up, and so often a snapshot has come.
+    rebuilt: usize,
+    replaced: usize,
+}
+
+/// The shard, and the control thread.
+impl World {
+    fn new(seed: u64) -> World {
+        let settings = [
+            ("durability", "quorum"),
+            ("durability-timeout", "1000"),
+            ("cluster-enabled", "yes"),
+            ("cluster-databases", "16"),
+        ];
+        let mut t = Test::with(false, &settings);
+        let (control, inbox) = control_queue();
+        t.ex.core.control = control;
+        let (group, cell) = (Group::default(), GroupCell::default());
+        assert!(cell.set(group.clone()).is_ok());
+        let engine = t.ex.core.empty_engine(Box::new(DumpCodec::default()));
+        let Member { engine, replica } = Member::new(engine);
+        t.ex.enter_shard(QuorumJournal::new(replica, cell), engine);
+        t.ex.core.rng = Rng::new(seed);
+        t.ex.large_writes.lengths = Lengths {
+            write: 1 << 10,
+            refer: 32,
+            part: 1 << 9,
+            in_flight: 4 << 10,
+        };
+        let config = t.ex.core.engine.config_mut();
+        (config.bulk_bytes_max, config.reply_bytes_max) = (1 << 16, 1 << 16);
+        let config = EngineConfig {
+            cluster: true,
+            hash_seed: [seed, 17],
+            ..EngineConfig::default()
+        };
+        let noticed = group.play().office;
+        let mut world = World {
+            words: Words::new(seed),
+            diary: Diary::new(seed),
+            clock: t.slice_scripts(),
+            t,
+            inbox,
+            group,
+            tables: [table(1), table_of_replica()],
+            shown_table: None,
+            log: Vec::new(),
+            copy: Member::new(Engine::new(config, Box::new(DumpCodec::default()))),
+            term: 0,
+            office: None,
+            quorum: Quorum::Answers,
+            heard: 0,
+            given: 0,
+            noticed,
+            news: News::Nothing,
+            work: Work::Nothing,
+            hands_over: false,
+            awaits_successor: false,
+            clients: Vec::new(),
+            marks: Vec::new(),
+            written: 0,
+            known: 0,
+            transactions: Vec::new(),
+            rebuilt: 0,
+            replaced: 0,
+        };
+        world.begin_turn(0);
+        world.elect_this_node(1);
+        world.show_table();
+        for i in 0..CLIENTS {
+            world.connect();
+            if i == 0 {
+                world.clients[i].reads_copies = true;
+                world.ask(i, Asked::Command, &line("READONLY"), Vec::new());
+            }
+        }
+        world.end_turn();
+        world
+    }
+
+    fn below(&mut self, bound: u64) -> u64 {
+        self.words.rng.below(bound)
+    }
+
+    fn note(&mut self, line: String) {
+        self.diary.note(self.t.now.mono_ms(), line);
+    }
+
+    fn turn(&mut self) {
+        let passed_ms = match self.below(100) {
+            0 => 2000,
+            1..5 => 100,
+            _ => self.below(4),
+        };
+        self.begin_turn(passed_ms);
+        for _ in 0..=self.below(8) {
+            match self.below(10) {
+                0..4 => self.act(),
+                4..8 => self.control(),
+                _ => self.decide(),
+            }
+        }
+        self.end_turn();
+    }
+
+    fn begin_turn(&mut self, passed_ms: u64) {
+        self.t.now.unix_us += passed_ms * 1000;
+        self.t.now.mono_us += passed_ms * 1000;
+        self.t.ex.begin_turn(self.t.now);
+        self.answer();
+    }
+
+    fn end_turn(&mut self) {
+        self.t.ex.end_turn();
+        self.receive();
+        while let Ok(message) = self.inbox.try_recv() {
+            match message {
+                ToControl::HandOver => self.awaits_successor = true,
+                ToControl::Shutdown => self.t.ex.on_message(ToExecutor::Exit),
+                _ => {}
+            }
+        }
+    }
+
+    /// Something happens to the shard, whatever this node is doing.
+    fn decide(&mut self) {
+        let roll = self.below(100);
+        match self.office {
+            Some(_) => match roll {
+                0..4 => self.elect_other_node(),
+                4 | 5 => self.elect_this_node(self.term + 1),
+                // A proposal was refused. The leader of a term may have several offices.
+                6 | 7 => self.elect_this_node(self.term),
+                8..14 => {
+                    let states = [Quorum::Answers, Quorum::AnswersLate, Quorum::IsSilent];
+                    self.quorum = states[self.words.rng.index(states.len())];
+                    self.answer();
+                }
+                _ if self.quorum != Quorum::IsSilent => self.commit_some(),
+                _ => {}
+            },
+            None => match roll {
+                0..8 => self.elect_this_node(self.term + 1),
+                8..40 => self.write_elsewhere(),
+                // Entries may come before the group says who leads.
+                40..50 => self.learn(),
+                50..90 => {
+                    let leader = Some(OTHER).filter(|_| self.words.rng.below(4) > 0);
+                    self.group.play().follow(leader, self.term);
+                    self.learn();
+                }
+                _ => {}
+            },
+        }
+    }
+
+    /// This node is elected, maybe once more. It serves when all that was committed before is in
+    /// memory.
+    fn elect_this_node(&mut self, term: u64) {
+        self.note(format!("this node is elected in term {term}"));
+        if self.office.is_some() {
+            // Nobody else has led since. What has reached its log is committed with the new term.
+            self.commit_some();
+        }
+        self.group.play().follow(None, term);
+        self.term = term;
+        self.quorum = Quorum::Answers;
+        let first_index = self.append(ME, None);
+        self.office = Some(OfficeId { term, first_index });
+        self.learn();
+    }
+
+    /// The other node is elected. It has some of what this one has proposed. This one hears of all
+    /// that later.
+    fn elect_other_node(&mut self) {
+        let heard = self.heard;
+        self.commit_some();
+        self.heard = heard;
+        self.office = None;
+        self.term += 1;
+        self.note(format!("the other node is elected in term {}", self.term));
+        let mut play = self.group.play();
+        // Its voters have waited for the end of the lease.
+        (play.lease, play.followed) = (None, None);
+        play.commits = heard as u64;
+        drop(play);
+        self.append(OTHER, None);
+    }
+
+    fn commit_some(&mut self) {
+        let proposed = self.group.play().proposed.len();
+        let some = self.words.rng.index(proposed + 1);
+        self.commit(some);
+    }
+
+    /// The first proposals of this node are committed.
+    fn commit(&mut self, some: usize) {
+        let payloads: Vec<Bytes> = self.group.play().proposed.drain(..some).collect();
+        for payload in payloads {
+            self.append(ME, Some(payload));
+        }
+        self.learn();
+    }
+
+    /// An entry is committed: all later leaders have it.
+    fn append(&mut self, leader: MemberId, payload: Option<Bytes>) -> u64 {
+        let entry = Committed {
+            index: self.log.len() as u64,
+            term: self.term,
+            leader,
+            payload,
+        };
+        // Each member has a clock of its own.
+        let effects = self.copy.apply(&entry, self.t.now.unix_ms() / 2);
+        for n in marks_in(&effects) {
+            let mark = &mut self.marks[n];
+            assert!(!mark.is_refused, "{n} is written, and was refused");
+            if mark.times == 0 {
+                self.written += 1;
+                mark.number = self.written;
+            }
+            mark.times += 1;
+            let may_spread = mark.place == Place::Queue;
+            assert!(mark.times == 1 || may_spread, "{n} is written twice");
+        }
+        let index = entry.index;
+        self.log.push(entry);
+        index
+    }
+
+    /// This node's group hears what is committed.
+    fn learn(&mut self) {
+        self.heard = self.log.len();
+        self.group.play().commits = self.heard as u64;
+    }
+
+    /// The quorum answers this node, if it leads.
+    fn answer(&self) {
+        let mut play = self.group.play();
+        if let Some(office) = self.office
+            && play.office == Office::Leader(office)
+        {
+            play.lease = (self.quorum == Quorum::Answers).then_some(office.term);
+            if self.quorum != Quorum::IsSilent {
+                play.answer(office.term);
+            }
+        }
+    }
+
+    /// The other node executes a write of a client, and tells it so.
+    fn write_elsewhere(&mut self) {
+        let mut marks = Vec::new();
+        let lines = match self.below(3) {
+            0 => {
+                let mark = self.mark(Place::Register, &mut marks);
+                vec![format!("SET {REGISTER} {mark}")]
+            }
+            1 => {
+                let mark = self.mark(Place::List, &mut marks);
+                vec![format!("RPUSH {LIST} {mark}")]
+            }
+            _ => {
+                let (key, mark) = (self.queue(), self.mark(Place::Queue, &mut marks));
+                vec![format!("DEL {key}"), format!("RPUSH {key} {mark}")]
+            }
+        };
+        let mut effects = Vec::new();
+        write::command(&mut effects, &["SELECT", "0"]);
+        for words in &lines {
+            write::command(&mut effects, &line(words));
+        }
+        self.note(format!("the other node writes {}", lines.join(", ")));
+        let start = self.copy.replica.position().0;
+        let entry = Entry::new(start, Body::Effects(effects.into()));
+        let payload = entry.encode(Level::NEWEST).expect("a level in force");
+        self.append(OTHER, Some(payload));
+        marks.into_iter().for_each(|n| self.tell(n, Some(true)));
+    }
+
+    /// The control thread does something.
+    fn control(&mut self) {
+        match self.below(20) {
+            0..5 => self.tell_office(),
+            5..8 => self.open_office(),
+            8 | 9 => self.show_table(),
+            10 => self.hand_over(),
+            // `busy-reply-threshold` is over.
+            11 if self.t.ex.scripts.is_paused() => {
+                self.clock.fetch_add(6_000_000_000, Ordering::Relaxed);
+            }
+            12 if self.awaits_successor => self.end_hand_over(),
+            _ => self.work(),
+        }
+    }
+
+    /// Has the executor do something that has to wait for the end of a script.
+    fn run<T: Send + 'static>(
+        &mut self,
+        f: impl FnOnce(&mut Executor) -> T + Send + 'static,
+    ) -> Receiver<T> {
+        let (tell, answer) = channel();
+        let task = move |ex: &mut Executor| {
+            // Nobody may wait for the answer.
+            let _ = tell.send(f(ex));
+        };
+        self.t.ex.on_message(ToExecutor::Visit(Box::new(task)));
+        answer
+    }
+
+    /// Has it do something that waits for no script.
+    fn do_now<A: Ask>(&mut self, ask: A) -> A::Answer {
+        let (tell, mut told) = oneshot::channel();
+        let request = Box::new(ask.request(Some(tell)));
+        let now = true;
+        self.t.ex.on_message(ToExecutor::Request { request, now });
+        told.try_recv().expect("it waits for no script")
+    }
+
+    fn group_cell(&self) -> GroupCell {
+        let journal = self.t.ex.quorum();
+        journal.expect("a durable shard").group_cell()
+    }
+
+    /// Clients are sent to whom the bus knows as the leader.
+    fn show_table(&mut self) {
+        let table = usize::from(self.office.is_none());
+        if self.shown_table != Some(table) {
+            self.note(format!("the bus names node {}", table + 1));
+            self.shown_table = Some(table);
+            let table = self.tables[table].clone();
+            self.t.ex.on_message(ToExecutor::Routing(table));
+        }
+    }
+
+    /// Writes wait while the office is handed over. That may fail.
+    fn hand_over(&mut self) {
+        self.hands_over = !self.hands_over;
+        if self.hands_over {
+            self.note("writes wait".into());
+            self.run(|ex| ex.pause_slots(PauseId::HandOver, &SlotRanges::all()));
+            return;
+        }
+        if self.office.is_some() && self.below(2) == 0 {
+            self.give_office_away();
+        }
+        self.note("writes wait no longer".into());
+        self.run(|ex| ex.resume_slots(PauseId::HandOver));
+    }
+
+    /// The other node has all that this one has proposed.
+    fn give_office_away(&mut self) {
+        let proposed = self.group.play().proposed.len();
+        self.commit(proposed);
+        self.elect_other_node();
+    }
+
+    /// The process may end.
+    fn end_hand_over(&mut self) {
+        self.awaits_successor = false;
+        if self.office.is_some() {
+            self.give_office_away();
+        }
+        self.do_now(EndHandOver());
+    }
+
+    /// The group opens an office once everything before it is applied.
+    fn open_office(&mut self) {
+        let Some(id) = self.office else {
+            return;
+        };
+        let is_applied = self.given as u64 > id.first_index && matches!(self.work, Work::Nothing);
+        let office = Office::Leader(id);
+        if is_applied && self.group.play().office != office {
+            self.note(format!("this node may serve in term {}", id.term));
+            self.group.play().office = office;
+            self.answer();
+        }
+    }
+
+    /// The executor is told of the group's newest office, which may be over when it hears of it.
+    fn tell_office(&mut self) {
+        self.news = match std::mem::replace(&mut self.news, News::Nothing) {
+            News::Nothing => {
+                let office = self.group.play().office;
+                if office == self.noticed {
+                    return;
+                }
+                self.noticed = office;
+                let group = self.group_cell();
+                self.do_now(EndScriptOfOtherOffice(group, office));
+                News::Comes(office)
+            }
+            News::Comes(office) => {
+                self.note(format!("the executor is told of {office:?}"));
+                News::Told(self.run(move |ex| ex.take_office(office)))
+            }
+            News::Told(answer) => match answer.try_recv() {
+                // Another node is to lead, which has all data in memory.
+                Ok(true) if self.office.is_some() && self.below(4) == 0 => {
+                    self.elect_other_node();
+                    News::Nothing
+                }
+                Ok(true) => News::Rebuild,
+                Ok(false) => News::Nothing,
+                Err(_) => News::Told(answer),
+            },
+            News::Rebuild => match self.is_rebuilt() {
+                true => News::Nothing,
+                false => News::Rebuild,
+            },
+        };
+    }
+
+    /// Whether memory can be trusted. If not, it is built anew, once nothing else is under way.
+    fn is_rebuilt(&mut self) -> bool {
+        if !matches!(self.work, Work::Nothing) || self.t.ex.scripts.is_paused() {
+            return false;
+        }
+        let is_trusted = self.t.ex.core.shard.journal.is_trusted();
+        if !is_trusted {
+            let last = self
+                .t
+                .ex
+                .quorum()
+                .and_then(|it| it.replica().last_applied());
+            self.drop_data(last.map_or(0, |last| last.index as usize + 1));
+        }
+        is_trusted
+    }
+
+    fn drop_data(&mut self, end: usize) {
+        self.note(format!("memory is built anew from {end} entries or more"));
+        self.rebuilt += 1;
+        let empty = self.t.ex.core.empty_engine(Box::new(DumpCodec::default()));
+        self.work = Work::Drops(self.run(move |ex| ex.drop_state(empty)), end);
+    }
+
+    fn work(&mut self) {
+        self.work = match std::mem::replace(&mut self.work, Work::Nothing) {
+            Work::Nothing => return self.give_entries(),
+            Work::Applies(answer) => match answer.try_recv() {
+                Ok(done) => return self.conclude(done),
+                Err(_) => Work::Applies(answer),
+            },
+            Work::Drops(old, end) => match old.try_recv() {
+                Ok(_) => {
+                    // A snapshot that covers more may have come from the other leader.
+                    let more = match self.office.is_none() && self.below(4) == 0 {
+                        true => self.words.rng.index(self.heard - end + 1),
+                        false => 0,
+                    };
+                    Work::Loads {
+                        upto: end + more,
+                        steps: self.below(6),
+                    }
+                }
+                Err(_) => Work::Drops(old, end),
+            },
+            Work::Loads { upto, steps: 0 } => {
+                let engine = self.t.ex.core.empty_engine(Box::new(DumpCodec::default()));
+                let mut member = Member::new(engine);
+                for entry in &self.log[..upto] {
+                    member.apply(entry, self.t.now.unix_ms());
+                }
+                self.note(format!("memory is replaced by {upto} entries"));
+                self.given = upto;
+                let Member { engine, replica } = member;
+                Work::Installs(self.run(move |ex| ex.install_state(engine, replica)))
+            }
+            Work::Loads { upto, steps } => Work::Loads {
+                upto,
+                steps: steps - 1,
+            },
+            Work::Installs(old) => match old.try_recv() {
+                Ok(_) => Work::Nothing,
+                Err(_) => Work::Installs(old),
+            },
+        };
+    }
+
+    /// The executor is given the next entries, or a snapshot in their place.
+    fn give_entries(&mut self) {
+        let behind = self.heard - self.given;
+        let is_follower = matches!(self.group.play().office, Office::Follower { .. });
+        if self.office.is_none() && is_follower && behind > 0 && self.below(3) == 0 {
+            self.replaced += 1;
+            self.work = Work::Loads {
+                upto: self.given + 1 + self.words.rng.index(behind),
+                steps: self.below(3),
+            };
+            return;
+        }
+        let end = self.given + self.words.rng.index(behind + 1);
+        let batch: VecDeque<Committed> = self.log[self.given..end].iter().cloned().collect();
+        if batch.is_empty() {
+            return;
+        }
+        self.note(format!("entries {} to {}", self.given, end - 1));
+        self.given = end;
+        let (group, entries) = (self.group_cell(), Box::new(move || batch));
+        let applied = self.do_now(ApplyEntries(group, entries, None));
+        match applied.expect("it is in this shard") {
+            Ok(done) => self.conclude(done),
+            Err(batch) => {
+                self.work = Work::Applies(self.run(move |ex| ex.apply_committed(batch)));
+            }
+        }
+    }
+
+    fn conclude(&mut self, done: AppliedBatch) {
+        assert!(done.fault.is_none(), "{:?}", done.fault);
+        if let Some(first) = done.rest.front() {
+            self.drop_data(first.index as usize);
+        }
+    }
+}
+
+impl World {
+    fn connect(&mut self) {
+        let id = self.t.connect();
+        self.clients.push(Client {
+            id,
+            asked: VecDeque::new(),
+            queued: Vec::new(),
+            reads_copies: false,
+            is_leaving: false,
+        });
+    }
+
+    /// A word that was never written, for a client to write.
+    fn mark(&mut self, place: Place, marks: &mut Vec<usize>) -> String {
+        let n = self.marks.len();
+        self.marks.push(Mark {
+            place,
+            times: 0,
+            number: 0,
+            is_refused: false,
+        });
+        marks.push(n);
+        format!("~{n:06}~")
+    }
+
+    /// A list for which others may wait.
+    fn queue(&mut self) -> String {
+        format!("{{t}}{}{}", CommandGroup::List as u8, self.below(2))
+    }
+
+    /// A client does something, unless it waits.
+    fn act(&mut self) {
+        let i = self.words.rng.index(self.clients.len());
+        let client = &self.clients[i];
+        let (reads_copies, c) = (client.reads_copies, &self.t.ex.core.conns[client.id]);
+        if client.is_leaving || c.close != Close::Open {
+            return;
+        }
+        if !c.is_ready() || !c.query.is_empty() {
+            // Some wait for ever.
+            if self.below(20) == 0 {
+                self.hang_up(i);
+            }
+            return;
+        }
+        // Registers of other databases have other marks.
+        let (in_multi, is_first_db) = (c.multi.is_some(), c.next_db() == 0);
+        if !self.t.ex.takes_input() {
+            return;
+        }
+        let mut marks = Vec::new();
+        let (asked, words) = match self.below(24) {
+            0..4 if in_multi => (Asked::Exec, line("EXEC")),
+            4 if in_multi => (Asked::Discard, line("DISCARD")),
+            5..8 if is_first_db => {
+                let mark = self.mark(Place::Register, &mut marks);
+                let command = format!("SET {REGISTER} {mark} GET");
+                (Asked::Command, line(&command))
+            }
+            8 | 9 => {
+                let mark = self.mark(Place::List, &mut marks);
+                let mut words = line(&format!("RPUSH {LIST} {mark}"));
+                words.push(self.words.word());
+                (Asked::Command, words)
+            }
+            10..12 if is_first_db && !in_multi && !reads_copies => {
+                let command = format!("GET {REGISTER}");
+                (Asked::Register(self.known), line(&command))
+            }
+            12 if !in_multi => {
+                let (key, mark) = (self.queue(), self.mark(Place::Queue, &mut marks));
+                (Asked::Command, line(&format!("RPUSH {key} {mark}")))
+            }
+            13 if is_first_db && !in_multi => {
+                let mut words = vec![b"EVAL".to_vec(), WRITING.into()];
+                let steps = 1500 * self.below(3);
+                let first = self.mark(Place::Register, &mut marks);
+                let second = self.mark(Place::List, &mut marks);
+                let rest = format!("2 {REGISTER} {LIST} {steps} {first} {second}");
+                words.extend(line(&rest));
+                (Asked::Script, words)
+            }
+            14 => {
+                let mark = self.mark(Place::Name, &mut marks);
+                (Asked::Command, line(&format!("SET {{t}}{mark} v")))
+            }
+            15 => {
+                let mut words = vec![b"EVAL".to_vec(), READING.into()];
+                words.extend(line(&format!("0 {}", 1500 * self.below(4))));
+                (Asked::Command, words)
+            }
+            16 => (Asked::Command, self.words.script()),
+            _ => (Asked::Command, self.words.command()),
+        };
+        let asked = match asked {
+            Asked::Command if in_multi => Asked::Queued,
+            asked => asked,
+        };
+        self.ask(i, asked, &words, marks);
+        if self.below(6) == 0 {
+            // It goes on when the other command is over.
+            self.ask(i, Asked::Command, &line("PING"), Vec::new());
+        }
+    }
+
+    fn ask(&mut self, i: usize, asked: Asked, words: &[Vec<u8>], marks: Vec<usize>) {
+        let client = &mut self.clients[i];
+        let id = client.id;
+        client.asked.push_back((asked, marks));
+        self.note(format!("{}: {}", shown_id(id), shown_line(words)));
+        self.words.send(&mut self.t.ex, id, words);
+    }
+
+    /// A client closes its connection, or says only that it sends nothing more.
+    fn hang_up(&mut self, i: usize) {
+        let id = self.clients[i].id;
+        self.note(format!("{} hangs up", shown_id(id)));
+        self.clients[i].is_leaving = true;
+        if self.below(2) == 0 || self.t.ex.on_input_over(id) {
+            self.t.ex.on_closed(id);
+            self.clients.remove(i);
+        }
+        self.connect();
+    }
+
+    /// The clients take their replies.
+    fn receive(&mut self) {
+        let mut i = 0;
+        while let Some(client) = self.clients.get(i) {
+            let id = client.id;
+            let c = &mut self.t.ex.core.conns[id];
+            let bytes = c.out.ready().collect::<Vec<_>>().concat();
+            c.out.on_written(bytes.len());
+            let is_cut_off = c.close == Close::Now;
+            let mut rest = &bytes[..];
+            while !rest.is_empty() {
+                let (reply, behind) = rest.split_at(reply_len(rest));
+                self.hear(i, reply);
+                rest = behind;
+            }
+            if !is_cut_off && !self.t.ex.is_over(id) {
+                i += 1;
+                continue;
+            }
+            self.t.ex.on_closed(id);
+            if !self.clients.remove(i).is_leaving {
+                self.connect();
+            }
+        }
+    }
+
+    /// A client gets its next reply.
+    fn hear(&mut self, i: usize, reply: &[u8]) {
+        let client = &mut self.clients[i];
+        let name = shown_id(client.id);
+        let Some((asked, mut marks)) = client.asked.pop_front() else {
+            panic!("{name} has not asked for {}", shown_effects(reply));
+        };
+        let is_error = reply.starts_with(b"-");
+        // Whether its marks are written.
+        let mut outcome = match is_error {
+            false => Some(true),
+            true if reply.starts_with(b"-UNCERTAIN ") => None,
+            true => Some(false),
+        };
+        match asked {
+            Asked::Queued if !is_error => return client.queued.append(&mut marks),
+            Asked::Exec => {
+                marks = std::mem::take(&mut client.queued);
+                self.transactions.push(marks.clone());
+                if reply == b"*-1\r\n" {
+                    outcome = Some(false);
+                }
+            }
+            Asked::Discard if !is_error => {
+                marks = std::mem::take(&mut client.queued);
+                outcome = Some(false);
+            }
+            // It may have ended between its writes.
+            Asked::Script if is_error => outcome = None,
+            _ => {}
+        }
+        if !is_error {
+            let shown = marks_in(reply);
+            for n in &shown {
+                let is_committed = self.marks[*n].times > 0;
+                assert!(is_committed, "{name} is shown {n}, which may be lost");
+            }
+            if let (Asked::Register(known), Some(n)) = (asked, shown.first()) {
+                let number = self.marks[*n].number;
+                assert!(number >= known, "{name} is shown {n}, which is old");
+                self.known = self.known.max(number);
+            }
+            self.words.note_told(&String::from_utf8_lossy(reply));
+        }
+        marks.into_iter().for_each(|n| self.tell(n, outcome));
+    }
+
+    /// A client is told whether its mark was written. `None`: nobody knows.
+    fn tell(&mut self, n: usize, is_written: Option<bool>) {
+        let mark = &mut self.marks[n];
+        match is_written {
+            Some(true) => {
+                assert!(mark.times > 0, "{n} was acknowledged, and may be lost");
+                if mark.place == Place::Register {
+                    self.known = self.known.max(mark.number);
+                }
+            }
+            Some(false) => {
+                assert!(mark.times == 0, "{n} was refused, and is written");
+                mark.is_refused = true;
+            }
+            None => {}
+        }
+    }
+
+    /// Each was committed as a whole, or not at all.
+    fn check_transactions(&self) {
+        for marks in &self.transactions {
+            let mut times = marks.iter().map(|n| self.marks[*n].times);
+            let first = times.next();
+            let is_whole = times.all(|times| Some(times) == first);
+            assert!(is_whole, "a part of a transaction is lost: {marks:?}");
+        }
+    }
+
+    /// The process ends. Another node leads before that, if all goes well.
+    fn end(&mut self) {
+        self.note("the process is to end".into());
+        let interrupted = false;
+        self.t.ex.on_message(ToExecutor::Shutdown { interrupted });
+        for _ in 0..ENDING_TURNS {
+            if self.t.ex.core.ending() == Ending::Done {
+                return;
+            }
+            self.turn();
+        }
+        panic!("the process does not end");
+    }
+
+    /// Nothing more happens. So nobody waits any longer, but for keys that are not there. Memory
+    /// has what the log has.
+    fn come_to_rest(&mut self) {
+        self.note("nothing more happens".into());
+        if self.hands_over {
+            self.hand_over();
+        }
+        self.quorum = Quorum::Answers;
+        match (self.office, self.below(2) == 0) {
+            (None, true) => self.elect_this_node(self.term + 1),
+            (Some(_), false) => self.elect_other_node(),
+            _ => {}
+        }
+        for turn in 0..QUIET_TURNS + LAST_TURNS {
+            self.begin_turn(if turn < QUIET_TURNS { 100 } else { 3 });
+            match self.office {
+                Some(_) => {
+                    let proposed = self.group.play().proposed.len();
+                    self.commit(proposed);
+                }
+                None => {
+                    self.learn();
+                    self.group.play().follow(Some(OTHER), self.term);
+                }
+            }
+            self.show_table();
+            for _ in 0..6 {
+                self.tell_office();
+                self.open_office();
+                self.work();
+            }
+            self.end_turn();
+        }
+        let is_idle = matches!((&self.work, &self.news), (Work::Nothing, News::Nothing));
+        assert!(is_idle && self.given == self.log.len(), "the shard goes on");
+        assert_eq!(self.t.ex.core.held_replies(), 0);
+        for client in &self.clients {
+            self.check_waiting(client);
+        }
+        self.t.ex.flush_effects();
+        let proposed = self.group.play().proposed.len();
+        self.commit(proposed);
+        assert_same_data(&self.t.ex.core.engine, &self.copy.engine);
+    }
+
+    fn check_waiting(&self, client: &Client) {
+        let ex = &self.t.ex;
+        let c = &ex.core.conns[client.id];
+        let waits_in_vain = match &c.state {
+            State::Ready => !client.asked.is_empty() || client.is_leaving,
+            State::Blocked(blocked) => {
+                // Whether a stream has something new is not to be seen from here.
+                let wanted = blocked.wanted.filter(|it| *it != Type::Stream);
+                let found = |key: &[u8]| ex.core.engine.key_type(c.db, key, ex.core.now.unix_ms());
+                wanted.is_some() && blocked.keys.iter().any(|key| found(key) == wanted)
+            }
+            _ => true,
+        };
+        let name = shown_id(client.id);
+        assert!(!waits_in_vain, "{name} waits in vain: {:?}", c.state);
+    }
+}
+
+fn line(words: &str) -> Vec<Vec<u8>> {
+    words.split(' ').map(|word| word.into()).collect()
+}
+
+fn shown_id(id: ConnId) -> String {
+    format!("client {}.{}", id.index, id.serial)
+}
+
+/// The marks in effects, or in a reply.
+fn marks_in(bytes: &[u8]) -> Vec<usize> {
+    if !bytes.contains(&b'~') {
+        return Vec::new();
+    }
+    let words = bytes.split(|byte| *byte == b'~');
+    let words = words.filter(|word| word.len() == 6 && word.iter().all(u8::is_ascii_digit));
+    let numbers = words.filter_map(|word| std::str::from_utf8(word).ok()?.parse().ok());
+    numbers.collect()
+}
+
+/// How long the first of some replies is.
+fn reply_len(bytes: &[u8]) -> usize {
+    // So many values are to come yet, one within the other.
+    let (mut at, mut values) = (0, 1);
+    while values > 0 {
+        let rest = &bytes[at..];
+        let end = rest.windows(2).position(|end| end == b"\r\n");
+        let end = end.expect("replies leave as a whole");
+        let len = parse_i64(&rest[1..end]).and_then(|len| usize::try_from(len).ok());
+        at += end + 2;
+        values -= 1;
+        match (rest[0], len) {
+            (b'*', Some(len)) => values += len,
+            (b'$', Some(len)) => at += len + 2,
+            _ => {}
+        }
+    }
+    at
+}

@@ -1,0 +1,825 @@
+//! The leader of a durable shard that follows a primary ([`crate::following`]).
+
+use super::Test;
+use crate::config;
+use crate::connection::{Close, ConnId};
+use crate::core::files::Loaded;
+use crate::durable::journal::QuorumJournal;
+use crate::followers::Stage;
+use crate::following::{Stage as LinkStage, StreamStart, Taken};
+use crate::migrate::exec::PauseId;
+use crate::persist::load::SyncEnd;
+use crate::routing::{Endpoint, Routing};
+use holdfast_engine::{LoadBatch, LoadHead};
+use holdfast_ids::{JobId, MemberId, NodeId, ShardId, SlotRanges};
+use holdfast_raft_log::{Committed, Office, OfficeId};
+use holdfast_rdb::DumpCodec;
+use holdfast_shard::entry::{Body, Entry, Level};
+use holdfast_shard::origin::{Origin, Reached};
+use holdfast_shard::replica::Replica;
+use holdfast_slot_migration::{ShardSlots, SlotRecord};
+use std::sync::Arc;
+
+/// The number of the first link.
+pub(crate) const LINK: u64 = 1;
+const INCR: &[u8] = b"*2\r\n$4\r\nINCR\r\n$1\r\nk\r\n";
+
+pub(crate) fn leader(level: Level) -> Test {
+    let mut t = Test::with(false, &[("durability", "quorum")]);
+    lead(&mut t, level, 1);
+    t
+}
+
+/// Has the node lead a shard whose log is empty.
+fn lead(t: &mut Test, level: Level, term: u64) {
+    lead_with(t, ShardSlots::new(ShardId([9; 20])), level, term);
+}
+
+/// The same where the log has decided about slots.
+fn lead_with(t: &mut Test, slots: ShardSlots, level: Level, term: u64) {
+    let replica = Replica::new(MemberId([1; 20]), slots).at_level(level);
+    let journal = QuorumJournal::new(replica, Default::default());
+    t.ex.set_journal(Box::new(journal));
+    let first_index = 0;
+    t.ex.take_office(Office::Leader(OfficeId { term, first_index }));
+}
+
+/// The leader of a shard of a cluster, which has these slots and nothing else.
+fn leader_with_slots(slots: Option<SlotRanges>) -> Test {
+    let settings = [("durability", "quorum"), ("cluster-enabled", "yes")];
+    let mut t = Test::with(false, &settings);
+    let mut shard = ShardSlots::new(ShardId([9; 20]));
+    if let Some(slots) = slots {
+        let assign = SlotRecord::Assign { slots, taken: 1 };
+        assert!(shard.apply(&assign).is_ok());
+    }
+    lead_with(&mut t, shard, Level::NEWEST, 1);
+    t
+}
+
+/// The next leader of a shard whose log says that it follows this server.
+fn next_leader(origin: Origin) -> Test {
+    let mut t = Test::with(false, &[("durability", "quorum")]);
+    let shard = ShardSlots::new(ShardId([9; 20]));
+    let replica = Replica::new(MemberId([1; 20]), shard).at_level(Level::NEWEST);
+    let journal = QuorumJournal::new(replica.following(Some(origin)), Default::default());
+    t.ex.set_journal(Box::new(journal));
+    let (term, first_index) = (2, 0);
+    t.ex.take_office(Office::Leader(OfficeId { term, first_index }));
+    t
+}
+
+/// What a client is told that has just come.
+pub(crate) fn ask(t: &mut Test, line: &str) -> String {
+    let id: ConnId = t.connect();
+    t.send(id, line);
+    t.read(id)
+}
+
+/// Takes a piece of the primary's file, behind which the stream is at 100.
+pub(crate) fn take(t: &mut Test, piece: Loaded) -> Taken {
+    let start = StreamStart {
+        id: "s".repeat(40),
+        offset: 100,
+    };
+    t.ex.log_file_piece(LINK, piece, &start)
+}
+
+/// A piece of the primary's file with one key, whose value is so long.
+fn key_of(t: &Test, bytes: usize) -> Loaded {
+    let mut batch = LoadBatch::new(t.ex.core.engine.placer());
+    let head = LoadHead {
+        db: 0,
+        key: b"k",
+        expire_at_ms: None,
+        access: None,
+    };
+    batch.push_str(&head, &vec![b'v'; bytes]);
+    Loaded::Keys(batch)
+}
+
+#[test]
+fn a_durable_shard_takes_the_data_of_a_primary_and_no_writes() {
+    let mut t = leader(Level::NEWEST);
+    assert_eq!(ask(&mut t, "REPLICAOF primary 6379\n"), "", "not committed");
+    assert!(matches!(take(&mut t, Loaded::Accepted), Taken::Piece(None)));
+    let mut batch = LoadBatch::new(t.ex.core.engine.placer());
+    let head = LoadHead {
+        db: 0,
+        key: b"k",
+        expire_at_ms: None,
+        access: None,
+    };
+    batch.push_str(&head, b"1");
+    let taken = take(&mut t, Loaded::Keys(batch));
+    assert!(matches!(taken, Taken::Piece(Some(_))), "{taken:?}");
+    assert!(ask(&mut t, "GET k\n").starts_with("-LOADING "));
+    let taken = take(&mut t, Loaded::End);
+    assert!(matches!(taken, Taken::End(SyncEnd::Loaded)), "{taken:?}");
+
+    let at = t.ex.apply_stream(LINK, &[INCR, b"*1\r\n$4\r\n"].concat());
+    let at = at.expect("the link is wanted");
+    assert_eq!(at.executed, 100 + INCR.len() as u64);
+    assert_eq!(at.offset, 0, "nothing is committed");
+    assert!(ask(&mut t, "SET k 7\n").starts_with("-READONLY "));
+    assert_eq!(ask(&mut t, "GET k\n"), "", "it waits for the commit");
+    assert!(ask(&mut t, "INFO replication\n").contains("master_host:primary\n"));
+
+    // The next leader goes on.
+    let (leader, term) = (None, 2);
+    t.ex.take_office(Office::Follower { leader, term });
+    assert_eq!(t.ex.apply_stream(LINK, INCR), None);
+    let taken = take(&mut t, Loaded::Accepted);
+    assert!(matches!(taken, Taken::End(SyncEnd::GivenUp)), "{taken:?}");
+}
+
+/// The command does not say that it writes. The primary's file may have the same keys.
+#[test]
+fn no_key_is_made_for_tests_in_a_shard_that_follows_a_primary() {
+    let settings = [("durability", "quorum"), ("enable-debug-command", "yes")];
+    let mut t = Test::with(false, &settings);
+    lead(&mut t, Level::NEWEST, 1);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    let refused = ask(&mut t, "DEBUG POPULATE 1\n");
+    assert!(refused.starts_with("-READONLY "), "{refused}");
+}
+
+/// The office would end if more came at once than the log takes in flight. The next leader would
+/// get the same file.
+#[test]
+fn a_long_value_of_a_file_is_logged_as_fast_as_it_is_committed() {
+    let mut t = leader(Level::NEWEST);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    take(&mut t, Loaded::Accepted);
+    let piece = key_of(&t, 20 << 20);
+    let taken = take(&mut t, piece);
+    assert!(matches!(taken, Taken::Piece(Some(_))), "{taken:?}");
+    let taken = take(&mut t, Loaded::End);
+    assert!(matches!(taken, Taken::Later(Loaded::End)), "{taken:?}");
+    let (in_flight, _) = t.ex.quorum().expect("a log").replica().pending_bytes();
+    assert!(in_flight < 10 << 20, "{in_flight}");
+}
+
+/// The log refused something, and this node leads on in the same term. What the log has of the value
+/// counts no longer. The copy would never come to an end.
+#[test]
+fn a_long_value_is_logged_anew_in_another_office() {
+    let mut t = leader(Level::NEWEST);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    let starts = [0, t.ex.core.shard.journal.position().0];
+    take(&mut t, Loaded::Accepted);
+    t.ex.flush_effects();
+    for (start, index) in starts.into_iter().zip(1..) {
+        let entry = Entry::new(start, Body::Effects(Default::default()));
+        let entry = Committed {
+            index,
+            term: 1,
+            leader: MemberId([1; 20]),
+            payload: entry.encode(Level::NEWEST).ok(),
+        };
+        assert!(t.ex.apply_committed([entry].into()).is_plain());
+    }
+    let piece = key_of(&t, 20 << 20);
+    take(&mut t, piece);
+    let logs = |t: &mut Test| {
+        let taken = take(t, Loaded::End);
+        assert!(matches!(taken, Taken::Later(Loaded::End)), "{taken:?}");
+        t.ex.quorum().expect("a log").replica().pending_bytes().1 > 0
+    };
+    assert!(logs(&mut t));
+    let (term, first_index) = (1, 9);
+    let office = Office::Leader(OfficeId { term, first_index });
+    assert!(!t.ex.take_office(office), "nothing is to be rebuilt");
+    assert!(logs(&mut t));
+}
+
+/// The office would end before the log has any of it, and the next leader would get the same.
+#[test]
+fn a_piece_of_the_stream_that_takes_long_is_executed_little_by_little() {
+    let mut t = leader(Level::NEWEST);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    take(&mut t, Loaded::Accepted);
+    take(&mut t, Loaded::End);
+    t.slice_scripts();
+    let piece = INCR.repeat(5);
+    let end = 100 + piece.len() as u64;
+    let begun = t.ex.apply_stream(LINK, &piece);
+    let begun = begun.expect("the link is wanted");
+    assert!(begun.is_held && begun.executed < end, "{begun:?}");
+    for _ in 0..4 {
+        assert!(t.ex.apply_stream(LINK, b"").is_some());
+    }
+    let ended = t.ex.apply_stream(LINK, b"").expect("the link is wanted");
+    assert_eq!((ended.executed, ended.is_held), (end, false));
+}
+
+/// Nothing else may be written to the stream for long.
+#[test]
+fn a_reader_gets_what_has_come_with_the_file() {
+    let mut primary = Test::new(false);
+    let id = primary.connect();
+    primary.send(id, "XADD s 1-1 f v\n");
+    primary.read(id);
+    primary.send(id, "DUMP s\n");
+    let parts: Vec<&[u8]> = primary.ex.core.conns[id].out.ready().collect();
+    let reply = parts.concat();
+    let payload = reply.splitn(2, |byte| *byte == b'\n').nth(1);
+    let payload = payload.and_then(|bytes| bytes.strip_suffix(b"\r\n"));
+    let stream = DumpCodec::default().decode(payload.expect("a string"));
+
+    let mut t = leader(Level::NEWEST);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    ask(&mut t, "XREAD BLOCK 0 STREAMS s 0\n");
+    assert!(t.ex.waits_for_keys());
+    take(&mut t, Loaded::Accepted);
+    let mut batch = LoadBatch::new(t.ex.core.engine.placer());
+    let head = LoadHead {
+        db: 0,
+        key: b"s",
+        expire_at_ms: None,
+        access: None,
+    };
+    batch.push(&head, stream.expect("a stream"));
+    take(&mut t, Loaded::Keys(batch));
+    take(&mut t, Loaded::End);
+    assert!(!t.ex.waits_for_keys());
+}
+
+/// The other members know no names of `rename-command`. The primary may know none either.
+#[test]
+fn a_script_of_the_primary_may_call_renamed_commands() {
+    let renames = ["--rename-command", "INCR", "bump"];
+    let mut config = config::from_args(&renames).expect("a command that there is");
+    config.force("durability", "quorum").expect("a directive");
+    let mut t = Test::of(false, config);
+    lead(&mut t, Level::NEWEST, 1);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    take(&mut t, Loaded::Accepted);
+    take(&mut t, Loaded::End);
+    let mut eval = Vec::new();
+    let script = "redis.call('bump', 'n') redis.call('incr', 'n')";
+    holdfast_resp::write::command(&mut eval, &["EVAL", script, "0"]);
+    assert!(t.ex.apply_stream(LINK, &eval).is_some());
+    let logged = String::from_utf8_lossy(t.ex.core.fx.bytes()).into_owned();
+    assert!(!logged.contains("bump"), "{logged}");
+    assert_eq!(logged.matches("incr").count(), 2, "{logged}");
+    assert_eq!(t.ex.core.stats.unexpected_errors, 0);
+}
+
+/// Other members may lack the script, and their clocks go otherwise.
+#[test]
+fn a_script_of_the_primary_is_logged_as_what_it_writes() {
+    let mut t = leader(Level::NEWEST);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    take(&mut t, Loaded::Accepted);
+    take(&mut t, Loaded::End);
+    let mut eval = Vec::new();
+    let script = "redis.call('set', 'made', 1) redis.call('set', 'too', 1)";
+    holdfast_resp::write::command(&mut eval, &["EVAL", script, "0"]);
+    let at = t.ex.apply_stream(LINK, &eval);
+    assert_eq!(at.map(|at| at.executed), Some(100 + eval.len() as u64));
+    let logged = String::from_utf8_lossy(t.ex.core.fx.bytes()).into_owned();
+    assert!(
+        logged.contains("MULTI") && logged.contains("made"),
+        "{logged}"
+    );
+    assert!(!logged.contains("redis.call"), "{logged}");
+
+    // Its place in the stream is reached when its effects are there.
+    t.slice_scripts();
+    let mut long = Vec::new();
+    let script = "for i = 1, 10000 do end redis.call('set', 'late', 1)";
+    holdfast_resp::write::command(&mut long, &["EVAL", script, "0"]);
+    let begun = t.ex.apply_stream(LINK, &long).expect("the link is wanted");
+    assert!(begun.is_held && t.ex.scripts.is_paused());
+    t.finish_scripts();
+    let ended = t.ex.stream_at(LINK).expect("the link is wanted");
+    assert_eq!(ended.executed, begun.executed + long.len() as u64);
+    assert!(t.ex.core.key_exists(0, b"late"));
+}
+
+/// Whoever leads next asks the primary for it again.
+#[test]
+fn a_script_that_is_cut_off_with_the_office_does_not_count() {
+    let mut t = leader(Level::NEWEST);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    take(&mut t, Loaded::Accepted);
+    take(&mut t, Loaded::End);
+    t.slice_scripts();
+    let script = "redis.call('set', 'a', 1) for i = 1, 10000 do end redis.call('set', 'b', 1)";
+    let mut eval = Vec::new();
+    holdfast_resp::write::command(&mut eval, &["EVAL", script, "0"]);
+    let begun = t.ex.apply_stream(LINK, &eval).expect("the link is wanted");
+    assert!(t.ex.scripts.is_paused());
+    let (leader, term) = (None, 2);
+    let office = Office::Follower { leader, term };
+    t.ex.end_script_of_other_office(office);
+    t.finish_scripts();
+    assert!(!t.ex.core.key_exists(0, b"b"));
+    // Nor does it begin anew before the executor hears of the office.
+    assert_eq!(t.ex.apply_stream(LINK, b""), None);
+    assert!(!t.ex.scripts.is_paused());
+    assert_eq!(t.ex.executed_offset(), begun.executed);
+}
+
+/// The other members know no names of `rename-command`. They would stop at the entry.
+#[test]
+fn what_a_script_of_the_primary_calls_is_logged_by_its_own_name() {
+    let names = ["--rename-command", "INCR", "bump"];
+    let none = ["--rename-command", "APPEND", ""];
+    let mut config = config::from_args(&[names, none].concat()).expect("commands that there are");
+    config.force("durability", "quorum").expect("a directive");
+    let mut t = Test::of(false, config);
+    lead(&mut t, Level::NEWEST, 1);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    take(&mut t, Loaded::Accepted);
+    take(&mut t, Loaded::End);
+    let mut eval = Vec::new();
+    let script = "redis.call('bump', 'n') redis.call('append', 'k', 'v')";
+    holdfast_resp::write::command(&mut eval, &["EVAL", script, "0"]);
+    assert!(t.ex.apply_stream(LINK, &eval).is_some());
+    assert_eq!(t.ex.core.stats.unexpected_errors, 0);
+    let logged = String::from_utf8_lossy(t.ex.core.fx.bytes()).to_lowercase();
+    assert!(
+        logged.contains("incr") && logged.contains("append") && !logged.contains("bump"),
+        "{logged}"
+    );
+}
+
+/// Not one write before the end may be missing, and none of another history may be there.
+#[test]
+fn a_shard_succeeds_its_primary_once_it_has_the_whole_stream() {
+    let mut t = leader(Level::NEWEST);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    take(&mut t, Loaded::Accepted);
+    let taken = take(&mut t, Loaded::End);
+    assert!(matches!(taken, Taken::End(SyncEnd::Loaded)), "{taken:?}");
+    let slots = SlotRanges::single(7);
+    let mut succeed = |id: &str, offset| {
+        let id = id.repeat(40);
+        t.ex.succeed_primary(&StreamStart { id, offset }, &slots, 9)
+    };
+    assert_eq!(succeed("s", 101), Ok(None));
+    assert!(succeed("x", 100).is_err());
+    let proposed = succeed("s", 100);
+    assert!(succeed("s", 100).is_err(), "it follows nobody");
+    assert!(!t.ex.following.has_primary());
+
+    let record = proposed.expect("it can").expect("it has all");
+    assert!(t.ex.awaits_outcome(record));
+    // Another leader's entry has taken its place, and this node leads again.
+    lead(&mut t, Level::NEWEST, 3);
+    assert!(!t.ex.awaits_outcome(record));
+}
+
+/// They would be staged. That deletes the keys of these slots, also those that the primary has sent.
+#[test]
+fn no_slots_come_to_a_shard_that_follows_or_is_about_to() {
+    let stage = SlotRecord::Stage {
+        job: JobId([1; 20]),
+        slots: SlotRanges::single(7),
+        source: ShardId([2; 20]),
+        source_node: NodeId([3; 20]),
+        epochs: Default::default(),
+    };
+    let mut t = leader(Level::NEWEST);
+    assert!(t.ex.propose_slots(stage.clone()));
+    let refused = ask(&mut t, "REPLICAOF primary 6379\n");
+    assert!(refused.contains("on their way"), "{refused}");
+
+    let mut t = leader(Level::NEWEST);
+    let (slots, taken) = (SlotRanges::single(7), 9);
+    let assign = SlotRecord::Assign { slots, taken };
+    assert_eq!(t.ex.kept_from_slots(&assign), None);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    assert!(t.ex.following.has_primary());
+    assert!(!t.ex.propose_slots(stage));
+    assert!(t.ex.kept_from_slots(&assign).is_some());
+}
+
+/// It would say OK to all that follows, and refuse clients in the end.
+#[test]
+fn a_shard_without_slots_follows_primaries_of_its_cluster_only() {
+    let mut t = leader_with_slots(None);
+    let refused = ask(&mut t, "REPLICAOF primary 6379\n");
+    assert!(refused.contains("CLUSTER ADDSLOTSRANGE"), "{refused}");
+    assert!(!t.ex.following.has_primary());
+    let followed = t.ex.replicate_by_log("primary".into(), 6379);
+    assert!(followed.is_ok(), "{followed:?}");
+
+    let mut t = leader_with_slots(Some(SlotRanges::all()));
+    assert_eq!(ask(&mut t, "REPLICAOF primary 6379\n"), "", "not committed");
+    assert!(t.ex.following.has_primary());
+    let slots = SlotRanges::all();
+    let refused = t.ex.kept_from_slots(&SlotRecord::Unassign { slots });
+    assert!(refused.is_some_and(|why| why.contains("REPLICAOF NO ONE")));
+}
+
+/// Clients would not find them. The old server would copy the shard next, and lose them, too.
+#[test]
+fn a_shard_with_keys_of_slots_that_it_lacks_does_not_lead_unless_that_is_meant() {
+    let slot = holdfast_engine::key_slot(b"k");
+    for (own, is_kept) in [(slot, false), (slot - 1, true)] {
+        let mut t = leader_with_slots(Some(SlotRanges::single(own)));
+        ask(&mut t, "REPLICAOF primary 6379\n");
+        take(&mut t, Loaded::Accepted);
+        take(&mut t, Loaded::End);
+        assert_eq!(t.ex.kept_from_leading(), None);
+        assert!(t.ex.apply_stream(LINK, INCR).is_some());
+        let kept = t.ex.kept_from_leading();
+        assert_eq!(kept.is_some(), is_kept, "{kept:?}");
+        assert_eq!(ask(&mut t, "REPLICAOF NO-ONE FORCE\n"), "", "not committed");
+        assert!(!t.ex.following.has_primary());
+    }
+}
+
+/// If this node is lost, the next leader may not have heard of it.
+#[test]
+fn who_asks_again_waits_for_the_commit_as_well() {
+    let mut t = leader(Level::NEWEST);
+    for line in ["REPLICAOF primary 6379\n", "REPLICAOF NO ONE\n"] {
+        assert_eq!(ask(&mut t, line), "");
+        assert_eq!(ask(&mut t, line), "");
+        take(&mut t, Loaded::Accepted);
+        take(&mut t, Loaded::End);
+    }
+}
+
+/// The old server would copy an empty shard next, and lose all its keys.
+#[test]
+fn a_shard_without_its_primarys_data_does_not_lead_unless_that_is_meant() {
+    let mut t = leader(Level::NEWEST);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    for has_a_part in [false, true] {
+        if has_a_part {
+            take(&mut t, Loaded::Accepted);
+        }
+        // Whoever is too early says it again.
+        for _ in 0..2 {
+            let refused = ask(&mut t, "REPLICAOF NO ONE\n");
+            assert!(refused.contains("REPLICAOF NO-ONE FORCE"), "{refused}");
+        }
+        assert!(ask(&mut t, "PSYNC ? -1\n").starts_with('-'));
+    }
+    assert_eq!(ask(&mut t, "REPLICAOF NO-ONE FORCE\n"), "", "not committed");
+    assert!(!t.ex.following.has_primary());
+}
+
+/// The old server would copy the shard next, and get what the shard had before in place of its own
+/// data.
+#[test]
+fn a_shard_with_data_of_another_history_does_not_lead_unless_that_is_meant() {
+    let mut t = leader(Level::NEWEST);
+    ask(&mut t, "REPLICAOF wrong 6379\n");
+    take(&mut t, Loaded::Accepted);
+    take(&mut t, Loaded::End);
+    assert_eq!(t.ex.kept_from_leading(), None);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    let link = LINK + 1;
+    let refused = ask(&mut t, "REPLICAOF NO ONE\n");
+    assert!(refused.contains("REPLICAOF NO-ONE FORCE"), "{refused}");
+    assert!(t.ex.continue_stream(link, None));
+    assert_eq!(t.ex.kept_from_leading(), None);
+
+    // It may be lost for good.
+    t.ex.on_link_down(link);
+    assert_eq!(t.ex.kept_from_leading(), None);
+    // It was only started again, and has begun another history.
+    assert!(t.ex.note_link(link, LinkStage::Handshake));
+    assert!(t.ex.kept_from_leading().is_some());
+    let start = StreamStart {
+        id: "x".repeat(40),
+        offset: 7,
+    };
+    assert!(t.ex.begin_sync(link, None, &start).is_some());
+    t.ex.on_link_down(link);
+    assert!(t.ex.kept_from_leading().is_some());
+    assert_eq!(ask(&mut t, "REPLICAOF NO-ONE FORCE\n"), "", "not committed");
+    assert!(!t.ex.following.has_primary());
+}
+
+/// The leader may change before the right server is reached.
+#[test]
+fn the_next_leader_knows_that_the_data_are_of_another_history() {
+    let mut t = leader(Level::NEWEST);
+    ask(&mut t, "REPLICAOF wrong 6379\n");
+    take(&mut t, Loaded::Accepted);
+    take(&mut t, Loaded::End);
+    let logged = |t: &Test| {
+        let up = t.ex.following.primary();
+        up.expect("it follows").origin()
+    };
+    assert_eq!(next_leader(logged(&t)).ex.kept_from_leading(), None);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    let mut next = next_leader(logged(&t));
+    let refused = ask(&mut next, "REPLICAOF NO ONE\n");
+    assert!(refused.contains("REPLICAOF NO-ONE FORCE"), "{refused}");
+    assert!(next.ex.continue_stream(LINK, None));
+    assert_eq!(next_leader(logged(&next)).ex.kept_from_leading(), None);
+}
+
+/// The old server would copy the shard next, and lose what could not be executed here.
+#[test]
+fn a_shard_that_has_refused_commands_does_not_lead_unless_that_is_meant() {
+    let mut t = leader(Level::NEWEST);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    take(&mut t, Loaded::Accepted);
+    take(&mut t, Loaded::End);
+    // That of a module which is not here.
+    let unknown = b"*3\r\n$6\r\nMY.ADD\r\n$1\r\nf\r\n$1\r\nv\r\n";
+    let at = t.ex.apply_stream(LINK, unknown);
+    assert_eq!(at.map(|at| at.executed), Some(100 + unknown.len() as u64));
+    let refused = ask(&mut t, "REPLICAOF NO ONE\n");
+    assert!(refused.contains("REPLICAOF NO-ONE FORCE"), "{refused}");
+    assert!(t.ex.following.has_primary());
+    assert_eq!(ask(&mut t, "REPLICAOF NO-ONE FORCE\n"), "", "not committed");
+    assert!(!t.ex.following.has_primary());
+}
+
+/// Nobody could reach them here, and whoever follows the shard would not get them.
+#[test]
+fn a_shard_stops_where_its_primary_uses_a_database_that_it_lacks() {
+    let command = |line: &str| {
+        let mut bytes = Vec::new();
+        let words: Vec<&str> = line.split(' ').collect();
+        holdfast_resp::write::command(&mut bytes, &words);
+        bytes
+    };
+    let transaction = ["MULTI", "INCR k", "SELECT 16", "INCR k", "EXEC"];
+    for lines in [&["SELECT 16"][..], &["MOVE k 16"], &transaction] {
+        let mut t = leader(Level::NEWEST);
+        ask(&mut t, "REPLICAOF primary 6379\n");
+        take(&mut t, Loaded::Accepted);
+        take(&mut t, Loaded::End);
+        let known = [INCR, &command("SELECT 15"), INCR].concat();
+        let lacking: Vec<u8> = lines.iter().flat_map(|line| command(line)).collect();
+        let reached = 100 + known.len() as u64;
+        // The second part comes again with the next connection.
+        for stream in [[&known[..], &lacking].concat(), lacking] {
+            assert_eq!(t.ex.apply_stream(LINK, &stream), None, "{lines:?}");
+            assert_eq!(t.ex.executed_offset(), reached, "{lines:?}");
+            t.ex.on_link_down(LINK);
+            assert!(t.ex.continue_stream(LINK, None));
+        }
+    }
+}
+
+/// The other members know commands for keys only.
+#[test]
+fn a_shard_without_a_cluster_empties_a_slot_like_its_primary() {
+    let mut t = leader(Level::NEWEST);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    take(&mut t, Loaded::Accepted);
+    take(&mut t, Loaded::End);
+    let mut flush = Vec::new();
+    let slot = holdfast_engine::key_slot(b"k").to_string();
+    holdfast_resp::write::command(&mut flush, &["CLUSTER", "FLUSHSLOT", &slot]);
+    assert!(t.ex.apply_stream(LINK, &[INCR, &flush].concat()).is_some());
+    assert!(!t.ex.core.key_exists(0, b"k"));
+    let logged = String::from_utf8_lossy(t.ex.core.fx.bytes()).into_owned();
+    assert!(
+        logged.contains("UNLINK") && !logged.contains("FLUSHSLOT"),
+        "{logged}"
+    );
+}
+
+/// The next leader may never have heard of it, and has written as much meanwhile.
+#[test]
+fn a_shard_follows_once_its_log_says_so() {
+    let mut t = leader(Level::NEWEST);
+    let upto = t.ex.replicate_by_log("primary".into(), 6379);
+    let upto = upto.expect("it is empty");
+    assert!(!t.ex.is_logged_to_follow("primary", 6379, upto));
+    let origin = Origin {
+        host: "primary".into(),
+        port: 6379,
+        reached: Reached::Nothing,
+        is_stranger: false,
+    };
+    for (origin, follows) in [(None, false), (Some(origin), true)] {
+        let shard = ShardSlots::new(ShardId([9; 20]));
+        let replica = Replica::restored(MemberId([1; 20]), shard, upto, None);
+        let replica = replica.following(origin);
+        let journal = QuorumJournal::new(replica, Default::default());
+        t.ex.set_journal(Box::new(journal));
+        assert_eq!(t.ex.is_logged_to_follow("primary", 6379, upto), follows);
+    }
+}
+
+/// Clients that have waited go on before that. The log would say that the shard follows, and its
+/// leader would take writes. The next one would replace them by the primary's data.
+#[test]
+fn nobody_has_a_shard_follow_before_its_leader_serves() {
+    let mut t = leader(Level::NEWEST);
+    ask(&mut t, "SET k v\n");
+    t.ex.flush_effects();
+    let (term, first_index) = (2, 0);
+    let office = Office::Leader(OfficeId { term, first_index });
+    assert!(t.ex.take_office(office), "what it has written is lost");
+    let client = t.connect();
+    let words = [&b"REPLICAOF"[..], b"other", b"6379"].map(Box::<[u8]>::from);
+    t.ex.park(client, words.into());
+
+    let shard = ShardSlots::new(ShardId([9; 20]));
+    let replica = Replica::new(MemberId([1; 20]), shard).at_level(Level::NEWEST);
+    let engine = t.ex.core.empty_engine(Box::new(DumpCodec::default()));
+    assert!(t.ex.install_state(engine, replica).is_some());
+    let told = t.read(client);
+    assert!(told.starts_with("-CLUSTERDOWN "), "{told}");
+    // From now on it does.
+    assert_eq!(ask(&mut t, "REPLICAOF other 6379\n"), "", "not committed");
+    assert!(t.ex.following.has_primary());
+}
+
+/// Others that were removed as well may follow it. They ask elsewhere only once it is silent, and
+/// all that the primary sends would be a word from it.
+#[test]
+fn a_leader_that_was_removed_follows_nobody() {
+    let mut t = next_leader(Origin {
+        host: "primary".into(),
+        port: 6379,
+        reached: Reached::Nothing,
+        is_stranger: false,
+    });
+    assert!(t.ex.following.has_primary());
+    t.ex.banish();
+    assert!(!t.ex.following.has_primary());
+    assert!(
+        t.ex.core.shard.journal.origin().is_some(),
+        "the log says the same"
+    );
+    let (term, first_index) = (3, 0);
+    t.ex.take_office(Office::Leader(OfficeId { term, first_index }));
+    assert!(!t.ex.following.has_primary(), "it is elected again");
+    for line in ["REPLICAOF other 6379\n", "REPLICAOF NO ONE\n"] {
+        let refused = ask(&mut t, line);
+        assert!(refused.starts_with("-CLUSTERDOWN "), "{refused}");
+    }
+}
+
+/// It would have old data for good.
+#[test]
+fn nobody_follows_a_leader_that_was_removed() {
+    let mut t = leader(Level::NEWEST);
+    let outside = t.connect();
+    t.ex.followers.handshake(outside).stage = Stage::Online;
+    t.ex.banish();
+    assert_eq!(t.ex.core.conns[outside].close, Close::Now);
+}
+
+/// It would take the shard for a replica that has what is written next (`WAIT`).
+#[test]
+fn a_primary_is_not_told_how_far_the_one_before_it_was() {
+    let reached = Reached::Place {
+        stream: "b".repeat(40),
+        offset: 1000,
+        db: 0,
+        refused: 0,
+    };
+    let mut t = next_leader(Origin {
+        host: "primary".into(),
+        port: 6379,
+        reached,
+        is_stranger: false,
+    });
+    take(&mut t, Loaded::Accepted);
+    take(&mut t, Loaded::End);
+    let at = t.ex.apply_stream(LINK, b"");
+    let at = at.expect("the link is wanted");
+    assert_eq!((at.executed, at.offset), (100, 0));
+}
+
+/// The log has no other word for "nobody": the next leader would serve what has come so far.
+#[test]
+fn a_shard_follows_no_server_without_a_name() {
+    let mut t = leader(Level::NEWEST);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    take(&mut t, Loaded::Accepted);
+    let refused = ask(&mut t, "REPLICAOF \"\" 6379\n");
+    assert!(refused.starts_with("-ERR Invalid master host"), "{refused}");
+    assert_eq!(t.ex.followed(), Some(("primary".into(), 6379)));
+}
+
+/// Two that follow each other would send each other the same for ever.
+#[test]
+fn nobody_follows_a_shard_that_follows() {
+    let mut t = leader(Level::NEWEST);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    let refused = ask(&mut t, "PSYNC ? -1\n");
+    assert!(refused.starts_with("-NOMASTERLINK "), "{refused}");
+}
+
+/// If the primary is lost, its clients would wait for a shard that refuses to take over.
+#[test]
+fn no_sentinel_chooses_a_shard_that_follows() {
+    let mut t = leader(Level::NEWEST);
+    ask(&mut t, "REPLICAOF primary 6379\n");
+    let info = ask(&mut t, "INFO replication\n");
+    assert!(info.contains("\nslave_priority:0\n"), "{info}");
+}
+
+/// A Sentinel that watches the shard commands all replicas that it finds there.
+#[test]
+fn a_server_outside_of_the_shard_is_not_listed_as_its_replica() {
+    let mut t = leader(Level::NEWEST);
+    let outside = t.connect();
+    t.ex.followers.handshake(outside).stage = Stage::Online;
+    let info = ask(&mut t, "INFO replication\n");
+    assert!(info.contains("\nconnected_slaves:0\n"), "{info}");
+    assert!(info.contains("\nfollower0:ip="), "{info}");
+    assert!(!info.contains("\nslave0:"), "{info}");
+}
+
+/// As in a cluster, where it has slots.
+#[test]
+fn a_shard_without_a_cluster_gives_up_no_keys_to_follow() {
+    let mut t = leader(Level::NEWEST);
+    ask(&mut t, "SET k 1\n");
+    let refused = ask(&mut t, "REPLICAOF primary 6379\n");
+    assert!(refused.contains("FLUSHALL"), "{refused}");
+    ask(&mut t, "FLUSHALL\nREPLICAOF primary 6379\n");
+    assert!(t.ex.following.has_primary());
+}
+
+/// They have been deleted where they came from.
+#[test]
+fn a_shard_gives_up_no_keys_that_come_by_hand_to_follow() {
+    let settings = [("durability", "quorum"), ("cluster-enabled", "yes")];
+    let mut t = Test::with(false, &settings);
+    let mut slots = ShardSlots::new(ShardId([9; 20]));
+    let (slot, node) = (7, NodeId([8; 20]));
+    let open = SlotRecord::SetImporting { slot, node };
+    assert!(slots.apply(&open).is_ok());
+    lead_with(&mut t, slots, Level::NEWEST, 1);
+    let refused = t.ex.kept_from_following(Some("primary"));
+    assert!(refused.is_some_and(|why| why.contains("on their way")));
+    assert_eq!(t.ex.kept_from_following(None), None);
+}
+
+/// Whoever leads next would find another server there, and copy that one.
+#[test]
+fn a_shard_on_several_machines_follows_no_local_address() {
+    let mut t = leader(Level::NEWEST);
+    let mut is_refused = |ips: [&str; 2], host: &str| {
+        let nodes = [1, 2].map(|n| NodeId([n; 20]));
+        let endpoint = |(node, ip): (NodeId, &str)| Endpoint {
+            node,
+            ip: ip.into(),
+            host: ip.into(),
+            host_v6: ip.into(),
+            port: 7000,
+            tls_port: 0,
+        };
+        let endpoints = nodes.into_iter().zip(ips).map(endpoint).collect();
+        let mut routing = Routing::new(nodes[0], endpoints, std::iter::empty());
+        routing.shard.extend(nodes);
+        t.ex.core.shard.routing = Some(Arc::new(routing));
+        t.ex.kept_from_following(Some(host)).is_some()
+    };
+    let apart = ["10.0.0.1", "10.0.0.2"];
+    for host in ["127.0.0.1", "localhost", "::1"] {
+        assert!(is_refused(apart, host), "{host}");
+        // Both are on this machine, whatever they call it.
+        assert!(!is_refused(["127.0.0.1"; 2], host), "{host}");
+        assert!(!is_refused(["10.0.0.1", "127.0.0.1"], host), "{host}");
+    }
+    assert!(!is_refused(apart, "10.0.0.1"));
+}
+
+/// Its data are safe with a quorum, and not with whoever follows it.
+#[test]
+fn a_durable_shard_is_not_handed_to_a_follower() {
+    let mut t = leader(Level::NEWEST);
+    let refused = ask(&mut t, "FAILOVER\n");
+    assert!(refused.contains("durability quorum"), "{refused}");
+}
+
+/// The next leader may not get it. Then this node's memory has to be built anew.
+#[test]
+fn nothing_is_logged_for_followers_while_a_shard_is_handed_over() {
+    let mut t = leader(Level::NEWEST);
+    let conn = t.connect();
+    let (id, offset) = ("s".repeat(40), t.ex.core.shard.journal.position().0);
+    t.ex.adopt_stream(StreamStart { id, offset });
+    let now_s = t.ex.core.now.unix_us / 1_000_000;
+    let follower = t.ex.followers.handshake(conn);
+    (follower.stage, follower.acked_at_s) = (Stage::Online, now_s);
+    let is_pinged = |t: &mut Test| {
+        let before = t.ex.core.shard.journal.position();
+        t.pass(11_000);
+        t.ex.core.shard.journal.position() > before
+    };
+    t.ex.pause_slots(PauseId::HandOver, &SlotRanges::all());
+    assert!(!is_pinged(&mut t));
+    t.ex.resume_slots(PauseId::HandOver);
+    assert!(is_pinged(&mut t));
+}
+
+/// It would take writes once it leads.
+#[test]
+fn a_shard_with_a_member_of_an_older_version_follows_nobody() {
+    let mut t = leader(Level::FUNCTIONS);
+    let refused = ask(&mut t, "REPLICAOF primary 6379\n");
+    assert!(refused.contains("newest version"), "{refused}");
+    assert!(!t.ex.following.has_primary());
+}

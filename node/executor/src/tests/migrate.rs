@@ -1,0 +1,229 @@
+//! `MIGRATE`: what it sends and deletes while the office, the slots and other commands change.
+
+use super::Test;
+use crate::connection::State;
+use crate::core::control::DeferredToken;
+use crate::migrate::command::Hindrance;
+use crate::migrate::exec::PauseId;
+use crate::migrate::stream::KeyForm;
+use crate::routing::Routing;
+use holdfast_engine::key_slot;
+use holdfast_ids::{JobId, NodeId, ShardId, SlotRanges};
+use holdfast_slot_migration::ShardSlots;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// `MIGRATE` deletes a key here once it has been sent. Another node that has been given the key by then would keep it.
+#[test]
+fn a_key_that_has_been_given_to_another_node_is_not_deleted_by_a_migrate() {
+    let mut t = Test::new(true);
+    let (a, b) = (t.connect(), t.connect());
+    t.send(b, "SET k v\n");
+    let (job, slots) = (JobId([1; 20]), SlotRanges::single(key_slot(b"k")));
+    let token = DeferredToken { conn: a, seq: 7 };
+    t.journal().slots = Some(ShardSlots::new(ShardId([2; 20])));
+    let (out, _sent) = tokio::sync::mpsc::unbounded_channel();
+    t.ex.migrate.connect(Box::new(drop));
+    t.ex.migrate_on_office();
+    t.ex.pause_slots(PauseId::Command(token), &slots);
+    assert_eq!(
+        t.ex.begin_export(job, &slots, KeyForm::Single, out, Arc::default()),
+        Some(0)
+    );
+    t.ex.pause_slots(PauseId::Job(job), &slots);
+    t.entries();
+    t.ex.core.conns[a].state = State::Deferred(7);
+    let sent = [b"k".to_vec()];
+    t.ex.finish_migrate(token, 0, &sent, b"+OK\r\n");
+    t.pass(1);
+    assert_eq!(t.entries(), Vec::<String>::new());
+    assert!(
+        t.read(a)
+            .starts_with("-ERR The keys were sent, but not deleted")
+    );
+}
+
+/// A `MIGRATE` whose turn comes when this node has just lost its office. What others write until it has it again stays.
+#[test]
+fn a_migrate_that_began_out_of_office_deletes_nothing() {
+    let mut t = Test::new(true);
+    let a = t.connect();
+    t.send(a, "SET k v\n");
+    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.take_office(None);
+    let token = DeferredToken { conn: a, seq: 7 };
+    let keys = [b"k".to_vec()];
+    let sent = t.ex.collect_keys(token, 0, &keys);
+    assert_eq!(sent, Err(Hindrance::NotLeading));
+    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.entries();
+    t.ex.finish_migrate(token, 0, &keys, b"+OK\r\n");
+    t.pass(1);
+    assert_eq!(t.entries(), Vec::<String>::new());
+}
+
+/// If the deletion is lost, the key is on both sides.
+#[test]
+fn a_wait_behind_a_migrate_is_about_the_deletion() {
+    let mut t = Test::new(true);
+    let a = t.connect();
+    t.send(a, "SET k v\n");
+    let token = DeferredToken { conn: a, seq: 7 };
+    let keys = [b"k".to_vec()];
+    assert!(t.ex.collect_keys(token, 0, &keys).is_ok());
+    t.ex.core.conns[a].state = State::Deferred(7);
+    t.ex.finish_migrate(token, 0, &keys, b"+OK\r\n");
+    t.pass(1);
+    assert!(!t.ex.core.key_exists(0, b"k"));
+    assert_eq!(
+        t.ex.core.conns[a].last_write,
+        t.ex.core.shard.journal.position()
+    );
+}
+
+/// The next primary may have sent the key, and the other side may have changed it since.
+#[test]
+fn a_migrate_sends_nothing_without_a_lease() {
+    let mut t = Test::new(true);
+    let a = t.connect();
+    t.send(a, "SET k v\n");
+    let token = DeferredToken { conn: a, seq: 7 };
+    let keys = [b"k".to_vec()];
+    t.lease.store(false, Ordering::Relaxed);
+    let sent = t.ex.collect_keys(token, 0, &keys);
+    assert_eq!(sent, Err(Hindrance::NotLeading));
+    t.lease.store(true, Ordering::Relaxed);
+    let sent = t.ex.collect_keys(token, 0, &keys);
+    assert_eq!(sent.map(|sent| sent.len()), Ok(1));
+}
+
+/// Both came before writes waited. The other side would get the key again when a client has changed
+/// or deleted it there.
+#[test]
+fn a_key_is_sent_by_one_migrate_at_a_time() {
+    let mut t = Test::new(true);
+    let (a, b) = (t.connect(), t.connect());
+    t.send(a, "SET k v\n");
+    let [first, second] = [a, b].map(|conn| DeferredToken { conn, seq: 7 });
+    let keys = [b"k".to_vec()];
+    let sent = t.ex.collect_keys(first, 0, &keys);
+    assert_eq!(sent.map(|sent| sent.len()), Ok(1));
+    let sent = t.ex.collect_keys(second, 0, &keys);
+    assert_eq!(sent, Err(Hindrance::Paused));
+    t.ex.finish_migrate(first, 0, &keys, b"+OK\r\n");
+    assert_eq!(t.ex.collect_keys(second, 0, &keys), Ok(Vec::new()));
+}
+
+/// It came before they did. Another node may know already how this one's stream ends, and is about
+/// to take its place.
+#[test]
+fn a_migrate_waits_while_writes_do() {
+    let mut t = Test::new(true);
+    let a = t.connect();
+    t.send(a, "SET k v\n");
+    let token = DeferredToken { conn: a, seq: 7 };
+    let keys = [b"k".to_vec()];
+    let job = PauseId::Job(JobId([1; 20]));
+    t.ex.pause_slots(job, &SlotRanges::single(key_slot(b"k")));
+    let sent = t.ex.collect_keys(token, 0, &keys);
+    assert_eq!(sent, Err(Hindrance::Paused));
+    t.ex.resume_slots(job);
+    t.send(a, "CLIENT PAUSE 1000 WRITE\n");
+    let sent = t.ex.collect_keys(token, 0, &keys);
+    assert_eq!(sent, Err(Hindrance::Paused));
+    t.pass(1001);
+    assert!(t.ex.collect_keys(token, 0, &keys).is_ok());
+
+    t.send(a, "CLIENT PAUSE 1000 WRITE\n");
+    assert!(!t.ex.finish_migrate(token, 0, &keys, b"+OK\r\n"));
+    assert!(t.ex.core.key_exists(0, b"k"));
+    t.pass(1001);
+    assert!(t.ex.finish_migrate(token, 0, &keys, b"+OK\r\n"));
+    assert!(!t.ex.core.key_exists(0, b"k"));
+}
+
+/// It has waited for another one. Clients may have changed the key at its new place since.
+#[test]
+fn a_migrate_sends_no_key_whose_slot_has_moved() {
+    let mut t = Test::new(true);
+    let a = t.connect();
+    t.send(a, "SET k v\n");
+    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.ex.core.shard.routing = Some(Arc::new(Routing::empty(NodeId([1; 20]))));
+    let token = DeferredToken { conn: a, seq: 7 };
+    let sent = t.ex.collect_keys(token, 0, &[b"k".to_vec()]);
+    assert_eq!(sent, Err(Hindrance::Moved));
+}
+
+/// Others may have changed the key since, and what is on its way would come late.
+#[test]
+fn a_migrate_hears_that_its_office_is_over() {
+    let mut t = Test::new(true);
+    let a = t.connect();
+    t.send(a, "SET k v\n");
+    let shard = || Some(ShardSlots::new(ShardId([2; 20])));
+    t.take_office(shard());
+    let token = DeferredToken { conn: a, seq: 7 };
+    assert!(t.ex.collect_keys(token, 0, &[b"k".to_vec()]).is_ok());
+    assert_eq!(t.ex.sends_keys(token), Some(true));
+    t.lease.store(false, Ordering::Relaxed);
+    assert_eq!(t.ex.sends_keys(token), Some(false));
+    t.lease.store(true, Ordering::Relaxed);
+    t.take_office(None);
+    assert_eq!(t.ex.sends_keys(token), None);
+    t.take_office(shard());
+    assert_eq!(
+        t.ex.sends_keys(token),
+        None,
+        "another node has led in between"
+    );
+}
+
+#[test]
+fn a_migrate_finds_no_key_once_its_deletion_is_committed() {
+    let mut t = Test::new(true);
+    let (a, b) = (t.connect(), t.connect());
+    t.send(b, "SET k v\n");
+    t.commit_all();
+    t.send(b, "DEL k\n");
+    let token = DeferredToken { conn: a, seq: 7 };
+    t.ex.core.conns[a].state = State::Deferred(7);
+    t.ex.finish_migrate(token, 0, &[], b"+NOKEY\r\n");
+    t.pass(1);
+    assert_eq!(t.read(a), "");
+    t.commit_all();
+    assert_eq!(t.read(a), "+NOKEY\n");
+}
+
+/// It would not be logged any more, and this node would have to build its whole memory anew.
+#[test]
+fn no_data_is_taken_and_no_key_deleted_while_a_shard_is_handed_over() {
+    let mut t = Test::new(true);
+    let (link, client) = (t.connect(), t.connect());
+    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.send(client, "SET sent v\n");
+    t.commit_all();
+    assert_eq!(t.read(client), "+OK\n");
+    let token = DeferredToken {
+        conn: client,
+        seq: 7,
+    };
+    let sent = [b"sent".to_vec()];
+    assert!(t.ex.collect_keys(token, 0, &sent).is_ok());
+    t.ex.core.conns[client].state = State::Deferred(7);
+    let slots = SlotRanges::single(key_slot(b"k"));
+    assert!(t.ex.begin_import(link, JobId([1; 20]), &slots));
+    t.entries();
+
+    t.ex.pause_slots(PauseId::HandOver, &SlotRanges::all());
+    t.send(link, "SET k v\n");
+    t.ex.finish_migrate(token, 0, &sent, b"+OK\r\n");
+    t.pass(1);
+    assert_eq!(t.entries(), Vec::<String>::new());
+    assert!(t.read(client).contains("not deleted here"));
+
+    // It leads on.
+    t.ex.resume_slots(PauseId::HandOver);
+    t.pass(1);
+    assert!(t.ex.core.key_exists(0, b"k") && t.ex.core.key_exists(0, b"sent"));
+}

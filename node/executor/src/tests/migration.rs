@@ -1,0 +1,932 @@
+//! Slots and keys that leave a durable shard or come to it, while clients use them.
+
+use super::Test;
+use crate::config;
+use crate::connection::{Close, ConnId};
+use crate::core::control::DeferredToken;
+use crate::durable::journal::QuorumJournal;
+use crate::executor::Executor;
+use crate::followers::Stage;
+use crate::migrate::exec::{ExecEvent, Lasts, PauseId};
+use crate::migrate::held::{DropStep, Reason};
+use crate::migrate::stream::KeyForm;
+use crate::routing::{Endpoint, Routing};
+use crate::seam::ToExecutor;
+use holdfast_engine::{ApplyState, SlotFilter, key_slot};
+use holdfast_ids::{JobId, MemberId, NodeId, ShardId, SlotEpoch, SlotRanges};
+use holdfast_raft_log::{Committed, Office as LogOffice, OfficeId};
+use holdfast_rdb::{DumpCodec, RdbSink, RdbVersion};
+use holdfast_shard::apply::AppliedRecord;
+use holdfast_shard::entry::{Body, Entry, Level};
+use holdfast_shard::replica::Replica;
+use holdfast_slot_migration::{ShardSlots, SlotEpochs, SlotError, SlotRecord};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// The control thread says that all keys have come, and does not know yet that they were deleted.
+#[test]
+fn what_was_flushed_is_not_staged() {
+    let mut t = Test::new(true);
+    let (link, client) = (t.connect(), t.connect());
+    let (job, slots) = (JobId([1; 20]), SlotRanges::single(7));
+    let staged = SlotRecord::Staged { job, position: 0 };
+    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    assert!(t.ex.begin_import(link, job, &slots));
+    t.ex.propose_slots(staged.clone());
+    t.send(client, "FLUSHALL\n");
+    t.ex.propose_slots(staged.clone());
+    let records = std::mem::take(&mut t.journal().records);
+    assert_eq!(records, [staged, SlotRecord::Abort { job }]);
+}
+
+/// Many clients wait for a key. They are served in steps, and a slot may be paused between two of these: its new owner has
+/// been sent all effects then, and would give away again what is taken now.
+#[test]
+fn nobody_is_served_from_a_slot_that_is_about_to_be_handed_over() {
+    let mut t = Test::new(true);
+    let clients: Vec<ConnId> = (0..500).map(|_| t.connect()).collect();
+    for id in &clients {
+        t.send(*id, "BLPOP l 0\n");
+    }
+    let pusher = t.connect();
+    t.send(pusher, &format!("RPUSH l{}\n", " v".repeat(500)));
+    assert!(!t.entries().is_empty());
+    let job = PauseId::Job(JobId([1; 20]));
+    let slots = SlotRanges::single(key_slot(b"l"));
+    let pause = Box::new(move |ex: &mut Executor| {
+        ex.pause_slots(job, &slots);
+    });
+    t.ex.begin_turn(t.now);
+    t.ex.on_message(ToExecutor::Visit(pause));
+    t.entries();
+    t.ex.end_turn();
+    for _ in 0..10 {
+        t.pass(1);
+    }
+    assert_eq!(t.entries(), Vec::<String>::new());
+    t.ex.resume_slots(job);
+    for _ in 0..10 {
+        t.pass(1);
+    }
+    t.commit_all();
+    for id in clients {
+        assert_eq!(t.read(id), "*2\n$1\nl\n$1\nv\n");
+    }
+}
+
+/// Nor does anything expire there.
+#[test]
+fn nothing_expires_in_a_slot_that_is_about_to_be_handed_over() {
+    let mut t = Test::new(true);
+    let a = t.connect();
+    t.send(a, "SET k v PX 50\n");
+    t.ex.begin_turn(t.now);
+    let job = PauseId::Job(JobId([1; 20]));
+    t.ex.pause_slots(job, &SlotRanges::single(key_slot(b"k")));
+    t.entries();
+    t.pass(100);
+    t.pass(100);
+    assert_eq!(t.entries(), Vec::<String>::new());
+    t.ex.resume_slots(job);
+    t.pass(100);
+    assert_eq!(t.entries().len(), 1);
+}
+
+/// The command does not say that it writes. The key would go with the slot here, and stay on copies.
+#[test]
+fn no_key_is_made_for_tests_in_a_slot_that_is_about_to_be_handed_over() {
+    let mut t = Test::with(true, &[("enable-debug-command", "yes")]);
+    let client = t.connect();
+    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    let job = PauseId::Job(JobId([1; 20]));
+    t.ex.pause_slots(job, &SlotRanges::all());
+    t.entries();
+    t.send(client, "DEBUG POPULATE 1\n");
+    assert_eq!(t.entries(), Vec::<String>::new());
+    t.ex.resume_slots(job);
+    t.send(client, "DEBUG POPULATE 1\n");
+    assert_eq!(t.entries().len(), 1);
+}
+
+/// The log has the commands' own names. For clients here, one of them is another command's.
+#[test]
+fn a_command_moves_as_what_it_is_whatever_clients_call_by_its_name() {
+    let names = [["RPUSH", "append_to"], ["LPUSH", "RPUSH"]];
+    let words = names.map(|[old, new]| ["--rename-command", old, new]);
+    let config = config::from_args(&words.concat()).expect("commands that there are");
+    let mut t = Test::of(true, config);
+    let client = t.connect();
+    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    let (job, slots) = (JobId([1; 20]), SlotRanges::single(key_slot(b"k")));
+    let (out, mut sent) = tokio::sync::mpsc::unbounded_channel();
+    let begun =
+        t.ex.begin_export(job, &slots, KeyForm::Single, out, Arc::default());
+    assert_eq!(begun, Some(0));
+    t.send(client, "append_to k v\n");
+    let sent = sent.try_recv().expect("the command");
+    let sent = String::from_utf8_lossy(&sent).to_lowercase();
+    assert!(sent.contains("\r\nrpush\r\n"), "{sent}");
+}
+
+/// Who waits for the outcome of a record knows it by its name alone.
+#[test]
+fn records_of_a_new_shard_have_new_names() {
+    let mut t = Test::new(false);
+    let mut propose = |shard| {
+        let shard = ShardSlots::new(ShardId([shard; 20]));
+        let replica = Replica::new(MemberId([1; 20]), shard);
+        let journal = QuorumJournal::new(replica, Default::default());
+        let engine = t.ex.core.empty_engine(Box::new(DumpCodec::default()));
+        t.ex.enter_shard(journal, engine);
+        let (term, first_index) = (1, 0);
+        t.ex.take_office(LogOffice::Leader(OfficeId { term, first_index }));
+        t.ex.propose_record(SlotRecord::SetStable { slot: 1 })
+    };
+    let first = propose(1);
+    assert!(first.is_some() && first != propose(2));
+}
+
+/// The control thread answers other shards from what it has heard. It may have yet to hear that
+/// another node has led the shard, and that this one leads again.
+#[test]
+fn what_was_known_in_an_earlier_office_is_no_answer() {
+    let mut t = Test::new(true);
+    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    let (tx, events) = std::sync::mpsc::channel();
+    let tell = move |event: ExecEvent| drop(tx.send(event));
+    t.ex.migrate.connect(Box::new(tell));
+    let told = |t: &mut Test| {
+        t.ex.migrate_on_office();
+        events.try_iter().find_map(|event| match event {
+            ExecEvent::Office(Some((number, _))) => Some(number),
+            _ => None,
+        })
+    };
+    let before = told(&mut t);
+    assert!(before.is_some() && t.ex.speaks_for(before));
+    t.journal().elections = 2;
+    let after = told(&mut t);
+    assert!(t.ex.speaks_for(after) && !t.ex.speaks_for(before));
+    // Nor does it propose anything.
+    assert!(t.ex.serves_in(after) && !t.ex.serves_in(before));
+    // After a hand-over that comes to nothing it serves again in the same term.
+    let slots = t.journal().slots.take();
+    assert_eq!(told(&mut t), None);
+    t.journal().slots = slots;
+    let again = told(&mut t);
+    assert!(t.ex.serves_in(again) && !t.ex.serves_in(after));
+    t.lease.store(false, Ordering::Relaxed);
+    assert!(!t.ex.speaks_for(again), "another node may lead by now");
+    t.take_office(None);
+    assert!(!t.ex.serves_in(None), "it has none");
+}
+
+/// The shard was rebuilt without it, and others that were lost as well follow it. It knows no job
+/// that has begun since. Whoever asked it about one would delete the only keys.
+#[test]
+fn a_leader_that_was_removed_speaks_for_no_migration() {
+    let mut t = leader_of(ShardSlots::new(ShardId([9; 20])));
+    let (tx, events) = std::sync::mpsc::channel();
+    let tell = move |event: ExecEvent| drop(tx.send(event));
+    t.ex.migrate.connect(Box::new(tell));
+    t.ex.migrate_on_office();
+    let leads = || {
+        let offices = events.try_iter().filter_map(|event| match event {
+            ExecEvent::Office(office) => Some(office.is_some()),
+            _ => None,
+        });
+        offices.last()
+    };
+    assert_eq!(leads(), Some(true));
+    t.ex.banish();
+    assert_eq!(leads(), Some(false));
+    let (term, first_index) = (2, 0);
+    t.ex.take_office(LogOffice::Leader(OfficeId { term, first_index }));
+    assert_eq!(leads(), None, "it is elected again");
+}
+
+/// Others that were given up as well may follow it. They ask elsewhere only once it is silent, and
+/// each deletion would be a word from it.
+#[test]
+fn nothing_expires_on_a_leader_that_was_removed() {
+    for is_removed in [false, true] {
+        let mut t = leader_of(ShardSlots::new(ShardId([9; 20])));
+        assert!(
+            t.ex.core
+                .execute_quietly(0, &[b"SET", b"k", b"v", b"PX", b"50"])
+        );
+        t.ex.flush_effects();
+        let before = t.ex.core.shard.journal.position();
+        if is_removed {
+            t.ex.banish();
+        }
+        for _ in 0..3 {
+            t.pass(100);
+        }
+        t.ex.flush_effects();
+        assert_eq!(t.ex.core.shard.journal.position() == before, is_removed);
+    }
+}
+
+/// Each of these deletions would be a word from it as well.
+#[test]
+fn nothing_is_evicted_on_a_leader_that_was_removed() {
+    for is_removed in [false, true] {
+        let mut t = leader_of(ShardSlots::new(ShardId([9; 20])));
+        // As if it were committed: what waits for the quorum does not count.
+        let (words, mut state) = ([&b"SET"[..], b"k", b"v"], ApplyState::default());
+        assert!(t.ex.core.engine.apply_one(&words, &mut state, 0).is_ok());
+        if is_removed {
+            t.ex.banish();
+        }
+        let client = t.connect();
+        t.send(
+            client,
+            "CONFIG SET maxmemory-policy allkeys-random maxmemory 1\n",
+        );
+        t.pass(100);
+        assert_eq!(t.ex.core.key_exists(0, b"k"), is_removed);
+    }
+}
+
+/// The news that this node leads no longer is on its way to the control thread, which has the link's data taken.
+#[test]
+fn no_data_is_taken_out_of_office() {
+    let mut t = Test::new(false);
+    let replica = Replica::new(MemberId([1; 20]), ShardSlots::new(ShardId([9; 20])));
+    let journal = QuorumJournal::new(replica, Default::default());
+    t.ex.set_journal(Box::new(journal));
+    t.ex.migrate.connect(Box::new(drop));
+    let (term, first_index) = (1, 0);
+    t.ex.take_office(LogOffice::Leader(OfficeId { term, first_index }));
+    let (leader, term) = (None, 2);
+    t.ex.take_office(LogOffice::Follower { leader, term });
+    let link = t.connect();
+    let slots = SlotRanges::single(key_slot(b"k"));
+    t.ex.begin_import(link, JobId([1; 20]), &slots);
+    t.send(link, "SET k v\n");
+    assert!(!t.ex.core.key_exists(0, b"k"));
+}
+
+/// It has waited for the end of a script. So has the news that this node leads no longer.
+#[test]
+fn data_that_has_waited_is_not_taken_out_of_office() {
+    let mut t = leader_of(ShardSlots::new(ShardId([9; 20])));
+    let (link, client) = (t.connect(), t.connect());
+    let slots = SlotRanges::single(key_slot(b"k"));
+    assert!(t.ex.begin_import(link, JobId([1; 20]), &slots));
+    t.slice_scripts();
+    t.send(client, "EVAL \"for i = 1, 1000000 do end\" 0\n");
+    t.send(link, "SET k v\n");
+    assert!(t.ex.scripts.is_paused());
+    let lost = Box::new(|ex: &mut Executor| {
+        let (leader, term) = (None, 2);
+        ex.take_office(LogOffice::Follower { leader, term });
+    });
+    t.ex.on_message(ToExecutor::Visit(lost));
+    t.finish_scripts();
+    t.pass(10);
+    assert!(!t.ex.core.key_exists(0, b"k"));
+}
+
+#[test]
+fn an_import_ends_where_memory_does() {
+    let mut t = Test::new(true);
+    let (link, client) = (t.connect(), t.connect());
+    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    let slots = SlotRanges::single(key_slot(b"k"));
+    assert!(t.ex.begin_import(link, JobId([1; 20]), &slots));
+    t.send(link, "SET k v\n");
+    assert!(t.ex.core.key_exists(0, b"k"));
+    t.send(client, "SET other v\nCONFIG SET maxmemory 1\n");
+    // What waits for the quorum does not count.
+    t.commit_all();
+    t.send(link, "SET k{k} v\n");
+    assert!(!t.ex.core.key_exists(0, b"k{k}"));
+}
+
+#[test]
+fn keys_that_come_at_once_are_logged_as_all_who_follow_read_them() {
+    for (logs_keys, is_followed, logged) in [
+        (true, false, "LOADKEYS"),
+        (false, false, "RESTORE"),
+        (true, true, "RESTORE"),
+    ] {
+        // Keys have slots in a cluster only.
+        let directives = [("cluster-enabled", "yes"), ("durability", "quorum")];
+        let mut t = Test::with(true, &directives);
+        let (link, follower) = (t.connect(), t.connect());
+        t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+        t.journal().level = logs_keys.then_some(Level::KEYS);
+        if is_followed {
+            t.send(follower, "PSYNC ? -1\n");
+        }
+        let slots = SlotRanges::single(key_slot(b"k"));
+        assert!(t.ex.begin_import(link, JobId([1; 20]), &slots));
+        t.send(link, "*2\n$8\nLOADKEYS\n$5\n\0\x01k\x01v\n");
+        assert!(t.ex.core.key_exists(0, b"k"));
+        let entries = std::mem::take(&mut t.journal().entries).concat();
+        assert!(String::from_utf8_lossy(&entries).contains(logged));
+    }
+}
+
+/// The slot may have been here before. Clients have changed the key on its way, and it comes without
+/// a command that says so.
+#[test]
+fn watches_break_when_a_slot_comes_from_another_shard() {
+    let mut t = Test::new(true);
+    let (a, b) = (t.connect(), t.connect());
+    t.send(a, "WATCH k\nMULTI\nGET k\n");
+    t.send(b, "WATCH other\nMULTI\nGET other\n");
+    let stage = SlotRecord::Stage {
+        job: JobId([1; 20]),
+        slots: SlotRanges::single(key_slot(b"k")),
+        source: ShardId([3; 20]),
+        source_node: NodeId([3; 20]),
+        epochs: Default::default(),
+    };
+    let outcome = ShardSlots::new(ShardId([2; 20])).apply(&stage);
+    assert!(outcome.is_ok());
+    let applied = AppliedRecord {
+        mine: None,
+        record: stage,
+        outcome,
+    };
+    t.ex.migrate_on_records(&[applied]);
+    t.send(a, "EXEC\n");
+    t.send(b, "EXEC\n");
+    let queued = "+OK\n+OK\n+QUEUED\n";
+    assert_eq!(t.read(a), format!("{queued}*-1\n"));
+    assert_eq!(t.read(b), format!("{queued}*1\n$-1\n"));
+}
+
+/// It gathers behind an entry that is under way.
+#[test]
+fn data_that_is_not_logged_yet_is_not_committed() {
+    let mut t = Test::new(true);
+    let link = t.connect();
+    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    let (tx, events) = std::sync::mpsc::channel();
+    let tell = move |event: ExecEvent| drop(tx.send(event));
+    t.ex.migrate.connect(Box::new(tell));
+    t.ex.migrate_on_office();
+    let slots = SlotRanges::single(key_slot(b"k"));
+    assert!(t.ex.begin_import(link, JobId([1; 20]), &slots));
+    let is_committed = || {
+        let mut all = events.try_iter();
+        all.any(|event| matches!(event, ExecEvent::Executed(..)))
+    };
+    t.journal().in_flight = 1;
+    t.send(link, "SET k v\n");
+    assert_eq!(t.entries(), Vec::<String>::new());
+    t.commit_all();
+    t.pass(5);
+    assert!(!is_committed());
+    assert_eq!(t.entries(), Vec::<String>::new(), "no client waits for it");
+    t.pass(5);
+    assert_eq!(t.entries().len(), 1);
+    t.commit_all();
+    t.pass(0);
+    assert!(is_committed());
+}
+
+/// Over a slow network that takes longer than a target waits for its source.
+#[test]
+fn a_long_command_of_a_link_is_heard_of_while_it_comes() {
+    let mut t = Test::new(true);
+    let link = t.connect();
+    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    let (tx, events) = std::sync::mpsc::channel();
+    let tell = move |event: ExecEvent| drop(tx.send(event));
+    t.ex.migrate.connect(Box::new(tell));
+    t.ex.migrate_on_office();
+    let slots = SlotRanges::single(key_slot(b"k"));
+    assert!(t.ex.begin_import(link, JobId([1; 20]), &slots));
+    let is_heard = || {
+        let mut all = events.try_iter();
+        all.any(|event| matches!(event, ExecEvent::Executed(..)))
+    };
+    t.send(link, "*3\n$3\nSET\n$1\nk\n$20000\n");
+    for _ in 0..5 {
+        t.pass(1000);
+        t.send(link, "a part");
+        assert!(is_heard());
+    }
+    t.pass(1000);
+    is_heard();
+    t.pass(1000);
+    assert!(!is_heard(), "nothing has come");
+}
+
+/// With `timeout 1` no slot would ever come: its source has nothing to say for as long at times.
+#[test]
+fn a_link_is_no_idle_client() {
+    let mut t = Test::with(true, &[("timeout", "1")]);
+    let (link, idle) = (t.connect(), t.connect());
+    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    let slots = SlotRanges::single(key_slot(b"k"));
+    assert!(t.ex.begin_import(link, JobId([1; 20]), &slots));
+    (0..3).for_each(|_| t.pass(1000));
+    assert_eq!(t.ex.core.conns[link].close, crate::connection::Close::Open);
+    assert_eq!(t.ex.core.conns[idle].close, crate::connection::Close::Now);
+}
+
+/// What clients write would wait behind all that the source has sent.
+#[test]
+fn a_link_waits_while_much_of_its_data_is_not_committed() {
+    let mut t = Test::new(true);
+    let link = t.connect();
+    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    let slots = SlotRanges::single(key_slot(b"k"));
+    assert!(t.ex.begin_import(link, JobId([1; 20]), &slots));
+    let line = format!("SET k {}\n", "v".repeat(50_000));
+    let send = |t: &mut Test| (0..60).for_each(|_| t.send(link, &line));
+    send(&mut t);
+    let taken = t.entries().len();
+    assert!((15..30).contains(&taken), "{taken}");
+    t.commit_all();
+    t.pass(1);
+    t.pass(1);
+    assert!(!t.entries().is_empty());
+    // Now it waits for another leader, and no turn begins for that.
+    send(&mut t);
+    t.ex.pause_slots(PauseId::HandOver, &SlotRanges::all());
+    t.commit_all();
+    (0..3).for_each(|_| t.pass(1));
+    assert!(t.ex.next_deadline_ms() > t.ex.core.now.mono_ms());
+}
+
+/// This node leads a shard with these slots.
+fn leader_of(shard: ShardSlots) -> Test {
+    let directives = [("cluster-enabled", "yes"), ("durability", "quorum")];
+    let mut t = Test::with(false, &directives);
+    let replica = Replica::new(MemberId([1; 20]), shard);
+    let journal = QuorumJournal::new(replica, Default::default());
+    t.ex.set_journal(Box::new(journal));
+    t.ex.migrate.connect(Box::new(drop));
+    let (term, first_index) = (1, 0);
+    t.ex.take_office(LogOffice::Leader(OfficeId { term, first_index }));
+    t
+}
+
+/// The bus says that node 3 has the slots of these keys, and this node all others.
+fn show_owners(t: &mut Test, keys_of_other: &[&str]) {
+    let end = |n: u8| Endpoint {
+        node: NodeId([n; 20]),
+        ip: "10.0.0.1".into(),
+        host: "10.0.0.1".into(),
+        host_v6: "10.0.0.1".into(),
+        port: 7000 + u16::from(n),
+        tls_port: 0,
+    };
+    let keys = keys_of_other.iter();
+    let others: Vec<u16> = keys.map(|key| key_slot(key.as_bytes())).collect();
+    let owned = (0..16384).map(|slot| (slot, usize::from(others.contains(&slot))));
+    let mut routing = Routing::new(end(1).node, vec![end(1), end(3)], owned);
+    routing.state_ok = true;
+    t.ex.on_message(ToExecutor::Routing(Arc::new(routing)));
+}
+
+/// This leader proposes records, and all of them are committed at once. Nothing was written before.
+fn commit_together(t: &mut Test, records: impl IntoIterator<Item = SlotRecord>) {
+    t.ex.begin_turn(t.now);
+    let mut entries = VecDeque::new();
+    for (record, index) in records.into_iter().zip(1..) {
+        assert!(t.ex.propose_record(record.clone()).is_some());
+        let entry = Entry::new(0, Body::Record(record));
+        entries.push_back(Committed {
+            index,
+            term: 1,
+            leader: MemberId([1; 20]),
+            payload: entry.encode(Level::FIRST).ok(),
+        });
+    }
+    let done = t.ex.apply_committed(entries);
+    assert!(done.fault.is_none() && done.rest.is_empty());
+    t.ex.end_turn();
+}
+
+/// This node leads a shard that owns the slot of `a`. That of `b` comes by hand.
+fn leader_with_an_open_slot() -> Test {
+    let mut shard = ShardSlots::new(ShardId([9; 20]));
+    let [own, slot] = [b"a", b"b"].map(|key| key_slot(key));
+    let node = NodeId([3; 20]);
+    let (slots, taken) = (SlotRanges::single(own), 1);
+    assert!(shard.apply(&SlotRecord::Assign { slots, taken }).is_ok());
+    let import = SlotRecord::SetImporting { slot, node };
+    assert!(shard.apply(&import).is_ok());
+    leader_of(shard)
+}
+
+/// The control thread may have yet to hear that the office is over. When it does, it lets writes go
+/// on. Behind the decision they would be lost.
+#[test]
+fn a_job_of_an_earlier_office_is_not_handed_off() {
+    for is_over in [false, true] {
+        let mut shard = ShardSlots::new(ShardId([9; 20]));
+        let (slots, taken) = (SlotRanges::all(), 1);
+        assert!(shard.apply(&SlotRecord::Assign { slots, taken }).is_ok());
+        let mut t = leader_of(shard);
+        let (job, slots) = (JobId([1; 20]), SlotRanges::single(7));
+        let export = SlotRecord::Export {
+            job,
+            slots: slots.clone(),
+            target: ShardId([3; 20]),
+            target_node: NodeId([3; 20]),
+        };
+        commit_together(&mut t, [export]);
+        if is_over {
+            let (term, first_index) = (2, 2);
+            t.ex.take_office(LogOffice::Leader(OfficeId { term, first_index }));
+        }
+        let hand_off = SlotRecord::HandOff { job };
+        let proposed = t.ex.propose_hand_off_if_empty(job, hand_off, &slots);
+        assert_eq!(proposed.is_err(), is_over, "{proposed:?}");
+        assert_eq!(t.ex.is_paused_for(PauseId::Job(job)), !is_over);
+    }
+}
+
+/// Their writes have waited for the decisions.
+#[test]
+fn who_waits_for_slots_that_leave_together_is_sent_to_their_new_owner() {
+    let mut shard = ShardSlots::new(ShardId([9; 20]));
+    let (slots, taken) = (SlotRanges::all(), 1);
+    assert!(shard.apply(&SlotRecord::Assign { slots, taken }).is_ok());
+    let moves = [("a", JobId([1; 20])), ("b", JobId([2; 20]))];
+    let slot_of = |key: &str| key_slot(key.as_bytes());
+    let target_node = NodeId([3; 20]);
+    for (key, job) in moves {
+        let export = SlotRecord::Export {
+            job,
+            slots: SlotRanges::single(slot_of(key)),
+            target: ShardId([3; 20]),
+            target_node,
+        };
+        assert!(shard.apply(&export).is_ok());
+    }
+    let mut t = leader_of(shard);
+    show_owners(&mut t, &[]);
+    let clients = moves.map(|(key, job)| {
+        let slots = SlotRanges::single(slot_of(key));
+        t.ex.pause_slots(PauseId::Job(job), &slots);
+        let client = t.connect();
+        t.send(client, &format!("SET {key} v\n"));
+        client
+    });
+    commit_together(&mut t, moves.map(|(_, job)| SlotRecord::HandOff { job }));
+    for ((key, job), client) in moves.into_iter().zip(clients) {
+        assert_eq!(t.read(client), "", "the new owner of {key} is not ready");
+        t.ex.release_handed_off(job, target_node);
+        let moved = format!("-MOVED {} 10.0.0.1:7003\n", slot_of(key));
+        assert_eq!(t.read(client), moved);
+    }
+}
+
+/// Clients may change the key there, and whoever watches it here is sent on.
+#[test]
+fn watches_break_when_a_slot_goes_to_another_shard() {
+    let mut shard = ShardSlots::new(ShardId([9; 20]));
+    let (slots, taken) = (SlotRanges::all(), 1);
+    assert!(shard.apply(&SlotRecord::Assign { slots, taken }).is_ok());
+    let (job, slots) = (JobId([1; 20]), SlotRanges::single(key_slot(b"a")));
+    let export = SlotRecord::Export {
+        job,
+        slots: slots.clone(),
+        target: ShardId([3; 20]),
+        target_node: NodeId([3; 20]),
+    };
+    assert!(shard.apply(&export).is_ok());
+    let mut t = leader_of(shard);
+    show_owners(&mut t, &[]);
+    let (leaving, staying) = (t.connect(), t.connect());
+    t.ex.watch(leaving, b"a");
+    t.ex.watch(staying, b"b");
+    t.ex.pause_slots(PauseId::Job(job), &slots);
+    commit_together(&mut t, [SlotRecord::HandOff { job }]);
+    let are_broken = [leaving, staying].map(|id| t.ex.core.conns[id].watch_broken);
+    assert_eq!(are_broken, [true, false]);
+}
+
+/// Nobody would tell them of later changes: `DELSLOTS`, and `ADDSLOTS` elsewhere.
+#[test]
+fn clients_forget_the_keys_of_slots_that_the_shard_has_given_up() {
+    let mut t = leader_with_an_open_slot();
+    let client = t.connect();
+    t.send(client, "HELLO 3\nCLIENT TRACKING ON BCAST\n");
+    assert!(t.read(client).ends_with("+OK\n"));
+    let slots = SlotRanges::single(key_slot(b"a"));
+    commit_together(&mut t, [SlotRecord::Unassign { slots }]);
+    assert_eq!(t.read(client), ">2\n$10\ninvalidate\n_\n");
+}
+
+/// It would have keys that the shard's own clients do not see.
+#[test]
+fn who_follows_a_shard_begins_anew_when_slots_are_put_aside() {
+    let mut t = leader_with_an_open_slot();
+    let outside = t.connect();
+    t.ex.followers.handshake(outside).stage = Stage::Online;
+    let (owner, slots) = (ShardId([3; 20]), SlotRanges::single(key_slot(b"a")));
+    let record = SlotRecord::PutAside {
+        job: JobId([1; 20]),
+        epochs: SlotEpochs::uniform(&slots, SlotEpoch::taken(2, owner)),
+        slots,
+        owner,
+    };
+    let entry = Entry::new(0, Body::Record(record));
+    let entry = Committed {
+        index: 1,
+        term: 1,
+        leader: MemberId([1; 20]),
+        payload: entry.encode(Level::NEWEST).ok(),
+    };
+    let done = t.ex.apply_committed([entry].into());
+    assert!(matches!(&done.records[..], [it] if it.outcome.is_ok()));
+    assert_eq!(t.ex.core.conns[outside].close, Close::Now);
+}
+
+/// The move was given up. Whoever has the slot gets what others push.
+#[test]
+fn who_waits_for_a_key_that_comes_no_more_is_sent_to_its_owner() {
+    let mut t = leader_with_an_open_slot();
+    show_owners(&mut t, &["b"]);
+    let client = t.connect();
+    t.send(client, "ASKING\nBLPOP b 0\n");
+    assert_eq!(t.read(client), "+OK\n");
+    let slot = key_slot(b"b");
+    commit_together(&mut t, [SlotRecord::SetStable { slot }]);
+    assert_eq!(t.read(client), format!("-MOVED {slot} 10.0.0.1:7003\n"));
+}
+
+/// A restore leaves such keys, and the slot cannot come here while they are there.
+#[test]
+fn keys_of_a_slot_that_the_shard_does_not_own_are_listed_and_dropped() {
+    let mut t = leader_with_an_open_slot();
+    let foreign = key_slot(b"c");
+    for key in [b"a", b"b", b"c"] {
+        assert!(t.ex.core.execute_quietly(0, &[b"SET", key, b"v"]));
+    }
+    t.ex.flush_effects();
+    let logged = t.ex.core.shard.journal.position();
+
+    let held = t.ex.held_slots().expect("all is in memory");
+    assert_eq!(held.len(), 1, "{held:?}");
+    assert_eq!((held[0].reason, held[0].keys), (Reason::Foreign, 1));
+    assert_eq!(held[0].slots, SlotRanges::single(foreign));
+    let all = SlotRanges::all();
+    let step = t.ex.drop_foreign(&all, 0);
+    let next = foreign + 1;
+    assert!(matches!(step, DropStep::Dropped { next: n, .. } if n == next));
+    let left = [b"a", b"b", b"c"].map(|key| t.ex.core.key_exists(0, key));
+    assert_eq!(left, [true, true, false]);
+    assert!(
+        t.ex.core.shard.journal.position() > logged,
+        "others hear of it"
+    );
+    assert!(t.ex.held_slots().is_some_and(|held| held.is_empty()));
+    // The record behind the deletions has no outcome yet.
+    assert_eq!(t.ex.drop_foreign(&all, next), DropStep::Later);
+}
+
+/// `SETSLOT … NODE` was given up by an operator, who wants the keys gone. They came before it.
+#[test]
+fn keys_of_a_claim_can_be_dropped_once_it_is_over_and_their_slot_is_closed() {
+    let (job, slot) = (JobId([1; 20]), key_slot(b"b"));
+    let (source, node) = (ShardId([3; 20]), NodeId([3; 20]));
+    let slots = SlotRanges::single(slot);
+    let claim = SlotRecord::Claim {
+        job,
+        slots: slots.clone(),
+        source,
+        epochs: ShardSlots::new(source).epochs_of(&slots),
+    };
+    let begun = [SlotRecord::SetImporting { slot, node }, claim];
+    let ended = [SlotRecord::SetStable { slot }, SlotRecord::Abort { job }];
+    for is_over in [false, true] {
+        let mut shard = ShardSlots::new(ShardId([9; 20]));
+        for record in begun.iter().chain(ended.iter().filter(|_| is_over)) {
+            assert!(shard.apply(record).is_ok());
+        }
+        let mut t = leader_of(shard);
+        assert!(t.ex.core.execute_quietly(0, &[b"SET", b"b", b"v"]));
+        let held = t.ex.held_slots().expect("all is in memory");
+        let reason = match is_over {
+            true => Reason::Foreign,
+            false => Reason::InDoubt,
+        };
+        assert_eq!((held.len(), held[0].reason, held[0].keys), (1, reason, 1));
+        let step = t.ex.drop_foreign(&slots, 0);
+        assert_eq!(matches!(step, DropStep::Dropped { .. }), is_over);
+        assert_eq!(t.ex.core.key_exists(0, b"b"), !is_over);
+    }
+}
+
+/// An operator would drop keys of which an empty file had been written.
+#[test]
+fn held_keys_are_neither_listed_nor_exported_while_memory_is_rebuilt() {
+    let mut t = leader_with_an_open_slot();
+    assert!(t.ex.core.execute_quietly(0, &[b"SET", b"c", b"v"]));
+    let slots = SlotRanges::single(key_slot(b"c"));
+    let sink = || RdbSink::new(RdbVersion::V11);
+    let id = t.ex.begin_held_export(&slots, sink());
+    let id = id.expect("all is in memory");
+
+    let empty = t.ex.core.empty_engine(Box::new(DumpCodec::default()));
+    drop(t.ex.drop_state(empty));
+    assert!(t.ex.held_slots().is_none());
+    assert!(t.ex.begin_held_export(&slots, sink()).is_none());
+    // Another snapshot may have begun by now.
+    let all = SlotFilter::All;
+    t.ex.core.engine.snapshot_begin(all, Box::new(sink()));
+    assert!(t.ex.export_held_step(id).is_none());
+}
+
+/// Clients would wait for as long as that takes.
+#[test]
+fn a_slot_with_many_keys_is_not_dropped_in_one_go() {
+    let mut t = leader_with_an_open_slot();
+    let slot = key_slot(b"c");
+    for n in 0..1001 {
+        let key = format!("{{c}}{n}");
+        assert!(
+            t.ex.core
+                .execute_quietly(0, &[b"SET", key.as_bytes(), b"v"])
+        );
+    }
+    let step = t.ex.drop_foreign(&SlotRanges::all(), 0);
+    assert!(matches!(step, DropStep::Dropped { next, .. } if next == slot));
+    assert_eq!(t.ex.core.engine.slot_count(slot), 1);
+}
+
+/// Staging deletes them. Those that come by hand are not listed as keys that can go.
+#[test]
+fn a_migration_to_a_slot_with_keys_is_told_why_they_are_there() {
+    let mut t = leader_with_an_open_slot();
+    for key in [b"b", b"c"] {
+        assert!(t.ex.core.execute_quietly(0, &[b"SET", key, b"v"]));
+    }
+    let [open, foreign] = [b"b", b"c"].map(|key| key_slot(key));
+    let reasons = [SlotError::Open(open), SlotError::HoldsKeys(foreign)];
+    for (slot, why) in [open, foreign].into_iter().zip(reasons) {
+        let slots = SlotRanges::single(slot);
+        let stage = SlotRecord::Stage {
+            job: JobId([1; 20]),
+            source: ShardId([2; 20]),
+            source_node: NodeId([3; 20]),
+            epochs: ShardSlots::new(ShardId([2; 20])).epochs_of(&slots),
+            slots,
+        };
+        assert_eq!(t.ex.propose_stage(stage), Some(why));
+    }
+}
+
+/// Whatever becomes of its office meanwhile.
+#[test]
+fn a_shard_that_ends_takes_no_writes() {
+    let mut t = Test::new(true);
+    let client = t.connect();
+    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    assert_eq!(t.ex.end_shard(true), Ok(()));
+    t.take_office(None);
+    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.send(client, "SET k v\n");
+    assert_eq!(t.entries(), Vec::<String>::new());
+}
+
+/// Their only keys would be lost with it.
+#[test]
+fn a_shard_that_ends_takes_no_slots() {
+    let mut t = Test::new(true);
+    let link = t.connect();
+    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    let (job, slots) = (JobId([1; 20]), SlotRanges::single(key_slot(b"k")));
+    assert!(t.ex.begin_import(link, job, &slots));
+    assert_eq!(t.ex.end_shard(true), Ok(()));
+    t.send(link, "SET k v\n");
+    t.ex.propose_slots(SlotRecord::Staged { job, position: 0 });
+    assert_eq!(t.entries(), Vec::<String>::new());
+    assert_eq!(t.journal().records, []);
+    t.ex.resume_slots(PauseId::End);
+    let (source, source_node) = (ShardId([3; 20]), NodeId([3; 20]));
+    let epochs = Default::default();
+    let stage = SlotRecord::Stage {
+        job,
+        slots,
+        source,
+        source_node,
+        epochs,
+    };
+    let mine = t.journal().slots.as_mut().unwrap();
+    assert!(mine.apply(&stage).is_ok());
+    assert_eq!(t.ex.end_shard(true), Err(Lasts::Moves));
+}
+
+/// An operator would be told OK, and the slots would go with the log.
+#[test]
+fn a_shard_that_ends_is_given_no_slots() {
+    let assign = || SlotRecord::Assign {
+        slots: SlotRanges::single(7),
+        taken: 1,
+    };
+    let lead = || leader_of(ShardSlots::new(ShardId([9; 20])));
+    let mut t = lead();
+    assert!(t.ex.propose_record(assign()).is_some());
+    assert_eq!(t.ex.end_shard(false), Err(Lasts::Moves));
+
+    let mut t = lead();
+    assert_eq!(t.ex.end_shard(false), Ok(()));
+    assert!(t.ex.kept_from_slots(&assign()).is_some());
+    assert_eq!(t.ex.propose_record(assign()), None);
+    t.ex.resume_slots(PauseId::End);
+    assert_eq!(t.ex.kept_from_slots(&assign()), None);
+    assert!(t.ex.propose_record(assign()).is_some());
+}
+
+/// This shard has handed a slot off, and gets it back by hand. That is given up half-way, and what
+/// has come goes to the owner again. It would be on both sides for good.
+#[test]
+fn keys_of_a_move_back_that_was_given_up_are_deleted_by_a_migrate() {
+    let mut shard = ShardSlots::new(ShardId([9; 20]));
+    let (slots, taken) = (SlotRanges::all(), 1);
+    assert!(shard.apply(&SlotRecord::Assign { slots, taken }).is_ok());
+    let (job, slot, node) = (JobId([1; 20]), key_slot(b"a"), NodeId([3; 20]));
+    let export = SlotRecord::Export {
+        job,
+        slots: SlotRanges::single(slot),
+        target: ShardId([3; 20]),
+        target_node: node,
+    };
+    assert!(shard.apply(&export).is_ok());
+    let mut t = leader_of(shard);
+    let records = [
+        SlotRecord::HandOff { job },
+        SlotRecord::SetImporting { slot, node },
+    ];
+    commit_together(&mut t, records);
+    t.ex.release_handed_off(job, node);
+    assert!(t.ex.core.execute_quietly(0, &[b"SET", b"a", b"v"]));
+    let conn = t.connect();
+    let token = DeferredToken { conn, seq: 7 };
+    t.ex.pause_slots(PauseId::Command(token), &SlotRanges::single(slot));
+    t.ex.finish_migrate(token, 0, &[b"a".to_vec()], b"+OK\r\n");
+    assert!(!t.ex.core.key_exists(0, b"a"));
+}
+
+/// A client that is sent here by `ASK` says so for each command.
+#[test]
+fn asking_is_about_the_next_command() {
+    let mut t = leader_with_an_open_slot();
+    show_owners(&mut t, &["b"]);
+    let client = t.connect();
+    t.send(client, "ASKING\nGET b\n");
+    assert_eq!(t.read(client), "+OK\n", "it waits for the lease");
+    assert!(!t.ex.core.conns[client].asking);
+}
+
+/// What it has would be gone.
+#[test]
+fn a_shard_that_has_something_does_not_end() {
+    let mut shard = ShardSlots::new(ShardId([9; 20]));
+    let (slots, taken) = (SlotRanges::all(), 1);
+    assert!(shard.apply(&SlotRecord::Assign { slots, taken }).is_ok());
+    let mut t = leader_of(shard);
+    assert_eq!(t.ex.end_shard(false), Err(Lasts::HasSlots));
+    assert!(t.ex.core.execute_quietly(0, &[b"SET", b"k", b"v"]));
+    assert_eq!(t.ex.end_shard(true), Err(Lasts::HasKeys));
+    assert!(t.ex.core.execute_quietly(0, &[b"DEL", b"k"]));
+    assert_eq!(t.ex.end_shard(true), Ok(()));
+}
+
+/// They may be the only ones.
+#[test]
+fn keys_that_are_kept_for_the_owner_of_their_slot_are_not_flushed() {
+    for is_aside in [false, true] {
+        let (slot, owner) = (key_slot(b"k"), ShardId([3; 20]));
+        let slots = SlotRanges::single(slot);
+        let mut records = vec![SlotRecord::Assign {
+            slots: slots.clone(),
+            taken: 1,
+        }];
+        records.extend(is_aside.then(|| SlotRecord::PutAside {
+            job: JobId([1; 20]),
+            epochs: SlotEpochs::uniform(&slots, SlotEpoch::taken(2, owner)),
+            slots,
+            owner,
+        }));
+        let mut shard = ShardSlots::new(ShardId([9; 20]));
+        for record in &records {
+            assert!(shard.apply(record).is_ok());
+        }
+        let mut t = Test::with(true, &[("cluster-enabled", "yes")]);
+        t.take_office(Some(shard));
+        show_owners(&mut t, &[]);
+        assert!(t.ex.core.execute_quietly(0, &[b"SET", b"k", b"v"]));
+        let client = t.connect();
+        t.send(client, &format!("CLUSTER FLUSHSLOT {slot}\n"));
+        t.commit_all();
+        let told = t.read(client);
+        assert_eq!(told.contains("kept for its owner"), is_aside, "{told}");
+        let left = t.ex.core.engine.slot_len_in(0, slot);
+        assert_eq!(left, usize::from(is_aside));
+    }
+}

@@ -1,0 +1,328 @@
+//! The executor driven by hand: bytes in, bytes out, the journal's answers when the test says so.
+
+mod access;
+mod append_only;
+mod as_valkey;
+mod caching;
+mod copies;
+mod dual_channel;
+mod election;
+mod histories;
+mod input;
+mod introspection;
+mod large_write;
+mod limits;
+mod listeners;
+mod logged;
+mod migrate;
+mod migration;
+mod modules;
+mod office;
+mod output;
+mod passing;
+mod plain_import;
+mod quorum;
+mod refusals;
+mod replay;
+mod replication;
+mod resync;
+mod routing;
+mod script;
+mod session;
+mod snapshot;
+mod spread;
+mod strangers;
+mod waiting;
+
+use crate::connection::{AcceptInfo, ConnId};
+use crate::core::control::ControlOut;
+use crate::core::host::{Host, Now};
+use crate::executor::Executor;
+use crate::journal::{Journal, JournalPos, ReplicaView};
+use crate::ticks::Ticks;
+use holdfast_config::Config;
+use holdfast_ids::ShardRole;
+use holdfast_raft_log::Moment;
+use holdfast_rdb::DumpCodec;
+use holdfast_shard::entry::Level;
+use holdfast_slot_migration::{ShardSlots, SlotRecord};
+use std::any::Any;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+struct TestHost;
+
+impl Host for TestHost {
+    fn sleep(&self, _: Duration) {}
+
+    fn memory(&self) -> (u64, u64) {
+        (0, 0)
+    }
+
+    fn cpu_seconds(&self) -> (f64, f64) {
+        (0.0, 0.0)
+    }
+
+    fn seed(&self) -> u64 {
+        7
+    }
+}
+
+/// A journal whose commits and lease the test decides.
+#[derive(Default)]
+pub(crate) struct ManualJournal {
+    pub position: JournalPos,
+    durable: JournalPos,
+    lease: Arc<AtomicBool>,
+    pub followed_since: Option<Moment>,
+    pub entries: Vec<Vec<u8>>,
+    pub entry_bytes_max: Option<usize>,
+    pub in_flight: usize,
+    /// Rounds of confirmations that were begun, and those that are complete.
+    pub rounds: (usize, usize),
+    pub records: Vec<SlotRecord>,
+    pub replicas: Vec<ReplicaView>,
+    /// Up to where this node's disk has the log.
+    pub flushed: Option<JournalPos>,
+    pub unled_s: Option<i64>,
+    pub told_entries: (u64, u64),
+    pub level: Option<Level>,
+    pub lacks_modules: bool,
+    /// This node serves its shard if they are there.
+    pub slots: Option<ShardSlots>,
+    /// Terms since the first one.
+    pub elections: u64,
+}
+
+impl Journal for ManualJournal {
+    fn serving(&self) -> Option<u64> {
+        self.slots.as_ref().map(|_| 1 + self.elections)
+    }
+
+    fn slots(&self) -> Option<&ShardSlots> {
+        self.slots.as_ref()
+    }
+
+    fn append(&mut self, effects: &[u8]) -> JournalPos {
+        self.position.0 += effects.len() as u64;
+        self.entries.push(effects.to_vec());
+        self.position
+    }
+
+    fn position(&self) -> JournalPos {
+        self.position
+    }
+
+    fn durable(&self) -> JournalPos {
+        self.durable
+    }
+
+    fn in_flight(&self) -> usize {
+        self.in_flight
+    }
+
+    fn on_durable(&mut self, upto: JournalPos) {
+        self.durable = self.durable.max(upto);
+    }
+
+    fn wants_effects(&self) -> bool {
+        true
+    }
+
+    fn gates_replies(&self) -> bool {
+        true
+    }
+
+    fn lease_valid(&self) -> bool {
+        self.lease.load(Ordering::Relaxed)
+    }
+
+    fn followed_since(&self) -> Option<Moment> {
+        self.followed_since
+    }
+
+    fn begin_round(&mut self) {
+        self.rounds.0 += 1;
+    }
+
+    fn round_done(&self) -> bool {
+        self.rounds.0 == self.rounds.1
+    }
+
+    fn entry_bytes_max(&self) -> usize {
+        self.entry_bytes_max.unwrap_or(usize::MAX)
+    }
+
+    fn replicas(&self) -> Vec<ReplicaView> {
+        self.replicas.clone()
+    }
+
+    fn is_on_disk(&self, upto: JournalPos) -> bool {
+        self.flushed.is_some_and(|flushed| upto <= flushed)
+    }
+
+    fn unled_s(&self) -> Option<i64> {
+        self.unled_s
+    }
+
+    fn told_entries(&self) -> (u64, u64) {
+        self.told_entries
+    }
+
+    fn level(&self) -> Option<Level> {
+        self.level
+    }
+
+    fn logs_modules(&self) -> bool {
+        !self.lacks_modules
+    }
+
+    fn propose_slots(&mut self, record: SlotRecord) -> bool {
+        self.records.push(record);
+        true
+    }
+
+    fn of_test(&mut self) -> Option<&mut dyn Any> {
+        Some(self)
+    }
+}
+
+pub(crate) struct Test {
+    pub ex: Executor,
+    pub now: Now,
+    pub lease: Arc<AtomicBool>,
+}
+
+impl Test {
+    pub fn new(gated: bool) -> Test {
+        Test::with(gated, &[("durability-timeout", "1000")])
+    }
+
+    pub fn with(gated: bool, directives: &[(&str, &str)]) -> Test {
+        let mut config = Config::default();
+        for (name, value) in directives {
+            config.force(name, value).unwrap();
+        }
+        Test::of(gated, config)
+    }
+
+    pub fn of(gated: bool, config: Config) -> Test {
+        let now = Now {
+            unix_us: 1_000_000_000,
+            mono_us: 0,
+        };
+        let codec = Box::new(DumpCodec::default());
+        let mut ex = Executor::new(
+            config,
+            codec,
+            ControlOut::default(),
+            Box::new(TestHost),
+            now,
+        )
+        .unwrap();
+        let lease = Arc::new(AtomicBool::new(true));
+        if gated {
+            ex.set_journal(Box::new(ManualJournal {
+                lease: lease.clone(),
+                ..Default::default()
+            }));
+            ex.on_role(ShardRole::Primary, 1);
+        }
+        Test { ex, now, lease }
+    }
+
+    pub fn connect(&mut self) -> ConnId {
+        self.ex.on_accept(AcceptInfo::default()).unwrap()
+    }
+
+    /// One turn in which these lines arrive.
+    pub fn send(&mut self, id: ConnId, lines: &str) {
+        self.send_bytes(id, lines.replace('\n', "\r\n").as_bytes());
+    }
+
+    pub fn send_bytes(&mut self, id: ConnId, bytes: &[u8]) {
+        self.ex.begin_turn(self.now);
+        self.ex.on_bytes(id, bytes);
+        self.ex.end_turn();
+        let waits = !self.ex.core.fx.is_empty() && self.ex.core.shard.journal.in_flight() == 0;
+        if waits && !self.ex.scripts.is_paused() {
+            // Nobody else has written: the driver begins the next turn at once.
+            self.ex.end_turn();
+        }
+    }
+
+    /// What may be written, as text, with `\n` for line ends.
+    pub fn read(&mut self, id: ConnId) -> String {
+        let c = &mut self.ex.core.conns[id];
+        let bytes = c.out.ready().collect::<Vec<_>>().concat();
+        c.out.on_written(bytes.len());
+        c.bytes_out += bytes.len() as u64;
+        String::from_utf8_lossy(&bytes).replace("\r\n", "\n")
+    }
+
+    pub fn commit_all(&mut self) {
+        let upto = self.ex.core.shard.journal.position();
+        self.ex.on_durable(upto);
+    }
+
+    /// Scripts are set aside at every step from now on. Returns the clock that decides it, in
+    /// nanoseconds. It goes on with each look: by one that stands still no script would get on.
+    pub fn slice_scripts(&mut self) -> &'static std::sync::atomic::AtomicU64 {
+        let clock: &'static std::sync::atomic::AtomicU64 = Box::leak(Box::default());
+        self.ex.core.observer.ticks = Ticks::Looks(clock);
+        self.ex.scripts.slice_ns = Some(150);
+        clock
+    }
+
+    /// Turns until no script runs any more. Returns how many there were.
+    pub fn finish_scripts(&mut self) -> usize {
+        let mut turns = 0;
+        while self.ex.scripts.is_paused() {
+            self.pass(0);
+            turns += 1;
+            assert!(turns < 10_000, "the script does not end");
+        }
+        turns
+    }
+
+    pub fn pass(&mut self, ms: u64) {
+        self.now.mono_us += ms * 1000;
+        self.now.unix_us += ms * 1000;
+        self.ex.begin_turn(self.now);
+        self.ex.end_turn();
+    }
+
+    /// This node leads its shard, which has these slots, or leads it no longer.
+    pub fn take_office(&mut self, slots: Option<ShardSlots>) {
+        let role = match slots {
+            Some(_) => ShardRole::Primary,
+            None => ShardRole::Replica,
+        };
+        if self.journal().slots.is_none() {
+            self.ex.migrate.connect(Box::new(drop));
+        }
+        self.journal().slots = slots;
+        self.ex.on_role(role, 1);
+        self.ex.migrate_on_office();
+    }
+
+    pub fn journal(&mut self) -> &mut ManualJournal {
+        self.ex
+            .core
+            .shard
+            .journal
+            .of_test()
+            .unwrap()
+            .downcast_mut()
+            .unwrap()
+    }
+
+    pub fn entries(&mut self) -> Vec<String> {
+        self.journal()
+            .entries
+            .drain(..)
+            .map(|e| String::from_utf8(e).unwrap())
+            .collect()
+    }
+}

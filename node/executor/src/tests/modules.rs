@@ -1,0 +1,157 @@
+//! JSON documents and a durable shard that has a member of an older version: it would stop at them.
+
+use super::Test;
+use super::logged::{LINK, ask, leader, take};
+use crate::core::files::Loaded;
+use crate::durable::modules::NOT_YET;
+use crate::following::Taken;
+use crate::migrate::exec::ExecEvent;
+use crate::persist::load::SyncEnd;
+use holdfast_engine::{LoadBatch, LoadHead, Value, key_slot};
+use holdfast_ids::{JobId, ShardId, SlotRanges};
+use holdfast_rdb::{DumpCodec, KeyChunk};
+use holdfast_resp::write;
+use holdfast_shard::entry::Level;
+use holdfast_slot_migration::ShardSlots;
+use holdfast_types as _;
+
+/// What `DUMP` answers for a document.
+fn payload() -> Vec<u8> {
+    let mut t = Test::new(false);
+    let id = t.connect();
+    t.send(id, "JSON.SET d . [1,2]\n");
+    assert_eq!(t.read(id), "+OK\n");
+    t.send(id, "DUMP d\n");
+    let parts: Vec<&[u8]> = t.ex.core.conns[id].out.ready().collect();
+    let reply = parts.concat();
+    let payload = reply.splitn(2, |byte| *byte == b'\n').nth(1);
+    let payload = payload.and_then(|bytes| bytes.strip_suffix(b"\r\n"));
+    payload.expect("a string").to_vec()
+}
+
+fn document() -> Value {
+    let value = DumpCodec::default().decode(&payload());
+    value.expect("a document")
+}
+
+fn command(words: &[&[u8]]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    write::command(&mut bytes, words);
+    bytes
+}
+
+#[test]
+fn clients_write_documents_once_all_members_know_them() {
+    let mut t = Test::new(true);
+    let id = t.connect();
+    let payload = payload();
+    let script = b"return redis.call('json.set', KEYS[1], '.', '1')";
+    let writes = [
+        command(&[b"JSON.SET", b"d", b".", b"1"]),
+        command(&[b"RESTORE", b"r", b"0", &payload]),
+        command(&[b"EVAL", script, b"1", b"s"]),
+    ];
+    let say = |t: &mut Test, bytes: &[u8]| {
+        t.send_bytes(id, bytes);
+        t.commit_all();
+        t.read(id)
+    };
+    t.journal().lacks_modules = true;
+    for write in &writes {
+        let told = say(&mut t, write);
+        assert!(told.starts_with(&format!("-{NOT_YET}")), "{told}");
+    }
+    let told = say(&mut t, b"MULTI\r\nJSON.SET d . 1\r\nEXEC\r\n");
+    assert!(told.contains(NOT_YET), "{told}");
+    assert!(told.contains("\n-EXECABORT"), "{told}");
+    assert_eq!(say(&mut t, b"JSON.GET d\r\n"), "$-1\n");
+    assert!(t.journal().entries.is_empty());
+    t.journal().lacks_modules = false;
+    for write in &writes {
+        assert_eq!(say(&mut t, write), "+OK\n");
+    }
+}
+
+#[test]
+fn the_log_takes_documents_from_their_level_on() {
+    for (level, takes) in [(Level::PASSWORDS, false), (Level::MODULES, true)] {
+        assert_eq!(
+            leader(level).ex.core.shard.journal.logs_modules(),
+            takes,
+            "{level}"
+        );
+    }
+}
+
+#[test]
+fn slots_with_documents_come_once_all_members_know_them() {
+    let mut chunk = KeyChunk::default();
+    chunk.push(b"d", None, document().as_ref());
+    let payload = payload();
+    for data in [
+        command(&[b"LOADKEYS", chunk.as_bytes()]),
+        command(&[b"RESTORE", b"d", b"0", &payload, b"REPLACE", b"ABSTTL"]),
+        command(&[b"JSON.SET", b"d", b".", b"1"]),
+    ] {
+        for lacks_modules in [true, false] {
+            let directives = [("cluster-enabled", "yes"), ("durability", "quorum")];
+            let mut t = Test::with(true, &directives);
+            let link = t.connect();
+            t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+            let (tx, events) = std::sync::mpsc::channel();
+            let tell = move |event: ExecEvent| drop(tx.send(event));
+            t.ex.migrate.connect(Box::new(tell));
+            t.ex.migrate_on_office();
+            t.journal().lacks_modules = lacks_modules;
+            let slots = SlotRanges::single(key_slot(b"d"));
+            assert!(t.ex.begin_import(link, JobId([1; 20]), &slots));
+            t.send_bytes(link, &data);
+            assert_eq!(t.ex.core.key_exists(0, b"d"), !lacks_modules);
+            assert_eq!(t.journal().entries.is_empty(), lacks_modules);
+            let is_refusal =
+                |event| matches!(event, ExecEvent::DataError(_, why) if why == NOT_YET);
+            assert_eq!(events.try_iter().any(is_refusal), lacks_modules);
+        }
+    }
+}
+
+/// The link is tried again until the last member is upgraded. Nothing is left out.
+#[test]
+fn a_primary_is_followed_up_to_its_first_document() {
+    let set = command(&[b"SET", b"k", b"v"]);
+    let json_set = command(&[b"JSON.SET", b"d", b".", b"1"]);
+    for (level, takes) in [(Level::PASSWORDS, false), (Level::MODULES, true)] {
+        let mut t = leader(level);
+        ask(&mut t, "REPLICAOF primary 6379\n");
+        take(&mut t, Loaded::Accepted);
+        take(&mut t, Loaded::End);
+        let applied = t.ex.apply_stream(LINK, &[&set[..], &json_set].concat());
+        assert_eq!(applied.is_some(), takes);
+        let known = set.len() + if takes { json_set.len() } else { 0 };
+        assert_eq!(t.ex.executed_offset(), 100 + known as u64);
+        assert_eq!(t.ex.core.key_exists(0, b"d"), takes);
+    }
+}
+
+#[test]
+fn a_primarys_file_with_documents_is_taken_once_all_members_know_them() {
+    for (level, takes) in [(Level::PASSWORDS, false), (Level::MODULES, true)] {
+        let mut t = leader(level);
+        ask(&mut t, "REPLICAOF primary 6379\n");
+        take(&mut t, Loaded::Accepted);
+        let mut batch = LoadBatch::new(t.ex.core.engine.placer());
+        let head = LoadHead {
+            db: 0,
+            key: b"d",
+            expire_at_ms: None,
+            access: None,
+        };
+        batch.push(&head, document());
+        match take(&mut t, Loaded::Keys(batch)) {
+            Taken::Piece(_) => assert!(takes),
+            Taken::End(SyncEnd::Failed) => assert!(!takes),
+            other => panic!("{other:?}"),
+        }
+        assert_eq!(t.ex.core.key_exists(0, b"d"), takes);
+    }
+}

@@ -1,0 +1,161 @@
+//! The executor beside a group that has gone on.
+
+use super::Test;
+use crate::durable::journal::{GroupCell, QuorumJournal};
+use crate::durable::played::{Group, ME};
+use crate::journal::AsyncJournal;
+use holdfast_ids::ShardId;
+use holdfast_raft_log::{Office, OfficeId};
+use holdfast_rdb::DumpCodec;
+use holdfast_shard::replica::Replica;
+use holdfast_slot_migration::ShardSlots;
+
+fn replica() -> Replica {
+    Replica::new(ME, ShardSlots::new(ShardId([9; 20])))
+}
+
+/// The executor was busy while another node was elected and sent its data. The end of the process
+/// would be the answer to what is written in the old office.
+#[test]
+fn who_has_waited_writes_nothing_when_a_later_leaders_snapshot_comes_before_the_news() {
+    let cell = GroupCell::default();
+    let mut t = Test::new(false);
+    let journal = QuorumJournal::new(replica(), cell.clone());
+    t.ex.set_journal(Box::new(journal));
+    let (term, first_index) = (1, 0);
+    t.ex.take_office(Office::Leader(OfficeId { term, first_index }));
+    let client = t.connect();
+    let words = [&b"SET"[..], b"k", b"v"].map(Box::<[u8]>::from);
+    t.ex.park(client, words.into());
+
+    // This node does not lead it.
+    assert!(cell.set(Group::default()).is_ok());
+    let engine = t.ex.core.empty_engine(Box::new(DumpCodec::default()));
+    assert!(t.ex.install_state(engine, replica()).is_some());
+    t.ex.flush_effects();
+    assert_eq!(t.ex.core.engine.dbsize(0), 0);
+    let told = t.read(client);
+    assert!(told.starts_with("-CLUSTERDOWN "), "{told}");
+}
+
+/// Clients have waited while this node rebuilt its memory. If it leads no longer, what they write
+/// is lost, and the memory would have to be rebuilt again.
+#[test]
+fn nobody_is_served_in_an_office_that_has_ended_during_a_rebuild() {
+    let serving = |t: &mut Test| t.ex.quorum().and_then(|it| it.replica().serving());
+    let cell = GroupCell::default();
+    let mut t = Test::new(false);
+    let journal = QuorumJournal::new(replica(), cell.clone());
+    t.ex.set_journal(Box::new(journal));
+    let (term, first_index) = (1, 0);
+    let office = Office::Leader(OfficeId { term, first_index });
+    t.ex.take_office(office);
+    assert!(serving(&mut t).is_some());
+
+    // This node does not lead it.
+    assert!(cell.set(Group::default()).is_ok());
+    let engine = t.ex.core.empty_engine(Box::new(DumpCodec::default()));
+    assert!(t.ex.install_state(engine, replica()).is_some());
+    assert_eq!(serving(&mut t), None);
+    // The news of it may come as late.
+    t.ex.take_office(office);
+    assert_eq!(serving(&mut t), None);
+}
+
+/// The data come with an engine that was made with other settings.
+#[test]
+fn payloads_are_made_as_configured_in_another_engine() {
+    for is_new_shard in [false, true] {
+        let mut t = Test::with(false, &[("rdbcompression", "no")]);
+        let journal = || QuorumJournal::new(replica(), GroupCell::default());
+        t.ex.set_journal(Box::new(journal()));
+        let (term, first_index) = (1, 0);
+        let office = Office::Leader(OfficeId { term, first_index });
+        t.ex.take_office(office);
+        let compressing = DumpCodec {
+            compress: true,
+            ..DumpCodec::default()
+        };
+        let engine = t.ex.core.empty_engine(Box::new(compressing));
+        match is_new_shard {
+            true => t.ex.enter_shard(journal(), engine),
+            false => assert!(t.ex.install_state(engine, replica()).is_some()),
+        }
+        t.ex.take_office(office);
+        // Nobody commits here.
+        t.ex.set_journal(Box::new(AsyncJournal::default()));
+        let client = t.connect();
+        let long = "a".repeat(200);
+        t.send(client, &format!("SET k {long}\nDUMP k\n"));
+        let told = t.read(client);
+        assert!(told.contains(&long), "{told}");
+    }
+}
+
+/// Whoever watches a node would take it for one that has started again.
+#[test]
+fn what_was_counted_stays_when_memory_is_replaced() {
+    let mut t = Test::new(false);
+    let client = t.connect();
+    t.send(client, "GET k\nGET k\n");
+    let journal = QuorumJournal::new(replica(), GroupCell::default());
+    t.ex.set_journal(Box::new(journal));
+    let empty = t.ex.core.empty_engine(Box::new(DumpCodec::default()));
+    drop(t.ex.drop_state(empty));
+    let engine = t.ex.core.empty_engine(Box::new(DumpCodec::default()));
+    assert!(t.ex.install_state(engine, replica()).is_some());
+    assert_eq!(t.ex.core.engine.stats().keyspace_misses, 2);
+}
+
+/// What is there may be old, incomplete, or never be committed.
+#[test]
+fn nobody_uses_what_are_not_surely_the_shards_data() {
+    type Build = fn(QuorumJournal) -> QuorumJournal;
+    type Change = fn(&mut QuorumJournal);
+    let states: [(&str, Build, Change); 5] = [
+        ("", |journal| journal, |_| ()),
+        ("-LOADING ", |journal| journal.loading(true), |_| ()),
+        (
+            "-LOADING ",
+            |journal| journal.forming(Some(Default::default())),
+            |_| (),
+        ),
+        (
+            "-LOADING This node has lost its office",
+            |journal| journal,
+            QuorumJournal::distrust,
+        ),
+        (
+            "-CLUSTERDOWN This node was removed",
+            |journal| journal,
+            QuorumJournal::banish,
+        ),
+    ];
+    for (refusal, build, change) in states {
+        let mut t = Test::with(false, &[("durability", "quorum")]);
+        let journal = QuorumJournal::new(replica(), GroupCell::default());
+        t.ex.set_journal(Box::new(build(journal)));
+        let (term, first_index) = (1, 0);
+        t.ex.take_office(Office::Leader(OfficeId { term, first_index }));
+        change(t.ex.quorum_mut().expect("a durable shard"));
+        for line in [
+            "GET k",
+            "SET k v",
+            "DBSIZE",
+            "EVAL \"return 1\" 0",
+            "MULTI\nINCR k\nEXEC",
+        ] {
+            let client = t.connect();
+            t.send(client, &format!("{line}\n"));
+            let told = t.read(client);
+            let is_refused = told.contains("-LOADING ") || told.contains("-CLUSTERDOWN ");
+            assert_eq!(is_refused, !refusal.is_empty(), "{refusal}: {line}: {told}");
+            assert!(told.contains(refusal), "{refusal}: {line}: {told}");
+        }
+        assert_eq!(
+            t.ex.core.key_exists(0, b"k"),
+            refusal.is_empty(),
+            "{refusal}"
+        );
+    }
+}

@@ -1,0 +1,903 @@
+//! Nodes that pass commands on in one process, here those of a durable server: what they say to each other is handed over by the test, cut anywhere.
+
+use super::Test;
+use crate::connection::ConnId;
+use crate::passing::{FromLinks, LinkId, ToLinks};
+use crate::routing::{Endpoint, Routing};
+use crate::seam::ToExecutor;
+use holdfast_ids::{NodeId, SLOTS, ShardId, ShardRole};
+use holdfast_slot_migration::ShardSlots;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tokio::sync::mpsc;
+
+pub(crate) fn name(node: usize) -> NodeId {
+    NodeId([node as u8 + 1; 20])
+}
+
+pub(crate) fn endpoints() -> Vec<Endpoint> {
+    let endpoint = |node| Endpoint {
+        node: name(node),
+        ip: "127.0.0.1".into(),
+        host: "127.0.0.1".into(),
+        host_v6: "::1".into(),
+        port: 7000 + node as u16,
+        tls_port: 0,
+    };
+    (0..3).map(endpoint).collect()
+}
+
+pub(crate) struct Node {
+    pub t: Test,
+    links: mpsc::UnboundedReceiver<ToLinks>,
+    pub is_alive: bool,
+    /// It takes no links of others.
+    pub refuses: bool,
+}
+
+/// Two ends of a link: the node, and how it calls it.
+type Wire = [(usize, LinkId); 2];
+
+pub(crate) struct Server {
+    pub nodes: Vec<Node>,
+    wires: Vec<Wire>,
+    accepted: u64,
+    /// Bytes come in pieces of this length.
+    pub piece: usize,
+    /// Writes are committed at once.
+    pub commits: bool,
+}
+
+impl Server {
+    /// Three nodes, of which the first one leads.
+    fn new() -> Server {
+        let mut server = Server::starting();
+        server.elect(0);
+        server.run();
+        server
+    }
+
+    /// Three nodes that know no primary yet.
+    fn starting() -> Server {
+        let mut server = Server::of(&[("durable-nodes", "a:1 b:1 c:1")]);
+        for node in &mut server.nodes {
+            node.t.ex.on_role(ShardRole::Replica, 0);
+        }
+        server
+    }
+
+    /// Three nodes with these directives, of which each one leads a shard.
+    pub fn of(directives: &[(&str, &str)]) -> Server {
+        let node = |_| {
+            let common = [("durability", "quorum"), ("durability-timeout", "1000")];
+            let mut t = Test::with(true, &[&common[..], directives].concat());
+            let (tx, links) = mpsc::unbounded_channel();
+            t.ex.set_links(tx);
+            Node {
+                t,
+                links,
+                is_alive: true,
+                refuses: false,
+            }
+        };
+        Server {
+            nodes: (0..3).map(node).collect(),
+            wires: Vec::new(),
+            accepted: 0,
+            piece: usize::MAX,
+            commits: true,
+        }
+    }
+
+    /// All living nodes hear that this one leads.
+    fn elect(&mut self, leader: usize) {
+        for (i, node) in self.nodes.iter_mut().enumerate() {
+            if !node.is_alive {
+                continue;
+            }
+            let owned = (0..SLOTS).map(|slot| (slot, leader));
+            let mut routing = Routing::new(name(i), endpoints(), owned);
+            (routing.state_ok, routing.shard) = (true, (0..3).map(name).collect());
+            let ex = &mut node.t.ex;
+            ex.core
+                .note_leader(i == leader, (i != leader).then(|| name(leader)));
+            let role = match i == leader {
+                true => ShardRole::Primary,
+                false => ShardRole::Replica,
+            };
+            ex.on_role(role, 1);
+            ex.on_message(ToExecutor::Routing(Arc::new(routing)));
+        }
+    }
+
+    /// A node's process is gone.
+    pub fn kill(&mut self, node: usize) {
+        self.nodes[node].is_alive = false;
+        for wire in self.wires.clone() {
+            if wire.iter().any(|(end, _)| *end == node) {
+                self.cut(wire);
+            }
+        }
+    }
+
+    fn cut(&mut self, wire: Wire) {
+        self.wires.retain(|other| *other != wire);
+        for (node, link) in wire {
+            self.tell(node, FromLinks::Lost { link });
+        }
+    }
+
+    fn tell(&mut self, node: usize, news: FromLinks) {
+        let node = &mut self.nodes[node];
+        if node.is_alive {
+            node.t.ex.on_message(ToExecutor::Passing(news));
+        }
+    }
+
+    fn end_of(&self, node: usize, link: LinkId) -> Option<(Wire, (usize, LinkId))> {
+        let wire = self
+            .wires
+            .iter()
+            .find(|wire| wire.contains(&(node, link)))?;
+        let other = wire.iter().find(|end| **end != (node, link))?;
+        Some((*wire, *other))
+    }
+
+    /// Turns of all nodes until nothing is on its way.
+    pub fn run(&mut self) {
+        for _ in 0..1000 {
+            let mut is_done = true;
+            for i in 0..self.nodes.len() {
+                let node = &mut self.nodes[i];
+                if !node.is_alive {
+                    continue;
+                }
+                node.t.pass(0);
+                if self.commits && node.t.ex.core.leads() {
+                    node.t.commit_all();
+                    node.t.pass(0);
+                }
+                node.t.ex.take_dirty(&mut Vec::new());
+                while let Ok(message) = self.nodes[i].links.try_recv() {
+                    is_done = false;
+                    self.carry(i, message);
+                }
+                is_done &= !self.nodes[i].t.ex.says_to_itself();
+            }
+            if is_done {
+                return;
+            }
+        }
+        panic!("there is no end");
+    }
+
+    fn carry(&mut self, from: usize, message: ToLinks) {
+        match message {
+            ToLinks::Dial { link, node } => {
+                let link = LinkId::Dialled(link);
+                let to = (0..3).find(|i| name(*i) == node).expect("a node");
+                if !self.nodes[to].is_alive {
+                    return self.tell(from, FromLinks::Lost { link });
+                }
+                if self.nodes[to].refuses {
+                    return self.tell(from, FromLinks::Refused { link });
+                }
+                self.accepted += 1;
+                let wire = [(from, link), (to, LinkId::Accepted(self.accepted))];
+                self.wires.push(wire);
+                for (node, link) in wire {
+                    self.tell(node, FromLinks::Open { link });
+                }
+            }
+            ToLinks::Send { link, bytes, .. } => {
+                if let Some((_, (node, link))) = self.end_of(from, link) {
+                    for piece in bytes.chunks(self.piece) {
+                        let bytes = piece.to_vec();
+                        self.tell(node, FromLinks::Bytes { link, bytes });
+                    }
+                }
+            }
+            ToLinks::Close { link } => {
+                if let Some((wire, (node, link))) = self.end_of(from, link) {
+                    self.wires.retain(|other| *other != wire);
+                    self.tell(node, FromLinks::Lost { link });
+                }
+            }
+        }
+    }
+
+    pub fn pass(&mut self, ms: u64) {
+        for node in self.nodes.iter_mut().filter(|node| node.is_alive) {
+            node.t.pass(ms);
+        }
+        self.run();
+    }
+
+    pub fn connect(&mut self, node: usize) -> (usize, ConnId) {
+        (node, self.nodes[node].t.connect())
+    }
+
+    pub fn send(&mut self, (node, id): (usize, ConnId), lines: &str) {
+        let ex = &mut self.nodes[node].t.ex;
+        ex.on_bytes(id, lines.replace('\n', "\r\n").as_bytes());
+    }
+
+    pub fn read(&mut self, (node, id): (usize, ConnId)) -> String {
+        self.nodes[node].t.read(id)
+    }
+
+    /// What these commands are answered.
+    pub fn ask(&mut self, client: (usize, ConnId), lines: &str) -> String {
+        self.send(client, lines);
+        self.run();
+        self.read(client)
+    }
+
+    pub fn is_closed(&self, (node, id): (usize, ConnId)) -> bool {
+        let c = self.nodes[node].t.ex.core.conns.get(id);
+        c.is_none_or(|c| c.close != crate::connection::Close::Open)
+    }
+}
+
+#[test]
+fn passed_commands_are_answered_in_order_however_links_cut_them() {
+    for piece in [1, 7, 64, usize::MAX] {
+        let mut server = Server::new();
+        server.piece = piece;
+        let (a, b) = (server.connect(1), server.connect(2));
+        let lines = "SET a 1\nGET a\nNOSUCH\nPING\nGET\nSELECT 1\nGET a\nSET a other\nSELECT 0\nGET a\n\
+                     ECHO x\nLPUSH l 1 2\nLRANGE l 0 -1\n";
+        let told = server.ask(a, lines);
+        let expected = "+OK\n$1\n1\n-ERR unknown command 'NOSUCH', with args beginning with: \n+PONG\n\
+                        -ERR wrong number of arguments for 'get' command\n+OK\n$-1\n+OK\n+OK\n$1\n1\n$1\nx\n:2\n\
+                        *2\n$1\n2\n$1\n1\n";
+        assert_eq!(told, expected, "in pieces of {piece}");
+        assert_eq!(
+            server.ask(b, "GET a\nHELLO 3\nHGETALL no\n").lines().last(),
+            Some("%0")
+        );
+        let guests = server.nodes[0].t.ex.passing.guests();
+        assert_eq!((guests, server.nodes[0].t.ex.core.engine.dbsize(1)), (2, 1));
+        // The primary hears of it.
+        server.nodes[1].t.ex.on_closed(a.1);
+        server.run();
+        assert_eq!(server.nodes[0].t.ex.passing.guests(), 1);
+    }
+}
+
+#[test]
+fn a_transaction_is_kept_until_it_is_whole() {
+    let mut server = Server::new();
+    let (a, b) = (server.connect(1), server.connect(0));
+    let told = server.ask(a, "MULTI\nSET k 1\nINCR k\nEXEC\n");
+    assert_eq!(told, "+OK\n+QUEUED\n+QUEUED\n*2\n+OK\n:2\n");
+    server.ask(a, "MULTI\nINCR k\n");
+    assert_eq!(server.ask(b, "GET k\n"), "$1\n2\n");
+    assert_eq!(server.ask(a, "DISCARD\nGET k\n"), "+OK\n$1\n2\n");
+    let told = server.ask(a, "MULTI\nNOSUCH\nSET k 3\nEXEC\nGET k\n");
+    assert!(
+        told.contains("\n-EXECABORT ") && told.ends_with("\n$1\n2\n"),
+        "{told}"
+    );
+    let told = server.ask(a, "MULTI\nSELECT 3\nSET k other\nEXEC\nGET k\n");
+    assert!(told.ends_with("*2\n+OK\n+OK\n$5\nother\n"), "{told}");
+    assert_eq!(
+        server.ask(a, "GET k\nSELECT 0\nGET k\n"),
+        "$5\nother\n+OK\n$1\n2\n"
+    );
+    server.ask(a, "MULTI\nSELECT 3\nEXEC\n");
+    assert_eq!(server.ask(a, "SELECT 0\nGET k\n"), "+OK\n$1\n2\n");
+}
+
+/// Two halves of them would take turns for ever, with an entry of the log for each.
+#[test]
+fn the_primary_waits_for_clients_of_other_nodes_that_it_has_answered_together() {
+    let mut server = Server::new();
+    server.commits = false;
+    let clients = [(); 4].map(|()| server.connect(1));
+    let write = |server: &mut Server, some: &[(usize, ConnId)]| {
+        for client in some {
+            server.send(*client, "INCR n\n");
+        }
+        server.run();
+        server.pass(0);
+        server.nodes[0].t.entries().len()
+    };
+    let commit = |server: &mut Server| {
+        server.nodes[0].t.commit_all();
+        server.run();
+    };
+    write(&mut server, &clients);
+    commit(&mut server);
+    assert_eq!(write(&mut server, &clients[..2]), 0, "others may write");
+    assert_eq!(write(&mut server, &clients[2..]), 1, "all have");
+    commit(&mut server);
+    assert_eq!(write(&mut server, &clients[..2]), 0);
+    server.pass(2);
+    assert_eq!(server.nodes[0].t.entries().len(), 1, "not for long");
+    commit(&mut server);
+    assert_eq!(write(&mut server, &clients[..1]), 1, "they may be slow");
+}
+
+#[test]
+fn watched_keys_are_watched_at_the_primary() {
+    let mut server = Server::new();
+    let (a, b) = (server.connect(1), server.connect(2));
+    let exec = "MULTI\nGET k\nEXEC\n";
+    assert_eq!(server.ask(a, "WATCH k\n"), "+OK\n");
+    server.ask(b, "SET k 1\n");
+    assert_eq!(server.ask(a, exec), "+OK\n+QUEUED\n*-1\n");
+    assert_eq!(server.ask(a, exec), "+OK\n+QUEUED\n*1\n$1\n1\n");
+    let shown = server.ask(a, "WATCH k j\nWATCH k\nCLIENT INFO\n");
+    assert!(shown.contains(" watch=2 "), "{shown}");
+    let shown = server.ask(a, "UNWATCH\nCLIENT INFO\n");
+    assert!(shown.contains(" watch=0 "), "{shown}");
+    let nested = server.ask(a, "MULTI\nWATCH k\nDISCARD\n");
+    assert!(nested.starts_with("+OK\n-ERR "), "{nested}");
+    for ends in ["UNWATCH\n", "MULTI\nDISCARD\n", "RESET\n"] {
+        server.ask(a, "WATCH k\n");
+        server.ask(b, "INCR k\n");
+        server.ask(a, ends);
+        assert!(server.ask(a, exec).contains("*1\n"), "{ends}");
+    }
+    // Nobody knows what has become of the key.
+    server.ask(a, "WATCH k\n");
+    server.kill(0);
+    server.elect(2);
+    assert_eq!(server.ask(a, exec), "+OK\n+QUEUED\n*-1\n");
+    assert_eq!(server.ask(a, exec), "+OK\n+QUEUED\n*1\n$-1\n");
+}
+
+#[test]
+fn clients_wait_for_keys_at_the_primary() {
+    let mut server = Server::new();
+    let (a, b) = (server.connect(1), server.connect(2));
+    assert_eq!(server.ask(a, "BLPOP l 0\nGET k\nPING\n"), "");
+    server.ask(b, "RPUSH l v\n");
+    assert_eq!(server.read(a), "*2\n$1\nl\n$1\nv\n$-1\n+PONG\n");
+    server.ask(a, "BLPOP l 1\n");
+    server.pass(900);
+    assert_eq!(server.read(a), "");
+    server.pass(200);
+    assert_eq!(server.read(a), "*-1\n");
+    // Whoever hangs up takes nothing.
+    server.ask(a, "BLPOP l 0\n");
+    assert!(!server.nodes[1].t.ex.on_input_over(a.1));
+    server.run();
+    assert!(server.nodes[1].t.ex.is_over(a.1));
+    assert_eq!(server.ask(b, "RPUSH l w\nLLEN l\n"), ":1\n:1\n");
+}
+
+#[test]
+fn a_waiting_client_can_be_unblocked_at_its_own_node() {
+    let mut server = Server::new();
+    let (a, b) = (server.connect(1), server.connect(1));
+    let id = server.ask(a, "CLIENT ID\n");
+    let id = id.trim().trim_start_matches(':');
+    for (reason, told) in [("TIMEOUT", "*-1\n"), ("ERROR", "-UNBLOCKED ")] {
+        let unblock = format!("CLIENT UNBLOCK {id} {reason}\n");
+        assert_eq!(server.ask(b, &unblock), ":0\n");
+        server.ask(a, "BLPOP l 0\n");
+        let shown = server.ask(b, "INFO clients\n");
+        assert!(shown.contains("\nblocked_clients:1\n"), "{shown}");
+        assert_eq!(server.ask(b, &unblock), ":1\n");
+        let answer = server.read(a);
+        assert!(answer.starts_with(told), "{answer}");
+    }
+}
+
+#[test]
+fn who_hangs_up_gets_the_answers_to_what_it_has_sent() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.send(a, "SET k 1\nGET k\nPING\nGET k\n");
+    assert!(!server.nodes[1].t.ex.on_input_over(a.1));
+    server.run();
+    assert!(!server.nodes[1].t.ex.is_over(a.1));
+    assert_eq!(server.read(a), "+OK\n$1\n1\n+PONG\n$1\n1\n");
+    assert!(server.nodes[1].t.ex.is_over(a.1));
+    // More than is passed on at a time.
+    let a = server.connect(1);
+    server.send(a, &"INCR n\n".repeat(3000));
+    server.nodes[1].t.ex.on_input_over(a.1);
+    server.run();
+    assert!(server.read(a).ends_with("\n:3000\n"));
+    assert!(server.nodes[1].t.ex.is_over(a.1));
+}
+
+#[test]
+fn replies_that_nobody_wants_do_not_come() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    let told = server.ask(
+        a,
+        "CLIENT REPLY OFF\nSET k 1\nGET k\nCLIENT REPLY ON\nCLIENT REPLY SKIP\nINCR k\nGET k\n",
+    );
+    assert_eq!(told, "+OK\n$1\n2\n");
+}
+
+/// What the last primary may have begun is never sent again if it may write.
+#[test]
+fn when_the_primary_dies_each_command_has_the_fate_it_should() {
+    let uncertain = "-UNCERTAIN The primary has changed before the write was confirmed; it may have taken effect\n";
+    let unread = "-LOADING The primary has changed before the read was confirmed\n";
+    for (lines, told) in [
+        ("SET k 1\n", uncertain.to_owned()),
+        (
+            "MULTI\nINCR k\nEXEC\n",
+            format!("+OK\n+QUEUED\n{uncertain}"),
+        ),
+        ("GET k\n", "$-1\n".into()),
+        (
+            "GET k\nINCR k\nGET k\n",
+            format!("{unread}{uncertain}$-1\n"),
+        ),
+        ("INCR k\nPING\nINCR k\n", format!("{uncertain}+PONG\n:1\n")),
+    ] {
+        let mut server = Server::new();
+        // Nothing is confirmed.
+        server.commits = false;
+        server.nodes[0].t.lease.store(false, Ordering::Relaxed);
+        let (a, b) = (server.connect(1), server.connect(1));
+        server.ask(a, "CLIENT DURABILITY quorum\n");
+        let early = server.ask(a, lines);
+        server.ask(b, lines);
+        server.kill(0);
+        server.commits = true;
+        server.run();
+        server.elect(2);
+        server.pass(30);
+        assert_eq!(early + &server.read(a), told, "{lines}");
+        // Others know what a lost connection means, and no other word for it.
+        assert_eq!(server.is_closed(b), told.contains("-UNCERTAIN "));
+    }
+}
+
+/// The link to a primary that is cut off is closed in the turn in which the next command comes.
+#[test]
+fn an_unanswered_write_is_not_sent_again_with_the_next_command() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.commits = false;
+    server.ask(a, "INCR k\n");
+    server.nodes[0].is_alive = false;
+    server.commits = true;
+    server.elect(2);
+    server.run();
+    server.send(a, "INCR k\n");
+    server.pass(100);
+    assert!(server.is_closed(a));
+    assert!(!server.nodes[2].t.ex.core.key_exists(0, b"k"));
+}
+
+#[test]
+fn a_write_that_may_be_lost_has_no_copies() {
+    let write = "CLIENT DURABILITY async\nSET k v\n";
+    for elected in [1, 2] {
+        let mut server = Server::new();
+        let clients = [0, 1, 1].map(|node| server.connect(node));
+        server.commits = false;
+        for client in clients {
+            assert_eq!(server.ask(client, write), "+OK\n+OK\n");
+        }
+        let [own, idle, waiting] = clients;
+        assert_eq!(server.ask(waiting, "WAIT 1 0\n"), "");
+        if elected == 1 {
+            // Otherwise it says that it is deposed.
+            server.nodes[0].is_alive = false;
+        }
+        server.elect(elected);
+        assert_eq!(server.ask(idle, "WAIT 1 0\n"), ":0\n", "{elected}");
+        if elected == 2 {
+            assert_eq!(server.ask(own, "WAIT 1 0\n"), ":0\n");
+        }
+        server.pass(130);
+        assert_eq!(server.read(waiting), ":0\n", "{elected}");
+        // The next write counts. Nodes have no copies in this test.
+        assert_eq!(server.ask(idle, "SET k v\nWAIT 1 0\n"), "+OK\n");
+    }
+}
+
+#[test]
+fn a_committed_write_is_not_in_doubt_after_a_planned_failover() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.ask(a, "CLIENT DURABILITY async\nSET k v\n");
+    server.elect(2);
+    server.pass(30);
+    // It waits for copies, which nodes do not have in this test.
+    assert_eq!(server.ask(a, "WAIT 1 0\n"), "");
+}
+
+#[test]
+fn a_client_without_replies_is_told_once_that_a_write_may_be_lost() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.ask(a, "CLIENT DURABILITY quorum\nCLIENT REPLY OFF\n");
+    server.commits = false;
+    server.ask(a, "SET k 1\n");
+    server.kill(0);
+    server.commits = true;
+    server.elect(2);
+    server.pass(60);
+    let told = server.ask(a, "CLIENT REPLY ON\n");
+    assert!(told.starts_with("-UNCERTAIN "), "{told}");
+    let told = server.ask(a, "SET k 2\nCLIENT REPLY OFF\nCLIENT REPLY ON\n");
+    assert_eq!(told, "+OK\n+OK\n");
+}
+
+/// It says so before it is gone: whatever it has not begun goes to the next one, writes too.
+#[test]
+fn a_primary_that_gives_its_office_away_says_what_it_has_begun() {
+    let mut server = Server::new();
+    let (a, b, c) = (server.connect(1), server.connect(1), server.connect(2));
+    server.ask(a, "BLPOP l 10\n");
+    server.ask(b, "CLIENT DURABILITY quorum\n");
+    server.commits = false;
+    server.ask(b, "SET k 1\n");
+    server.elect(2);
+    server.commits = true;
+    server.pass(30);
+    assert!(server.read(b).starts_with("-UNCERTAIN "));
+    assert_eq!(server.ask(b, "SET k 2\n"), "+OK\n");
+    assert_eq!(server.nodes[0].t.ex.passing.guests(), 0);
+    assert_eq!(server.ask(c, "RPUSH l v\n"), ":1\n");
+    assert_eq!(
+        server.read(a),
+        "*2\n$1\nl\n$1\nv\n",
+        "it waits at the next primary"
+    );
+    // No longer than it would have.
+    server.ask(a, "BLPOP l 10\n");
+    server.pass(6000);
+    server.elect(0);
+    server.pass(30);
+    server.pass(4100);
+    assert_eq!(server.read(a), "*-1\n");
+    // That says nothing of the next command.
+    server.ask(a, "BLPOP l 10\n");
+    server.pass(6000);
+    server.elect(2);
+    server.send(c, "RPUSH l v\n");
+    server.pass(30);
+    assert_eq!(server.read(a), "*2\n$1\nl\n$1\nv\n");
+    server.ask(a, "BLPOP l 10\n");
+    server.pass(6000);
+    assert_eq!(server.read(a), "");
+}
+
+#[test]
+fn who_has_waited_at_its_own_node_waits_no_longer_elsewhere() {
+    let mut server = Server::new();
+    let a = server.connect(0);
+    server.ask(a, "BLPOP l 10\n");
+    server.pass(6000);
+    server.elect(2);
+    server.pass(30);
+    assert_eq!(server.read(a), "");
+    server.pass(4100);
+    assert_eq!(server.read(a), "*-1\n");
+}
+
+/// Nobody can say whether an element was taken, and an error may end a worker.
+#[test]
+fn who_waits_at_a_primary_that_dies_is_closed() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.ask(a, "BLPOP l 0\n");
+    server.kill(0);
+    server.run();
+    assert!(server.is_closed(a));
+}
+
+#[test]
+fn commands_wait_for_the_next_primary_as_long_as_they_may() {
+    let mut server = Server::new();
+    let (a, b) = (server.connect(1), server.connect(2));
+    server.kill(0);
+    assert_eq!(
+        server.ask(a, "SET k 1\nGET k\n") + &server.ask(b, "GET none\n"),
+        ""
+    );
+    server.pass(900);
+    server.elect(2);
+    server.pass(30);
+    assert_eq!(
+        (server.read(a), server.read(b)),
+        ("+OK\n$1\n1\n".into(), "$-1\n".into())
+    );
+    server.kill(2);
+    assert_eq!(server.ask(a, "GET k\nPING\n"), "");
+    server.pass(1200);
+    let told = server.read(a);
+    assert!(
+        told.starts_with("-LOADING No primary ") && told.ends_with("\n+PONG\n"),
+        "{told}"
+    );
+}
+
+/// Load balancers send clients to a node as soon as it has started again.
+#[test]
+fn commands_wait_until_a_node_that_starts_finds_the_primary() {
+    let mut server = Server::starting();
+    let (a, b) = (server.connect(1), server.connect(1));
+    assert_eq!(server.ask(a, "MULTI\nSET k 1\nEXEC\n"), "+OK\n+QUEUED\n");
+    assert!(server.ask(b, "PING\n").starts_with("-LOADING "));
+    server.elect(0);
+    server.pass(30);
+    assert_eq!(server.read(a), "*1\n+OK\n");
+    assert_eq!(server.ask(b, "PING\nGET k\n"), "+PONG\n$1\n1\n");
+
+    let mut server = Server::starting();
+    server.nodes[1]
+        .t
+        .ex
+        .await_server(Some("One node is missing"));
+    let a = server.connect(1);
+    server.ask(a, "MULTI\nSET k 1\nEXEC\n");
+    server.pass(1200);
+    assert_eq!(server.read(a), "-LOADING One node is missing\n");
+    // Nobody knows how much longer that takes.
+    assert_eq!(server.ask(a, "GET k\n"), "");
+    server.pass(100);
+    assert_eq!(server.read(a), "-LOADING One node is missing\n");
+}
+
+/// The primary makes none that nobody wants.
+#[test]
+fn keyspace_events_go_to_the_nodes_that_have_subscribers() {
+    let mut server = Server::new();
+    let (subscriber, other) = (server.connect(1), server.connect(2));
+    let writers = [server.connect(0), server.connect(2)];
+    for writer in writers {
+        server.ask(writer, "CONFIG SET notify-keyspace-events KEA\n");
+    }
+    server.ask(subscriber, "SUBSCRIBE news\n");
+    server.ask(other, "SUBSCRIBE __keyevent@0__:del\n");
+    server.ask(other, "UNSUBSCRIBE\n");
+    assert!(!server.nodes[0].t.ex.passing.sends_events());
+    server.ask(subscriber, "SUBSCRIBE __keyevent@0__:set\n");
+    for (primary, writer) in [0, 2].into_iter().zip(writers) {
+        server.elect(primary);
+        server.pass(200);
+        assert!(server.nodes[primary].t.ex.passing.sends_events());
+        server.ask(writer, "SET k v\n");
+        let event = "*3\n$7\nmessage\n$18\n__keyevent@0__:set\n$1\nk\n";
+        assert_eq!(server.read(subscriber), event);
+    }
+}
+
+/// Its clients' commands are on their way to the last primary.
+#[test]
+fn a_node_that_is_elected_goes_on_with_its_clients() {
+    let mut server = Server::new();
+    let (a, b, c) = (server.connect(1), server.connect(1), server.connect(1));
+    server.ask(a, "BLPOP l 0\n");
+    server.ask(b, "CLIENT DURABILITY quorum\n");
+    server.commits = false;
+    server.ask(b, "SET k 1\n");
+    server.elect(1);
+    server.commits = true;
+    server.pass(30);
+    assert!(server.read(b).starts_with("-UNCERTAIN "));
+    assert_eq!(server.ask(c, "SET k 2\nRPUSH l v\n"), "+OK\n:1\n");
+    assert_eq!(server.ask(a, "GET k\n"), "*2\n$1\nl\n$1\nv\n$1\n2\n");
+    assert_eq!(server.nodes[1].t.ex.passing.guests(), 0);
+}
+
+#[test]
+fn a_client_that_does_not_read_holds_nobody_up() {
+    let mut server = Server::new();
+    let (a, b) = (server.connect(1), server.connect(1));
+    let len = 5 << 20;
+    server.ask(a, &format!("SETRANGE big {} x\n", len - 1));
+    server.send(a, "GET big\nGET big\n");
+    server.run();
+    let unread = server.nodes[1].t.ex.core.conns[a.1].out.pending_bytes();
+    assert!(unread <= 1 << 20, "{unread}");
+    assert_eq!(server.ask(b, "STRLEN big\n"), format!(":{len}\n"));
+    let mut read = 0;
+    for _ in 0..100 {
+        read += server.read(a).len();
+        server.pass(2);
+    }
+    assert_eq!(read, 2 * (len + "$5242880\n\n".len()));
+}
+
+/// The primary stops when its replies fill the window. They become short errors, since the quorum does not confirm them.
+#[test]
+fn commands_behind_unconfirmed_replies_are_executed() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.ask(a, "SETRANGE big 299999 x\n");
+    let lease = server.nodes[0].t.lease.clone();
+    lease.store(false, Ordering::Relaxed);
+    assert_eq!(server.ask(a, &"GET big\n".repeat(5)), "");
+    for _ in 0..11 {
+        server.pass(100);
+    }
+    lease.store(true, Ordering::Relaxed);
+    server.pass(100);
+    let told = server.read(a);
+    assert_eq!(told.lines().filter(|line| line.starts_with('-')).count(), 4);
+    assert!(told.ends_with("x\n"), "{} bytes", told.len());
+}
+
+#[test]
+fn messages_come_while_a_client_waits_at_the_primary() {
+    let mut server = Server::new();
+    let (a, b) = (server.connect(1), server.connect(1));
+    server.ask(a, "HELLO 3\nSUBSCRIBE c\nBLPOP l 0\n");
+    assert_eq!(server.ask(b, "PUBLISH c m\n"), ":1\n");
+    assert_eq!(server.read(a), ">3\n$7\nmessage\n$1\nc\n$1\nm\n");
+    // An error of this node waits for its turn, and so does what stands behind it.
+    server.send(a, "NOSUCH\nPING\n");
+    server.ask(b, "PUBLISH c m\n");
+    assert!(server.read(a).ends_with("$1\nm\n"));
+    server.ask(b, "RPUSH l v\n");
+    let told = server.read(a);
+    assert!(
+        told.starts_with("*2\n$1\nl\n$1\nv\n-ERR ") && told.ends_with("+PONG\n"),
+        "{told}"
+    );
+}
+
+#[test]
+fn who_wants_to_read_here_does() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.nodes[1].t.journal().slots = Some(ShardSlots::new(ShardId([9; 20])));
+    server.ask(a, "SET k 1\nREADONLY\n");
+    // In this test nodes do not have each other's data.
+    assert_eq!(server.ask(a, "GET k\nSET k 2\nGET k\n"), "$-1\n+OK\n$-1\n");
+    assert_eq!(server.ask(a, "READWRITE\nGET k\n"), "+OK\n$1\n2\n");
+}
+
+/// The client would keep the old value for ever: this node hears of a change before the answer comes that is older.
+#[test]
+fn a_cached_answer_that_is_too_old_is_forgotten_behind_it() {
+    let mut server = Server::new();
+    let (a, b) = (server.connect(1), server.connect(0));
+    server.ask(b, "SET k 1\n");
+    server.ask(a, "HELLO 3\nCLIENT TRACKING ON\n");
+    let forgets = ">2\n$10\ninvalidate\n*1\n$1\nk\n";
+    for (is_late, told) in [
+        (false, "$1\n1\n".to_owned()),
+        (true, format!("{forgets}$1\n1\n{forgets}")),
+    ] {
+        server.send(a, "GET k\n");
+        if is_late {
+            let ex = &mut server.nodes[1].t.ex;
+            ex.core.fx.set_track_touched(true);
+            ex.core.execute_quietly(0, &[b"SET", b"k", b"2"]);
+            ex.after_effects();
+        }
+        server.run();
+        assert_eq!(server.read(a), told);
+    }
+    // A script may read any key that it names.
+    let script = "EVAL_RO \"return redis.call('GET', KEYS[1])\" 1 k\n";
+    assert_eq!(server.ask(a, script), "$1\n1\n");
+    let ex = &mut server.nodes[1].t.ex;
+    ex.core.execute_quietly(0, &[b"SET", b"k", b"3"]);
+    ex.after_effects();
+    server.run();
+    assert_eq!(server.read(a), forgets);
+}
+
+/// What it would be told later comes from its own node.
+#[test]
+fn nobody_listens_within_a_transaction_that_is_passed_on() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    let told = server.ask(a, "MULTI\nSUBSCRIBE c\nGET k\nEXEC\nGET k\n");
+    assert!(
+        told.contains("-EXECABORT ") && told.ends_with("\n$-1\n"),
+        "{told}"
+    );
+    let told = server.ask(a, "MULTI\nSUBSCRIBE c\nEXEC\n");
+    assert!(
+        told.ends_with("*1\n*3\n$9\nsubscribe\n$1\nc\n:1\n"),
+        "{told}"
+    );
+}
+
+#[test]
+fn clients_that_can_be_sent_on_are() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    let told = server.ask(a, "CLIENT CAPA redirect\nGET k\nPING\nMULTI\nGET k\nEXEC\n");
+    let redirect = "-REDIRECT 127.0.0.1:7000\n";
+    assert!(
+        told.starts_with(&format!("+OK\n{redirect}+PONG\n+OK\n+QUEUED\n")),
+        "{told}"
+    );
+    assert!(told.ends_with(redirect), "{told}");
+}
+
+/// It is without a quorum, or was elected and knows it later than others.
+#[test]
+fn a_primary_that_refuses_does_not_have_clients_wait_for_ever() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.nodes[0].t.ex.on_role(ShardRole::Replica, 1);
+    server.send(a, "SET k 1\n");
+    for _ in 0..60 {
+        server.pass(20);
+    }
+    assert!(server.read(a).starts_with("-LOADING "));
+}
+
+/// Its answer crosses with what this node says of the same client.
+#[test]
+fn what_a_primary_has_given_up_is_not_executed_later() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    assert_eq!(server.ask(a, "INCR x\nSELECT 0\n"), ":1\n+OK\n");
+    let primary = &mut server.nodes[0].t.ex;
+    primary.on_role(ShardRole::Replica, 1);
+    // It leads again before it hears anything.
+    primary.on_role(ShardRole::Primary, 2);
+    server.ask(a, "CLIENT NO-TOUCH on\nINCR x\n");
+    server.pass(30);
+    assert_eq!(server.read(a), ":2\n");
+}
+
+#[test]
+fn a_client_that_imports_data_does_so_at_the_primary() {
+    let mut server = Server::new();
+    let [source, other] = [1, 0].map(|node| server.connect(node));
+    for client in [source, other] {
+        server.ask(client, "CONFIG SET import-mode yes\n");
+    }
+    let told = server.ask(source, "CLIENT IMPORT-SOURCE on\nSET k v PX 1\n");
+    assert_eq!(told, "+OK\n+OK\n");
+    server.pass(10);
+    assert_eq!(server.ask(source, "GET k\n"), "$1\nv\n");
+    assert_eq!(server.ask(other, "GET k\n"), "$-1\n");
+}
+
+#[test]
+fn databases_that_the_primary_does_not_show_are_kept_apart() {
+    let mut server = Server::new();
+    let a = server.connect(1);
+    server.nodes[1].t.ex.core.settings.databases = 32;
+    let told = server.ask(
+        a,
+        "SELECT 15\nSET k 15\nSELECT 20\nSET k 20\nSELECT 15\nGET k\n",
+    );
+    assert!(told.ends_with("$2\n15\n"), "{told}");
+}
+
+#[test]
+fn a_client_has_its_users_rights_at_the_primary() {
+    let mut server = Server::new();
+    let (a, b) = (server.connect(1), server.connect(0));
+    let user = "ACL SETUSER alice on nopass ~a* +@all\n";
+    server.ask(a, "ACL SETUSER alice on nopass ~* +@all\n");
+    server.ask(a, "AUTH alice any\n");
+    let told = server.ask(a, "GET a\n");
+    assert!(told.starts_with("-NOPERM "), "{told}");
+    server.ask(b, user);
+    // It has another rule for this key.
+    let told = server.ask(a, "GET b\n");
+    assert!(told.starts_with("-NOPERM "), "{told}");
+    assert_eq!(server.ask(a, "GET a\n"), "$-1\n");
+    let told = server.ask(a, "EVAL \"return redis.call('get','b')\" 0\n");
+    assert!(told.contains("No permissions"), "{told}");
+    // The default user needs a password there alone.
+    server.ask(b, "CONFIG SET requirepass secret\n");
+    let c = server.connect(1);
+    let told = server.ask(c, "GET a\n");
+    assert!(told.starts_with("-NOPERM "), "{told}");
+}
+
+/// What is said to a debugger is no command.
+#[test]
+fn scripts_are_debugged_at_the_primary_only() {
+    let mut server = Server::new();
+    let [primary, other] = [0, 1].map(|node| server.connect(node));
+    let refused = server.ask(other, "SCRIPT DEBUG SYNC\n");
+    assert!(refused.contains("at the primary"), "{refused}");
+    assert_eq!(server.ask(primary, "SCRIPT DEBUG SYNC\n"), "+OK\n");
+}

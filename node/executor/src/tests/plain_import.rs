@@ -1,0 +1,358 @@
+//! Slots that come to a node without a log: who sees their keys, and when they go.
+
+use super::Test;
+use crate::connection::{ConnId, State};
+use crate::core::Ending;
+use crate::core::control::DeferredToken;
+use crate::followers;
+use crate::following::StreamStart;
+use crate::migrate::exec::PauseId;
+use crate::migrate::plain::Dropping;
+use crate::migrate::stream::KeyForm;
+use crate::path::shutdown::ShutdownOptions;
+use holdfast_engine::{StrValue, Value, key_slot};
+use holdfast_ids::{JobId, NodeId, SlotRanges};
+use holdfast_slot_migration::LinkMessage;
+use std::sync::Arc;
+
+const JOB: JobId = JobId([1; 20]);
+const SOURCE: NodeId = NodeId([2; 20]);
+
+/// A node of a cluster on whose link `foo` has come, and a client.
+fn importing() -> (Test, ConnId, ConnId) {
+    let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
+    let (link, client) = (t.connect(), t.connect());
+    let slots = SlotRanges::single(key_slot(b"foo"));
+    let begun = t.ex.begin_plain_import(link, JOB, SOURCE, &slots);
+    assert_eq!(begun, Ok(()));
+    t.send(link, "SET foo 1\n");
+    assert_eq!(t.ex.core.engine.slot_count(key_slot(b"foo")), 1);
+    t.send(client, "DBSIZE\nKEYS *\n");
+    assert_eq!(t.read(client), ":0\n*0\n");
+    (t, link, client)
+}
+
+#[test]
+fn links_are_shown_among_the_clients() {
+    let (mut t, _, client) = importing();
+    let list = |t: &mut Test, letter: &str| {
+        t.send(client, &format!("CLIENT LIST FLAGS {letter}\n"));
+        t.read(client)
+    };
+    assert!(list(&mut t, "i").contains("flags=i "));
+    assert_eq!(list(&mut t, "E"), "$0\n\n");
+    let (out, _sent) = tokio::sync::mpsc::unbounded_channel();
+    let slots = SlotRanges::single(key_slot(b"bar"));
+    let begun =
+        t.ex.begin_export(JobId([2; 20]), &slots, KeyForm::Single, out, Arc::default());
+    assert_eq!(begun, Some(0));
+    let line = list(&mut t, "E");
+    assert!(line.contains("flags=E ") && line.contains("cmd=cluster|syncslots"));
+    t.ex.end_export(JobId([2; 20]));
+    assert_eq!(list(&mut t, "E"), "$0\n\n");
+}
+
+#[test]
+fn the_bytes_of_slots_are_counted() {
+    let (mut t, _, _) = importing();
+    let set = b"*3\r\n$3\r\nSET\r\n$3\r\nfoo\r\n$1\r\n1\r\n";
+    assert_eq!(t.ex.core.stats.slots_in, set.len() as u64);
+    let (out, mut sent) = tokio::sync::mpsc::unbounded_channel();
+    let (job, slots) = (JobId([2; 20]), SlotRanges::single(key_slot(b"foo")));
+    let flow = Arc::default();
+    let begun = t.ex.begin_export(job, &slots, KeyForm::Single, out, flow);
+    assert_eq!(begun, Some(1));
+    while !t.ex.export_step(job).is_some_and(|step| step.done) {}
+    let pieces = std::iter::from_fn(|| sent.try_recv().ok());
+    let bytes: u64 = pieces.map(|piece| piece.len() as u64).sum();
+    assert!(bytes > 0);
+    assert_eq!(t.ex.core.stats.slots_out, bytes);
+}
+
+/// It may have been here before, and left with its watchers' keys.
+#[test]
+fn watches_break_when_a_slot_begins_to_come() {
+    let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
+    let (link, a, b) = (t.connect(), t.connect(), t.connect());
+    t.ex.watch(a, b"foo");
+    t.ex.watch(b, b"bar");
+    let slots = SlotRanges::single(key_slot(b"foo"));
+    assert_eq!(t.ex.begin_plain_import(link, JOB, SOURCE, &slots), Ok(()));
+    assert!(t.ex.core.conns[a].watch_broken && !t.ex.core.conns[b].watch_broken);
+}
+
+/// Tests stop a job half-way.
+#[test]
+fn a_snapshot_keeps_to_the_delay_between_keys() {
+    let (mut t, _, _) = importing();
+    t.ex.core
+        .config
+        .force("rdb-key-save-delay", "100000")
+        .unwrap();
+    let (out, _sent) = tokio::sync::mpsc::unbounded_channel();
+    let slots = SlotRanges::single(key_slot(b"foo"));
+    assert_eq!(
+        t.ex.begin_export(JOB, &slots, KeyForm::Single, out, Arc::default()),
+        Some(1)
+    );
+    let step = t.ex.export_step(JOB);
+    assert!(step.is_some_and(|step| step.waits && !step.done && step.keys == 0));
+    t.pass(1000);
+    let mut steps = std::iter::from_fn(|| t.ex.export_step(JOB)).take(100_000);
+    assert!(steps.any(|step| step.done && step.keys == 1));
+}
+
+#[test]
+fn keys_are_seen_once_the_slot_is_ours() {
+    let (mut t, link, client) = importing();
+    t.ex.adopt_plain_import(JOB);
+    t.send(client, "DBSIZE\n");
+    assert_eq!(t.read(client), ":1\n");
+    assert!(t.ex.known_imports().is_empty());
+    assert_eq!(t.read(link), "", "data are not answered");
+    assert!(matches!(t.ex.core.conns[link].state, State::Ready));
+}
+
+/// A Valkey sends them between its keys.
+#[test]
+fn what_brings_no_keys_ends_no_import() {
+    let (mut t, link, _) = importing();
+    t.send(link, "PING\nSELECT 0\nMULTI\nEXEC\nDEL foo\n");
+    assert_eq!(
+        t.ex.core.engine.slot_count(key_slot(b"foo")),
+        0,
+        "it goes on"
+    );
+}
+
+#[test]
+fn keys_of_a_job_that_has_failed_go() {
+    let (mut t, link, _) = importing();
+    assert_eq!(t.ex.drop_plain_import(JOB, "why"), Dropping::More);
+    t.send(link, "SET foo 2\n");
+    assert_eq!(t.ex.core.engine.slot_count(key_slot(b"foo")), 0);
+    assert_eq!(t.ex.drop_plain_import(JOB, "why"), Dropping::Done);
+    assert!(t.ex.known_imports().is_empty());
+}
+
+/// As a replica this node has kept what its primary had in databases that are not configured here.
+#[test]
+fn keys_go_from_all_databases() {
+    let value = || Value::Str(StrValue::new(b"v"));
+    let (mut t, _, _) = importing();
+    t.ex.core.engine.make_database(1);
+    assert!(t.ex.core.engine.load_key(1, b"foo", None, value()));
+    let mut steps = (0..5).map(|_| t.ex.drop_plain_import(JOB, "why"));
+    assert!(steps.any(|step| step == Dropping::Done));
+    assert!(t.ex.core.engine.is_empty());
+
+    // All that it has in the others is in the slot that it has lost.
+    let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
+    t.ex.core.engine.make_database(1);
+    let [foo, bar] = [b"foo", b"bar"].map(|key| key_slot(key));
+    assert!(t.ex.core.engine.load_key(0, b"foo", None, value()));
+    assert!(t.ex.core.engine.load_key(1, b"bar", None, value()));
+    t.ex.lose_slots([foo].into_iter().collect());
+    let left = [foo, bar].map(|slot| t.ex.core.engine.slot_count(slot));
+    assert_eq!(left, [0, 1]);
+    // A crash would bring it back.
+    assert_eq!(t.ex.unsaved_changes(), 1);
+}
+
+/// Its own replicas have them still. They delete them as soon as the slot is claimed here.
+#[test]
+fn the_source_is_to_pause_once_a_replica_has_the_keys() {
+    for waits_long in [false, true] {
+        let (mut t, link, _) = importing();
+        let replica = t.connect();
+        t.ex.adopt_stream(StreamStart {
+            id: "s".repeat(40),
+            offset: 100,
+        });
+        t.ex.followers.handshake(replica).stage = followers::Stage::Online;
+        t.ex.on_follower_ack(replica, 0, None);
+        t.ex.send_on_import(JOB, LinkMessage::RequestPause);
+        t.pass(1000);
+        assert_eq!(t.read(link), "");
+        match waits_long {
+            false => t.ex.on_follower_ack(replica, 100, None),
+            // It may never come so far.
+            true => t.pass(10_000),
+        }
+        t.pass(1);
+        assert!(t.read(link).contains("REQUEST-PAUSE"));
+    }
+    // Nobody has to be waited for.
+    let (mut t, link, _) = importing();
+    t.ex.send_on_import(JOB, LinkMessage::RequestPause);
+    t.pass(1);
+    assert!(t.read(link).contains("REQUEST-PAUSE"));
+}
+
+/// Once all data are here the source may give the slot away, and delete its keys.
+#[test]
+fn databases_are_not_emptied_between_the_last_data_and_the_claim() {
+    let (mut t, link, client) = importing();
+    t.send(link, "CLUSTER SYNCSLOTS PAUSED\n");
+    t.send(client, "FLUSHALL\n");
+    assert!(t.read(client).starts_with("-TRYAGAIN"));
+    // Also without the link.
+    t.ex.close_import(JOB);
+    t.send(client, "FLUSHALL\n");
+    assert!(t.read(client).starts_with("-TRYAGAIN"));
+    assert_eq!(t.ex.core.engine.slot_count(key_slot(b"foo")), 1);
+    t.ex.adopt_plain_import(JOB);
+    t.send(client, "FLUSHALL\n");
+    assert_eq!(t.read(client), "+OK\n");
+}
+
+/// The target has the keys already, and would keep them.
+#[test]
+fn databases_are_not_emptied_while_writes_wait_for_a_new_owner() {
+    let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
+    let client = t.connect();
+    let slots = SlotRanges::single(key_slot(b"foo"));
+    t.ex.pause_slots(PauseId::Job(JOB), &slots);
+    t.send(client, "FLUSHALL\n");
+    assert_eq!(t.read(client), "");
+    t.ex.resume_slots(PauseId::Job(JOB));
+    t.pass(1);
+    assert_eq!(t.read(client), "+OK\n");
+}
+
+/// The replica that takes over waits for the end of the stream, which it was told.
+#[test]
+fn keys_of_lost_slots_go_when_a_takeover_is_over() {
+    let (mut t, _, _) = importing();
+    t.ex.adopt_plain_import(JOB);
+    let slot = key_slot(b"foo");
+    let end = t.ex.pause_for_takeover(1000);
+    t.ex.lose_slots([slot].into_iter().collect());
+    t.pass(1);
+    assert_eq!(t.ex.core.engine.slot_count(slot), 1);
+    assert_eq!(t.ex.core.shard.journal.position().0, end);
+    assert!(!t.ex.may_grant_slots());
+    t.ex.end_takeover_pause();
+    assert_eq!(t.ex.core.engine.slot_count(slot), 0);
+    assert!(t.ex.may_grant_slots());
+}
+
+/// The replica would claim slots that another node may claim, and delete keys of those that come.
+#[test]
+fn no_replica_is_to_take_over_before_it_is_known_whose_slots_are() {
+    let options = ShutdownOptions {
+        failover: true,
+        ..ShutdownOptions::default()
+    };
+    let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
+    let slots = SlotRanges::single(key_slot(b"foo"));
+    t.ex.pause_slots(PauseId::Job(JOB), &slots);
+    assert!(t.ex.may_grant_slots());
+    t.ex.begin_shutdown(options, None);
+    t.pass(1);
+    assert_eq!(t.ex.core.ending(), Ending::Running);
+    assert!(!t.ex.may_grant_slots());
+    t.ex.resume_slots(PauseId::Job(JOB));
+    t.pass(1);
+    assert_eq!(t.ex.core.ending(), Ending::Done);
+
+    let (mut t, link, _) = importing();
+    t.send(link, "CLUSTER SYNCSLOTS PAUSED\n");
+    t.ex.begin_shutdown(options, None);
+    t.pass(1);
+    assert_eq!(t.ex.core.ending(), Ending::Running);
+    t.ex.adopt_plain_import(JOB);
+    t.pass(1);
+    assert_eq!(t.ex.core.ending(), Ending::Done);
+}
+
+/// Whoever led meanwhile may have changed the key that was sent.
+#[test]
+fn a_migrate_deletes_nothing_once_this_node_has_had_a_primary() {
+    for follows in [false, true] {
+        let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
+        let value = Value::Str(StrValue::new(b"v"));
+        assert!(t.ex.core.engine.load_key(0, b"k", None, value));
+        let (conn, keys) = (t.connect(), [b"k".to_vec()]);
+        let token = DeferredToken { conn, seq: 7 };
+        let sent = t.ex.collect_keys(token, 0, &keys);
+        assert_eq!(sent.map(|sent| sent.len()), Ok(1));
+        if follows {
+            t.ex.follow_in_cluster("primary".into(), 6379, false);
+            t.ex.lead_in_cluster(false);
+        }
+        t.ex.finish_migrate(token, 0, &keys, b"+OK\r\n");
+        assert_eq!(t.ex.core.key_exists(0, b"k"), follows);
+    }
+}
+
+/// Its files are closed, and the next start would find the key.
+#[test]
+fn a_migrate_deletes_nothing_once_the_process_ends() {
+    let mut t = Test::new(false);
+    let (conn, keys) = (t.connect(), [b"k".to_vec()]);
+    t.send(conn, "SET k v\n");
+    let token = DeferredToken { conn, seq: 7 };
+    assert!(t.ex.collect_keys(token, 0, &keys).is_ok());
+    t.ex.core.set_ending(Ending::Stopping);
+    t.ex.finish_migrate(token, 0, &keys, b"+OK\r\n");
+    assert!(t.ex.core.key_exists(0, b"k"));
+}
+
+/// Nobody could tell them from those of the job, and it may fail.
+#[test]
+fn keys_that_are_here_already_are_not_mixed_with_others() {
+    let (mut t, _, _) = importing();
+    let other = t.connect();
+    let slots = SlotRanges::single(key_slot(b"foo"));
+    let begun =
+        t.ex.begin_plain_import(other, JobId([3; 20]), SOURCE, &slots);
+    assert!(begun.is_err());
+    assert_eq!(t.ex.core.engine.slot_count(key_slot(b"foo")), 1);
+}
+
+/// The replica that takes over knows nothing of it, and will not say that it is over.
+#[test]
+fn a_job_that_comes_during_a_takeover_is_over_at_once() {
+    let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
+    let link = t.connect();
+    t.ex.pause_for_takeover(1000);
+    let slots = SlotRanges::single(key_slot(b"foo"));
+    let begun = t.ex.begin_plain_import(link, JOB, SOURCE, &slots);
+    assert!(begun.is_err());
+    assert_eq!(t.ex.drop_plain_import(JOB, "why"), Dropping::Done);
+}
+
+/// The primary's stream says which keys are hidden.
+#[test]
+fn notices_hide_slots() {
+    let (mut t, _, client) = importing();
+    t.ex.adopt_plain_import(JOB);
+    let (job, slot) = (JOB.to_string(), key_slot(b"foo").to_string());
+    let (job, slot) = (job.as_bytes(), slot.as_bytes());
+    let begun: [&[u8]; 8] = [
+        b"CLUSTER",
+        b"SYNCSLOTS",
+        b"ESTABLISH",
+        b"NAME",
+        job,
+        b"SLOTSRANGE",
+        slot,
+        slot,
+    ];
+    t.ex.on_import_notice(&begun);
+    t.send(client, "DBSIZE\n");
+    assert_eq!(t.read(client), ":0\n");
+    let ended: [&[u8]; 7] = [
+        b"CLUSTER",
+        b"SYNCSLOTS",
+        b"FINISH",
+        b"STATE",
+        b"success",
+        b"NAME",
+        job,
+    ];
+    t.ex.on_import_notice(&ended);
+    t.send(client, "DBSIZE\n");
+    assert_eq!(t.read(client), ":1\n");
+}

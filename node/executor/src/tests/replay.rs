@@ -1,0 +1,450 @@
+//! Scripts that come from a primary, or stand in an append-only file ([`crate::following`]).
+
+use super::Test;
+use super::replication::File;
+use crate::core::files::{Loaded, LogOut, SyncPolicy};
+use crate::following::{FileEnd, FileStream, SCRIPT_FIELD, StreamStart};
+use crate::persist::load::Purpose;
+use crate::scripts::hex;
+use holdfast_resp::write;
+use holdfast_script::sha1;
+use std::io;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+
+/// The number of the first link.
+const LINK: u64 = 1;
+const COUNT: &str = "return redis.call('incr', 'n')";
+
+fn replica() -> Test {
+    replica_with(&[])
+}
+
+fn replica_with(directives: &[(&str, &str)]) -> Test {
+    let mut t = Test::with(false, directives);
+    t.ex.replica_of("primary".into(), 6379);
+    assert!(t.ex.continue_stream(LINK, None));
+    t
+}
+
+#[derive(Clone, Default)]
+struct Log(Arc<Mutex<Vec<u8>>>);
+
+impl Log {
+    fn bytes(&self) -> Vec<u8> {
+        self.0.lock().expect("no panic").clone()
+    }
+}
+
+impl LogOut for Log {
+    fn append(&mut self, bytes: &[u8]) {
+        self.0.lock().expect("no panic").extend_from_slice(bytes);
+    }
+
+    fn commit(&mut self) {}
+
+    fn switch(&mut self, _: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn set_policy(&mut self, _: SyncPolicy) {}
+
+    fn tick(&mut self) {}
+
+    fn synced(&self) -> u64 {
+        0
+    }
+
+    fn syncing(&self) -> u64 {
+        0
+    }
+
+    fn failure(&self) -> Option<String> {
+        None
+    }
+
+    fn settle(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn drain(&mut self) {}
+
+    fn close(&mut self) {}
+}
+
+fn commands(all: &[&[&str]]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    all.iter().for_each(|argv| write::command(&mut bytes, argv));
+    bytes
+}
+
+fn sha_of(script: &str) -> String {
+    hex(&sha1(script.as_bytes()))
+}
+
+/// Executes all of this. Returns how many turns scripts have taken.
+fn execute(t: &mut Test, stream: &[u8]) -> usize {
+    let mut turns = 0;
+    let mut at = t.ex.apply_stream(LINK, stream);
+    while at.expect("the link is wanted").is_held {
+        assert!(t.ex.scripts.is_paused(), "nothing else holds the stream");
+        turns += t.finish_scripts();
+        at = t.ex.apply_stream(LINK, b"");
+    }
+    turns
+}
+
+/// What a client is told that has just come.
+fn ask(t: &mut Test, lines: &str) -> String {
+    let id = t.connect();
+    t.send(id, lines);
+    t.read(id)
+}
+
+#[test]
+fn a_script_does_here_what_it_has_done_at_the_primary() {
+    let mut t = replica();
+    t.slice_scripts();
+    let script = "for i = 1, 100000 do end \
+        for _, member in ipairs(redis.call('smembers', KEYS[1])) do \
+            redis.call('rpush', KEYS[2], member) \
+        end \
+        redis.call('set', ARGV[1], math.random(1000000))";
+    let stream = commands(&[
+        &["SELECT", "3"],
+        &["SADD", "s", "c", "a", "b"],
+        &["EVAL", script, "2", "s", "l", "first"],
+        &["EVALSHA", &sha_of(script), "2", "s", "l", "second"],
+        &["RPUSH", "l", "end"],
+    ]);
+    assert!(execute(&mut t, &stream) > 10);
+    assert_eq!(t.ex.core.shard.journal.position().0, stream.len() as u64);
+    let list = ask(&mut t, "SELECT 3\nLRANGE l 0 -1\n").replace("$1\n", "");
+    assert_eq!(list, "+OK\n*7\na\nb\nc\na\nb\nc\n$3\nend\n");
+    let first = ask(&mut t, "SELECT 3\nGET first\n");
+    assert_eq!(first, ask(&mut t, "SELECT 3\nGET second\n"));
+    assert!(!first.ends_with("$-1\n"), "{first}");
+    assert_eq!(t.ex.core.stats.unexpected_errors, 0);
+}
+
+/// Clients do not see half of what it does, and others are not told that it is done.
+#[test]
+fn everything_waits_for_a_script_of_the_primary() {
+    let mut t = replica();
+    t.slice_scripts();
+    let script = "redis.call('set', 'k', 1) for i = 1, 10000 do end redis.call('incr', 'k')";
+    let eval = commands(&[&["EVAL", script, "0"]]);
+    let incr = commands(&[&["INCR", "k"]]);
+    let at = t.ex.apply_stream(LINK, &[&eval[..], &incr].concat());
+    let at = at.expect("the link is wanted");
+    assert!(at.is_held && at.executed == 0, "{at:?}");
+    let client = t.connect();
+    t.send(client, "GET k\n");
+    assert_eq!(t.read(client), "");
+    t.finish_scripts();
+    let executed = |t: &mut Test| t.ex.stream_at(LINK).map(|at| at.executed);
+    assert_eq!(executed(&mut t), Some(eval.len() as u64));
+    t.pass(0);
+    assert_eq!(t.read(client), "$1\n2\n");
+    execute(&mut t, b"");
+    assert_eq!(ask(&mut t, "GET k\n"), "$1\n3\n");
+}
+
+#[test]
+fn a_transaction_may_bring_a_script_and_call_it() {
+    let mut t = replica();
+    t.slice_scripts();
+    let stream = commands(&[
+        &["MULTI"],
+        &["EVAL", COUNT, "0"],
+        &["EVALSHA", &sha_of(COUNT), "0"],
+        &["EXEC"],
+    ]);
+    assert!(t.ex.apply_stream(LINK, &stream).is_some());
+    assert_eq!(ask(&mut t, "GET n\n"), "$1\n2\n");
+}
+
+/// This node has been started again, and the primary goes on where it was.
+#[test]
+fn a_replica_that_lacks_a_script_asks_for_the_file_once() {
+    let mut t = replica();
+    let sha = sha_of(COUNT);
+    let call = commands(&[
+        &["MULTI"],
+        &["INCR", "k"],
+        &["EVALSHA", &sha, "0"],
+        &["EXEC"],
+    ]);
+    let before = commands(&[&["INCR", "k"]]);
+    assert_eq!(
+        t.ex.apply_stream(LINK, &[&before[..], &call].concat()),
+        None
+    );
+    assert_eq!(ask(&mut t, "GET k\n"), "$1\n1\n", "no half transaction");
+    t.ex.on_link_down(LINK);
+    let plan = t.ex.plan_link(LINK).expect("the link is wanted");
+    assert_eq!((&plan.stream[..], plan.next), ("?", -1));
+
+    let start = StreamStart {
+        id: "s".repeat(40),
+        offset: 100,
+    };
+    t.ex.on_synced(start, None, None);
+    assert!(t.ex.apply_stream(LINK, &call).is_some());
+    assert_eq!(t.ex.core.stats.unexpected_errors, 1);
+}
+
+/// To clients a server that has started has none, as with Valkey.
+#[test]
+fn scripts_of_a_file_are_kept_for_the_stream_behind_it() {
+    for follows in [false, true] {
+        let mut t = Test::new(false);
+        if follows {
+            t.ex.replica_of("primary".into(), 6379);
+        }
+        let script = Loaded::Aux(SCRIPT_FIELD.into(), COUNT.into());
+        let file = File([Loaded::Accepted, script, Loaded::End].into());
+        t.ex.begin_loading(Some(Box::new(file)), Purpose::Start);
+        while t.ex.is_loading() {
+            t.pass(1);
+        }
+        let known = ask(&mut t, &format!("SCRIPT EXISTS {}\n", sha_of(COUNT)));
+        assert_eq!(known, format!("*1\n:{}\n", u8::from(follows)));
+    }
+}
+
+#[test]
+fn files_of_commands_have_scripts() {
+    let mut t = Test::new(false);
+    let call = commands(&[&["EVALSHA", &sha_of(COUNT), "0"]]);
+    let refused = t.ex.execute_file(&mut FileStream::default(), &call);
+    assert!(matches!(refused, Err(FileEnd::Refused(_))));
+    let file = [commands(&[&["SCRIPT", "LOAD", COUNT]]), call].concat();
+    let loaded = t.ex.execute_file(&mut FileStream::default(), &file);
+    assert!(loaded.is_ok());
+    assert_eq!(ask(&mut t, "GET n\n"), "$1\n1\n");
+}
+
+/// Whoever reads it may lack the script, or do otherwise.
+#[test]
+fn the_append_only_file_has_what_scripts_have_written() {
+    let mut t = replica();
+    t.slice_scripts();
+    let log = Log::default();
+    t.ex.begin_logging(Box::new(log.clone()));
+    let script = "for i = 1, 10000 do end \
+        redis.call('select', 5) redis.call('incr', 'a') redis.call('incr', 'b')";
+    let stream = commands(&[
+        &["SELECT", "3"],
+        &["INCR", "n"],
+        &["EVAL", script, "0"],
+        &["INCR", "n"],
+        &["MULTI"],
+        &["INCR", "n"],
+        &["EVALSHA", &sha_of(script), "0"],
+        &["EXEC"],
+        &["INCR", "n"],
+    ]);
+    assert!(execute(&mut t, &stream) > 3);
+    assert_eq!(t.ex.core.shard.journal.position().0, stream.len() as u64);
+    let file = log.bytes();
+    let text = String::from_utf8_lossy(&file).into_owned();
+    assert!(!text.contains("EVAL"), "{text}");
+
+    let mut t = Test::new(false);
+    let loaded = t.ex.execute_file(&mut FileStream::default(), &file);
+    assert!(loaded.is_ok());
+    let values = ask(&mut t, "SELECT 3\nGET n\nSELECT 5\nMGET a b\n");
+    assert_eq!(values, "+OK\n$1\n4\n+OK\n*2\n$1\n2\n$1\n2\n");
+}
+
+/// Redis before 7 says for how long a key is to live. With each start that time would begin anew.
+#[test]
+fn the_append_only_file_says_when_a_key_goes() {
+    let mut t = replica();
+    let log = Log::default();
+    t.ex.begin_logging(Box::new(log.clone()));
+    let stream = commands(&[
+        &["SET", "a", "1", "PX", "60000"],
+        &["SETEX", "b", "60", "1"],
+        &["MULTI"],
+        &["SET", "c", "1"],
+        &["EXPIRE", "c", "60"],
+        &["EXEC"],
+        &["SET", "d", "ex"],
+    ]);
+    assert!(t.ex.apply_stream(LINK, &stream).is_some());
+    assert_eq!(t.ex.core.shard.journal.position().0, stream.len() as u64);
+    let times = "PEXPIRETIME a\nPEXPIRETIME b\nPEXPIRETIME c\nPEXPIRETIME d\n";
+    let wanted = ask(&mut t, times);
+    assert!(
+        wanted.ends_with(":-1\n") && !wanted.starts_with(":-"),
+        "{wanted}"
+    );
+
+    let mut t = Test::new(false);
+    t.pass(30_000);
+    let loaded = t.ex.execute_file(&mut FileStream::default(), &log.bytes());
+    assert!(loaded.is_ok());
+    assert_eq!(ask(&mut t, times), wanted);
+}
+
+/// RedisJSON writes numbers anew. The append-only file does not say whose module the primary had.
+#[test]
+fn a_document_becomes_what_the_module_of_the_primary_makes_of_it() {
+    use holdfast_types as _;
+    for (is_redis, text) in [(false, "1e3"), (true, "1000.0")] {
+        let mut t = replica();
+        let log = Log::default();
+        t.ex.begin_logging(Box::new(log.clone()));
+        t.ex.note_kind(LINK, is_redis);
+        let stream = commands(&[
+            &["JSON.SET", "d", "$", r#"{"n":0}"#],
+            &["JSON.SET", "d", "$.n", "1e3"],
+        ]);
+        assert!(t.ex.apply_stream(LINK, &stream).is_some());
+        let wanted = format!("${}\n{text}\n", text.len());
+        assert_eq!(ask(&mut t, "JSON.GET d .n\n"), wanted);
+
+        let mut t = Test::new(false);
+        let loaded = t.ex.execute_file(&mut FileStream::default(), &log.bytes());
+        assert!(loaded.is_ok());
+        assert_eq!(ask(&mut t, "JSON.GET d .n\n"), wanted);
+    }
+}
+
+/// The primary does not select its database again for a replica that was started anew, and goes on
+/// behind its file.
+#[test]
+fn the_append_only_file_has_the_database_that_the_stream_had_selected_before() {
+    let mut t = Test::new(false);
+    let aux = |name: &str, value: &str| Loaded::Aux(name.into(), value.into());
+    let file = [
+        Loaded::Accepted,
+        aux("repl-stream-db", "3"),
+        aux("repl-id", &"s".repeat(40)),
+        aux("repl-offset", "100"),
+        Loaded::End,
+    ];
+    t.ex.begin_loading(Some(Box::new(File(file.into()))), Purpose::Start);
+    while t.ex.is_loading() {
+        t.pass(1);
+    }
+    let log = Log::default();
+    t.ex.begin_logging(Box::new(log.clone()));
+    t.ex.replica_of("primary".into(), 6379);
+    assert!(t.ex.continue_stream(LINK, None));
+    let stream = commands(&[&["INCR", "n"]]);
+    assert!(t.ex.apply_stream(LINK, &stream).is_some());
+
+    let mut t = Test::new(false);
+    let loaded = t.ex.execute_file(&mut FileStream::default(), &log.bytes());
+    assert!(loaded.is_ok());
+    assert_eq!(ask(&mut t, "SELECT 3\nGET n\n"), "+OK\n$1\n1\n");
+}
+
+/// A file names the selected database also when that has no keys. The primary does not select it
+/// again, and may have more databases than the replica.
+#[test]
+fn a_stream_goes_on_in_a_database_of_which_the_file_has_no_keys() {
+    let mut t = replica_with(&[("databases", "2")]);
+    t.ex.select_streamed_db(3);
+    let stream = commands(&[&["SET", "k", "v"]]);
+    assert!(t.ex.apply_stream(LINK, &stream).is_some());
+    assert_eq!([1, 3].map(|db| t.ex.core.engine.dbsize(db)), [0, 1]);
+}
+
+/// A later version's primary may send such. This node would not start with the file.
+#[test]
+fn the_append_only_file_has_no_unknown_commands() {
+    let mut t = replica();
+    let log = Log::default();
+    t.ex.begin_logging(Box::new(log.clone()));
+    let stream = commands(&[
+        &["INCR", "n"],
+        &["MODULE.WRITE", "n"],
+        &["MULTI"],
+        &["INCR", "n"],
+        &["MODULE.WRITE", "n"],
+        &["EXEC"],
+        &["INCR", "n"],
+    ]);
+    assert!(t.ex.apply_stream(LINK, &stream).is_some());
+    assert_eq!(t.ex.core.shard.journal.position().0, stream.len() as u64);
+    assert_eq!(t.ex.core.stats.unexpected_errors, 2);
+
+    let mut t = Test::new(false);
+    let loaded = t.ex.execute_file(&mut FileStream::default(), &log.bytes());
+    assert!(loaded.is_ok());
+    assert_eq!(ask(&mut t, "GET n\n"), "$1\n3\n");
+}
+
+/// The primary has gone on, and does not send the other half again.
+#[test]
+fn nobody_can_end_a_script_of_the_primary() {
+    let mut t = replica();
+    let clock = t.slice_scripts();
+    let script = "for i = 1, 100000 do end redis.call('set', 'k', 1)";
+    let eval = commands(&[&["EVAL", script, "0"]]);
+    assert!(t.ex.apply_stream(LINK, &eval).is_some());
+    clock.fetch_add(6_000_000_000, Ordering::Relaxed);
+    t.pass(0);
+    let refused = ask(&mut t, "SCRIPT KILL\n");
+    assert!(
+        refused.starts_with("-UNKILLABLE The busy script was sent by a master"),
+        "{refused}"
+    );
+    t.finish_scripts();
+    assert_eq!(ask(&mut t, "GET k\n"), "$1\n1\n");
+}
+
+/// It has ended at the primary, where time went on.
+#[test]
+fn a_script_in_a_transaction_may_wait_for_time_to_pass() {
+    let mut t = replica();
+    t.slice_scripts();
+    let client = t.connect();
+    t.send(client, "SUBSCRIBE c\n");
+    t.read(client);
+    let script = "local function us() return redis.call('time')[2] end \
+        local begun = us() \
+        for i = 1, 100 do \
+            if us() ~= begun then return redis.call('publish', 'c', 'later') end \
+        end";
+    let stream = commands(&[&["MULTI"], &["EVAL", script, "0"], &["EXEC"]]);
+    assert!(t.ex.apply_stream(LINK, &stream).is_some());
+    let message = t.read(client);
+    assert!(message.contains("later"), "{message}");
+}
+
+/// The control thread may wait for the executor. That would wait for the script.
+#[test]
+fn a_script_of_the_primary_waits_for_no_other_thread() {
+    let mut t = replica_with(&[("cluster-enabled", "yes")]);
+    let script = "redis.call('info', 'cluster_info') redis.call('set', 'k', 1)";
+    let eval = commands(&[&["EVAL", script, "0"]]);
+    assert!(t.ex.apply_stream(LINK, &eval).is_some());
+    assert!(t.ex.core.key_exists(0, b"k"));
+}
+
+/// Redis has refused it there.
+#[test]
+fn a_script_writes_nothing_behind_what_is_random() {
+    let mut t = replica();
+    let script = "redis.call('incr', 'k') redis.call('randomkey') redis.pcall('incr', 'k')";
+    let eval = commands(&[&["EVAL", script, "0"]]);
+    assert!(t.ex.apply_stream(LINK, &eval).is_some());
+    assert_eq!(ask(&mut t, "GET k\n"), "$1\n1\n");
+}
+
+/// Whoever knows the command would have done something.
+#[test]
+fn a_script_with_an_unknown_command_is_refused() {
+    let mut t = replica();
+    let script = "redis.pcall('module.write', 'k') redis.call('set', 'k', 1)";
+    let stream = commands(&[&["EVAL", script, "0"]]);
+    assert!(t.ex.apply_stream(LINK, &stream).is_some());
+    assert_eq!(t.ex.core.stats.unexpected_errors, 1);
+    assert_eq!(ask(&mut t, "GET k\n"), "$1\n1\n");
+}

@@ -1,0 +1,918 @@
+//! Replication under `durability async`, as far as no file is sent.
+
+use super::Test;
+use crate::connection::{Close, ConnId};
+use crate::core::Ending;
+use crate::core::control::{ToControl, control_queue};
+use crate::core::files::{Loaded, RdbIn};
+use crate::followers;
+use crate::following::{FileStream, Stage, StreamFacts, StreamStart};
+use crate::path::shutdown::ShutdownOptions;
+use crate::persist::load::{Purpose, SyncLoad};
+use crate::routing::Routing;
+use crate::seam::ToExecutor;
+use bytes::Bytes;
+use holdfast_engine::types::HashValue;
+use holdfast_engine::{LoadBatch, LoadHead, StrValue, TypeLimits, Value, key_slot};
+use holdfast_ids::NodeId;
+use holdfast_resp::{Limits, write};
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// A file that has been read.
+pub(crate) struct File(pub(crate) VecDeque<Loaded>);
+
+impl RdbIn for File {
+    fn poll(&mut self) -> Option<Loaded> {
+        self.0.pop_front()
+    }
+
+    fn wait(&mut self) -> Loaded {
+        self.0.pop_front().unwrap_or(Loaded::End)
+    }
+
+    fn progress(&self) -> (u64, u64) {
+        (0, 0)
+    }
+}
+
+/// The node's data end at offset 100 of a stream. Returns its name.
+fn adopt_stream(t: &mut Test) -> String {
+    let id = "s".repeat(40);
+    let start = StreamStart {
+        id: id.clone(),
+        offset: 100,
+    };
+    t.ex.adopt_stream(start);
+    id
+}
+
+/// The node starts, and begins to load these keys. They end at offset 100 of a stream. Returns its
+/// name.
+pub(crate) fn start_with(t: &mut Test, keys: LoadBatch) -> String {
+    let stream = "s".repeat(40);
+    let aux = |name: &str, value: &str| Loaded::Aux(name.into(), value.into());
+    let file = [
+        Loaded::Accepted,
+        aux("repl-id", &stream),
+        aux("repl-offset", "100"),
+        Loaded::Keys(keys),
+        Loaded::End,
+    ];
+    t.ex.begin_loading(Some(Box::new(File(file.into()))), Purpose::Start);
+    stream
+}
+
+/// Whether a replica that lacks 100 bytes takes over when its primary asks it to.
+fn takes_over(has_stream: bool) -> bool {
+    let mut t = Test::new(false);
+    t.ex.replica_of("primary".into(), 6379);
+    let stream = adopt_stream(&mut t);
+    if has_stream {
+        t.ex.note_link(t.ex.following.last_link(), Stage::Connected);
+    }
+    let primary = t.connect();
+    t.send(primary, &format!("PSYNC {stream} 201 FAILOVER\n"));
+    !t.ex.core.follows()
+}
+
+/// Its primary would give up newer data for those.
+#[test]
+fn a_replica_that_has_started_from_an_old_file_does_not_take_over() {
+    assert!(!takes_over(false));
+    // One that was slow does, if an operator says `FORCE`.
+    assert!(takes_over(true));
+}
+
+/// The bus would still call it a replica, and take its old data for the primary's.
+#[test]
+fn only_the_cluster_ends_that_its_node_follows() {
+    let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
+    t.ex.follow_in_cluster("primary".into(), 6379, false);
+    let stream = adopt_stream(&mut t);
+    t.ex.note_link(t.ex.following.last_link(), Stage::Connected);
+    let primary = t.connect();
+    t.send(primary, &format!("PSYNC {stream} 101 FAILOVER\n"));
+    let reply = t.read(primary);
+    assert!(reply.contains("Use CLUSTER FAILOVER"), "{reply}");
+    assert!(t.ex.core.follows());
+}
+
+/// A replica that has missed the end of a primary hears of it from the next one, which goes on.
+#[test]
+fn a_primarys_last_will_counts_only_if_it_ends_there() {
+    let (mut will, mut incr) = (Vec::new(), Vec::new());
+    write::command(
+        &mut will,
+        &["CLUSTER", "FAILOVER", "FORCE", "REPLICAID", "x"],
+    );
+    write::command(&mut incr, &["INCR", "n"]);
+    for (behind, counts) in [(&[][..], true), (&incr[..], false)] {
+        let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
+        let (control, mut inbox) = control_queue();
+        t.ex.core.control = control;
+        t.ex.follow_in_cluster("primary".into(), 6379, false);
+        adopt_stream(&mut t);
+        let link = t.ex.following.last_link();
+        t.ex.note_link(link, Stage::Connected);
+        for bytes in [&will[..], behind] {
+            assert!(t.ex.apply_stream(link, bytes).is_some());
+        }
+        let mut is_told = || {
+            let mut messages = std::iter::from_fn(|| inbox.try_recv().ok());
+            messages.any(|message| match message {
+                ToControl::OfPrimary(argv) => argv.ends_with(&["primary".into(), "6379".into()]),
+                _ => false,
+            })
+        };
+        assert!(!is_told(), "it is there still");
+        t.ex.on_link_down(link);
+        assert_eq!(is_told(), counts);
+    }
+}
+
+#[test]
+fn a_primary_keeps_its_data_if_its_successor_lacks_some() {
+    for (lacking, follows) in [(0, true), (1, false)] {
+        let mut t = Test::new(false);
+        let (replica, client) = (t.connect(), t.connect());
+        adopt_stream(&mut t);
+        t.ex.followers.handshake(replica).stage = followers::Stage::Online;
+        t.ex.on_follower_ack(replica, 100, None);
+        t.send(client, "FAILOVER\n");
+        let end = t.ex.core.shard.journal.position().0;
+        t.ex.on_follower_ack(replica, end, None);
+        t.pass(1000);
+        assert!(t.ex.core.follows());
+        // It was started anew meanwhile.
+        let start = StreamStart {
+            id: "t".repeat(40),
+            offset: end - lacking,
+        };
+        let file = t.ex.begin_sync(t.ex.following.last_link(), None, &start);
+        assert_eq!((file.is_some(), t.ex.core.follows()), (follows, follows));
+    }
+}
+
+/// A Valkey says where it was before the question. So a client that says `GET` and `WAIT` again
+/// and again would have the writes of all others wait for ever.
+#[test]
+fn no_client_moves_the_end_of_the_stream_while_a_primary_hands_over() {
+    let mut t = Test::new(false);
+    let (replica, client) = (t.connect(), t.connect());
+    adopt_stream(&mut t);
+    t.ex.encode_effects();
+    t.ex.followers.handshake(replica).stage = followers::Stage::Online;
+    t.ex.on_follower_ack(replica, 90, None);
+    t.send(client, "FAILOVER\n");
+    let end = t.ex.core.shard.journal.position().0;
+    assert!(end > 100, "replicas are asked once");
+    t.send(client, "GET k\nWAIT 1 0\n");
+    assert_eq!(t.ex.core.shard.journal.position().0, end);
+    t.ex.on_follower_ack(replica, end, None);
+    t.pass(1000);
+    assert!(t.ex.core.follows());
+}
+
+/// It would miss a replica that says once a second that it has everything.
+#[test]
+fn a_primary_looks_whether_it_can_hand_over_before_it_sends_more() {
+    let mut t = Test::with(false, &[("repl-ping-replica-period", "1")]);
+    let (replica, client) = (t.connect(), t.connect());
+    adopt_stream(&mut t);
+    t.ex.encode_effects();
+    t.ex.followers.handshake(replica).stage = followers::Stage::Online;
+    t.ex.on_follower_ack(replica, 90, None);
+    t.send(client, "FAILOVER\n");
+    let end = t.ex.core.shard.journal.position().0;
+    t.ex.on_follower_ack(replica, end, None);
+    // A `PING` is due.
+    t.pass(1000);
+    assert!(t.ex.core.follows());
+}
+
+/// Until then both are replicas, and would send clients to and fro.
+#[test]
+fn clients_are_redirected_once_the_next_primary_has_accepted() {
+    let mut t = Test::new(false);
+    let (replica, client, reader) = (t.connect(), t.connect(), t.connect());
+    adopt_stream(&mut t);
+    t.ex.followers.handshake(replica).stage = followers::Stage::Online;
+    t.ex.on_follower_ack(replica, 100, None);
+    t.send(client, "CLIENT CAPA REDIRECT\nFAILOVER\n");
+    t.send(reader, "CLIENT CAPA REDIRECT\nREADONLY\n");
+    assert_eq!(t.read(client) + &t.read(reader), "+OK\n".repeat(4));
+    let end = t.ex.core.shard.journal.position().0;
+    t.ex.on_follower_ack(replica, end, None);
+    t.pass(1000);
+    assert!(t.ex.core.follows());
+    t.send(client, "GET k\n");
+    t.send(reader, "GET k\n");
+    assert_eq!((&t.read(client)[..], &t.read(reader)[..]), ("", "$-1\n"));
+    assert!(t.ex.continue_stream(t.ex.following.last_link(), None));
+    t.pass(0);
+    let told = t.read(client);
+    assert!(told.starts_with("-REDIRECT "), "{told}");
+}
+
+/// What a client is given when it has waited for it is gone from the list by its own command.
+#[test]
+fn a_wait_is_also_about_what_its_client_has_waited_for() {
+    let mut t = Test::new(false);
+    let (replica, client, other) = (t.connect(), t.connect(), t.connect());
+    adopt_stream(&mut t);
+    t.ex.encode_effects();
+    t.ex.followers.handshake(replica).stage = followers::Stage::Online;
+    t.ex.on_follower_ack(replica, 100, None);
+    t.send(client, "BLPOP list 0\n");
+    t.send(other, "RPUSH list a\n");
+    assert_eq!(t.read(client), "*2\n$4\nlist\n$1\na\n");
+    t.send(client, "WAIT 1 0\n");
+    assert_eq!(t.read(client), "");
+    let end = t.ex.core.shard.journal.position().0;
+    t.ex.on_follower_ack(replica, end, None);
+    t.pass(1);
+    assert_eq!(t.read(client), ":1\n");
+}
+
+/// To look at all of them at once would take longer than a turn may.
+#[test]
+fn many_who_wait_for_copies_are_answered_in_steps() {
+    let mut t = Test::new(false);
+    let replica = t.connect();
+    adopt_stream(&mut t);
+    t.ex.encode_effects();
+    t.ex.followers.handshake(replica).stage = followers::Stage::Online;
+    t.ex.on_follower_ack(replica, 100, None);
+    let clients: Vec<ConnId> = (0..3000).map(|_| t.connect()).collect();
+    for id in &clients {
+        t.send(*id, "SET k v\nWAIT 1 0\n");
+        assert_eq!(t.read(*id), "+OK\n");
+    }
+    let end = t.ex.core.shard.journal.position().0;
+    t.ex.on_follower_ack(replica, end, None);
+    let mut waiting = clients.len();
+    for _ in 0..4 {
+        t.pass(2);
+        let left = t.ex.blocked_counts().0;
+        assert!(waiting - left <= 1024, "{waiting}, then {left}");
+        waiting = left;
+    }
+    assert_eq!(waiting, 0);
+    assert!(clients.iter().all(|id| t.read(*id) == ":1\n"));
+}
+
+/// They would wait for ever, or for offsets of another history.
+#[test]
+fn nobody_waits_for_copies_at_a_replica() {
+    for is_clustered in ["no", "yes"] {
+        let mut t = Test::with(false, &[("cluster-enabled", is_clustered)]);
+        let client = t.connect();
+        t.send(client, "READONLY\nWAIT 1 0\n");
+        assert_eq!(t.read(client), "+OK\n");
+        t.ex.replica_of("primary".into(), 6379);
+        t.pass(0);
+        let told = t.read(client);
+        assert!(told.starts_with("-UNBLOCKED "), "{told}");
+    }
+}
+
+/// The stream is kept for it: all of it, where `client-output-buffer-limit` has no limit.
+#[test]
+fn a_replica_that_hangs_behind_its_file_is_given_up() {
+    for is_loading in [true, false] {
+        let mut t = Test::with(false, &[("repl-timeout", "5")]);
+        let replica = t.connect();
+        adopt_stream(&mut t);
+        t.ex.followers.handshake(replica).stage = followers::Stage::Ending(100);
+        for _ in 0..10 {
+            t.pass(1000);
+            if is_loading {
+                t.send(replica, "\n");
+            }
+        }
+        assert_eq!(t.ex.core.conns[replica].close == Close::Open, is_loading);
+    }
+}
+
+/// What was written since the file was begun may be nowhere else.
+#[test]
+fn a_primary_ends_behind_a_replica_that_loads_its_file() {
+    for stage in [followers::Stage::Ending, followers::Stage::Loading] {
+        let mut t = Test::new(false);
+        let replica = t.connect();
+        adopt_stream(&mut t);
+        t.ex.followers.handshake(replica).stage = stage(100);
+        t.ex.begin_shutdown(ShutdownOptions::default(), None);
+        t.pass(1);
+        assert_eq!(t.ex.core.ending(), Ending::Running);
+        let end = t.ex.core.shard.journal.position().0;
+        t.ex.on_follower_ack(replica, end, None);
+        t.pass(1);
+        assert_eq!(t.ex.core.ending(), Ending::Done);
+    }
+}
+
+/// Nothing more may come from it that would have it looked at.
+#[test]
+fn who_has_waited_for_an_end_that_is_given_up_goes_on() {
+    let mut t = Test::new(false);
+    let (replica, a, b) = (t.connect(), t.connect(), t.connect());
+    adopt_stream(&mut t);
+    t.ex.followers.handshake(replica).stage = followers::Stage::Loading(100);
+    t.send(a, "SHUTDOWN\nPING\n");
+    assert_eq!(t.read(a), "");
+    t.send(b, "SHUTDOWN ABORT\n");
+    assert_eq!(t.read(b), "+OK\n");
+    let told = t.read(a);
+    assert!(told.starts_with("-ERR Errors trying to SHUTDOWN"));
+    assert!(told.ends_with("\n+PONG\n"), "{told}");
+}
+
+/// `valkey-cli --cluster reshard` says thousands of them, one after the other.
+#[test]
+fn replicas_are_asked_at_once_whether_they_have_a_setslot() {
+    let mut t = Test::new(false);
+    let replica = t.connect();
+    adopt_stream(&mut t);
+    t.ex.encode_effects();
+    let follower = t.ex.followers.handshake(replica);
+    (follower.stage, follower.version) = (followers::Stage::Online, 9 << 16);
+    let argv = ["CLUSTER", "SETSLOT", "1", "STABLE"].map(Bytes::from);
+    let (upto, count) = t.ex.send_setslot(&argv).expect("the stream goes on");
+    assert_eq!((upto > 100, count), (true, 1));
+    t.pass(0);
+    let asked = b"*3\r\n$8\r\nREPLCONF\r\n$6\r\nGETACK\r\n$1\r\n*\r\n".len() as u64;
+    assert!(t.ex.core.shard.journal.position().0 >= upto + asked);
+}
+
+/// One that comes back goes on with the stream, and may be elected later.
+#[test]
+fn a_setslot_is_in_the_stream_while_no_replica_is_there() {
+    let mut t = Test::new(false);
+    adopt_stream(&mut t);
+    t.ex.encode_effects();
+    let argv = ["CLUSTER", "SETSLOT", "1", "STABLE"].map(Bytes::from);
+    let (upto, count) = t.ex.send_setslot(&argv).expect("the stream goes on");
+    assert_eq!((upto > 100, count), (true, 0));
+}
+
+/// It may have come just before the replica asked to take over, which waits for exactly that end.
+#[test]
+fn no_setslot_is_put_behind_the_end_of_the_stream() {
+    let mut t = Test::new(false);
+    adopt_stream(&mut t);
+    t.ex.encode_effects();
+    let end = t.ex.pause_for_takeover(1000);
+    let argv = ["CLUSTER", "SETSLOT", "1", "STABLE"].map(Bytes::from);
+    assert_eq!(t.ex.send_setslot(&argv), None);
+    assert_eq!(t.ex.core.shard.journal.position().0, end);
+    t.ex.end_takeover_pause();
+    assert!(t.ex.send_setslot(&argv).is_some());
+}
+
+/// Sentinel has the replica with the greatest offset take over. All others give up their data for
+/// its own, such as those of a server that was a primary elsewhere.
+#[test]
+fn a_replica_counts_nothing_of_another_history() {
+    for (name, counted) in [("s", 100), ("t", 0)] {
+        let mut t = Test::new(false);
+        adopt_stream(&mut t);
+        t.ex.replica_of("primary".into(), 6379);
+        assert_eq!(t.ex.shown_offset(), 100);
+        let start = StreamStart {
+            id: name.repeat(40),
+            offset: 200,
+        };
+        assert!(
+            t.ex.begin_sync(t.ex.following.last_link(), None, &start)
+                .is_some()
+        );
+        t.ex.on_link_down(t.ex.following.last_link());
+        assert_eq!(t.ex.shown_offset(), counted);
+        // The file is loaded in place of what was there, and breaks off.
+        t.ex.empty_for_sync();
+        assert_eq!(t.ex.shown_offset(), 0);
+    }
+}
+
+/// What its own replicas are sent is what the primary has sent, and nothing else.
+#[test]
+fn a_replica_keeps_an_estimate_for_itself() {
+    let mut t = Test::new(false);
+    let client = t.connect();
+    t.send(client, "PFADD k a b c\n");
+    assert_eq!(t.read(client), ":1\n");
+    t.send(client, "GET k\n");
+    let before = t.read(client);
+    adopt_stream(&mut t);
+    t.ex.encode_effects();
+    t.ex.replica_of("primary".into(), 6379);
+    t.send(client, "PFCOUNT k\n");
+    assert_eq!(t.read(client), ":3\n");
+    t.send(client, "GET k\n");
+    assert_ne!(t.read(client), before);
+    assert_eq!(t.ex.core.shard.journal.position().0, 100);
+}
+
+/// The link was lost while a file was being loaded beside the data. Whoever is reached at the
+/// primary's address by now may be another server, whose stream these data are of.
+#[test]
+fn a_stream_goes_on_only_behind_the_data_that_were_asked_for() {
+    for is_loaded in [false, true] {
+        let mut t = Test::new(false);
+        t.ex.replica_of("primary".into(), 6379);
+        let stream = adopt_stream(&mut t);
+        let link = t.ex.following.last_link();
+        let start = StreamStart {
+            id: "t".repeat(40),
+            offset: 500,
+        };
+        let load = SyncLoad::new(start, true, Box::new(|_, _| {}));
+        let file = File([Loaded::Accepted, Loaded::End].into());
+        t.ex.load_sync(link, Box::new(file), load);
+        t.ex.on_link_down(link);
+        let plan = t.ex.plan_link(link).expect("the link is wanted");
+        assert_eq!((&plan.stream, plan.next), (&stream, 101));
+        while is_loaded && t.ex.is_loading() {
+            t.pass(1);
+        }
+        assert!(t.ex.continue_stream(link, None), "the link is wanted");
+        assert_eq!(t.ex.is_linked(), !is_loaded);
+        while t.ex.is_loading() {
+            t.pass(1);
+        }
+        assert_eq!(t.ex.followers.id == stream, !is_loaded);
+    }
+}
+
+/// It would be asked for again and again. What was damaged on its way comes right the next time.
+#[test]
+fn a_stream_that_stays_garbled_is_given_up_for_the_file() {
+    let mut t = Test::new(false);
+    t.ex.replica_of("primary".into(), 6379);
+    let stream = adopt_stream(&mut t);
+    let link = t.ex.following.last_link();
+    let mut incr = Vec::new();
+    write::command(&mut incr, &["INCR", "n"]);
+    let end = 101 + incr.len() as i64;
+    for (sent, asked) in [
+        ([&incr[..], b"?\r\n"].concat(), (&stream[..], end)),
+        (b"?\r\n".to_vec(), ("?", -1)),
+    ] {
+        t.ex.note_link(link, Stage::Connected);
+        assert!(t.ex.apply_stream(link, &sent).is_none());
+        t.ex.on_link_down(link);
+        let plan = t.ex.plan_link(link).expect("the link is wanted");
+        assert_eq!((&plan.stream[..], plan.next), asked);
+    }
+    assert_eq!(t.ex.core.stats.unexpected_errors, 2);
+}
+
+/// By default it goes on, as a Valkey does.
+#[test]
+fn a_replica_ends_instead_of_having_other_data_if_it_may_not() {
+    for (behavior, ending) in [
+        ("ignore", Ending::Running),
+        ("panic-on-replicas", Ending::Done),
+    ] {
+        let mut t = Test::new(false);
+        t.ex.core
+            .config
+            .force("propagation-error-behavior", behavior)
+            .expect("set");
+        t.ex.replica_of("primary".into(), 6379);
+        adopt_stream(&mut t);
+        let link = t.ex.following.last_link();
+        t.ex.note_link(link, Stage::Connected);
+        let mut sent = Vec::new();
+        write::command(&mut sent, &["SET", "k", "text"]);
+        write::command(&mut sent, &["INCR", "k"]);
+        t.ex.apply_stream(link, &sent);
+        assert_eq!(t.ex.core.ending(), ending, "{behavior}");
+    }
+}
+
+/// Its files are closed. What it acknowledged now would end with the process.
+#[test]
+fn a_replica_that_ends_takes_nothing_more() {
+    let mut t = Test::new(false);
+    t.ex.replica_of("primary".into(), 6379);
+    adopt_stream(&mut t);
+    let link = t.ex.following.last_link();
+    t.ex.note_link(link, Stage::Connected);
+    let mut incr = Vec::new();
+    write::command(&mut incr, &["INCR", "n"]);
+    assert!(t.ex.apply_stream(link, &incr).is_some());
+    let end = t.ex.core.shard.journal.position();
+    t.ex.core.set_ending(Ending::Stopping);
+    assert!(t.ex.apply_stream(link, &incr).is_none());
+    assert_eq!(t.ex.core.shard.journal.position(), end);
+    assert!(t.ex.plan_link(link).is_none());
+}
+
+/// This node would give the file up to lead, and has nothing else.
+#[test]
+fn the_cluster_hears_that_a_primarys_file_is_being_loaded() {
+    for is_kept in [true, false] {
+        let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
+        t.ex.follow_in_cluster("primary".into(), 6379, false);
+        let facts = Arc::<StreamFacts>::default();
+        t.ex.show_stream_in(facts.clone());
+        let start = StreamStart {
+            id: "s".repeat(40),
+            offset: 100,
+        };
+        let mut load = SyncLoad::new(start, false, Box::new(|_, _| {}));
+        load.kept = is_kept.then(|| "dump.rdb".into());
+        // The rest is still to be read.
+        let file = File([Loaded::Accepted].into());
+        t.ex.load_sync(t.ex.following.last_link(), Box::new(file), load);
+        t.pass(1);
+        assert_eq!(facts.is_loading(), is_kept);
+        t.ex.fail_sync();
+        t.pass(1);
+        assert!(!facts.is_loading());
+    }
+}
+
+/// The stream of a primary is at 0 until it has something to send.
+#[test]
+fn the_cluster_hears_of_data_at_the_beginning_of_a_stream() {
+    let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
+    t.ex.follow_in_cluster("primary".into(), 6379, false);
+    let facts = Arc::<StreamFacts>::default();
+    t.ex.show_stream_in(facts.clone());
+    let shown = || (facts.offset(), facts.has_data(), facts.can_take_over());
+    assert_eq!(shown(), (0, false, false));
+    let link = t.ex.following.last_link();
+    t.ex.adopt_stream(StreamStart {
+        id: "s".repeat(40),
+        offset: 0,
+    });
+    t.ex.note_link(link, Stage::Connected);
+    t.pass(1);
+    assert_eq!(shown(), (0, true, true));
+    t.ex.on_link_down(link);
+    t.pass(1);
+    assert_eq!(shown(), (0, true, false));
+    t.ex.empty_for_sync();
+    t.pass(1);
+    assert_eq!(shown(), (0, false, false));
+}
+
+/// `holdfast migrate` takes equal offsets in one stream for equal data.
+#[test]
+fn a_stream_ends_when_nobody_counts_it_any_more() {
+    let mut t = Test::with(false, &[("repl-backlog-ttl", "1")]);
+    let stream = adopt_stream(&mut t);
+    t.pass(2000);
+    assert_ne!(t.ex.followers.id, stream);
+}
+
+/// They go on where it has stopped, and have the hash still. What the primary makes of that key
+/// next may be of another type.
+#[test]
+fn followers_hear_of_fields_that_have_expired_while_their_primary_was_down() {
+    let mut t = Test::new(false);
+    let (mut hash, limits) = (HashValue::new(), TypeLimits::default());
+    hash.set(b"f", b"v", &limits);
+    hash.set_expiry(b"f", 1);
+    let head = LoadHead {
+        db: 0,
+        key: b"h",
+        expire_at_ms: None,
+        access: None,
+    };
+    let mut batch = LoadBatch::new(t.ex.core.engine.placer());
+    batch.push(&head, Value::Hash(hash));
+    let stream = start_with(&mut t, batch);
+    while t.ex.is_loading() {
+        t.pass(1);
+    }
+    assert_eq!(t.ex.core.engine.dbsize(0), 0);
+    let follower = t.connect();
+    t.send(follower, &format!("PSYNC {stream} 101\n"));
+    let told = t.read(follower);
+    assert!(told.starts_with("+CONTINUE\n"), "{told}");
+    assert!(told.ends_with("$4\nHDEL\n$1\nh\n$1\nf\n"), "{told}");
+}
+
+/// It hears of its slots one after the other, and in the end whom it follows. The stream goes on
+/// behind its file, and would not bring the keys again.
+#[test]
+fn a_primary_that_is_back_keeps_the_keys_of_its_file_for_its_successors_stream() {
+    let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
+    let head = LoadHead {
+        db: 0,
+        key: b"k",
+        expire_at_ms: None,
+        access: None,
+    };
+    let mut batch = LoadBatch::new(t.ex.core.engine.placer());
+    batch.push(&head, Value::Str(StrValue::new(b"v")));
+    let stream = start_with(&mut t, batch);
+    let lost = || [key_slot(b"k")].into_iter().collect();
+    t.ex.lose_slots(lost());
+    t.ex.follow_in_cluster("primary".into(), 6379, false);
+    while t.ex.is_loading() {
+        t.pass(1);
+    }
+    // The news may also come behind that of the primary.
+    t.ex.lose_slots(lost());
+    assert_eq!(t.ex.core.engine.dbsize(0), 1);
+    let plan =
+        t.ex.plan_link(t.ex.following.last_link())
+            .expect("the link is wanted");
+    assert_eq!((&plan.stream, plan.next), (&stream, 101));
+}
+
+/// It hears late whom it follows. The primary would have to send all of its data, and until they
+/// are here this node could not take its place.
+#[test]
+fn a_replica_that_is_back_goes_on_although_keys_have_expired() {
+    let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
+    let head = LoadHead {
+        db: 0,
+        key: b"k",
+        expire_at_ms: Some(1),
+        access: None,
+    };
+    let mut batch = LoadBatch::new(t.ex.core.engine.placer());
+    batch.push(&head, Value::Str(StrValue::new(b"v")));
+    let stream = start_with(&mut t, batch);
+    while t.ex.is_loading() {
+        t.pass(1);
+    }
+    t.pass(1000);
+    t.ex.follow_in_cluster("primary".into(), 6379, false);
+    let plan =
+        t.ex.plan_link(t.ex.following.last_link())
+            .expect("the link is wanted");
+    assert_eq!((&plan.stream, plan.next), (&stream, 101));
+
+    // A primary deletes it.
+    assert_eq!(t.ex.core.engine.dbsize(0), 1);
+    t.ex.lead_in_cluster(false);
+    let mut table = Routing::empty(NodeId([1; 20]));
+    table.version = 1;
+    t.ex.on_message(ToExecutor::Routing(Arc::new(table)));
+    t.pass(1000);
+    assert_eq!(t.ex.core.engine.dbsize(0), 0);
+}
+
+/// Older ones are told of each key.
+#[test]
+fn replicas_hear_in_one_word_that_a_slot_was_emptied() {
+    for (version, word) in [("9.0.0", "FLUSHSLOT"), ("8.1.0", "UNLINK")] {
+        let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
+        let stream = adopt_stream(&mut t);
+        t.ex.encode_effects();
+        let (replica, client) = (t.connect(), t.connect());
+        t.send(replica, &format!("REPLCONF version {version}\n"));
+        assert_eq!(t.read(replica), "+OK\n");
+        t.send(replica, &format!("PSYNC {stream} 101\n"));
+        assert_eq!(t.read(replica), "+CONTINUE\n");
+        let value = Value::Str(StrValue::new(b"v"));
+        assert!(t.ex.core.engine.load_key(0, b"k", None, value));
+        t.send(client, &format!("CLUSTER FLUSHSLOT {}\n", key_slot(b"k")));
+        assert_eq!(
+            (&t.read(client)[..], t.ex.core.engine.dbsize(0)),
+            ("+OK\n", 0)
+        );
+        let told = t.read(replica);
+        assert!(told.contains(word), "{told}");
+    }
+}
+
+/// SIGTERM waits for that, and `min-replicas-to-write` counts those that were heard lately.
+#[test]
+fn replicas_say_how_far_they_are_during_a_pause() {
+    let mut t = Test::new(false);
+    let stream = adopt_stream(&mut t);
+    t.ex.encode_effects();
+    let (replica, client) = (t.connect(), t.connect());
+    t.send(replica, &format!("PSYNC {stream} 101\n"));
+    t.send(client, "CLIENT PAUSE 100000\n");
+    t.send(replica, "REPLCONF ACK 100\n");
+    let acked = t.ex.followers.iter().map(|(_, follower)| follower.acked);
+    assert_eq!(acked.collect::<Vec<u64>>(), [100]);
+}
+
+/// A replica that takes writes may have one of the same name.
+#[test]
+fn replicas_replace_a_library_only_if_the_primary_has_done_so() {
+    let mut t = Test::new(false);
+    let stream = adopt_stream(&mut t);
+    t.ex.encode_effects();
+    let (replica, client) = (t.connect(), t.connect());
+    t.send(replica, &format!("PSYNC {stream} 101\n"));
+    t.read(replica);
+    let code = "#!lua name=lib\\nserver.register_function('f', function() end)";
+    for (option, sent) in [("", "*3\n"), ("REPLACE ", "*4\n")] {
+        t.send(client, &format!("FUNCTION LOAD {option}\"{code}\"\n"));
+        assert_eq!(t.read(client), "$3\nlib\n");
+        let told = t.read(replica);
+        let sent = format!("{sent}$8\nFUNCTION\n$4\nLOAD\n");
+        assert!(told.contains(&sent), "{told}");
+    }
+}
+
+/// Their primary is in one. It names no keys, and may have more databases.
+#[test]
+fn replicas_without_a_cluster_empty_a_slot_like_their_primary() {
+    let mut t = Test::new(false);
+    t.ex.replica_of("primary".into(), 6379);
+    adopt_stream(&mut t);
+    let link = t.ex.following.last_link();
+    t.ex.note_link(link, Stage::Connected);
+    let slot = key_slot(b"a").to_string();
+    let mut stream = Vec::new();
+    for line in [
+        "SET {a}1 v",
+        "SET b v",
+        "SELECT 20",
+        "SET {a}2 v",
+        "CLUSTER FLUSHSLOT x",
+        &format!("CLUSTER FLUSHSLOT {slot} ASYNC"),
+    ] {
+        write::command(&mut stream, &line.split(' ').collect::<Vec<_>>());
+    }
+    assert!(t.ex.apply_stream(link, &stream).is_some());
+    assert_eq!([0, 20].map(|db| t.ex.core.engine.dbsize(db)), [1, 0]);
+    assert!(t.ex.core.key_exists(0, b"b"));
+    assert_eq!(t.ex.core.stats.unexpected_errors, 1, "`x` is no slot");
+    // A client may not say so.
+    let client = t.connect();
+    t.send(client, &format!("CLUSTER FLUSHSLOT {}\n", key_slot(b"b")));
+    assert!(t.read(client).starts_with('-') && t.ex.core.key_exists(0, b"b"));
+}
+
+/// Memory is fetched for the keys of several commands at a time.
+#[test]
+fn a_stream_may_be_cut_anywhere() {
+    let mut t = Test::new(false);
+    let mut stream = Vec::new();
+    // The memory of fewer keys is in the cache anyway.
+    for n in 0..3000 {
+        write::command(&mut stream, &["SET", &n.to_string(), "v"]);
+        write::command(&mut stream, &["INCR", "count"]);
+    }
+    let mut file = FileStream::default();
+    for piece in stream.chunks(997) {
+        assert!(t.ex.execute_file(&mut file, piece).is_ok());
+    }
+    assert!(file.is_whole());
+    let id = t.connect();
+    t.send(id, "DBSIZE\nGET count\n");
+    assert_eq!(t.read(id), ":3001\n$4\n3000\n");
+    let cut = b"*1\r\n$4\r\nPING\r\n*1\r\n$4\r\nPI";
+    assert_eq!(t.ex.fetch_ahead(0, cut, &Limits::default()), 14);
+}
+
+/// Nobody else knows of them, so nobody else says when their time has passed.
+#[test]
+fn a_replica_expires_what_clients_have_written_there() {
+    let mut t = Test::with(false, &[("replica-read-only", "no")]);
+    t.ex.replica_of("primary".into(), 6379);
+    let client = t.connect();
+    let tracked = |t: &mut Test| -> usize {
+        t.send(client, "INFO stats\n");
+        let info = t.read(client);
+        let mut figures = info.lines().filter_map(|line| line.split_once(':'));
+        let found = figures.find(|(name, _)| *name == "slave_expires_tracked_keys");
+        found.and_then(|(_, n)| n.parse().ok()).unwrap()
+    };
+    let writer = t.connect();
+    t.send(writer, "SET a 1 PX 50\nSET b 1 PX 100000\nSET c 1\n");
+    assert_eq!(tracked(&mut t), 2);
+    t.pass(200);
+    assert_eq!((tracked(&mut t), t.ex.core.engine.dbsize(0)), (1, 2));
+
+    // A primary expires all keys alike.
+    t.ex.replica_of_nobody();
+    t.ex.core.switches.active_expire = false;
+    t.pass(200);
+    assert_eq!(tracked(&mut t), 1);
+    t.ex.core.switches.active_expire = true;
+    t.pass(200);
+    assert_eq!(tracked(&mut t), 0);
+
+    // What comes under the same name behind `FLUSHALL` is the primary's.
+    t.ex.replica_of("primary".into(), 6379);
+    t.send(writer, "SET b 1 PX 100000\n");
+    assert_eq!(tracked(&mut t), 1);
+    t.send(writer, "FLUSHALL\n");
+    assert_eq!(tracked(&mut t), 0);
+}
+
+/// What clients write there is no matter of its primary's, nor of its own replicas.
+#[test]
+fn a_replica_that_takes_writes_needs_no_replicas() {
+    let directives = [("replica-read-only", "no"), ("min-replicas-to-write", "1")];
+    let mut t = Test::with(false, &directives);
+    let client = t.connect();
+    t.send(client, "SET k v\n");
+    let told = t.read(client);
+    assert!(told.starts_with("-NOREPLICAS "), "{told}");
+    t.ex.replica_of("primary".into(), 6379);
+    t.send(client, "SET k v\n");
+    assert_eq!(t.read(client), "+OK\n");
+}
+
+/// It would be deleted here by this node's own clock. What the primary does with it next would find
+/// nothing.
+#[test]
+fn no_key_of_a_primarys_file_is_taken_for_a_clients() {
+    let mut t = Test::with(false, &[("replica-read-only", "no")]);
+    t.ex.replica_of("primary".into(), 6379);
+    let client = t.connect();
+    t.send(client, "SET k 1 PX 100000\n");
+    assert_eq!(t.ex.following.own_keys(), 1);
+    let start = StreamStart {
+        id: "s".repeat(40),
+        offset: 100,
+    };
+    // Beside the data that are there.
+    let load = SyncLoad::new(start, true, Box::new(|_, _| {}));
+    let file = File([Loaded::Accepted, Loaded::End].into());
+    t.ex.load_sync(t.ex.following.last_link(), Box::new(file), load);
+    while t.ex.is_loading() {
+        t.pass(1);
+    }
+    assert_eq!(t.ex.following.own_keys(), 0);
+}
+
+/// Whoever has a replica pause counts on data that stay as they are.
+#[test]
+fn the_primarys_stream_waits_while_clients_do() {
+    let mut t = Test::new(false);
+    t.ex.replica_of("primary".into(), 6379);
+    adopt_stream(&mut t);
+    let link = t.ex.following.last_link();
+    t.ex.note_link(link, Stage::Connected);
+    let client = t.connect();
+    t.send(client, "CLIENT PAUSE 100 WRITE\n");
+    let mut set = Vec::new();
+    write::command(&mut set, &["SET", "k", "v"]);
+    let at = t.ex.apply_stream(link, &set).expect("the link is wanted");
+    assert_eq!((at.executed, at.is_held), (100, true));
+    t.pass(100);
+    let at = t.ex.apply_stream(link, b"").expect("the link is wanted");
+    let end = 100 + set.len() as u64;
+    assert_eq!((at.executed, at.is_held), (end, false));
+}
+
+#[test]
+fn monitors_see_what_the_primary_sends() {
+    let mut t = Test::new(false);
+    t.ex.replica_of("primary".into(), 6379);
+    adopt_stream(&mut t);
+    let link = t.ex.following.last_link();
+    t.ex.note_link(link, Stage::Connected);
+    let monitor = t.connect();
+    let mut stream = Vec::new();
+    for line in [
+        "SELECT 2",
+        "SET k v",
+        "REPLCONF GETACK *",
+        "MULTI",
+        "INCR n",
+        "EXEC",
+    ] {
+        write::command(&mut stream, &line.split(' ').collect::<Vec<_>>());
+    }
+    assert!(t.ex.apply_stream(link, &stream).is_some());
+    assert_eq!(t.read(monitor), "");
+    t.send(monitor, "MONITOR\n");
+    assert!(t.ex.apply_stream(link, &stream).is_some());
+    let expected = [
+        "\"SELECT\" \"2\"",
+        "\"SET\" \"k\" \"v\"",
+        "\"MULTI\"",
+        "\"INCR\" \"n\"",
+        "\"EXEC\"",
+    ]
+    .map(|command| format!("+1000.000000 [2 primary:6379] {command}\n"));
+    assert_eq!(t.read(monitor), format!("+OK\n{}", expected.concat()));
+}
+
+/// A replica of the earlier stream would go on with this one, and lack what was written in between.
+#[test]
+fn a_stream_that_begins_anew_has_another_name() {
+    let mut t = Test::new(false);
+    let (replica, client) = (t.connect(), t.connect());
+    t.send(replica, "PSYNC ? -1\n");
+    let first = t.ex.followers.id.clone();
+    t.send(client, "SET a 1\n");
+    let next = t.ex.core.shard.journal.position().0 + 1;
+    t.ex.on_closed(replica);
+    t.ex.end_stream();
+    t.send(client, "SET b 1\n");
+    let other = t.connect();
+    t.send(other, "PSYNC ? -1\n");
+    assert_ne!(t.ex.followers.id, first);
+    let back = t.connect();
+    t.send(back, &format!("PSYNC {first} {next}\n"));
+    assert!(!t.read(back).contains("+CONTINUE"));
+}

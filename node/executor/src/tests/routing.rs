@@ -1,0 +1,178 @@
+//! What goes with a slot when a new routing table gives it to nobody.
+
+use super::Test;
+use crate::core::control::DeferredToken;
+use crate::migrate::exec::PauseId;
+use crate::routing::{Endpoint, Routing};
+use crate::seam::ToExecutor;
+use holdfast_ids::{JobId, NodeId, SlotRanges};
+use std::ops::Range;
+use std::sync::Arc;
+
+fn end(node: NodeId) -> Endpoint {
+    Endpoint {
+        node,
+        ip: "10.0.0.1".into(),
+        host: "10.0.0.1".into(),
+        host_v6: "10.0.0.1".into(),
+        port: 7001,
+        tls_port: 0,
+    }
+}
+
+/// This node has these slots, and nobody has the others.
+fn owns(slots: Range<u16>) -> ToExecutor {
+    let me = NodeId([1; 20]);
+    let mut routing = Routing::new(me, vec![end(me)], slots.map(|slot| (slot, 0)));
+    routing.state_ok = true;
+    ToExecutor::Routing(Arc::new(routing))
+}
+
+fn in_cluster() -> Test {
+    let directives = [
+        ("cluster-enabled", "yes"),
+        ("cluster-slot-stats-enabled", "yes"),
+    ];
+    let mut t = Test::with(false, &directives);
+    t.ex.on_message(owns(0..16384));
+    t
+}
+
+#[test]
+fn subscribers_hear_that_a_slot_has_no_owner_any_more() {
+    let mut t = in_cluster();
+    let client = t.connect();
+    t.send(client, "SSUBSCRIBE k\n");
+    assert_eq!(t.read(client), "*3\n$10\nssubscribe\n$1\nk\n:1\n");
+    // The channel is in slot 7629.
+    t.ex.on_message(owns(7000..8000));
+    t.pass(1);
+    assert_eq!(t.read(client), "");
+    t.ex.on_message(owns(0..7000));
+    t.pass(1);
+    assert_eq!(t.read(client), "*3\n$12\nsunsubscribe\n$1\nk\n:0\n");
+}
+
+/// `SETSLOT` gives a slot away that has no keys. The table says so once `nodes.conf` is written.
+#[test]
+fn no_key_comes_to_a_slot_that_is_about_to_be_given_away() {
+    let mut t = in_cluster();
+    let (client, conn) = (t.connect(), t.connect());
+    let operator = DeferredToken { conn, seq: 1 };
+    assert_eq!(t.ex.last_look(7629, operator), 0);
+    t.send(client, "SET k v\n");
+    assert_eq!(t.read(client), "");
+    t.ex.on_message(owns(0..7000));
+    t.ex.resume_slots(PauseId::Command(operator));
+    t.pass(1);
+    assert_eq!(t.read(client), "-CLUSTERDOWN Hash slot not served\n");
+    assert_eq!(t.ex.core.keys_in_slot(7629), 0);
+}
+
+/// The next owner of a paused slot has been sent its keys, and would keep them. And before another
+/// node leads a durable shard, nothing more is logged.
+#[test]
+fn what_may_change_all_keys_waits_while_any_slot_is_paused() {
+    let code = "#!lua name=lib\\nserver.register_function('f', function() end)";
+    for pause in [PauseId::Job(JobId([1; 20])), PauseId::HandOver] {
+        // Its log decides whose the slots are.
+        let mut t = Test::with(true, &[("cluster-enabled", "yes")]);
+        t.ex.on_message(owns(0..16384));
+        let (a, b) = (t.connect(), t.connect());
+        t.send(a, "SET k v\nMULTI\nSET k w\nFLUSHALL\n");
+        assert_eq!(t.entries().len(), 1);
+        t.ex.pause_slots(pause, &SlotRanges::single(7));
+        t.send(a, "EXEC\n");
+        t.send(b, &format!("FUNCTION LOAD \"{code}\"\n"));
+        assert_eq!(t.entries(), Vec::<String>::new(), "{pause:?}");
+        t.ex.resume_slots(pause);
+        t.pass(1);
+        let logged = t.entries().concat();
+        assert!(logged.contains("FLUSHALL"), "{pause:?}: {logged}");
+        assert!(logged.contains("FUNCTION"), "{pause:?}: {logged}");
+    }
+}
+
+/// A client that is sent on would begin its transaction anew without the watch.
+#[test]
+fn a_watch_breaks_when_its_slot_goes_to_another_node() {
+    let mut t = in_cluster();
+    let (a, b) = (t.connect(), t.connect());
+    t.send(a, "WATCH k\nMULTI\nSET k 1\n");
+    t.send(b, "WATCH j\nMULTI\nPING\n");
+    let [me, other] = [1, 2].map(|n| NodeId([n; 20]));
+    let owned = (0..16384).map(|slot| (slot, usize::from(slot == 7629)));
+    let mut routing = Routing::new(me, vec![end(me), end(other)], owned);
+    routing.state_ok = true;
+    t.ex.on_message(ToExecutor::Routing(Arc::new(routing)));
+    t.send(a, "EXEC\nGET k\n");
+    let queued = "+OK\n+OK\n+QUEUED\n";
+    let moved = "-MOVED 7629 10.0.0.1:7001\n";
+    assert_eq!(t.read(a), format!("{queued}*-1\n{moved}"));
+    t.send(b, "EXEC\n");
+    assert_eq!(t.read(b), format!("{queued}*1\n+PONG\n"));
+}
+
+/// It is over already, wherever its keys are.
+#[test]
+fn a_transaction_with_a_refused_command_is_not_routed() {
+    let mut t = in_cluster();
+    let client = t.connect();
+    t.send(client, "MULTI\nSET k 1\nSET j 1\nGET\nEXEC\n");
+    let refused = "-ERR wrong number of arguments for 'get' command\n";
+    let aborted = "-EXECABORT Transaction discarded because of previous errors.\n";
+    let queued = "+QUEUED\n".repeat(2);
+    let replies = t.read(client);
+    assert_eq!(replies, format!("+OK\n{queued}{refused}{aborted}"));
+}
+
+#[test]
+fn a_slot_that_comes_back_is_counted_anew() {
+    let mut t = in_cluster();
+    let client = t.connect();
+    let bytes_in = |t: &mut Test| {
+        t.send(client, "CLUSTER SLOT-STATS SLOTSRANGE 7629 7629\n");
+        let reply = t.read(client);
+        let (_, rest) = reply.split_once("network-bytes-in\n:").expect("a figure");
+        rest.lines().next().map(str::to_owned)
+    };
+    t.send(client, "SET k v\n");
+    assert_eq!(t.read(client), "+OK\n");
+    t.ex.on_message(owns(7000..8000));
+    assert_ne!(bytes_in(&mut t).as_deref(), Some("0"));
+    t.ex.on_message(owns(0..7000));
+    t.ex.on_message(owns(0..16384));
+    assert_eq!(bytes_in(&mut t).as_deref(), Some("0"));
+}
+
+/// `valkey-cli --cluster fix` would add the slot here if most of its keys were counted here. The
+/// log of the shard that has it does not agree, and clients would find none of these keys.
+#[test]
+fn keys_that_come_to_a_durable_shard_by_hand_are_counted_with_their_slot() {
+    let directives = [("cluster-enabled", "yes"), ("durability", "quorum")];
+    let mut t = Test::with(true, &directives);
+    t.ex.on_message(owns(0..16384));
+    let client = t.connect();
+    t.send(client, "SET k v\n");
+    t.commit_all();
+    assert_eq!(t.read(client), "+OK\n");
+
+    let [me, other] = [1, 2].map(|n| NodeId([n; 20]));
+    // The last time, the node that sends them has been forgotten.
+    for (is_open, by_log, count) in [(true, true, 0), (false, false, 1), (false, true, 0)] {
+        let owned = (0..16384).map(|slot| (slot, 1));
+        let mut routing = Routing::new(me, vec![end(me), end(other)], owned);
+        if is_open {
+            routing.importing.insert(7629, other);
+        }
+        t.ex.on_message(ToExecutor::Routing(Arc::new(routing)));
+        if by_log {
+            t.ex.core.shard.served.open_in(7629);
+        }
+        t.send(
+            client,
+            "CLUSTER COUNTKEYSINSLOT 7629\nCLUSTER GETKEYSINSLOT 7629 9\n",
+        );
+        assert_eq!(t.read(client), format!(":{count}\n*1\n$1\nk\n"));
+    }
+}

@@ -1,0 +1,638 @@
+//! Snapshots: what they wait for, and what they must not cover.
+
+use super::Test;
+use crate::core::files::{RdbOut, SaveRequest};
+use crate::core::host::Host;
+use crate::durable::exec::SnapshotStep;
+use crate::durable::journal::QuorumJournal;
+use crate::following::Stage;
+use crate::journal::JournalPos;
+use crate::migrate::exec::Flow;
+use crate::migrate::stream::KeyForm;
+use crate::persist::save::is_full;
+use holdfast_engine::{SlotFilter, SnapshotProgress, StrValue, Value, key_slot};
+use holdfast_ids::{JobId, MemberId, ShardId, SlotRanges};
+use holdfast_raft_log::{Committed, EntryId, Office as LogOffice, OfficeId};
+use holdfast_rdb::{Draft, RdbSink, RdbVersion};
+use holdfast_resp::write;
+use holdfast_shard::entry::{Body, Entry, Level};
+use holdfast_shard::replica::Replica;
+use holdfast_slot_migration::ShardSlots;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// A host on whose processor so many microseconds pass from one look at its clock to the next. Its files go nowhere.
+#[derive(Default)]
+struct SlowHost {
+    look_us: u64,
+    /// Its disk takes nothing.
+    is_stuck: bool,
+    /// Its disk takes something at every other try.
+    is_slow: bool,
+    passed_us: AtomicU64,
+    /// Memory in use beside the engine's own.
+    used_memory: Arc<AtomicU64>,
+}
+
+impl Host for SlowHost {
+    fn sleep(&self, _: Duration) {}
+
+    fn memory(&self) -> (u64, u64) {
+        (0, 0)
+    }
+
+    fn cpu_seconds(&self) -> (f64, f64) {
+        (0.0, 0.0)
+    }
+
+    fn used_memory(&self) -> u64 {
+        self.used_memory.load(Ordering::Relaxed)
+    }
+
+    fn make_dir(&self, _: &Path) -> std::io::Result<()> {
+        Ok(())
+    }
+
+    fn thread_cpu_us(&self) -> u64 {
+        self.passed_us.fetch_add(self.look_us, Ordering::Relaxed)
+    }
+
+    fn create_rdb(&self, _: SaveRequest) -> std::io::Result<Box<dyn RdbOut>> {
+        Ok(Box::new(Nowhere {
+            is_stuck: self.is_stuck,
+            is_slow: self.is_slow,
+            has_refused: false,
+        }))
+    }
+
+    fn seed(&self) -> u64 {
+        7
+    }
+}
+
+/// Takes a file and makes nothing of it.
+struct Nowhere {
+    is_stuck: bool,
+    is_slow: bool,
+    has_refused: bool,
+}
+
+impl RdbOut for Nowhere {
+    fn offer(&mut self, draft: Draft) -> Result<(), Draft> {
+        self.has_refused = self.is_stuck || self.is_slow && !self.has_refused;
+        match self.has_refused {
+            true => Err(draft),
+            false => Ok(()),
+        }
+    }
+
+    fn give(&mut self, _: Draft) {}
+
+    fn finish(&mut self) {}
+
+    fn outcome(&mut self) -> Option<Result<(), String>> {
+        None
+    }
+
+    fn wait(&mut self) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+/// When their primary is back, the last one would wait until all others have a file each.
+#[test]
+fn replicas_that_come_within_seconds_share_a_long_file() {
+    for (gib, is_shared) in [(0, false), (4, true)] {
+        let mut t = Test::new(false);
+        t.ex.core.host = Box::new(SlowHost {
+            used_memory: Arc::new(AtomicU64::new(gib << 30)),
+            ..SlowHost::default()
+        });
+        let replicas = [t.connect(), t.connect()];
+        for id in replicas {
+            t.send(id, "PSYNC ? -1\n");
+            t.pass(900);
+        }
+        t.pass(5000);
+        let are_served = replicas.map(|id| t.read(id).contains("+FULLRESYNC "));
+        assert_eq!(are_served, [true, is_shared], "{gib} GiB");
+    }
+}
+
+/// A virtual machine may have gone by a wrong clock.
+#[test]
+fn a_replica_gets_its_file_although_the_clock_was_put_back() {
+    let mut t = Test::new(false);
+    t.ex.core.host = Box::new(SlowHost {
+        used_memory: Arc::new(AtomicU64::new(4 << 30)),
+        ..SlowHost::default()
+    });
+    let id = t.connect();
+    t.send(id, "PSYNC ? -1\n");
+    t.pass(0);
+    assert!(t.ex.followers.transfer.is_none());
+    t.ex.core.now.unix_us -= 900_000_000;
+    t.ex.followers_turn();
+    assert!(t.ex.followers.transfer.is_some());
+}
+
+/// A node that leads a durable shard.
+fn shard_leader(directives: &[(&str, &str)]) -> Test {
+    let mut t = Test::with(false, directives);
+    let leader = MemberId([1; 20]);
+    let (term, index) = (1, 0);
+    let last = EntryId {
+        term,
+        leader,
+        index,
+    };
+    let shard = ShardSlots::new(ShardId([9; 20]));
+    let replica = Replica::restored(leader, shard, JournalPos(0), Some(last));
+    let journal = QuorumJournal::new(replica, Default::default());
+    t.ex.set_journal(Box::new(journal));
+    t.ex.migrate.connect(Box::new(drop));
+    let first_index = 1;
+    t.ex.take_office(LogOffice::Leader(OfficeId { term, first_index }));
+    t
+}
+
+/// What they overwrite would all gather in memory until the disk takes it.
+#[test]
+fn clients_of_a_shard_wait_for_the_disk_of_its_snapshot() {
+    for hangs in [false, true] {
+        let mut t = shard_leader(&[]);
+        for n in 0..80 {
+            let value = Value::Str(StrValue::new(&vec![b'v'; 1 << 20]));
+            let key = format!("k{n}");
+            assert!(t.ex.core.engine.load_key(0, key.as_bytes(), None, value));
+        }
+        assert_eq!(t.ex.begin_shard_snapshot(), Some(()));
+        let id = t.connect();
+        for n in 0..80 {
+            t.send(id, &format!("SET k{n} v\n"));
+        }
+        assert!(!t.ex.takes_input());
+        if hangs {
+            // The log goes on without this disk.
+            t.pass(2000);
+            assert!(t.ex.takes_input());
+        }
+        while !t.ex.takes_input() {
+            let SnapshotStep::Bytes(bytes) = t.ex.step_shard_snapshot() else {
+                panic!("there is more to take");
+            };
+            assert!(bytes.len() < 3 << 20, "they are packed while others wait");
+            t.pass(1);
+        }
+    }
+}
+
+/// Each of its steps gives keys to the targets, too, which take them more slowly than a disk.
+#[test]
+fn a_snapshot_of_the_shard_waits_for_the_targets_of_migrations() {
+    let mut t = shard_leader(&[("cluster-enabled", "yes")]);
+    let value = Value::Str(StrValue::new(b"v"));
+    assert!(t.ex.core.engine.load_key(0, b"k", None, value));
+    let (slots, flow) = (
+        SlotRanges::single(key_slot(b"k")),
+        Arc::new(Flow::default()),
+    );
+    let (out, _sent) = tokio::sync::mpsc::unbounded_channel();
+    let job = JobId([1; 20]);
+    let begun =
+        t.ex.begin_export(job, &slots, KeyForm::Chunks, out, flow.clone());
+    assert_eq!(begun, Some(1));
+    assert_eq!(t.ex.begin_shard_snapshot(), Some(()));
+    let mut is_done = || {
+        let mut steps = (0..100).map(|_| t.ex.step_shard_snapshot());
+        steps.any(|step| matches!(step, SnapshotStep::Done(..)))
+    };
+    flow.streamed.store(100 << 20, Ordering::Relaxed);
+    assert!(!is_done());
+    flow.executed.store(100 << 20, Ordering::Relaxed);
+    assert!(is_done());
+}
+
+/// The log cannot be cut before it is done. And the target would be given all keys at once, which
+/// would gather in memory.
+#[test]
+fn a_snapshot_of_the_shard_ends_others_that_keep_it_waiting_while_much_is_written() {
+    let directives = [
+        ("cluster-enabled", "yes"),
+        ("raft-log-max-bytes", "1048576"),
+    ];
+    let mut t = shard_leader(&directives);
+    let value = Value::Str(StrValue::new(b"v"));
+    assert!(t.ex.core.engine.load_key(0, b"k", None, value));
+    let slots = SlotRanges::single(key_slot(b"k"));
+    let flow = Arc::new(Flow::default());
+    let (out, _sent) = tokio::sync::mpsc::unbounded_channel();
+    let job = JobId([1; 20]);
+    let begun =
+        t.ex.begin_export(job, &slots, KeyForm::Chunks, out, flow.clone());
+    assert_eq!(begun, Some(1));
+    assert_eq!(t.ex.begin_shard_snapshot(), Some(()));
+    let is_done = |t: &mut Test| {
+        // So much is on its way to the target.
+        flow.streamed.store(100 << 20, Ordering::Relaxed);
+        let mut steps = (0..100).map(|_| t.ex.step_shard_snapshot());
+        steps.any(|step| matches!(step, SnapshotStep::Done(..)))
+    };
+    let value = vec![b'v'; 1 << 20];
+    let write = |t: &mut Test, count: usize| {
+        for _ in 0..count {
+            assert!(t.ex.core.execute_quietly(0, &[b"SET", b"other", &value]));
+            t.ex.flush_effects();
+        }
+    };
+    write(&mut t, 2);
+    t.ex.core.now.mono_us += 300_001_000;
+    assert!(!is_done(&mut t) && !flow.ended.load(Ordering::Relaxed));
+    write(&mut t, 3);
+    assert!(is_done(&mut t) && flow.ended.load(Ordering::Relaxed));
+}
+
+/// Its own disk is the slow one, and takes what clients overwrite.
+#[test]
+fn a_snapshot_of_the_shard_ends_no_other_one_that_keeps_up() {
+    let directives = [
+        ("cluster-enabled", "yes"),
+        ("raft-log-max-bytes", "1048576"),
+    ];
+    let mut t = shard_leader(&directives);
+    let long = vec![b'v'; 1 << 20];
+    let keys: Vec<String> = (0..80).map(|n| format!("k{n}")).collect();
+    for key in &keys {
+        let value = Value::Str(StrValue::new(&long));
+        assert!(t.ex.core.engine.load_key(0, key.as_bytes(), None, value));
+    }
+    let slots = SlotRanges::single(key_slot(b"other"));
+    let flow = Arc::new(Flow::default());
+    let (out, _sent) = tokio::sync::mpsc::unbounded_channel();
+    let job = JobId([1; 20]);
+    let begun =
+        t.ex.begin_export(job, &slots, KeyForm::Chunks, out, flow.clone());
+    assert_eq!(begun, Some(0));
+    assert_eq!(t.ex.begin_shard_snapshot(), Some(()));
+    let write = |t: &mut Test, key: &str, value: &[u8]| {
+        assert!(
+            t.ex.core
+                .execute_quietly(0, &[b"SET", key.as_bytes(), value])
+        );
+        t.ex.flush_effects();
+    };
+    keys.iter().for_each(|key| write(&mut t, key, b"v"));
+    (0..5).for_each(|_| write(&mut t, "k0", &long));
+    t.ex.core.now.mono_us += 300_001_000;
+    assert!(is_full(&t.ex.core.engine));
+    let step = t.ex.step_shard_snapshot();
+    assert!(matches!(step, SnapshotStep::Bytes(bytes) if !bytes.is_empty()));
+    assert!(!flow.ended.load(Ordering::Relaxed));
+}
+
+/// It passes them all the same. With millions of keys, pauses would add up.
+#[test]
+fn a_snapshot_of_the_shard_does_not_wait_where_it_has_all_keys() {
+    let mut t = shard_leader(&[]);
+    let keys: Vec<String> = (0..2000).map(|n| format!("k{n}")).collect();
+    for key in &keys {
+        let value = Value::Str(StrValue::new(b"v"));
+        assert!(t.ex.core.engine.load_key(0, key.as_bytes(), None, value));
+    }
+    assert_eq!(t.ex.begin_shard_snapshot(), Some(()));
+    for key in &keys {
+        assert!(
+            t.ex.core
+                .execute_quietly(0, &[b"SET", key.as_bytes(), b"w"])
+        );
+    }
+    loop {
+        match t.ex.step_shard_snapshot() {
+            SnapshotStep::Bytes(_) => {}
+            SnapshotStep::Done(..) => return,
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+/// Nobody takes them meanwhile. All data would be in memory a second time.
+#[test]
+fn no_other_snapshot_gathers_keys_while_all_are_saved_at_once() {
+    for command in ["PSYNC ? -1\n", "BGREWRITEAOF\n"] {
+        let (mut t, _) = with_much_on_slow_disk();
+        let id = t.connect();
+        t.send(id, command);
+        t.pass(5000);
+        let (transfer, rewriting) = (&t.ex.followers.transfer, t.ex.log.rewriting());
+        assert!(transfer.is_some() || rewriting.is_some());
+        // As at the end of the process.
+        assert!(t.ex.save_now().is_ok());
+        assert!(t.ex.core.engine.snapshots_pending() < 8 << 20);
+    }
+}
+
+/// Little gathers for it. It would have to begin anew.
+#[test]
+fn a_replica_keeps_its_file_while_little_is_saved_at_once() {
+    let (mut t, _) = on_slow_disk(8);
+    let id = t.connect();
+    t.send(id, "PSYNC ? -1\n");
+    t.pass(5000);
+    assert!(t.ex.followers.transfer.is_some());
+    assert!(t.ex.save_now().is_ok());
+    assert!(t.ex.followers.transfer.is_some());
+}
+
+/// The next start would go on behind what the snapshot covers, without the entry.
+#[test]
+fn no_snapshot_covers_an_entry_that_could_not_be_applied() {
+    let mut t = Test::new(false);
+    let shard = ShardSlots::new(ShardId([9; 20]));
+    let replica = Replica::new(MemberId([1; 20]), shard);
+    let journal = QuorumJournal::new(replica, Default::default());
+    t.ex.set_journal(Box::new(journal));
+    let set = &b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n"[..];
+    let unknown = &b"*1\r\n$6\r\nNOSUCH\r\n"[..];
+    let entries = [(1, 0, set), (2, set.len() as u64, unknown)];
+    for (index, start, effects) in entries {
+        let entry = Entry::new(start, Body::Effects(effects.into()));
+        let entry = Committed {
+            index,
+            term: 2,
+            leader: MemberId([2; 20]),
+            payload: entry.encode(Level::FIRST).ok(),
+        };
+        t.ex.begin_turn(t.now);
+        let done = t.ex.apply_committed([entry].into());
+        t.ex.end_turn();
+        let begun = t.ex.begin_shard_snapshot();
+        t.ex.abort_shard_snapshot();
+        assert_eq!(begun.is_none(), done.fault.is_some(), "entry {index}");
+        assert_eq!(done.fault.is_some(), index == 2);
+    }
+}
+
+/// However cheap the steps of a save are thought to be: when they turn out to be dear, the turn ends.
+#[test]
+fn a_turn_of_a_save_ends_when_steps_take_longer_than_thought() {
+    let keys_of_a_turn = |look_us| {
+        let mut t = Test::new(false);
+        t.ex.core.host = Box::new(SlowHost {
+            look_us,
+            ..SlowHost::default()
+        });
+        t.ex.persist.enable();
+        let id = t.connect();
+        let sets: String = (0..5000).map(|i| format!("SET {i} v\n")).collect();
+        t.send(id, &sets);
+        t.send(id, "BGSAVE\n");
+        t.ex.persist.saving().unwrap().keys_done
+    };
+    let (dear, cheap) = (keys_of_a_turn(301), keys_of_a_turn(0));
+    assert!(dear > 0 && 2 * dear < cheap, "{dear}, {cheap} keys");
+}
+
+/// A node with 80 keys of a megabyte, whose disk takes nothing, and its memory in use.
+fn with_much_on_slow_disk() -> (Test, Arc<AtomicU64>) {
+    on_slow_disk(80)
+}
+
+/// The same with so many keys of a megabyte.
+fn on_slow_disk(keys: u32) -> (Test, Arc<AtomicU64>) {
+    let mut t = Test::new(false);
+    let used_memory = Arc::<AtomicU64>::default();
+    t.ex.core.host = Box::new(SlowHost {
+        is_stuck: true,
+        used_memory: used_memory.clone(),
+        ..SlowHost::default()
+    });
+    t.ex.persist.enable();
+    for n in 0..keys {
+        let value = Value::Str(StrValue::new(&vec![b'v'; 1 << 20]));
+        let key = format!("k{n}");
+        assert!(t.ex.core.engine.load_key(0, key.as_bytes(), None, value));
+    }
+    (t, used_memory)
+}
+
+/// What they overwrite would all gather in memory. And others have to hear that nobody is served.
+#[test]
+fn clients_wait_for_a_slow_disk_whatever_is_written_there() {
+    for command in ["BGSAVE\n", "BGREWRITEAOF\n"] {
+        let (mut t, _) = with_much_on_slow_disk();
+        let id = t.connect();
+        t.send(id, command);
+        assert!(t.ex.takes_input() && t.ex.awaits_disk().is_none());
+        for n in 0..80 {
+            t.send(id, &format!("SET k{n} v\n"));
+        }
+        assert!(!t.ex.takes_input() && t.ex.awaits_disk().is_some());
+    }
+}
+
+/// The snapshot gets it before it changes. Nobody would be served for as long as that takes.
+#[test]
+fn only_who_changes_a_huge_value_waits_until_a_snapshot_has_it() {
+    let mut t = Test::new(false);
+    t.ex.core.host = Box::new(SlowHost::default());
+    t.ex.persist.enable();
+    let value = Value::Str(StrValue::new(&vec![b'v'; 24 << 20]));
+    assert!(t.ex.core.engine.load_key(0, b"huge", None, value));
+    let (writer, other) = (t.connect(), t.connect());
+    t.send(other, "BGSAVE\n");
+    t.read(other);
+    t.send(writer, "SETRANGE huge 0 w\nPING\n");
+    t.send(other, "STRLEN huge\n");
+    assert_eq!(t.read(writer), "");
+    assert_eq!(t.read(other), ":25165824\n");
+    for _ in 0..50 {
+        t.pass(0);
+    }
+    assert_eq!(t.read(writer), ":25165824\n+PONG\n");
+}
+
+/// There may be many huge values, and clients that change each of them.
+#[test]
+fn who_changes_a_huge_value_does_not_wait_for_another_one() {
+    let mut t = Test::new(false);
+    t.ex.core.host = Box::new(SlowHost::default());
+    t.ex.persist.enable();
+    for key in [b"a", b"b"] {
+        let value = Value::Str(StrValue::new(&vec![b'v'; 24 << 20]));
+        assert!(t.ex.core.engine.load_key(0, key, None, value));
+    }
+    let writers = [t.connect(), t.connect()];
+    t.send(writers[0], "BGSAVE\n");
+    t.read(writers[0]);
+    t.send(writers[0], "SETRANGE a 0 w\n");
+    t.send(writers[1], "SETRANGE b 0 w\n");
+    let mut answered = Vec::new();
+    for _ in 0..50 {
+        t.pass(0);
+        let answers = writers.map(|id| t.read(id));
+        answered.push(answers.iter().filter(|answer| !answer.is_empty()).count());
+    }
+    answered.retain(|count| *count > 0);
+    assert_eq!(answered, [1, 1]);
+}
+
+/// Their old values have a place in the file behind the long one. If the save waited until they are
+/// taken, it would wait for itself, and more and more would gather in memory. Nor do clients wait.
+#[test]
+fn a_save_goes_on_although_much_is_overwritten_while_it_is_at_a_long_value() {
+    let mut t = Test::new(false);
+    t.ex.core.host = Box::new(SlowHost {
+        is_slow: true,
+        ..SlowHost::default()
+    });
+    t.ex.persist.enable();
+    let mut load = |db, key: &str, bytes| {
+        let value = Value::Str(StrValue::new(&vec![b'v'; bytes]));
+        assert!(t.ex.core.engine.load_key(db, key.as_bytes(), None, value));
+    };
+    // The first database comes first.
+    load(0, "long", 8 << 20);
+    (0..80).for_each(|n| load(1, &format!("k{n}"), 1 << 20));
+    let id = t.connect();
+    t.send(id, "BGSAVE\n");
+    let sets: String = (0..80).map(|n| format!("SET k{n} v\n")).collect();
+    t.send(id, &format!("SELECT 1\n{sets}"));
+    assert!(t.ex.core.engine.snapshot_file_bytes() > 80 << 20);
+    for _ in 0..200 {
+        assert!(t.ex.takes_input());
+        t.pass(1);
+    }
+    assert!(t.ex.persist.saving().unwrap().has_all_keys());
+}
+
+/// A disk that hangs would stop a node which needs it for nothing else.
+#[test]
+fn clients_do_not_wait_for_a_save_whose_disk_hangs() {
+    let (mut t, _) = with_much_on_slow_disk();
+    let id = t.connect();
+    t.send(id, "BGSAVE\n");
+    // One turn took long. Nobody has waited for the disk meanwhile.
+    t.now.mono_us += 3_000_000;
+    let pairs: String = (0..80).map(|n| format!(" k{n} v")).collect();
+    t.send(id, &format!("MSET{pairs}\n"));
+    assert!(!t.ex.takes_input());
+    t.pass(2000);
+    assert!(t.ex.takes_input() && !is_full(&t.ex.core.engine));
+    // No other one begins before its writer has ended.
+    assert!(t.ex.is_saving());
+}
+
+/// No snapshot goes on while a script is set aside. The disk would stay behind, and other nodes
+/// would take this one for lost.
+#[test]
+fn a_script_can_be_ended_while_the_disk_is_slow() {
+    let (mut t, _) = with_much_on_slow_disk();
+    let clock = t.slice_scripts();
+    let (id, waiting) = (t.connect(), t.connect());
+    t.send(waiting, "BLPOP list 1\nEVAL \"while true do end\" 0\n");
+    t.send(id, "BGREWRITEAOF\n");
+    for n in 0..80 {
+        t.send(id, &format!("SET k{n} v\n"));
+    }
+    assert!(!t.ex.takes_input());
+    t.pass(1001);
+    assert!(t.ex.scripts.is_paused());
+    assert!(t.ex.takes_input() && t.ex.awaits_disk().is_none());
+    clock.fetch_add(6_000_000_000, Ordering::Relaxed);
+    t.pass(0);
+    t.send(id, "SCRIPT KILL\n");
+    t.finish_scripts();
+    assert!(!t.ex.takes_input());
+}
+
+/// They would do so until the file is whole, since the primary goes on.
+#[test]
+fn clients_of_a_replica_do_not_wait_for_its_disk() {
+    let (mut t, _) = with_much_on_slow_disk();
+    let id = t.connect();
+    t.send(id, "BGSAVE\n");
+    t.ex.replica_of("primary".into(), 6379);
+    let link = t.ex.following.last_link();
+    t.ex.note_link(link, Stage::Connected);
+    for n in 0..80 {
+        let mut set = Vec::new();
+        write::command(&mut set, &["SET", &format!("k{n}"), "v"]);
+        assert!(t.ex.apply_stream(link, &set).is_some());
+        t.pass(0);
+    }
+    assert!(is_full(&t.ex.core.engine) && t.ex.takes_input());
+    // It takes the primary's place.
+    t.ex.replica_of_nobody();
+    t.pass(1);
+    assert!(is_full(&t.ex.core.engine) && t.ex.takes_input());
+}
+
+/// The values of keys that go would wait there as well, and no memory be free.
+#[test]
+fn no_key_is_evicted_for_what_waits_for_a_file() {
+    let (mut t, used_memory) = with_much_on_slow_disk();
+    let id = t.connect();
+    t.send(id, "BGSAVE\n");
+    for n in 0..40 {
+        t.send(id, &format!("SET k{n} v\n"));
+    }
+    let held = t.ex.core.engine.snapshots_pending() as u64;
+    assert!(held >= 40 << 20);
+    used_memory.store(held, Ordering::Relaxed);
+    t.send(
+        id,
+        "CONFIG SET maxmemory-policy allkeys-random maxmemory 1mb\n",
+    );
+    t.read(id);
+    t.send(id, "SET more v\nDBSIZE\n");
+    assert_eq!(t.read(id), "+OK\n:81\n");
+}
+
+/// Each deletion would wait there as well: while nothing is committed, all keys would go.
+#[test]
+fn no_key_is_evicted_for_what_waits_for_the_quorum() {
+    let mut t = Test::new(true);
+    let used_memory = Arc::<AtomicU64>::default();
+    t.ex.core.host = Box::new(SlowHost {
+        used_memory: used_memory.clone(),
+        ..SlowHost::default()
+    });
+    let id = t.connect();
+    let value = "v".repeat(50_000);
+    for n in 0..40 {
+        t.send(id, &format!("SET k{n} {value}\n"));
+    }
+    used_memory.store(2 << 20, Ordering::Relaxed);
+    t.send(
+        id,
+        "CONFIG SET maxmemory-policy allkeys-random maxmemory 1mb\n",
+    );
+    t.send(id, "SET more v\n");
+    assert_eq!(t.ex.core.engine.dbsize(0), 41);
+    t.commit_all();
+    t.send(id, "SET more v\n");
+    assert!(t.ex.core.engine.dbsize(0) < 41);
+}
+
+/// It is given their keys. Without that they would all gather in memory.
+#[test]
+fn other_snapshots_wait_for_a_save_whose_disk_is_slow() {
+    let (mut t, _) = with_much_on_slow_disk();
+    let id = t.connect();
+    t.send(id, "BGSAVE\n");
+    let sink = Box::new(RdbSink::new(RdbVersion::V80));
+    let id = t.ex.core.engine.snapshot_begin(SlotFilter::All, sink);
+    let mut progress = SnapshotProgress::More;
+    while progress == SnapshotProgress::More && !is_full(&t.ex.core.engine) {
+        progress = t.ex.core.engine.snapshot_step(id, 1);
+        if let Some(sink) = t.ex.core.engine.snapshot_sink(id)
+            && let Some(sink) = sink.as_any_mut().downcast_mut::<RdbSink>()
+        {
+            sink.writer.take();
+        }
+        t.pass(1);
+    }
+    assert_eq!(progress, SnapshotProgress::More);
+}
