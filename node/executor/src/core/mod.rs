@@ -16,7 +16,7 @@ pub(crate) mod pausing;
 pub(crate) mod postponed;
 pub(crate) mod role;
 pub(crate) mod rounds;
-pub(crate) mod served;
+pub mod served;
 pub(crate) mod shard;
 pub(crate) mod switches;
 

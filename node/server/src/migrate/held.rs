@@ -18,7 +18,7 @@ use crate::requests::{AbortHeldExport, BeginHeldExport, DropForeign, StepHeldExp
 use crate::seam::{ExecutorGone, ExecutorHandle};
 use bytes::Bytes;
 use holdfast_cluster_bus as bus;
-pub use holdfast_executor::migrate::held::claimed;
+pub use holdfast_executor::core::served::claimed;
 use holdfast_executor::migrate::held::{DropStep, Held, Reason};
 use holdfast_ids::{JobId, NodeId, ShardId, SlotRanges};
 use holdfast_raft_log::disk::{Disk, OpenMode};
