@@ -554,24 +554,21 @@ fn threads_run_on_the_processors_of_their_lists() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&[&lists[0], &lists[1], "io-threads 2"]);
     cluster.start(node);
-    let tasks = std::fs::read_dir(format!("/proc/{}/task", cluster.pid(node))).expect("threads");
-    let mut seen = std::collections::BTreeMap::new();
-    for task in tasks {
-        let path = task.expect("a thread").path();
-        let status = std::fs::read_to_string(path.join("status")).unwrap_or_default();
-        let field = |name| {
-            status
-                .lines()
-                .find_map(|line| line.strip_prefix(name))
-                .unwrap_or("")
-                .trim()
-                .to_owned()
-        };
-        seen.insert(field("Name:"), field("Cpus_allowed_list:"));
+    let pid = cluster.pid(node);
+    let field = |task: &std::path::Path, name: &str| {
+        let status = std::fs::read_to_string(task.join("status")).unwrap_or_default();
+        let value = status.lines().find_map(|line| line.strip_prefix(name));
+        value.unwrap_or("").trim().to_owned()
+    };
+    let main = format!("/proc/{pid}/task/{pid}");
+    assert_eq!(field(main.as_ref(), "Cpus_allowed_list:"), first);
+    // A new thread has its creator's name and processors until it has run for a moment.
+    for (name, list) in [("io_thd_1", &first), ("holdfast-free", &last)] {
+        cluster.wait(&format!("{name} to run on processor {list}"), |_| {
+            let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).expect("threads");
+            tasks.flatten().map(|task| task.path()).any(|task| {
+                field(&task, "Name:") == name && field(&task, "Cpus_allowed_list:") == *list
+            })
+        });
     }
-    let main =
-        std::fs::read_to_string(format!("/proc/{}/comm", cluster.pid(node))).expect("its name");
-    assert_eq!(seen[main.trim()], first, "{seen:?}");
-    assert_eq!(seen["io_thd_1"], first, "{seen:?}");
-    assert_eq!(seen["holdfast-free"], last, "{seen:?}");
 }
