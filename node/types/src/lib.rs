@@ -6,3 +6,4 @@
 use holdfast_json_commands as _;
 use holdfast_series as _;
 use holdfast_sketches as _;
+use holdfast_vector_sets as _;

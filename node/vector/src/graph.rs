@@ -137,6 +137,24 @@ impl Graph {
         self.distance(self.target_of(a, &mut buffer), b)
     }
 
+    /// Whether a node that has this level has a link to another one there.
+    pub fn is_linked(&self, from: u32, to: u32, level: usize) -> bool {
+        self.links(from, level).contains(&to)
+    }
+
+    /// Frees a part of a graph that is good for nothing else afterwards: the upper links of so many nodes, or one block of
+    /// nodes. Whether there is more.
+    pub fn discard(&mut self, nodes: usize) -> bool {
+        if self.uppers.is_empty() {
+            return self.nodes.discard();
+        }
+        for _ in 0..nodes.min(self.uppers.len()) {
+            self.uppers.pop();
+            self.tops.pop_last();
+        }
+        true
+    }
+
     /// The neighbours of a node on one of its levels.
     pub fn neighbours(&self, place: u32, level: usize) -> impl Iterator<Item = u32> {
         let links = self.links(place, level).iter().copied();
@@ -196,11 +214,21 @@ impl Graph {
     /// A node as a target. `buffer` may get its code.
     fn target_of<'a>(&'a self, place: u32, buffer: &'a mut Vec<u32>) -> Target<'a> {
         let node = self.nodes.get(place);
+        self.coded_target((node.code(), node.scale(), node.bias()), buffer)
+    }
+
+    /// The same for the code, the scale and the norm of a node.
+    #[inline]
+    fn coded_target<'a>(
+        &self,
+        (code, scale, norm): (&'a [u32], f32, f32),
+        buffer: &'a mut Vec<u32>,
+    ) -> Target<'a> {
         if self.options.format == Format::Int4 {
-            Format::widen(node.code(), self.options.dims, buffer);
-            return self.target(buffer, node.scale() * 0.5, node.bias());
+            Format::widen(code, self.options.dims, buffer);
+            return self.target(buffer, scale * 0.5, norm);
         }
-        self.target(node.code(), node.scale(), node.bias())
+        self.target(code, scale, norm)
     }
 
     /// The vector as the metric needs it.
@@ -251,11 +279,37 @@ impl Graph {
         accept: impl FnMut(u32) -> bool,
     ) -> Result<Vec<(u32, f32)>, &'static str> {
         let vector = self.prepare(vector)?;
-        if self.is_empty() {
-            return Ok(Vec::new());
-        }
         let (code, scale, norm) = self.encode(self.options.format.target(), &vector);
-        let target = self.target(&code, scale, norm);
+        Ok(self.nearest(scratch, self.target(&code, scale, norm), query, accept))
+    }
+
+    /// As [`search`](Self::search), for a vector that the caller has coded. Its level does not matter.
+    ///
+    /// # Errors
+    /// As for [`put`](Self::put).
+    pub fn search_coded(
+        &self,
+        scratch: &mut Scratch,
+        node: &Coded<'_>,
+        query: Query,
+        accept: impl FnMut(u32) -> bool,
+    ) -> Result<Vec<(u32, f32)>, &'static str> {
+        self.check(node)?;
+        let mut buffer = Vec::new();
+        let target = self.coded_target((&node.numbers, node.scale, node.norm), &mut buffer);
+        Ok(self.nearest(scratch, target, query, accept))
+    }
+
+    fn nearest(
+        &self,
+        scratch: &mut Scratch,
+        target: Target<'_>,
+        query: Query,
+        accept: impl FnMut(u32) -> bool,
+    ) -> Vec<(u32, f32)> {
+        if self.is_empty() {
+            return Vec::new();
+        }
         let width = query.width.max(query.count);
         // A search of this width would see so many nodes, at places all over the memory.
         let sees_all = self.nodes.len() / 32 <= width && self.nodes.len() <= query.most;
@@ -265,7 +319,7 @@ impl Graph {
             self.explore(scratch, target, (start, 0), (width, query.most), accept);
         }
         let found = scratch.found(query.count).iter();
-        Ok(found.map(|near| (near.place(), near.distance())).collect())
+        found.map(|near| (near.place(), near.distance())).collect()
     }
 
     /// Adds a vector, and returns its place. The hash, such as one of its name, decides how high its node is. It has to be
@@ -279,10 +333,40 @@ impl Graph {
         vector: &[f32],
         hash: u64,
     ) -> Result<u32, &'static str> {
-        let level = (hash.leading_zeros() / 4).min(HIGHEST) as usize;
+        let level = Graph::level_for(hash);
         let vector = self.prepare(vector)?;
         let (code, scale, norm) = self.encode(self.options.format.target(), &vector);
-        let target = self.target(&code, scale, norm);
+        let chosen = self.find_links(scratch, self.target(&code, scale, norm), level);
+        let (code, scale, norm) = self.encode(self.options.format, &vector);
+        let place = self.place((&code, scale, norm), level);
+        self.join(place, &chosen);
+        Ok(place)
+    }
+
+    /// As [`insert`](Self::insert), for a vector that the caller has coded. [`get`](Self::get) returns it unchanged.
+    ///
+    /// # Errors
+    /// As for [`put`](Self::put).
+    pub fn insert_coded(
+        &mut self,
+        scratch: &mut Scratch,
+        node: &Coded<'_>,
+    ) -> Result<u32, &'static str> {
+        self.check(node)?;
+        let (coded, mut buffer) = ((&*node.numbers, node.scale, node.norm), Vec::new());
+        let chosen = self.find_links(scratch, self.coded_target(coded, &mut buffer), node.level);
+        let place = self.place(coded, node.level);
+        self.join(place, &chosen);
+        Ok(place)
+    }
+
+    /// The level of a node with this hash. With 0 it is the highest that there is.
+    pub fn level_for(hash: u64) -> usize {
+        (hash.leading_zeros() / 4).min(HIGHEST) as usize
+    }
+
+    /// The links of a new node on each level that the graph has already, from the top.
+    fn find_links(&self, scratch: &mut Scratch, target: Target<'_>, level: usize) -> Vec<Vec<u32>> {
         let mut chosen: Vec<Vec<u32>> = Vec::new();
         if let Some(mut start) = self.descend(scratch, target, level) {
             let top = self.height();
@@ -294,16 +378,17 @@ impl Graph {
                 chosen.push(self.choose(Vec::new(), candidates, self.options.links));
             }
         }
+        chosen
+    }
 
-        let (code, scale, norm) = self.encode(self.options.format, &vector);
-        let place = self.place((&code, scale, norm), level);
+    /// Links a new node with those that were chosen for it, and them with it.
+    fn join(&mut self, place: u32, chosen: &[Vec<u32>]) {
         for (level, links) in chosen.iter().rev().enumerate() {
             self.set_links(place, level, links);
             for link in links {
                 self.link(*link, place, level);
             }
         }
-        Ok(place)
     }
 
     /// Takes a place for a node without links.
@@ -334,6 +419,11 @@ impl Graph {
     /// # Errors
     /// No such node can be in this graph.
     pub fn put(&mut self, node: &Coded<'_>) -> Result<u32, &'static str> {
+        self.check(node)?;
+        Ok(self.place((&node.numbers, node.scale, node.norm), node.level))
+    }
+
+    fn check(&self, node: &Coded<'_>) -> Result<(), &'static str> {
         let Options { dims, format, .. } = self.options;
         let fits = node.numbers.len() == format.words(dims) && node.level <= HIGHEST as usize;
         let is_finite = || {
@@ -343,7 +433,7 @@ impl Graph {
         if !fits || !is_finite() {
             return Err("a vector that does not fit the others");
         }
-        Ok(self.place((&node.numbers, node.scale, node.norm), node.level))
+        Ok(())
     }
 
     /// Replaces the links of a node on one of its levels. Those that cannot be are left out.

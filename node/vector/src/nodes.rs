@@ -55,6 +55,12 @@ impl Nodes {
         self.len * self.stride * size_of::<u32>()
     }
 
+    /// Frees the last block, after which no node may be read. Whether there are more.
+    pub(crate) fn discard(&mut self) -> bool {
+        self.blocks.pop();
+        !self.blocks.is_empty()
+    }
+
     /// Adds a place, and returns its number.
     pub(crate) fn grow(&mut self) -> u32 {
         let full = self.stride << self.shift;

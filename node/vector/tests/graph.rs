@@ -410,3 +410,30 @@ fn graphs_have_limits() {
         assert!(std::panic::catch_unwind(|| Graph::new(options)).is_err());
     }
 }
+
+#[test]
+fn coded_vectors_stay_as_they_are_and_are_found() {
+    for format in [Format::Float32, Format::Int8, Format::Int4, Format::Bits] {
+        let options = Options::new(96, Metric::Cosine, format);
+        let (from, mut scratch) = (Index::new(options, 300).graph, Scratch::default());
+        let mut graph = Graph::new(options);
+        for place in 0..300 {
+            assert_eq!(
+                graph.insert_coded(&mut scratch, &from.get(place)),
+                Ok(place)
+            );
+        }
+        // Narrow enough to follow links.
+        let query = Query {
+            width: 8,
+            ..Query::new(1)
+        };
+        let is_found = |place: &u32| {
+            assert_eq!(graph.get(*place), from.get(*place));
+            let found = graph.search_coded(&mut scratch, &from.get(*place), query, |_| true);
+            found.unwrap()[0].0 == *place
+        };
+        let found = (0..300).filter(is_found).count();
+        assert!(found > 280, "{format:?}: {found}");
+    }
+}

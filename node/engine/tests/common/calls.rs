@@ -31,6 +31,16 @@ const JSON: &[&str] = &[
 const PATHS: &[&str] = &[
     ".", "$", ".a", "$.a", "$.b", "$[0]", "$.a[-1]", "$..a", "$.*",
 ];
+/// Two floats each, of which the last ones have squares that are too large or too small.
+const VECTORS: &[&str] = &[
+    "\0\0\0?\0\0\0@",
+    "\0\0@@\0\0\0\0",
+    "\0\0\0\0\0\0\0\0",
+    "abcdefgh",
+    "\x01\0\0\0\x02\0\0\0",
+];
+/// Filters of vector sets.
+const EXPRESSIONS: &[&str] = &[".b == 1", "0 in .a or not .b", ".b ** 2 in [1, 'b']", "1"];
 const TEXTS: &[&str] = &[
     "a", "b", "c", "abc", "0", "1", "7", "-1", "5.5", "(1", "[a", "(b", "-", "+",
 ];
@@ -313,6 +323,9 @@ impl Calls {
             (_, "serialized-value") => &["Sdump", "S7", "Ndump"],
             (_, "path") => PATHS,
             (_, "value") if self.family.1 == "json" => JSON,
+            (_, "vector") if self.family.1 == "vectorset" => VECTORS,
+            (_, "attributes") if self.family.1 == "vectorset" => JSON,
+            (_, "expression") if self.family.1 == "vectorset" => EXPRESSIONS,
             (_, "aggregator" | "reducer") => &["avg", "twa", "max", "last", "std.s"],
             (_, "label" | "selected-label") => &["l", "m"],
             (_, "filter") => &["l=a", "l=(a,b)", "m!=", "l!=b", "m=a"],

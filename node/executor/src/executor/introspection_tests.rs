@@ -88,6 +88,7 @@ fn a_module_and_its_commands_are_known() {
         ("ReJSON", 20803),
         ("timeseries", 11202),
         ("trail", 1),
+        ("vectorset", 1),
     ];
     let listed = modules.map(|(name, ver)| format!("name {name} ver :{ver} path {name} args"));
     assert_eq!(ask("MODULE LIST"), listed.join(" "));

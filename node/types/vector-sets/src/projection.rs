@@ -1,0 +1,35 @@
+//! `REDUCE`: the matrix that makes shorter vectors of those that clients send.
+
+use std::sync::Arc;
+
+/// Numbers of a matrix at most. Files have all of them, and each vector is multiplied with all of them.
+pub const MATRIX_MAX: usize = 1 << 24;
+
+#[derive(Clone, Debug)]
+pub struct Projection {
+    /// Numbers of the vectors that clients send.
+    pub input_dims: usize,
+    /// A row for each number of the result.
+    pub matrix: Arc<Vec<f32>>,
+}
+
+impl Projection {
+    /// The first rows and columns of Sylvester's Hadamard matrix, which Redis uses as well.
+    pub fn new(input_dims: usize, dims: usize) -> Projection {
+        let size = (1.0 / (input_dims as f64).sqrt()) as f32;
+        let mut matrix = Vec::with_capacity(input_dims * dims);
+        for row in 0..dims {
+            let parities = (0..input_dims).map(|column| (row & column).count_ones() % 2);
+            matrix.extend(parities.map(|parity| if parity == 0 { size } else { -size }));
+        }
+        Projection {
+            input_dims,
+            matrix: Arc::new(matrix),
+        }
+    }
+
+    pub fn apply(&self, vector: &[f32]) -> Vec<f32> {
+        let product = |row: &[f32]| row.iter().zip(vector).fold(0.0, |sum, (a, b)| sum + a * b);
+        self.matrix.chunks(self.input_dims).map(product).collect()
+    }
+}

@@ -1,0 +1,156 @@
+//! `VSIM`: the elements whose vectors are nearest to a given one.
+
+use holdfast_engine::{Call, CmdError, CmdResult, DONE, Engine};
+use holdfast_resp::Proto;
+use holdfast_vector::Query;
+
+use crate::args::{self, INVALID_VECTOR, reply_attributes};
+use crate::code::Code;
+use crate::filter::Filter;
+use crate::set::VectorSet;
+
+/// Without `FILTER-EF`, a filtered search visits so many nodes for each result that is wanted.
+const VISITS_PER_RESULT: usize = 100;
+
+/// Visiting a node takes about as long as scanning so many.
+const SCANNED_PER_VISIT: usize = 16;
+
+/// The options of `VSIM`.
+struct Options {
+    with_scores: bool,
+    with_attributes: bool,
+    is_exact: bool,
+    count: usize,
+    /// How far a score may be below 1.
+    epsilon: f64,
+    width: usize,
+    filter: Option<Filter>,
+    filter_effort: Option<usize>,
+}
+
+impl Options {
+    fn parse(call: &Call<'_>, mut at: usize) -> Result<Options, CmdError> {
+        let mut it = Options {
+            with_scores: false,
+            with_attributes: false,
+            is_exact: false,
+            count: 10,
+            epsilon: 1.0,
+            width: 100,
+            filter: None,
+            filter_effort: None,
+        };
+        let positive = |at, error| args::number(call, at, 1..=usize::MAX, CmdError::Static(error));
+        while at < call.argv.len() {
+            let has_value = |option| call.arg_is(at, option) && at + 1 < call.argv.len();
+            if call.arg_is(at, "WITHSCORES") {
+                it.with_scores = true;
+            } else if call.arg_is(at, "WITHATTRIBS") {
+                it.with_attributes = true;
+            } else if call.arg_is(at, "TRUTH") {
+                it.is_exact = true;
+            } else if has_value("COUNT") {
+                at += 1;
+                it.count = positive(at, "ERR invalid COUNT")?;
+            } else if has_value("EPSILON") {
+                at += 1;
+                let epsilon = call.float(call.arg(at)).filter(|it| *it > 0.0);
+                it.epsilon = epsilon.ok_or(CmdError::Static("ERR invalid EPSILON"))?;
+            } else if has_value("EF") {
+                at += 1;
+                it.width = args::effort(call, at)?;
+            } else if has_value("FILTER-EF") {
+                at += 1;
+                it.filter_effort = Some(positive(at, "ERR invalid FILTER-EF")?);
+            } else if has_value("FILTER") {
+                at += 1;
+                it.filter = Some(Filter::parse(call.arg(at))?);
+            } else if !call.arg_is(at, "NOTHREAD") {
+                return Err(CmdError::Static("ERR syntax error in VSIM command"));
+            }
+            at += 1;
+        }
+        Ok(it)
+    }
+
+    /// The places of the results, and their distances.
+    fn search(&self, set: &VectorSet, code: &Code<'_>) -> Vec<(u32, f32)> {
+        let count = self.count.min(set.len());
+        let visits = match (&self.filter, self.filter_effort) {
+            (None, _) => usize::MAX,
+            (Some(_), Some(effort)) => effort,
+            (Some(_), None) => count.saturating_mul(VISITS_PER_RESULT),
+        };
+        let mut matcher = self.filter.as_ref().map(Filter::matcher);
+        let mut search = |width, most| {
+            let accept = |place| match &mut matcher {
+                Some(matcher) => matcher.accepts(&set.at(place).attributes),
+                None => true,
+            };
+            set.search(code, Query { count, width, most }, accept)
+        };
+        if !self.is_exact {
+            // The node that it begins at is the first visit.
+            let found = search(self.width, visits - 1);
+            // A walk that has found too few has used up its visits, or all that it can reach. A scan may be as cheap.
+            if found.len() == count || set.len() > visits.saturating_mul(SCANNED_PER_VISIT) {
+                return found;
+            }
+        }
+        search(usize::MAX, usize::MAX)
+    }
+}
+
+/// The vector that is searched for, and the index of the argument behind it.
+fn target(call: &Call<'_>, set: &VectorSet) -> Result<(Code<'static>, usize), CmdError> {
+    let (mut vector, next) = if call.arg_is(2, "ELE") {
+        let element = set.get(call.arg(3));
+        let element = element.ok_or(CmdError::Static("ERR element not found in set"))?;
+        (set.coding.decode(&set.code(element)), 4)
+    } else {
+        args::vector(call, 2)?
+    };
+    // A vector that has the length of the stored ones is taken as projected already.
+    if vector.len() != set.coding.dims {
+        vector = match &set.projection {
+            Some(projection) => args::project(projection, &vector)?,
+            None => return Err(args::other_dims(vector.len(), set.coding.dims)),
+        };
+    }
+    Ok((set.coding.encode(&vector).ok_or(INVALID_VECTOR)?, next))
+}
+
+pub fn vsim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let Some(set) = engine.read::<VectorSet>(call, call.arg(1))? else {
+        call.reply_array(0);
+        return DONE;
+    };
+    let (code, next) = target(call, set)?;
+    let options = Options::parse(call, next)?;
+    let found = options.search(set, &code).into_iter();
+    let found: Vec<(u32, f64)> = found
+        .map(|(place, distance)| (place, set.coding.score(distance)))
+        .take_while(|(_, score)| 1.0 - score <= options.epsilon)
+        .collect();
+
+    let facts = usize::from(options.with_scores) + usize::from(options.with_attributes);
+    let is_map = facts > 0 && call.proto == Proto::Resp3;
+    match is_map {
+        true => call.reply_map(found.len()),
+        false => call.reply_array(found.len() * (1 + facts)),
+    }
+    for (place, score) in found {
+        let element = set.at(place);
+        call.reply_bulk(&element.name);
+        if is_map && facts > 1 {
+            call.reply_array(facts);
+        }
+        if options.with_scores {
+            call.reply_double(score);
+        }
+        if options.with_attributes {
+            reply_attributes(call, &element.attributes);
+        }
+    }
+    DONE
+}
