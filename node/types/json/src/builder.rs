@@ -34,6 +34,7 @@ struct Open {
 
 impl Open {
     /// Makes a part of the items before a place, and returns how many bytes it took from the buffer.
+    #[cold]
     fn flush(&mut self, buf: &mut Vec<u8>, end: usize, count: usize) -> usize {
         let start = self.start + HEADER;
         if end > start {
@@ -65,15 +66,31 @@ impl Builder {
         self.open.last().is_some_and(|open| open.object)
     }
 
+    /// A builder with room for a text of so many bytes, or for its first piece.
+    pub(crate) fn for_text(len: usize) -> Builder {
+        Builder {
+            buf: Vec::with_capacity(len.min(2 * PIECE) + 8),
+            marks: Vec::with_capacity(len.min(PIECE) / 16),
+            ..Builder::default()
+        }
+    }
+
     pub fn name(&mut self, name: &[u8]) {
+        self.known_name(name, packed::is_verbatim(name));
+    }
+
+    /// A name of which the caller knows whether it needs no escapes.
+    #[inline]
+    pub(crate) fn known_name(&mut self, name: &[u8], verbatim: bool) {
         if let Some(open) = self.open.last_mut() {
             open.item = self.buf.len();
         }
-        packed::push_name(&mut self.buf, name);
+        packed::push_name(&mut self.buf, name, verbatim);
         self.marks.push(mark(name));
     }
 
     /// An item's place is that of its name, or else that of the value.
+    #[inline(always)]
     fn begin_value(&mut self) {
         if let Some(open) = self.open.last_mut()
             && !open.object
@@ -82,6 +99,7 @@ impl Builder {
         }
     }
 
+    #[inline(always)]
     fn end_value(&mut self) {
         let Some(open) = self.open.last_mut() else {
             return;
@@ -93,6 +111,7 @@ impl Builder {
         }
     }
 
+    #[inline(always)]
     fn push(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         self.begin_value();
         write(&mut self.buf);
@@ -118,7 +137,19 @@ impl Builder {
 
     /// UTF-8, without escapes.
     pub fn string(&mut self, text: &[u8]) {
-        self.push(|out| packed::push_string(out, text));
+        self.known_string(text, packed::is_verbatim(text));
+    }
+
+    /// A string of which the caller knows whether it needs no escapes.
+    #[inline]
+    pub(crate) fn known_string(&mut self, text: &[u8], verbatim: bool) {
+        self.push(|out| packed::push_string(out, text, verbatim));
+    }
+
+    /// See [`Number::Decimal`](crate::Number::Decimal).
+    #[inline]
+    pub(crate) fn decimal(&mut self, digits: i64, decimals: u8) {
+        self.push(|out| packed::push_decimal(out, digits, decimals));
     }
 
     pub fn begin(&mut self, object: bool) {
@@ -220,10 +251,13 @@ impl Builder {
 /// Whether a name may have come twice.
 fn may_repeat(marks: &[u32]) -> bool {
     if marks.len() <= 32 {
-        return marks
-            .iter()
-            .enumerate()
-            .any(|(at, mark)| marks[..at].contains(mark));
+        // Only a mark whose bit is set already is looked for.
+        let mut seen = [0_u64; 4];
+        return marks.iter().enumerate().any(|(at, mark)| {
+            let (word, bit) = (&mut seen[(mark >> 6 & 3) as usize], 1 << (mark & 63));
+            let was = std::mem::replace(word, *word | bit);
+            was & bit != 0 && marks[..at].contains(mark)
+        });
     }
     let mut sorted = marks.to_vec();
     sorted.sort_unstable();
@@ -280,7 +314,7 @@ impl Document {
     }
 
     pub fn string(text: &[u8]) -> Document {
-        Document::scalar(|bytes| packed::push_string(bytes, text))
+        Document::scalar(|bytes| packed::push_string(bytes, text, packed::is_verbatim(text)))
     }
 
     /// An array or object without items.

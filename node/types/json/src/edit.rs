@@ -35,7 +35,7 @@ fn pack(items: &[NewItem], object: bool) -> Option<Vec<u8>> {
             return None;
         };
         if object {
-            packed::push_name(&mut out, &item.name);
+            packed::push_name(&mut out, &item.name, packed::is_verbatim(&item.name));
         }
         out.extend_from_slice(bytes);
     }
@@ -93,15 +93,18 @@ fn put(bytes: &mut Arc<[u8]>, range: Range<usize>, new: &[u8], headers: &[usize]
     {
         return bytes[range].copy_from_slice(new);
     }
-    let mut out = Vec::with_capacity(bytes.len() + new.len() - range.len());
-    out.extend_from_slice(&bytes[..range.start]);
-    out.extend_from_slice(new);
-    out.extend_from_slice(&bytes[range.end..]);
+    let len = bytes.len() + new.len() - range.len();
+    let mut made: Arc<[u8]> = std::iter::repeat_n(0, len).collect();
+    let out = Arc::get_mut(&mut made).expect("it is new");
+    let behind = range.start + new.len();
+    out[..range.start].copy_from_slice(&bytes[..range.start]);
+    out[range.start..behind].copy_from_slice(new);
+    out[behind..].copy_from_slice(&bytes[range.end..]);
     for &header in headers {
-        let len = packed::body_len(&out, header) + new.len() - range.len();
-        packed::set_body_len(&mut out, header, len);
+        let len = packed::body_len(out, header) + new.len() - range.len();
+        packed::set_body_len(out, header, len);
     }
-    *bytes = out.into();
+    *bytes = made;
 }
 
 /// Replaces a value inside packed bytes. `place` leads to it from the value at `at`. Returns by how much the text grows;
@@ -159,7 +162,7 @@ impl Parts {
         match &item.value.root {
             Piece::Packed(bytes) if self.object => {
                 let mut member = Vec::with_capacity(item.name.len() + bytes.len() + 4);
-                packed::push_name(&mut member, &item.name);
+                packed::push_name(&mut member, &item.name, packed::is_verbatim(&item.name));
                 member.extend_from_slice(bytes);
                 self.run(&member, 1);
             }
@@ -300,7 +303,10 @@ impl Large {
         else {
             return false;
         };
-        let start = packed::nth_item(bytes, self.object, first);
+        let start = match first == *count as usize {
+            true => bytes.len(),
+            false => packed::nth_item(bytes, self.object, first),
+        };
         let old = &bytes[start..];
         let old = &old[..packed::nth_item(old, self.object, range.len())];
         let len = bytes.len() - old.len() + new.len();
@@ -384,7 +390,7 @@ impl Large {
                 if self.object {
                     (name, value) = packed::name(bytes, value);
                 }
-                let name = name.to_vec();
+                let name = value - name.len()..value;
                 match splice_packed(bytes, value, rest, range, items) {
                     Some(grown) => {
                         *text = text.wrapping_add_signed(grown as i32);
@@ -395,7 +401,7 @@ impl Large {
                         large.splice(rest, range, items);
                         let root = Piece::Large(Arc::new(large));
                         Some(NewItem {
-                            name,
+                            name: bytes[name].to_vec(),
                             value: Document { root },
                         })
                     }

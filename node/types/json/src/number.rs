@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use crate::text::{int_len, write_int};
+use crate::text::int_len;
 
 /// Such a number. Its text is as it was written.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -52,6 +52,7 @@ impl<'a> Number<'a> {
     }
 
     /// The length of its text.
+    #[inline]
     pub fn text_len(self) -> usize {
         match self {
             Number::Text(text) => text.len(),
@@ -67,14 +68,22 @@ impl<'a> Number<'a> {
             Number::Text(text) => return out.extend_from_slice(text),
             Number::Decimal { digits, decimals } => (digits, usize::from(decimals)),
         };
-        if digits < 0 {
-            out.push(b'-');
+        // From the last digit to the first. Zeros fill the rest up to the point, and one stands before it.
+        let mut text = [b'0'; 24];
+        let point = text.len() - 1 - decimals;
+        text[point] = b'.';
+        let (mut at, mut rest) = (text.len(), digits.unsigned_abs());
+        while rest > 0 {
+            at -= 1 + usize::from(at - 1 == point);
+            text[at] = b'0' + (rest % 10) as u8;
+            rest /= 10;
         }
-        let digits = digits.abs();
-        let zeros = (decimals + 1).saturating_sub(int_len(digits));
-        out.extend(std::iter::repeat_n(b'0', zeros));
-        write_int(out, digits);
-        out.insert(out.len() - decimals, b'.');
+        at = at.min(point - 1);
+        if digits < 0 {
+            at -= 1;
+            text[at] = b'-';
+        }
+        out.extend_from_slice(&text[at..]);
     }
 
     pub fn text(self) -> Cow<'a, [u8]> {
@@ -144,19 +153,20 @@ pub fn precise(value: f64) -> String {
     let text = format!("{value:.16e}");
     let (digits, exponent) = text.split_once('e').expect("this form has an exponent");
     let exponent: i32 = exponent.parse().expect("the exponent is a number");
-    let trimmed = |text: &str| {
-        if text.contains('.') {
-            text.trim_end_matches('0').trim_end_matches('.').to_owned()
-        } else {
-            text.to_owned()
-        }
-    };
-    if (-4..17).contains(&exponent) {
-        trimmed(&format!("{value:.*}", (16 - exponent) as usize))
-    } else {
+    if !(-4..17).contains(&exponent) {
+        let digits = digits.trim_end_matches('0').trim_end_matches('.');
         let sign = if exponent < 0 { '-' } else { '+' };
-        format!("{}e{sign}{:02}", trimmed(digits), exponent.abs())
+        return format!("{digits}e{sign}{:02}", exponent.abs());
     }
+    // The same digits, with the point in another place.
+    let (first, rest) = digits.split_once('.').expect("this form has a point");
+    let (sign, first) = first.split_at(first.len() - 1);
+    let mut text = match usize::try_from(exponent) {
+        Ok(more) => [sign, first, &rest[..more], ".", &rest[more..]].concat(),
+        Err(_) => [sign, &"0.000"[..(1 - exponent) as usize], first, rest].concat(),
+    };
+    text.truncate(text.trim_end_matches('0').trim_end_matches('.').len());
+    text
 }
 
 /// As valkey-json writes doubles in replies of `JSON.RESP`: `1.0`, `1e30`.
@@ -176,5 +186,45 @@ pub fn short(value: f64) -> String {
         }
     } else {
         format!("{digits}e{exponent}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn precise_numbers_are_those_of_c() {
+        for (value, text) in [
+            (0.0, "0"),
+            (-0.0, "-0"),
+            (100.0, "100"),
+            (-2.5, "-2.5"),
+            (0.1, "0.10000000000000001"),
+            (-0.00025, "-0.00025000000000000001"),
+            (0.00001, "1.0000000000000001e-05"),
+            (1e16, "10000000000000000"),
+            (1e17, "1e+17"),
+        ] {
+            assert_eq!(precise(value), text);
+        }
+    }
+
+    #[test]
+    fn decimals_keep_their_text() {
+        for text in [
+            "0.0",
+            "-0.05",
+            "10.50",
+            "0.00000000000000001",
+            "-1234567890123456.7",
+        ] {
+            let number = Number::compact(text.as_bytes());
+            assert!(matches!(number, Number::Decimal { .. }), "{text}");
+            assert_eq!(
+                (&*number.text(), number.text_len()),
+                (text.as_bytes(), text.len())
+            );
+        }
     }
 }

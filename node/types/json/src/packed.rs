@@ -9,11 +9,11 @@
 //! | 11 to 13 | a decimal number: its digits in 2, 4 and 8 bytes, and how many stand behind the point |
 //! | 16 to 79 | the integers 0 to 63 |
 //! | 80 to 127 | a number's text of 0 to 47 bytes |
-//! | 128 to 255 | a string of 0 to 127 bytes |
+//! | 128 to 255 | a string of 0 to 127 bytes, none of which has to be escaped |
 //!
-//! An item of an object has its name first: a varint for its length, and its bytes. Numbers keep the text that they were
-//! written with, and strings are UTF-8 without escapes. So no value takes more bytes than its JSON text with the comma behind
-//! it.
+//! An item of an object has its name first: a varint, and its bytes. The varint is twice the length, plus one if a byte has to
+//! be escaped. Numbers keep the text that they were written with, and strings are UTF-8 without escapes. So no value takes
+//! more bytes than its JSON text with the comma behind it.
 
 use crate::number::Number;
 
@@ -38,6 +38,7 @@ const SHORT_STRING: u8 = 128;
 /// Tag and length of a container.
 pub const HEADER: usize = 3;
 
+#[inline]
 pub fn push_varint(out: &mut Vec<u8>, mut value: usize) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);
@@ -82,11 +83,10 @@ pub fn push_int(out: &mut Vec<u8>, value: i64) {
     }
 }
 
-fn push_bytes(out: &mut Vec<u8>, short: u8, up_to: u8, long: u8, bytes: &[u8]) {
-    if bytes.len() <= usize::from(up_to - short) {
-        out.push(short + bytes.len() as u8);
-    } else {
-        out.push(long);
+#[inline]
+fn push_bytes(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
+    out.push(tag);
+    if tag < SHORT_NUMBER {
         push_varint(out, bytes.len());
     }
     out.extend_from_slice(bytes);
@@ -94,9 +94,18 @@ fn push_bytes(out: &mut Vec<u8>, short: u8, up_to: u8, long: u8, bytes: &[u8]) {
 
 /// A number's text, which is no 64-bit integer's.
 pub fn push_number(out: &mut Vec<u8>, text: &[u8]) {
-    let Number::Decimal { digits, decimals } = Number::compact(text) else {
-        return push_bytes(out, SHORT_NUMBER, SHORT_STRING - 1, NUMBER, text);
-    };
+    match (Number::compact(text), u8::try_from(text.len())) {
+        (Number::Decimal { digits, decimals }, _) => push_decimal(out, digits, decimals),
+        (_, Ok(len)) if len < SHORT_STRING - SHORT_NUMBER => {
+            push_bytes(out, SHORT_NUMBER + len, text);
+        }
+        _ => push_bytes(out, NUMBER, text),
+    }
+}
+
+/// See [`Number::Decimal`].
+#[inline]
+pub fn push_decimal(out: &mut Vec<u8>, digits: i64, decimals: u8) {
     if let Ok(digits) = i16::try_from(digits) {
         out.extend([DECIMAL16, decimals]);
         out.extend(digits.to_le_bytes());
@@ -109,12 +118,28 @@ pub fn push_number(out: &mut Vec<u8>, text: &[u8]) {
     }
 }
 
-pub fn push_string(out: &mut Vec<u8>, text: &[u8]) {
-    push_bytes(out, SHORT_STRING, u8::MAX, STRING, text);
+pub fn is_escaped(byte: u8) -> bool {
+    (byte < 0x20) | (byte == b'"') | (byte == b'\\')
 }
 
-pub fn push_name(out: &mut Vec<u8>, name: &[u8]) {
-    push_varint(out, name.len());
+/// Whether JSON text has these bytes as they are.
+pub fn is_verbatim(text: &[u8]) -> bool {
+    !text.iter().fold(false, |any, &byte| any | is_escaped(byte))
+}
+
+/// `verbatim` is what [`is_verbatim`] says.
+#[inline]
+pub fn push_string(out: &mut Vec<u8>, text: &[u8], verbatim: bool) {
+    match u8::try_from(text.len()) {
+        Ok(len @ ..SHORT_STRING) if verbatim => push_bytes(out, SHORT_STRING + len, text),
+        _ => push_bytes(out, STRING, text),
+    }
+}
+
+/// `verbatim` is what [`is_verbatim`] says.
+#[inline]
+pub fn push_name(out: &mut Vec<u8>, name: &[u8], verbatim: bool) {
+    push_varint(out, name.len() * 2 + usize::from(!verbatim));
     out.extend_from_slice(name);
 }
 
@@ -122,7 +147,20 @@ pub fn push_name(out: &mut Vec<u8>, name: &[u8]) {
 #[inline]
 pub fn name(bytes: &[u8], at: usize) -> (&[u8], usize) {
     let (len, at) = varint(bytes, at);
-    (&bytes[at..at + len], at + len)
+    (&bytes[at..at + len / 2], at + len / 2)
+}
+
+/// Whether the name at a place needs no escapes.
+#[inline]
+pub fn is_verbatim_name(bytes: &[u8], at: usize) -> bool {
+    bytes[at] & 1 == 0
+}
+
+/// The value at a place, if it is a short string that needs no escapes.
+#[inline]
+pub fn verbatim_string(bytes: &[u8], at: usize) -> Option<&[u8]> {
+    let len = usize::from(bytes[at].checked_sub(SHORT_STRING)?);
+    Some(&bytes[at + 1..at + 1 + len])
 }
 
 /// The length of a container's items.
@@ -233,7 +271,11 @@ const SIZES: [u8; 256] = {
 #[inline]
 pub fn end(bytes: &[u8], at: usize) -> usize {
     match SIZES[usize::from(bytes[at])] {
-        0 => read(bytes, at).1,
+        0 if matches!(bytes[at], ARRAY | OBJECT) => at + HEADER + body_len(bytes, at),
+        0 => {
+            let (len, start) = varint(bytes, at + 1);
+            start + len
+        }
         size => at + usize::from(size),
     }
 }
@@ -244,9 +286,38 @@ pub fn item_end(bytes: &[u8], at: usize, object: bool) -> usize {
     end(bytes, if object { name(bytes, at).1 } else { at })
 }
 
-/// Where the item of a number begins: the end for that behind the last.
+/// Where the item of a number begins: the end if there is none.
 pub fn nth_item(bytes: &[u8], object: bool, n: usize) -> usize {
-    (0..n).fold(0, |at, _| item_end(bytes, at, object))
+    let (mut at, mut left) = (0, n);
+    while left > 0 && at < bytes.len() {
+        if object {
+            (at, left) = (item_end(bytes, at, object), left - 1);
+            continue;
+        }
+        // Elements are mostly alike. The processor reads ahead while their size stays the same.
+        let (tag, size) = (bytes[at], end(bytes, at) - at);
+        let is_fixed = SIZES[usize::from(tag)] != 0;
+        (at, left) = (at + size, left - 1);
+        while is_fixed && left > 0 && bytes.get(at) == Some(&tag) {
+            (at, left) = (at + size, left - 1);
+        }
+    }
+    at
+}
+
+/// The member of a name among these items: its number, and its value.
+#[inline]
+pub fn member<'a>(bytes: &'a [u8], wanted: &[u8]) -> Option<(usize, &'a [u8])> {
+    let (mut at, mut number) = (0, 0);
+    while at < bytes.len() {
+        let (name, value) = name(bytes, at);
+        at = end(bytes, value);
+        if name.first() == wanted.first() && name == wanted {
+            return Some((number, &bytes[value..at]));
+        }
+        number += 1;
+    }
+    None
 }
 
 pub fn count_items(bytes: &[u8], object: bool) -> usize {

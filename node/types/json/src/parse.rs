@@ -2,6 +2,7 @@
 
 use crate::builder::Builder;
 use crate::number;
+use crate::packed::{is_escaped, is_verbatim};
 use crate::tree::Document;
 
 /// Whose text it is, and so what else than JSON it may be.
@@ -73,26 +74,29 @@ pub struct Parser {
     builder: Builder,
 }
 
-/// The bytes before the first that ends a plain run of a string: a quote, a backslash or a control character.
-fn plain_run(bytes: &[u8]) -> usize {
+/// The bytes before the first that ends a plain run of a string: a quote, a backslash or a control character. And whether
+/// they are known to be ASCII.
+#[inline(always)]
+fn plain_run(bytes: &[u8]) -> (usize, bool) {
     const ONES: u64 = 0x0101_0101_0101_0101;
     const HIGH: u64 = 0x8080_8080_8080_8080;
-    let less = |word: u64, than: u8| word.wrapping_sub(ONES * u64::from(than)) & !word & HIGH;
-    let mut at = 0;
-    while let Some(word) = bytes.get(at..at + 8) {
-        let word = u64::from_le_bytes(word.try_into().expect("a word has 8 bytes"));
-        let quote = less(word ^ (ONES * u64::from(b'"')), 1);
+    let less = |word: u64, than: u8| word.wrapping_sub(ONES * u64::from(than));
+    let (words, rest) = bytes.as_chunks();
+    let mut all = 0;
+    for (number, word) in words.iter().enumerate() {
+        let word = u64::from_le_bytes(*word);
+        all |= word;
+        // With its second bit flipped, a quote is the byte right behind the control characters.
+        let quote_or_control = less(word ^ (ONES * 2), 0x21);
         let backslash = less(word ^ (ONES * u64::from(b'\\')), 1);
-        let found = less(word, 0x20) | quote | backslash;
+        let found = (quote_or_control | backslash) & !word & HIGH;
         if found != 0 {
-            return at + found.trailing_zeros() as usize / 8;
+            let run = number * 8 + found.trailing_zeros() as usize / 8;
+            return (run, all & HIGH == 0);
         }
-        at += 8;
     }
-    let rest = bytes[at..].iter();
-    at + rest
-        .take_while(|byte| !matches!(**byte, 0..0x20 | b'"' | b'\\'))
-        .count()
+    let plain = rest.iter().take_while(|byte| !is_escaped(**byte));
+    (words.len() * 8 + plain.count(), false)
 }
 
 fn hex4(digits: Option<&[u8]>) -> Option<u32> {
@@ -132,6 +136,12 @@ impl Parser {
     pub fn step(&mut self, text: &[u8], budget: usize) -> Result<bool, ParseError> {
         let stop = self.at.saturating_add(budget);
         while self.at < stop {
+            if self.state == State::After && self.builder.level() > 0 {
+                self.items(text, stop)?;
+                if self.at >= stop {
+                    break;
+                }
+            }
             if let State::String { name } = self.state {
                 self.string_part(text, stop, name)?;
                 continue;
@@ -182,6 +192,38 @@ impl Parser {
         Ok(false)
     }
 
+    /// Reads further items of the open container, as long as no blanks stand between their tokens. It is a short cut:
+    /// [`step`](Parser::step) goes on wherever this ends.
+    fn items(&mut self, text: &[u8], stop: usize) -> Result<(), ParseError> {
+        let in_object = self.builder.in_object();
+        while self.state == State::After && self.at < stop {
+            let Some([b',', next]) = text.get(self.at..self.at + 2) else {
+                break;
+            };
+            let mut next = *next;
+            self.at += 1;
+            if in_object {
+                self.state = State::Name;
+                if next != b'"' {
+                    break;
+                }
+                self.at += 1;
+                self.begin_string(text, stop, true)?;
+                match text.get(self.at..self.at + 2) {
+                    Some([b':', byte]) if self.state == State::Colon => next = *byte,
+                    _ => break,
+                }
+                self.at += 1;
+            }
+            self.state = State::Value;
+            if next <= b' ' {
+                break;
+            }
+            self.value(text, next, stop)?;
+        }
+        Ok(())
+    }
+
     fn item(&self) -> State {
         if self.builder.in_object() {
             State::Name
@@ -190,6 +232,7 @@ impl Parser {
         }
     }
 
+    #[inline(always)]
     fn value(&mut self, text: &[u8], byte: u8, stop: usize) -> Result<(), ParseError> {
         match byte {
             b'"' => {
@@ -208,6 +251,7 @@ impl Parser {
             b'n' => self.word(text, b"null", Builder::null)?,
             b't' => self.word(text, b"true", |builder| builder.bool(true))?,
             b'f' => self.word(text, b"false", |builder| builder.bool(false))?,
+            b'-' | b'0'..=b'9' if self.short_number(text) => {}
             b'-' | b'0'..=b'9' => self.number(text)?,
             _ => return self.unexpected(text),
         }
@@ -239,6 +283,42 @@ impl Parser {
         }
         self.at += count;
         Ok(())
+    }
+
+    /// Reads a number of at most 17 digits without an exponent, in one pass. `false`, with nothing done, for any other.
+    #[inline(always)]
+    fn short_number(&mut self, text: &[u8]) -> bool {
+        let is_negative = text[self.at] == b'-';
+        let first = self.at + usize::from(is_negative);
+        let digits_from = |mut at: usize, mut value: i64| {
+            while let Some(digit @ b'0'..=b'9') = text.get(at) {
+                value = value.wrapping_mul(10).wrapping_add(i64::from(digit - b'0'));
+                at += 1;
+            }
+            (at, value)
+        };
+        let (point, whole) = digits_from(first, 0);
+        let (end, digits) = match text.get(point) {
+            Some(b'.') => digits_from(point + 1, whole),
+            _ => (point, whole),
+        };
+        let is_short = point > first
+            && end != point + 1
+            && end - first <= 17
+            && (text[first] != b'0' || point == first + 1)
+            && !matches!(text.get(end), Some(b'e' | b'E'))
+            && !(is_negative && digits == 0);
+        // RedisJSON's numbers are written anew.
+        if !is_short || end > point && self.rules.source == Source::Redis {
+            return false;
+        }
+        let digits = if is_negative { -digits } else { digits };
+        match end - point {
+            0 => self.builder.int(digits),
+            behind => self.builder.decimal(digits, behind as u8 - 1),
+        }
+        self.at = end;
+        true
     }
 
     fn number(&mut self, text: &[u8]) -> Result<(), ParseError> {
@@ -290,27 +370,31 @@ impl Parser {
     }
 
     /// Reads a string, if it ends before `stop` and has no escapes; otherwise begins with it.
+    #[inline(always)]
     fn begin_string(&mut self, text: &[u8], stop: usize, name: bool) -> Result<(), ParseError> {
         let window = &text[self.at..text.len().min(stop.max(self.at + 64))];
-        let run = plain_run(window);
+        let (run, is_ascii) = plain_run(window);
         if window.get(run) != Some(&b'"') {
             self.string.clear();
             self.state = State::String { name };
             return Ok(());
         }
         let string = &window[..run];
-        self.check_utf8(string)?;
+        if !is_ascii {
+            self.check_utf8(string)?;
+        }
         self.at += run + 1;
-        self.end_string(string, name);
+        self.end_string(string, name, true);
         Ok(())
     }
 
-    fn end_string(&mut self, string: &[u8], name: bool) {
+    #[inline(always)]
+    fn end_string(&mut self, string: &[u8], name: bool, verbatim: bool) {
         if name {
-            self.builder.name(string);
+            self.builder.known_name(string, verbatim);
             self.state = State::Colon;
         } else {
-            self.builder.string(string);
+            self.builder.known_string(string, verbatim);
             self.state = State::After;
         }
     }
@@ -332,7 +416,7 @@ impl Parser {
     fn string_part(&mut self, text: &[u8], stop: usize, name: bool) -> Result<(), ParseError> {
         let rest = &text[self.at..];
         let window = &rest[..rest.len().min((stop - self.at).saturating_add(4))];
-        let mut run = plain_run(window);
+        let (mut run, _) = plain_run(window);
         if run == window.len() && run < rest.len() {
             // Characters stay whole.
             while run > 1 && rest[run] & 0xc0 == 0x80 {
@@ -349,7 +433,7 @@ impl Parser {
             Some(b'"') => {
                 self.at += 1;
                 let string = std::mem::take(&mut self.string);
-                self.end_string(&string, name);
+                self.end_string(&string, name, is_verbatim(&string));
                 Ok(())
             }
             Some(b'\\') => self.escape(text),
@@ -405,6 +489,7 @@ impl Parser {
 /// The text is no JSON, or breaks the rules.
 pub fn parse(text: &[u8], rules: Rules) -> Result<(Document, usize), ParseError> {
     let mut parser = Parser::new(rules);
+    parser.builder = Builder::for_text(text.len());
     while !parser.step(text, usize::MAX)? {}
     Ok(parser.finish())
 }

@@ -1,7 +1,7 @@
 //! Documents as JSON text.
 
-use crate::packed::{self, Plain};
-use crate::tree::{Document, Large, List, Node, Part, Piece, Value};
+use crate::packed::{self, Plain, is_escaped, is_verbatim};
+use crate::tree::{Document, Large, List, Node, PIECE, Part, Piece, Value};
 
 /// What stands between values. All empty: the shortest text.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -17,10 +17,6 @@ impl Format<'_> {
     }
 }
 
-fn is_escaped(byte: u8) -> bool {
-    (byte < 0x20) | (byte == b'"') | (byte == b'\\')
-}
-
 /// The letter behind the backslash; `u` for what has none of its own.
 fn escape(byte: u8) -> u8 {
     match byte {
@@ -34,13 +30,9 @@ fn escape(byte: u8) -> u8 {
     }
 }
 
-fn has_escapes(text: &[u8]) -> bool {
-    text.iter().fold(false, |any, &byte| any | is_escaped(byte))
-}
-
 fn string_len(text: &[u8]) -> usize {
     let mut len = text.len() + 2;
-    if has_escapes(text) {
+    if !is_verbatim(text) {
         for &byte in text.iter().filter(|byte| is_escaped(**byte)) {
             len += if escape(byte) == b'u' { 5 } else { 1 };
         }
@@ -52,10 +44,12 @@ pub(crate) fn name_len(name: &[u8]) -> usize {
     string_len(name) + 1
 }
 
+#[inline]
 pub(crate) fn int_len(value: i64) -> usize {
     value.unsigned_abs().checked_ilog10().unwrap_or(0) as usize + 1 + usize::from(value < 0)
 }
 
+#[inline(always)]
 fn plain_len(value: Plain<'_>) -> usize {
     match value {
         Plain::Null | Plain::Bool(true) => 4,
@@ -79,8 +73,16 @@ pub(crate) fn items_len(bytes: &[u8], object: bool) -> usize {
         len += 1;
         if object {
             let (name, value) = packed::name(bytes, at);
-            len += name_len(name);
+            len += match packed::is_verbatim_name(bytes, at) {
+                true => name.len() + 3,
+                false => name_len(name),
+            };
             at = value;
+        }
+        if let Some(text) = packed::verbatim_string(bytes, at) {
+            len += text.len() + 2;
+            at += 1 + text.len();
+            continue;
         }
         let (value, end) = packed::read(bytes, at);
         len += plain_len(value);
@@ -110,7 +112,7 @@ pub(crate) fn write_int(out: &mut Vec<u8>, value: i64) {
 /// Writes a string with quotes and escapes.
 pub fn write_string(out: &mut Vec<u8>, text: &[u8]) {
     out.push(b'"');
-    if has_escapes(text) {
+    if !is_verbatim(text) {
         for &byte in text {
             if !is_escaped(byte) {
                 out.push(byte);
@@ -128,6 +130,7 @@ pub fn write_string(out: &mut Vec<u8>, text: &[u8]) {
     out.push(b'"');
 }
 
+#[inline(always)]
 fn write_plain(out: &mut Vec<u8>, value: Plain<'_>) {
     match value {
         Plain::Null => out.extend_from_slice(b"null"),
@@ -158,13 +161,29 @@ fn close(object: bool) -> u8 {
 fn write_items(out: &mut Vec<u8>, bytes: &[u8], object: bool, mut first: bool) {
     let mut at = 0;
     while at < bytes.len() {
-        out.push(if first { open(object) } else { b',' });
+        let before = if first { open(object) } else { b',' };
         first = false;
-        if object {
+        if !object {
+            out.push(before);
+        } else {
             let (name, value) = packed::name(bytes, at);
-            write_string(out, name);
-            out.push(b':');
+            if packed::is_verbatim_name(bytes, at) {
+                out.extend_from_slice(&[before, b'"']);
+                out.extend_from_slice(name);
+                out.extend_from_slice(b"\":");
+            } else {
+                out.push(before);
+                write_string(out, name);
+                out.push(b':');
+            }
             at = value;
+        }
+        if let Some(text) = packed::verbatim_string(bytes, at) {
+            out.push(b'"');
+            out.extend_from_slice(text);
+            out.push(b'"');
+            at += 1 + text.len();
+            continue;
         }
         let (value, end) = packed::read(bytes, at);
         write_plain(out, value);
@@ -224,6 +243,15 @@ impl Document {
         }
     }
 
+    /// No less than [`text_len`](Self::text_len), and at most some KiB more. It reads no value.
+    pub(crate) fn text_len_about(&self) -> usize {
+        match &self.root {
+            // No byte becomes more than six.
+            Piece::Packed(bytes) if bytes.len() <= PIECE => 6 * bytes.len(),
+            _ => self.text_len(),
+        }
+    }
+
     /// Writes a part of the text in the shortest form: from a place on, which is 0 or what the part before returned, until
     /// `out` has `enough` bytes or a few KiB more. `None` when that was the last part.
     pub fn write_part(&self, out: &mut Vec<u8>, from: usize, enough: usize) -> Option<usize> {
@@ -246,9 +274,13 @@ impl Node<'_> {
     /// Writes the text in its shortest form.
     pub fn write(self, out: &mut Vec<u8>) {
         match self {
-            Node::Packed(bytes) => write_plain(out, packed::read(bytes, 0).0),
+            Node::Packed(bytes) => {
+                out.reserve(bytes.len() + bytes.len().min(PIECE) / 2 + 16);
+                write_plain(out, packed::read(bytes, 0).0);
+            }
             Node::Large(large) => {
-                out.reserve(large.text);
+                // With room for the bracket that ends an answer.
+                out.reserve(large.text + 1);
                 write_large(out, large, 0, usize::MAX);
             }
         }

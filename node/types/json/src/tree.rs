@@ -104,17 +104,21 @@ fn shared(len: usize) -> usize {
 }
 
 /// Names with different marks differ. Marks are others in each process, so that nobody can make many names with the same.
+#[inline]
 pub(crate) fn mark(name: &[u8]) -> u32 {
     const MIX: u64 = 0x9e37_79b9_7f4a_7c15;
     static KEY: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(MIX));
     let mut hash = *KEY ^ name.len() as u64;
-    let mut words = name.chunks_exact(8);
-    for word in &mut words {
-        let word = u64::from_le_bytes(word.try_into().expect("a chunk has 8 bytes"));
-        hash = (hash ^ word).wrapping_mul(MIX).rotate_left(29);
-    }
-    for &byte in words.remainder() {
-        hash = (hash ^ u64::from(byte)).wrapping_mul(MIX).rotate_left(29);
+    let mut mix = |word: u64| hash = (hash ^ word).wrapping_mul(MIX).rotate_left(29);
+    // The last word may overlap with the one before.
+    if let Some(last) = name.last_chunk() {
+        let (words, _) = name[..name.len() - 1].as_chunks();
+        words.iter().for_each(|word| mix(u64::from_le_bytes(*word)));
+        mix(u64::from_le_bytes(*last));
+    } else if let (Some(first), Some(last)) = (name.first_chunk(), name.last_chunk()) {
+        mix(u64::from(u32::from_le_bytes(*first)) << 32 | u64::from(u32::from_le_bytes(*last)));
+    } else {
+        mix((name.iter()).fold(0, |word, byte| word << 8 | u64::from(*byte)));
     }
     (hash.wrapping_mul(MIX) >> 32) as u32
 }
@@ -326,7 +330,10 @@ impl<'a> List<'a> {
     /// The item of a number, with its name.
     pub fn item(self, item: usize) -> Option<(&'a [u8], Node<'a>)> {
         match self.of {
-            Node::Packed(_) => self.iter().nth(item),
+            Node::Packed(body) => {
+                let at = packed::nth_item(body, self.object, item);
+                (at < body.len()).then(|| packed_item(body, at, self.object).0)
+            }
             Node::Large(large) => large.item(item),
         }
     }
@@ -339,9 +346,9 @@ impl<'a> List<'a> {
     pub fn member(self, name: &[u8]) -> Option<(usize, Node<'a>)> {
         match self.of {
             _ if !self.object => None,
-            Node::Packed(_) => (self.iter().enumerate())
-                .find(|(_, (other, _))| *other == name)
-                .map(|(at, (_, node))| (at, node)),
+            Node::Packed(body) => {
+                packed::member(body, name).map(|(at, value)| (at, Node::Packed(value)))
+            }
             Node::Large(large) => large.member(name),
         }
     }

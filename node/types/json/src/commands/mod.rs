@@ -93,7 +93,7 @@ impl Context {
         text: usize,
     ) -> Result<(), Fault> {
         let memory = memory.saturating_add(document.map_or(0, Document::memory));
-        let text = text.saturating_add(document.map_or(0, Document::text_len));
+        let text = text.saturating_add(document.map_or(0, Document::text_len_about));
         let is_too_large = self.max_size > 0 && memory > self.max_size && !self.is_foreign;
         match is_too_large || text > MAX_TEXT {
             true => Err(Fault::TooLarge),

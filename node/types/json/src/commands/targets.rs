@@ -106,10 +106,11 @@ impl Targets {
         value: &Given<'_>,
         depth: usize,
     ) -> Result<(), Fault> {
-        let (memory, text) = (value.value.memory(), value.value.text_len());
+        let memory = value.value.memory();
         if self.whole {
-            return context.check_size(None, memory, text);
+            return context.check_size(None, memory, value.value.text_len_about());
         }
+        let text = value.value.text_len();
         context.check_depth(self.deepest(), depth)?;
         let times = self.places.len() + self.objects.len();
         // Each byte of a name may be escaped.

@@ -223,7 +223,7 @@ fn array_len(node: Node<'_>) -> Option<usize> {
 }
 
 fn is_array(node: Node<'_>) -> bool {
-    array_len(node).is_some()
+    matches!(node.value(), Value::Array(_))
 }
 
 /// What a path sets in a document, or in a key that there is not.
@@ -610,7 +610,7 @@ fn insert<'a>(
         }
     };
     let mut lens = found.iter().filter_map(|found| array_len(found.node));
-    if lens.any(|len| at(len).is_none()) {
+    if index.is_some() && lens.any(|len| at(len).is_none()) {
         return Err(Fault::OutOfBounds);
     }
     let places = places(found);

@@ -9,8 +9,26 @@ use crate::parse::{Rules, Source, parse as parse_json};
 use crate::tree::Document;
 
 const MAX_DESCENTS: usize = 20;
+
 /// What ends a name without quotes.
-const NAME_ENDS: &[u8] = b".[]()<>=!'\" |&";
+fn ends_name(byte: u8) -> bool {
+    matches!(
+        byte,
+        b'.' | b'['
+            | b']'
+            | b'('
+            | b')'
+            | b'<'
+            | b'>'
+            | b'='
+            | b'!'
+            | b'\''
+            | b'"'
+            | b' '
+            | b'|'
+            | b'&'
+    )
+}
 
 pub fn parse(text: &[u8]) -> Path {
     // As for C, the text ends at a zero.
@@ -135,7 +153,7 @@ impl<'a> Reader<'a> {
 
     fn name(&mut self) -> Result<&'a [u8], Fault> {
         let rest = self.rest();
-        let len = rest.iter().position(|byte| NAME_ENDS.contains(byte));
+        let len = rest.iter().position(|byte| ends_name(*byte));
         let len = len.unwrap_or(rest.len());
         self.at += len;
         if len == 0 {
