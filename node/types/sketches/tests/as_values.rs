@@ -77,7 +77,6 @@ fn bloom_filters_as_valkey_has_them() {
         BF.INSERT i3 VALIDATESCALETO 26214300 ITEMS a => [1]
         BF.INSERT i4 VALIDATESCALETO 26214301 => (error) ERR provided VALIDATESCALETO causes bloom object to exceed memory limit
         BF.INSERT i4 EXPANSION 1 VALIDATESCALETO 101601 => (error) ERR provided VALIDATESCALETO causes false positive to degrade to 0
-        BF.SCANDUMP b 0 => (error) ERR this filter has the form of valkey-bloom, which DUMP copies
         BF.LOAD l x => (error) ERR bloom object decoding failed. Unsupported version
         COPY b d => 1
         BF.ADD d e => 1
@@ -498,7 +497,9 @@ fn large_filters_take_no_memory_before_they_are_used_and_are_freed_in_steps() {
 fn filters_in_parts() {
     let mut node = redis();
     fill(&mut node);
-    for (family, key) in [("BF", "bf"), ("CF", "cf")] {
+    node.engine.config_mut().names_redis = false;
+    node.run("BF.INSERT valkey CAPACITY 2 ITEMS a b c d e f g");
+    for (family, key) in [("BF", "bf"), ("BF", "valkey"), ("CF", "cf")] {
         let mut at = 0;
         loop {
             let scan = format!("{family}.SCANDUMP");

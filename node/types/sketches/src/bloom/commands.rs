@@ -136,10 +136,8 @@ pub fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         reply_fact(call, *fact);
         return DONE;
     }
-    match is_redis {
-        true => call.reply_map(facts.len()),
-        false => call.reply_array(2 * facts.len()),
-    }
+    // valkey-bloom has a list with RESP3, too, but valkey-py and redis-py cannot read that.
+    call.reply_map(facts.len());
     for (_, name, fact) in facts {
         call.reply_simple(name);
         reply_fact(call, fact);
@@ -191,13 +189,10 @@ pub fn scan_dump(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let at = int(call.arg(2), "Second argument must be numeric");
     let filter = engine.read::<Filter>(call, call.arg(1))?;
     let (filter, at) = (filter.ok_or(NOT_FOUND)?, at?);
-    let head = files::redis_head(filter).ok_or(CmdError::Static(
-        "ERR this filter has the form of valkey-bloom, which DUMP copies",
-    ))?;
     call.reply_array(2);
     if at == 0 {
         call.reply_int(1);
-        call.reply_bulk(&head);
+        call.reply_bulk(&files::head(filter));
         return DONE;
     }
     let parts = filter.layers.iter().map(|layer| &layer.bytes);
@@ -211,22 +206,28 @@ pub fn scan_dump(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
+/// Refuses a client's filter in valkey-bloom's form that is above that module's limit.
+fn check_size(engine: &Engine, call: &Call<'_>, filter: &Filter) -> Result<(), CmdError> {
+    let is_limited = matches!(filter.form, Form::Valkey(_)) && !is_applied(call);
+    if is_limited && filter.size() > engine.config().bloom.bytes_max {
+        return Err(CmdError::Static(
+            "ERR operation exceeds bloom object memory limit",
+        ));
+    }
+    Ok(())
+}
+
 pub fn load_chunk(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     const BAD: CmdError = CmdError::Static("ERR received bad data");
     let at = int(call.arg(2), "ERR Second argument must be numeric")?;
     let (key, bytes) = (call.arg(1), call.arg(3));
     match engine.write::<Filter>(call, key)? {
         None if at == 1 => {
-            let filter = files::of_redis_head(bytes).ok_or(BAD)?;
+            let filter = files::of_head(bytes).ok_or(BAD)?;
+            check_size(engine, call, &filter)?;
             engine.write_or_create(call, key, || filter)?;
         }
         None => return Err(NOT_FOUND),
-        Some(Filter {
-            form: Form::Valkey(_),
-            ..
-        }) => {
-            return Err(CmdError::Static("ERR item exists"));
-        }
         Some(filter) => {
             // It says where the chunk ends.
             let from = at.checked_sub(bytes.len() as i64).filter(|from| *from >= 0);
@@ -254,11 +255,7 @@ pub fn load(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         return Err(CmdError::Static("BUSYKEY Target key name already exists."));
     }
     let filter = files::of_valkey_dump(dump).map_err(CmdError::Static)?;
-    if !is_applied(call) && filter.size() > engine.config().bloom.bytes_max {
-        return Err(CmdError::Static(
-            "ERR operation exceeds bloom object memory limit",
-        ));
-    }
+    check_size(engine, call, &filter)?;
     engine.write_or_create(call, key, || filter)?;
     call.notify(EventClass::GENERIC, "bloom.reserve", key);
     call.modified(key, 1);

@@ -252,11 +252,74 @@ impl<'a> Numbers<'a> {
     }
 }
 
-/// The numbers of all layers, without their bits: what `BF.SCANDUMP` of RedisBloom begins with.
-pub fn redis_head(filter: &Filter) -> Option<Vec<u8>> {
-    let Form::Redis { options, growth } = filter.form else {
-        return None;
+/// What the head of a filter of valkey-bloom begins with. RedisBloom has the number of items there.
+const VALKEY_HEAD: &[u8; 8] = b"bloomflt";
+
+/// The numbers of all layers, without their bits: what `BF.SCANDUMP` begins with.
+pub fn head(filter: &Filter) -> Vec<u8> {
+    match &filter.form {
+        Form::Valkey(with) => valkey_head(filter, with),
+        Form::Redis { options, growth } => redis_head(filter, *options, *growth),
+    }
+}
+
+/// An empty filter of such numbers, for the bits to follow.
+pub fn of_head(head: &[u8]) -> Option<Filter> {
+    match head.strip_prefix(VALKEY_HEAD) {
+        Some(rest) => of_valkey_head(rest),
+        None => of_redis_head(head),
+    }
+}
+
+/// valkey-bloom has no `BF.SCANDUMP`, so only Holdfast reads this.
+fn valkey_head(filter: &Filter, with: &Valkey) -> Vec<u8> {
+    let mut head = [&VALKEY_HEAD[..], &with.seed].concat();
+    head.extend_from_slice(&with.error.to_le_bytes());
+    head.extend_from_slice(&with.tightening.to_le_bytes());
+    head.extend_from_slice(&with.expansion.to_le_bytes());
+    for layer in &filter.layers {
+        for number in [layer.bytes.len() as u64, layer.capacity, layer.items] {
+            head.extend_from_slice(&number.to_le_bytes());
+        }
+        head.extend_from_slice(&layer.hashes.to_le_bytes());
+    }
+    head
+}
+
+fn of_valkey_head(head: &[u8]) -> Option<Filter> {
+    let mut head = Numbers(head);
+    let with = Valkey {
+        seed: head.array()?,
+        error: head.f64().filter(|it| is_share(*it))?,
+        tightening: head.f64().filter(|it| is_share(*it))?,
+        expansion: head.u32()?,
     };
+    let (mut layers, mut room) = (Vec::new(), BYTES_MAX - HEADER);
+    while layers.is_empty() || !head.0.is_empty() {
+        let bytes = usize::try_from(head.u64()?).ok()?;
+        let (capacity, items, hashes) = (head.u64()?, head.u64()?, head.u32()?);
+        room = room.checked_sub(bytes)?;
+        let is_sound = layers.len() < VALKEY_LAYERS_MAX
+            && (1..=HASHES_MAX).contains(&hashes)
+            && (1..=i64::MAX as u64).contains(&capacity)
+            // Files have the number of items of the last layer only.
+            && (items == capacity || head.0.is_empty());
+        if !is_sound {
+            return None;
+        }
+        let how = (with.error_at(layers.len()).ok()?, hashes, Extra::default());
+        let bits = bytes as u64 * 8;
+        layers.push(Layer::of(
+            (capacity, items),
+            how,
+            bits,
+            Chunks::zeros(bytes),
+        )?);
+    }
+    Some(Filter::of(Form::Valkey(with), layers))
+}
+
+fn redis_head(filter: &Filter, options: u32, growth: u32) -> Vec<u8> {
     let mut head = filter.items().to_le_bytes().to_vec();
     for number in [filter.layers.len() as u32, options, growth] {
         head.extend_from_slice(&number.to_le_bytes());
@@ -271,11 +334,10 @@ pub fn redis_head(filter: &Filter) -> Option<Vec<u8>> {
         head.extend_from_slice(&layer.capacity.to_le_bytes());
         head.push(layer.extra.used_log2);
     }
-    Some(head)
+    head
 }
 
-/// An empty filter of such numbers, for the bits to follow.
-pub fn of_redis_head(head: &[u8]) -> Option<Filter> {
+fn of_redis_head(head: &[u8]) -> Option<Filter> {
     let mut head = Numbers(head);
     let items = head.u64()?;
     let (layers_len, options, growth) = (head.u32()?, head.u32()?, head.u32()?);
@@ -355,9 +417,14 @@ mod tests {
         for n in 0..100_u8 {
             filter.add(&[n], usize::MAX).expect("room");
         }
-        let head = redis_head(&filter).expect("a filter of RedisBloom");
-        let same = of_redis_head(&head).expect("a sound head");
-        assert_eq!(redis_head(&same), Some(head.clone()));
+        let mut other = Filter::valkey(filter.as_valkey(), 20, usize::MAX).expect("a small filter");
+        for n in 0..100_u8 {
+            other.add(&[n], usize::MAX).expect("room");
+        }
+        let heads = [head(&filter), head(&other)];
+        for sound in &heads {
+            assert_eq!(head(&of_head(sound).expect("a sound head")), *sound);
+        }
 
         let mut dump = vec![1];
         dump.extend_from_slice(&2_u32.to_le_bytes());
@@ -378,7 +445,7 @@ mod tests {
         let mut taken = 0;
         for round in 0..20_000 {
             let mut other = if round % 2 == 0 {
-                head.clone()
+                heads[round / 2 % 2].clone()
             } else {
                 dump.clone()
             };
@@ -390,7 +457,7 @@ mod tests {
                 other.truncate(rng.index(other.len()));
             }
             let made = match round % 2 {
-                0 => of_redis_head(&other),
+                0 => of_head(&other),
                 _ => of_valkey_dump(&other).ok(),
             };
             if let Some(mut made) = made {
