@@ -28,8 +28,9 @@ use support::{is_wanted, percentile, process, setting, valkey_server};
 /// Keys of one kind, and the commands that are timed on them.
 ///
 /// Commands are words between blanks. In a word `{key}` is the number of a key, `{count}` how many commands came before on
-/// that key while it is made, and over all keys later, `{random}` a number below a million, and another name in braces a text
-/// of [`json::text`].
+/// that key while it is made, and over all keys later, `{time}` a second for each of these in milliseconds, `{level}` a
+/// number that changes with every tenth, `{random}` a number below a million, and another name in braces a text of
+/// [`json::text`].
 struct DataSet {
     /// As `PART` calls it.
     module: &'static str,
@@ -112,6 +113,8 @@ fn words(command: &str, key: u64, count: u64, numbers: &mut Numbers) -> Vec<Vec<
             out.push_str(&match name {
                 "key" => key.to_string(),
                 "count" => count.to_string(),
+                "time" => ((count + 1) * 1000).to_string(),
+                "level" => (20 + count / 10 % 7).to_string(),
                 "random" => numbers.below(1_000_000).to_string(),
                 name => json::text(name, key),
             });
@@ -151,7 +154,7 @@ fn fill(port: u16, set: &DataSet) -> u64 {
 
 /// The server's error if it cannot execute a command.
 fn refusal(port: u16, command: &str) -> Option<String> {
-    let words = words(command, 0, 0, &mut Numbers(1));
+    let words = words(command, 0, 1 << 31, &mut Numbers(1));
     let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
     match Client::connect(port).and_then(|mut client| client.try_call(&words)) {
         Ok(Reply::Error(text)) => Some(String::from_utf8_lossy(&text).into_owned()),

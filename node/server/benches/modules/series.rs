@@ -2,16 +2,21 @@
 
 use super::DataSet;
 
-pub const DATA_SETS: &[DataSet] = &[DataSet {
-    module: "timeseries",
-    name: "a sample each second",
-    keys: 100,
-    fill: &[
-        (1, "TS.CREATE series:{key}"),
-        (5_000, "TS.ADD series:{key} {count}000 {random}"),
-    ],
-    timed: &[
-        "TS.ADD series:{key} {count}000 {random}",
-        "TS.RANGE series:{key} 0 5000000 AGGREGATION avg 100000",
-    ],
-}];
+const RANGE: &str = "TS.RANGE series:{key} 0 5000000 AGGREGATION avg 100000";
+
+pub const DATA_SETS: &[DataSet] = &[
+    DataSet {
+        module: "timeseries",
+        name: "10,000 samples of a level, one each second",
+        keys: 200,
+        fill: &[(10_000, "TS.ADD series:{key} {time} {level}")],
+        timed: &["TS.ADD series:{key} {time} {level}", RANGE],
+    },
+    DataSet {
+        module: "timeseries",
+        name: "5,000 random samples, one each second",
+        keys: 100,
+        fill: &[(5_000, "TS.ADD series:{key} {time} {random}")],
+        timed: &["TS.ADD series:{key} {time} {random}", RANGE],
+    },
+];
