@@ -69,8 +69,3 @@ pub(crate) fn follow<'a>(document: &'a Document, path: &Path) -> Vec<Node<'a>> {
     let (selection, _) = holdfast_json::select(document.root(), path, Purpose::Read);
     selection.found.into_iter().map(|it| it.node).collect()
 }
-
-/// [`follow`] for a path's text. A malformed path names nothing.
-pub(crate) fn select<'a>(document: &'a Document, path: &[u8]) -> Vec<Node<'a>> {
-    parse_path(path).map_or_else(|_| Vec::new(), |path| follow(document, &path))
-}
