@@ -49,7 +49,12 @@ impl Executor {
         let permitted = self.access.users.permitted_keys(c.user, keys.flags);
         self.core.engine.show_only(permitted);
         // A durable server is one shard, whatever its routing says.
-        let routing = self.core.shard.routing.as_deref().filter(|_| !self.passing.is_on);
+        let routing = self
+            .core
+            .shard
+            .routing
+            .as_deref()
+            .filter(|_| !self.passing.is_on);
         let has_all = routing.is_none_or(|routing| {
             self.core.engine.has_one_slot_run()
                 && routing.owner(0).is_some()
@@ -76,7 +81,10 @@ impl Executor {
         let waits = match c.multi.as_ref().filter(|_| entry.special == Special::Exec) {
             Some(multi) => multi.queue.iter().any(|argv| {
                 let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
-                self.core.table.find(&argv).is_some_and(|it| is_early(it, &argv))
+                self.core
+                    .table
+                    .find(&argv)
+                    .is_some_and(|it| is_early(it, &argv))
             }),
             None => is_early(entry, argv),
         };
