@@ -665,6 +665,7 @@ impl Executor {
         if !self.log_long_keys() || !self.has_room_in_log() {
             return Taken::Later(piece);
         }
+        let takes_modules = self.core.shard.journal.logs_modules();
         let Some(up) = self.linked(link) else {
             return Taken::End(SyncEnd::GivenUp);
         };
@@ -683,7 +684,7 @@ impl Executor {
             Loaded::Aux(name, body) if name == SCRIPT_FIELD.as_bytes() => {
                 self.keep_script_of_file(&body);
             }
-            Loaded::Definition(Kind::Search, _) if !self.core.shard.journal.logs_modules() => {
+            Loaded::Definition(Kind::Search, _) if !takes_modules => {
                 tracing::error!("The primary's file cannot be loaded: {}", modules::NOT_YET);
                 return Taken::End(SyncEnd::Failed);
             }
