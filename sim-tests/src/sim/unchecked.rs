@@ -27,8 +27,18 @@ const SLOT_US: u64 = 4_000_000;
 const LOOK: Duration = Duration::from_millis(50);
 /// Who waits for no key is answered so long after healing at the latest, in µs.
 const ANSWERED_US: u64 = 30_000_000;
-/// The first three take the keys of all clients away. The others take long and change nothing.
-const LEFT_OUT: [&[u8]; 5] = [b"flushall", b"flushdb", b"swapdb", b"lcs", b"pfselftest"];
+/// The last two take long and change nothing. The others take the keys of all clients away.
+const LEFT_OUT: [&[u8]; 9] = [
+    b"flushall",
+    b"flushdb",
+    b"swapdb",
+    b"ft.drop",
+    b"ft._dropifx",
+    b"ft.dropindex",
+    b"ft._dropindexifx",
+    b"lcs",
+    b"pfselftest",
+];
 /// Some commands repeat what they draw, as often as a negative number says. None is below this one.
 const LOWEST: i64 = -5;
 
