@@ -6,7 +6,7 @@ use crate::value::{Text, Value};
 
 /// The documents that a query has found, by the numbers given to [`Run::add`].
 pub trait Documents {
-    fn load(&mut self, document: usize, source: &Source) -> Option<Value>;
+    fn load(&mut self, document: usize, source: &Source) -> Result<Option<Value>>;
 
     /// What `LOAD *` gives.
     fn load_all(&mut self, document: usize) -> Vec<(Text, Value)>;
@@ -201,7 +201,7 @@ impl Run {
             match stage {
                 Stage::Load(loads) => {
                     for (column, source) in loads {
-                        if let Some(value) = documents.load(row.document, source) {
+                        if let Some(value) = documents.load(row.document, source)? {
                             gained += value.memory();
                             budget.check(gained)?;
                             row.set(*column, value);
@@ -249,7 +249,9 @@ impl Run {
         }
         if !self.counts_only {
             let memory = row.memory();
-            budget.spend(memory)?;
+            // A reply repeats the names in each row.
+            let names = self.output.fields(&row).map(|it| it.0.len());
+            budget.spend(memory + names.sum::<usize>())?;
             self.output.memory += memory;
             row.counted = self.output.counted;
             self.output.rows.push_back(row);

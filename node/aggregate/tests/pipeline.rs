@@ -170,21 +170,21 @@ impl Schema for Shop {
 }
 
 impl Documents for Shop {
-    fn load(&mut self, document: usize, source: &Source) -> Option<Value> {
+    fn load(&mut self, document: usize, source: &Source) -> Result<Option<Value>> {
         let (brand, price, tags) = PRODUCTS[document];
-        match source {
+        Ok(match source {
             Source::Sortable(_) => Some(Value::text(brand.to_lowercase().as_bytes())),
             Source::Attribute(0) => Some(Value::text(brand.as_bytes())),
             Source::Attribute(1) => price.map(Value::Number),
             Source::Attribute(_) => Some(Value::text(tags.as_bytes())),
             Source::Path(path) if &path[..] == b"__key" => Some(Value::Number(document as f64)),
             _ => None,
-        }
+        })
     }
 
     fn load_all(&mut self, document: usize) -> Vec<(Text, Value)> {
         let field = |(id, name): (usize, &str)| {
-            let value = self.load(document, &Source::Attribute(id))?;
+            let value = self.load(document, &Source::Attribute(id)).ok()??;
             Some((name.as_bytes().into(), value))
         };
         ATTRIBUTES
@@ -318,6 +318,10 @@ fn a_pipeline_keeps_to_its_budget() {
     let error = Err("The query needs more than 400 bytes of memory".into());
     assert_eq!(aggregate("LOAD *", 400), error);
     assert_eq!(aggregate("GROUPBY 1 @tags", 400), error);
+    assert_eq!(
+        aggregate(&format!("APPLY 1 AS {} LIMIT 0 1", "a".repeat(400)), 400),
+        error
+    );
     let doubling = " APPLY format('%s%s',@a,@a) AS a".repeat(40);
     assert_eq!(
         aggregate(&format!("APPLY 1 AS a{doubling} GROUPBY 0"), 400),

@@ -82,6 +82,14 @@ fn answers_are_complete_or_errors() {
         FT.CONFIG SET MAXAGGREGATERESULTS 2 -> OK
         FT.AGGREGATE h * -> (error) The number of results exceeds maximum of 2";
     check(&mut node, script);
+    let large = "x".repeat(1 << 20);
+    node.raw(&[b"JSON.SET", b"j", b"$", format!("[\"{large}\"]").as_bytes()]);
+    let repeated = format!("FT.SEARCH j * DIALECT 3 RETURN 1 $[0{}]", ",0".repeat(70));
+    check(&mut node, "FT.CREATE j ON JSON SCHEMA $.n NUMERIC -> OK");
+    assert_eq!(
+        node.run(&repeated),
+        "(error) The matches of a JSON path are too large"
+    );
     node.engine.config_mut().reply_bytes_max = 150;
     let script = "
         FT.SEARCH h * -> (error) ERR reply exceeds the output buffer limit

@@ -53,9 +53,16 @@ impl<'a> Call<'a> {
         }
     }
 
+    /// Types have RediSearch's numbers.
     fn wrong_type(&self, at: usize, wanted: &str) -> String {
         let name = self.name;
-        format!("Invalid type for argument {at} in function '{name}'. Expected {wanted}")
+        let found = match self.args[at].first() {
+            Value::Number(_) => 1,
+            Value::Text(_) => 3,
+            Value::Null => 4,
+            _ => 6,
+        };
+        format!("Invalid type ({found}) for argument {at} in function '{name}'. Expected {wanted}")
     }
 }
 

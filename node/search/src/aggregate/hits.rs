@@ -76,39 +76,47 @@ impl<'a> Loader<'a> {
         key
     }
 
-    fn read(&mut self, at: usize, name: &[u8]) -> Option<Value> {
+    fn read(&mut self, at: usize, name: &[u8]) -> Result<Option<Value>> {
         if !self.selectors.contains_key(name) {
             let selector = Selector::new(self.hits.view.index.schema(), name);
             self.selectors.insert(name.to_vec(), selector);
         }
         let key = self.open(at);
-        let cell = self.selectors[name].read(key, self.current?.1, self.hits.format);
-        cell.map(Cell::into_value)
+        let Some((_, source)) = self.current else {
+            return Ok(None);
+        };
+        let cell = self.selectors[name].read(key, source, self.hits.format)?;
+        Ok(cell.map(Cell::into_value))
     }
 
-    fn sortable(&mut self, at: usize, field: usize) -> Option<Value> {
+    fn sortable(&mut self, at: usize, field: usize) -> Result<Option<Value>> {
         let index = self.hits.view.index;
         let sorted_by = reader::sortable(index, self.hits.docs[at], field);
         let (schema, format) = (index.schema(), self.hits.format);
         let has_many = schema.on == holdfast_index::Source::Json && format != Format::First;
         if sorted_by.is_some() && !has_many {
-            return sorted_by;
+            return Ok(sorted_by);
         }
-        match (sorted_by, self.read(at, &schema.fields[field].name)) {
-            (Some(first), Some(Value::Dual(both))) => {
-                Some(Value::Dual((first, both.1.clone()).into()))
-            }
-            (first, read) => first.or(read),
-        }
+        Ok(
+            match (sorted_by, self.read(at, &schema.fields[field].name)?) {
+                (Some(first), Some(Value::Dual(both))) => {
+                    Some(Value::Dual((first, both.1.clone()).into()))
+                }
+                (first, read) => first.or(read),
+            },
+        )
     }
 
     /// The words of the document that the query matches, in lower case and each once.
-    fn matched_terms(&mut self, at: usize) -> Option<Value> {
+    fn matched_terms(&mut self, at: usize) -> Result<Option<Value>> {
         const TERMS_MAX: usize = 100;
-        let (highlighter, mut terms) = (self.hits.highlighter.as_ref()?, Vec::new());
+        let Some(highlighter) = &self.hits.highlighter else {
+            return Ok(None);
+        };
+        let mut terms = Vec::new();
         let fields = self.hits.view.index.schema().fields.iter().enumerate();
         for (number, field) in fields.filter(|it| matches!(it.1.kind, Kind::Text { .. })) {
-            let value = self.read(at, &field.name);
+            let value = self.read(at, &field.name)?;
             let text = value.as_ref().and_then(Value::as_text).unwrap_or_default();
             for range in highlighter.matches(number, text) {
                 let word = String::from_utf8_lossy(&text[range]).to_lowercase();
@@ -118,18 +126,18 @@ impl<'a> Loader<'a> {
                 }
             }
         }
-        Some(Value::List(terms.into()))
+        Ok(Some(Value::List(terms.into())))
     }
 }
 
 impl Documents for Loader<'_> {
-    fn load(&mut self, at: usize, source: &Source) -> Option<Value> {
+    fn load(&mut self, at: usize, source: &Source) -> Result<Option<Value>> {
         let fields = &self.hits.view.index.schema().fields;
         match source {
             Source::Attribute(field) => self.read(at, &fields[*field].name),
             Source::Sortable(field) => self.sortable(at, *field),
             Source::Path(path) => self.read(at, path),
-            Source::Computed(which) => (self.hits.computed)(at, *which),
+            Source::Computed(which) => Ok((self.hits.computed)(at, *which)),
             Source::MatchedTerms => self.matched_terms(at),
         }
     }

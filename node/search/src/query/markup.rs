@@ -83,6 +83,20 @@ impl<'a> Markup<'a> {
         }))
     }
 
+    /// The most bytes that tags and separators add to a field, or zero if it cannot be much.
+    pub fn added_max(&self, name: &[u8], text: &[u8]) -> usize {
+        const LITTLE: usize = 1 << 16;
+        let Some(it) = self.fields.iter().find(|it| it.name == name) else {
+            return 0;
+        };
+        let tags = it.tags.map_or(0, |(open, close)| open.len() + close.len());
+        let each = tags + it.summary.map_or(0, |it| it.separator.len());
+        match each.saturating_mul(text.len()) <= LITTLE {
+            true => 0,
+            false => each.saturating_mul(self.highlighter.matches(it.field, text).len()),
+        }
+    }
+
     /// `None` if the field stays as it is.
     pub fn render(&self, name: &[u8], text: &[u8]) -> Option<Vec<u8>> {
         let it = self.fields.iter().find(|it| it.name == name)?;

@@ -2,11 +2,14 @@
 
 use std::borrow::Cow;
 
-use holdfast_aggregate::{Value, parse_number};
+use holdfast_aggregate::{Result, Value, parse_number};
 use holdfast_index::{DocId, Index, Kind, Schema, Sortable};
-use holdfast_json::{Node, Path, Value as Json};
+use holdfast_json::{Node, Path, Purpose, Value as Json};
 
-use crate::source::{Source, follow, parse_path};
+use crate::source::{Source, parse_path};
+
+/// The most bytes of several matches of one path. A path can name the same value many times.
+const MATCHES_BYTES_MAX: usize = 64 << 20;
 
 /// How the matches of a JSON path are shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,22 +79,34 @@ impl Selector {
         }
     }
 
-    pub fn read<'a>(&self, key: &'a [u8], source: Source<'a>, format: Format) -> Option<Cell<'a>> {
-        match (self, source) {
+    pub fn read<'a>(
+        &self,
+        key: &'a [u8],
+        source: Source<'a>,
+        format: Format,
+    ) -> Result<Option<Cell<'a>>> {
+        Ok(match (self, source) {
             (Selector::Key, _) => Some(Cell::Bytes(key.into())),
             (Selector::Field { name, numeric }, Source::Hash(fields)) => {
-                let bytes = fields.get(name)?;
-                let number = numeric.then(|| parse_number(&bytes)).flatten();
-                Some(number.map_or(Cell::Bytes(bytes), |it| Cell::Value(Value::Number(it))))
+                fields.get(name).map(|bytes| {
+                    let number = numeric.then(|| parse_number(&bytes)).flatten();
+                    number.map_or(Cell::Bytes(bytes), |it| Cell::Value(Value::Number(it)))
+                })
             }
             (Selector::Path { path, sortable }, Source::Json(document)) => {
-                match follow(document, path)[..] {
+                let (selection, result) =
+                    holdfast_json::select(document.root(), path, Purpose::Read);
+                result.map_err(|fault| fault.text().to_string())?;
+                let nodes: Vec<Node<'_>> = selection.found.iter().map(|it| it.node).collect();
+                match nodes[..] {
+                    [] => None,
+                    [first, ..] if format == Format::First => Some(single(first)),
                     [one] if *sortable && !one.is_container() => Some(single(one)),
-                    ref nodes => matches(nodes, format),
+                    _ => Some(Cell::Value(matches(&nodes, format)?)),
                 }
             }
             _ => None,
-        }
+        })
     }
 }
 
@@ -129,20 +144,17 @@ pub(crate) fn is_reserved(schema: &Schema, name: &[u8]) -> bool {
     fields.iter().any(|it| it.as_deref() == Some(name))
 }
 
-fn matches<'a>(nodes: &[Node<'a>], format: Format) -> Option<Cell<'a>> {
-    let first = *nodes.first()?;
-    if format == Format::First {
-        return Some(single(first));
+/// There is at least one.
+fn matches(nodes: &[Node<'_>], format: Format) -> Result<Value> {
+    if nodes[1..].iter().map(|it| it.memory()).sum::<usize>() > MATCHES_BYTES_MAX {
+        return Err("The matches of a JSON path are too large".into());
     }
-    let computed = match first.value() {
-        Json::Array(items) => items
-            .get(0)
-            .map_or(Value::Null, |it| single(it).into_value()),
-        _ => single(first).into_value(),
+    let first = match nodes[0].value() {
+        Json::Array(items) => items.get(0),
+        _ => Some(nodes[0]),
     };
-    Some(Cell::Value(Value::Dual(
-        (computed, several(nodes, format)).into(),
-    )))
+    let first = first.map_or(Value::Null, |it| single(it).into_value());
+    Ok(Value::Dual((first, several(nodes, format)).into()))
 }
 
 /// Containers become their text, and booleans numbers.

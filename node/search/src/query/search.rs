@@ -33,7 +33,7 @@ struct Page<'a> {
     sort: Option<Column>,
     /// They come first. Without `RETURN`, the whole document follows.
     columns: Vec<(&'a [u8], Column)>,
-    payload: Option<Selector>,
+    payload: Option<Column>,
     markup: Option<Markup<'a>>,
 }
 
@@ -157,7 +157,7 @@ impl<'a> Page<'a> {
             format,
             sort: sort_name.map(sort_column).transpose()?,
             columns,
-            payload: payload.map(|it| Selector::new(schema, it)),
+            payload: payload.map(|it| Column::Read(Selector::new(schema, it))),
             markup: Markup::new(view, request, query)?,
         })
     }
@@ -198,8 +198,12 @@ impl<'a> Page<'a> {
         for (at, hit) in found.hits.iter().enumerate() {
             deadline.check()?;
             let key = self.index.key(hit.doc);
-            let read = |it: Source<'_>| Some(selector.read(key, it, self.format)?.into_value());
-            top.offer((view.keys.document(key).and_then(read), at), order, drop);
+            let read = view
+                .keys
+                .document(key)
+                .map(|it| selector.read(key, it, self.format));
+            let cell = read.transpose()?.flatten();
+            top.offer((cell.map(Cell::into_value), at), order, drop);
         }
         let sorted = top.take(order, drop);
         found.hits = sorted.iter().map(|it| found.hits[it.1]).collect();
@@ -217,13 +221,21 @@ impl<'a> Page<'a> {
         let (request, key) = (self.request, self.index.key(hit.doc));
         let reads = !request.no_content || request.payloads || request.sort_keys;
         let source = reads.then(|| view.keys.document(key)).flatten();
-        let read = |selector: &Selector| selector.read(key, source?, self.format);
         let cell = |column: &Column| match column {
-            Column::Distance(at) => Some(Cell::Value(Value::Number(found.distance(hit.doc, *at)?))),
+            Column::Distance(at) => Ok(found
+                .distance(hit.doc, *at)
+                .map(Value::Number)
+                .map(Cell::Value)),
             Column::Sortable(field) => {
-                reader::sortable(self.index, hit.doc, *field).map(Cell::Value)
+                Ok(reader::sortable(self.index, hit.doc, *field).map(Cell::Value))
             }
-            Column::Read(selector) => read(selector),
+            Column::Read(selector) => {
+                source.map_or(Ok(None), |it| selector.read(key, it, self.format))
+            }
+        };
+        let value = |column: &Option<Column>| -> Result<Value> {
+            let cell = column.as_ref().map(cell).transpose()?.flatten();
+            Ok(cell.map_or(Value::Null, Cell::into_value))
         };
         label(call, "id");
         call.reply_bulk(key);
@@ -233,26 +245,18 @@ impl<'a> Page<'a> {
         }
         if request.payloads {
             label(call, "payload");
-            let payload = self.payload.as_ref().and_then(read).map(Cell::into_value);
-            reply_value(
-                call,
-                payload.as_ref().map_or(&Value::Null, Value::first),
-                Format::First,
-            );
+            reply_value(call, value(&self.payload)?.first(), Format::First);
         }
         if request.sort_keys {
             label(call, "sortkey");
-            reply_sort_key(
-                call,
-                self.sort.as_ref().and_then(cell).map(Cell::into_value),
-            );
+            reply_sort_key(call, &value(&self.sort)?);
         }
         if request.no_content {
             return check_size(call.reply.len(), end_max);
         }
         let (mut fields, mut end) = (Vec::with_capacity(self.columns.len()), call.reply.len());
         for (name, column) in &self.columns {
-            if let Some(cell) = cell(column) {
+            if let Some(cell) = cell(column)? {
                 end += cell.memory();
                 check_size(end, end_max)?;
                 fields.push((Cow::Borrowed(*name), cell));
@@ -261,19 +265,35 @@ impl<'a> Page<'a> {
         if let (None, Some(source)) = (&request.returned, source) {
             self.add_document(&mut fields, source);
         }
+        self.reply_fields(call, &fields, end_max)
+    }
+
+    fn reply_fields(
+        &self,
+        call: &mut Call<'_>,
+        fields: &[(Cow<'_, [u8]>, Cell<'_>)],
+        end_max: usize,
+    ) -> Result<()> {
         label(call, "extra_attributes");
         call.reply_map(fields.len());
-        for (name, cell) in &fields {
+        for (name, cell) in fields {
             call.reply_bulk(name);
-            match cell {
-                Cell::Bytes(text) => {
-                    let marked = self.markup.as_ref().and_then(|it| it.render(name, text));
-                    call.reply_bulk(marked.as_deref().unwrap_or(text));
+            match (cell, &self.markup) {
+                (Cell::Bytes(text), None) => call.reply_bulk(text),
+                (Cell::Bytes(text), Some(markup)) => {
+                    check_size(
+                        call.reply
+                            .len()
+                            .saturating_add(markup.added_max(name, text)),
+                        end_max,
+                    )?;
+                    call.reply_bulk(markup.render(name, text).as_deref().unwrap_or(text));
                 }
-                Cell::Value(value) => reply_value(call, value, self.format),
+                (Cell::Value(value), _) => reply_value(call, value, self.format),
             }
+            check_size(call.reply.len(), end_max)?;
         }
-        check_size(call.reply.len(), end_max)
+        Ok(())
     }
 
     /// A field of a hash takes the place of the sort key of its name, but not that of a distance.
@@ -301,12 +321,10 @@ fn check_size(end: usize, end_max: usize) -> Result<()> {
 }
 
 /// Numbers follow a `#`, texts a `$`.
-fn reply_sort_key(call: &mut Call<'_>, value: Option<Value>) {
-    match value.as_ref().map(Value::first) {
-        Some(Value::Number(it)) => {
-            call.reply_bulk(format!("#{}", format_general(*it, 17)).as_bytes())
-        }
-        Some(Value::Text(text)) => call.reply_bulk(&[b"$", &text[..]].concat()),
+fn reply_sort_key(call: &mut Call<'_>, value: &Value) {
+    match value.first() {
+        Value::Number(it) => call.reply_bulk(format!("#{}", format_general(*it, 17)).as_bytes()),
+        Value::Text(text) => call.reply_bulk(&[b"$", &text[..]].concat()),
         _ => call.reply_null(),
     }
 }
