@@ -96,7 +96,8 @@ struct Planner<'a> {
     plan: Plan,
     /// Until the first grouping. After it, rows are no documents.
     schema: Option<&'a dyn Schema>,
-    has_loaded_all: bool,
+    /// The stage of the last `LOAD *`.
+    loaded_all: Option<usize>,
     /// The number of computed values. They have the first columns.
     computed: usize,
 }
@@ -106,7 +107,7 @@ impl Plan {
         let mut planner = Planner {
             plan: Plan::default(),
             schema: Some(schema),
-            has_loaded_all: false,
+            loaded_all: None,
             computed: computed.len(),
         };
         for (at, it) in computed.iter().enumerate() {
@@ -144,7 +145,7 @@ impl Planner<'_> {
             Step::Load(paths) => return paths.iter().try_for_each(|it| self.load_path(it.0, it.1)),
             Step::LoadAll => {
                 self.documents()?;
-                self.has_loaded_all = true;
+                self.loaded_all = Some(self.plan.stages.len());
                 let columns = self.plan.columns.iter().enumerate();
                 let target = |at, column: &Column| (!column.computed).then_some(at);
                 let targets = columns.map(|(at, (name, it))| (name.clone(), target(at, it)));
@@ -232,7 +233,7 @@ impl Planner<'_> {
         }
         let source = match self.schema.map(|it| it.attribute(name)) {
             Some(_) if name == MATCHED_TERMS => Source::MatchedTerms,
-            Some(Some(it)) if self.has_loaded_all => Source::Attribute(it.id),
+            Some(Some(it)) if self.loaded_all.is_some() => Source::Attribute(it.id),
             Some(Some(it)) if it.sortable => Source::Sortable(it.id),
             Some(Some(it)) if may_load => Source::Attribute(it.id),
             _ => return Ok(None),
@@ -243,7 +244,19 @@ impl Planner<'_> {
             computed: false,
         };
         let column = self.put(name, column)?;
-        self.load(column, source);
+        match self.loaded_all {
+            // The attribute first, so that a field of its name is shown as `LOAD *` gives it.
+            Some(at) => {
+                if let Stage::LoadAll(targets) = &mut self.plan.stages[at] {
+                    targets.insert(name.into(), Some(column));
+                }
+                self.plan
+                    .stages
+                    .insert(at, Stage::Load(vec![(column, source)]));
+                self.loaded_all = Some(at + 1);
+            }
+            None => self.load(column, source),
+        }
         Ok(Some(column))
     }
 

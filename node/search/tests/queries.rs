@@ -67,6 +67,7 @@ fn bad_arguments_are_refused() {
         FT.SEARCH h * LIMIT 0 -1 -> (error) LIMIT needs two numeric arguments
         FT.SEARCH h * RETURN 9999999999 a -> (error) Bad arguments for RETURN: Expected an argument, but none provided
         FT.SEARCH h * NOCONTENT WHAT -> (error) Unknown argument `WHAT` at position 2 for <main>
+        FT.SEARCH h * DIALECT 5 -> (error) DIALECT requires a non negative integer >=1 and <= 4
         FT.SEARCH h * FORMAT EXPAND -> (error) EXPAND format is only supported with RESP3
         FT.AGGREGATE h * RETURN 1 a -> (error) RETURN is not supported on FT.AGGREGATE
         FT.PROFILE h AGGREGATE QUERY * WITHCURSOR -> (error) FT.PROFILE does not support cursor
@@ -103,6 +104,7 @@ fn aggregations_read_documents() {
         FT.AGGREGATE h * LIMIT 0 0 -> [3]
         FT.AGGREGATE h * LIMIT 1 1 LOAD 1 __key -> [2 ["__key" "b"]]
         FT.AGGREGATE h hat LOAD * -> [1 ["title" "Green hat" "kind" "c"]]
+        FT.AGGREGATE h * LOAD * SORTBY 1 @price GROUPBY 0 REDUCE TOLIST 1 @price AS p -> [1 ["p" ["9" "80.50"]]]
         FT.AGGREGATE h running ADDSCORES LOAD 3 @__score AS s -> [1 ["__score" "2" "s" "2"]]
         FT.AGGREGATE h * APPLY upper(@title) AS t SORTBY 1 @t MAX 1 -> [3 ["title" "blue shoes" "t" "BLUE SHOES"]]
         FT.AGGREGATE h * GROUPBY 0 REDUCE SUM 1 @price AS s REDUCE COUNT 0 AS n -> [1 ["s" "89.5" "n" "3"]]

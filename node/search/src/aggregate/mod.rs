@@ -130,7 +130,7 @@ fn rows(
     }
     let deadline = options.deadline(view);
     let query = options.query(view, request.text)?;
-    profile.parsed();
+    profile.parsed(&query);
     let distances = distance_names(schema, &query)?;
     let score = request.adds_scores.then_some(&b"__score"[..]);
     let names = distances.iter().map(Vec::as_slice).chain(score);

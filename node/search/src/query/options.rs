@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use holdfast_aggregate::{Args, Result, shown};
+use holdfast_aggregate::{ArgError, Args, Result, shown};
 use holdfast_index::{Found, Language, Order, Query, Scorer, Search, Source, Syntax};
 use holdfast_resp::Proto;
 
@@ -38,7 +38,7 @@ pub(crate) struct Wanted {
 pub(crate) fn dialect(args: &mut Args<'_>) -> Result<u8> {
     match args.count() {
         Ok(dialect @ 1..=4) => Ok(dialect as u8),
-        _ if args.is_done() => Err("Need an argument for DIALECT".into()),
+        Err(ArgError::Missing) => Err("Need an argument for DIALECT".into()),
         _ => Err("DIALECT requires a non negative integer >=1 and <= 4".into()),
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use holdfast_engine::Call;
+use holdfast_index::Query;
 use holdfast_resp::Proto;
 
 use super::reply::label;
@@ -16,6 +17,7 @@ pub(crate) struct Profile {
     planning_ms: f64,
     searching_ms: f64,
     matches: usize,
+    is_knn: bool,
     steps: Vec<(&'static str, usize)>,
 }
 
@@ -40,7 +42,8 @@ impl Profile {
         (*last - began).as_micros() as f64 / 1000.0
     }
 
-    pub fn parsed(&mut self) {
+    pub fn parsed(&mut self, query: &Query) {
+        self.is_knn = query.knn().is_some();
         self.parsing_ms = self.end_phase();
     }
 
@@ -83,7 +86,8 @@ impl Profile {
         entry(call, "Warning", 0);
         label(call, "None");
         list(call, "Iterators profile", 1);
-        counter(call, "QUERY", Some(self.searching_ms), self.matches);
+        let kind = if self.is_knn { "VECTOR" } else { "QUERY" };
+        counter(call, kind, Some(self.searching_ms), self.matches);
         list(call, "Result processors profile", self.steps.len());
         for (name, rows) in &self.steps {
             counter(call, name, None, *rows);

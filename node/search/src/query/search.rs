@@ -51,7 +51,7 @@ pub(super) fn search(
     }
     let deadline = request.options.deadline(view);
     let query = request.query(view)?;
-    profile.parsed();
+    profile.parsed(&query);
     let page = Page::new(
         view,
         request,
