@@ -98,6 +98,11 @@ impl Limit {
         })
     }
 
+    /// Whether it can be the lower or the upper end of an interval that has numbers.
+    fn suits(&self, side: &str) -> bool {
+        self.value.is_finite() || (self.value < 0.0) == (side == "lower")
+    }
+
     fn bad(side: &str, text: &[u8]) -> Error {
         Error(format!(
             "Bad {side} range: {}",
@@ -200,8 +205,12 @@ impl Query {
         min: &[u8],
         max: &[u8],
     ) -> Result<(), Error> {
-        let low = Limit::parse(min).ok_or_else(|| Limit::bad("lower", min))?;
-        let high = Limit::parse(max).ok_or_else(|| Limit::bad("upper", max))?;
+        let read = |side, text| {
+            Limit::parse(text)
+                .filter(|limit| limit.suits(side))
+                .ok_or_else(|| Limit::bad(side, text))
+        };
+        let (low, high) = (read("lower", min)?, read("upper", max)?);
         self.require(Form::Range(field.to_vec(), Interval(low, high)).into());
         Ok(())
     }

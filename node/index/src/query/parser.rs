@@ -10,7 +10,7 @@ use crate::words::{is_separator, lower, number, shown, unescape};
 use crate::{Error, Schema};
 
 /// Levels of nesting at most.
-const DEEPEST: usize = 128;
+const DEEPEST: usize = 256;
 
 /// Words of a phrase at most.
 const LONGEST_PHRASE: usize = 1024;
@@ -175,11 +175,11 @@ impl<'a> Parser<'a> {
         }
         let Token { kind, text, .. } = self.token();
         self.at += 1;
-        Ok(if kind == Kind::Param {
-            self.param(text)?.to_vec()
+        Ok(unescape(if kind == Kind::Param {
+            self.param(text)?
         } else {
-            unescape(text)
-        })
+            text
+        }))
     }
 
     /// Reads a star that is the whole filter, in any number of brackets.
@@ -200,7 +200,7 @@ impl<'a> Parser<'a> {
     fn expression(&mut self, floor: u8) -> Result<Option<Expr>, Error> {
         if self.depth == DEEPEST {
             return Err(Error(format!(
-                "Parser stack overflow: the query is nested more than {DEEPEST} levels deep"
+                "Parser stack overflow. The query is nested more than {DEEPEST} levels deep"
             )));
         }
         self.depth += 1;
@@ -294,6 +294,7 @@ impl<'a> Parser<'a> {
         let is_param = self.peek(0) == Kind::Param;
         let word = lower(&self.value()?);
         if word.is_empty()
+            && !is_param
             && let Some(scope) = self.scope.filter(|scope| *scope != 0)
         {
             let mut fields = self
@@ -377,7 +378,7 @@ impl<'a> Parser<'a> {
         let text = if is_param { self.param(text)? } else { text };
         Ok(match shape {
             Shape::Wildcard => (shape, short(text.to_vec())?),
-            _ if is_param => (shape, text.to_vec()),
+
             _ => (shape, unescape(text)),
         })
     }
@@ -446,11 +447,13 @@ impl<'a> Parser<'a> {
                 tags.push(Tag::Pattern(shape, text));
                 continue;
             }
+            let is_param = self.peek(0) == Kind::Param;
             let mut words = Vec::new();
             while self.has_value() {
                 words.push(self.value()?);
             }
             if words == [b""]
+                && !is_param
                 && self
                     .schema
                     .field(&name)

@@ -16,7 +16,10 @@ struct Operand<'a> {
 
 impl Operand<'_> {
     fn limit(&self, side: &str) -> Result<Limit, Error> {
-        self.limit.ok_or_else(|| Limit::bad(side, self.param.1))
+        let limit = self
+            .limit
+            .filter(|limit| self.param.0.is_empty() || limit.suits(side));
+        limit.ok_or_else(|| Limit::bad(side, self.param.1))
     }
 
     fn number(&self) -> Result<f64, Error> {

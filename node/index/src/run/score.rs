@@ -32,7 +32,10 @@ impl Scoring {
             Scorer::TfIdf | Scorer::TfIdfDocNorm | Scorer::Bm25 => {
                 (1.0 + (self.docs + 1.0) / docs).log2().floor()
             }
-            Scorer::Bm25Std => (1.0 + (self.docs - docs + 0.5) / (docs + 0.5)).ln(),
+            Scorer::Bm25Std => {
+                let (with, without) = (docs as f32 + 0.5, (self.docs - docs) as f32 + 0.5);
+                f64::from(1.0 + without / with).ln()
+            }
             Scorer::DisMax | Scorer::DocScore => 1.0,
         }
     }

@@ -141,8 +141,8 @@ impl Schema {
             "NOFIELDS" => self.no_fields = true,
             "NOFREQS" => self.no_freqs = true,
             "SKIPINITIALSCAN" => self.skip_initial_scan = true,
-            // Indexes are always built in the background.
-            "ASYNC" => {}
+            // Old clients send these.
+            "ASYNC" | "NOSCOREIDX" => {}
             _ => return Err(Error(format!("Unknown argument `{}`", shown(option)))),
         }
         Ok(())

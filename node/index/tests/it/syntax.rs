@@ -85,6 +85,37 @@ fn queries_are_read_as_their_dialect_says() {
 }
 
 #[test]
+fn parameters_are_unescaped_and_may_be_empty() {
+    let index = index(SCHEMA, &[&["x\\ y", "", "x-y"]]);
+    let total = |text, param: &str| {
+        crate::run(&index, text, param.as_bytes(), &Search::default()).map(|found| found.total)
+    };
+    assert_eq!(total("@t:$p", "X\\ y"), Ok(1));
+    assert_eq!(
+        [total("@g:{$p}", "x-y"), total("@g:{$p}", "x\\-y")],
+        [Ok(1), Ok(1)]
+    );
+    assert_eq!([total("@u:$p", ""), total("@t:$p", "")], [Ok(1), Ok(0)]);
+    assert!(total("@t:\"\"", "").unwrap_err().0.contains("INDEXEMPTY"));
+    assert_eq!(
+        total("@n:[1 $p]", "-inf").unwrap_err().0,
+        "Bad upper range: -inf"
+    );
+}
+
+#[test]
+fn a_deep_query_runs() {
+    let index = index(SCHEMA, &[&["x y"]]);
+    let text = format!("{}y{}", "x (z|".repeat(84), ")".repeat(84));
+    assert_eq!(
+        crate::run(&index, &text, b"", &Search::default())
+            .unwrap()
+            .total,
+        1
+    );
+}
+
+#[test]
 fn depth_is_bounded_and_length_does_not_count_as_depth() {
     let index = index(SCHEMA, &[]);
     for opening in ["(", "-", "~", "(x|", "x -("] {
