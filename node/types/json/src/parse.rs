@@ -326,6 +326,10 @@ impl Parser {
         self.at += usize::from(text[start] == b'-');
         if text.get(self.at) == Some(&b'0') {
             self.at += 1;
+            // Further digits must not count as text behind the document.
+            if text.get(self.at).is_some_and(u8::is_ascii_digit) {
+                return self.unexpected(text);
+            }
         } else {
             self.digits(text)?;
         }

@@ -465,3 +465,13 @@ fn the_deepest_documents_fit_the_stack() {
         ParseErrorKind::Depth
     );
 }
+
+#[test]
+fn digits_behind_a_leading_zero_are_refused() {
+    for source in [Source::Valkey, Source::Redis, Source::Copy] {
+        for text in ["0150", "-012.5", "00", "[1,01]"] {
+            let error = parse(text.as_bytes(), Rules { source, ..RULES }).expect_err(text);
+            assert_eq!(error.kind, ParseErrorKind::Syntax, "{text}");
+        }
+    }
+}

@@ -521,6 +521,10 @@ fn filters_in_parts() {
         assert!(dump(&mut node, key) == dump(&mut node, "copy"), "{key}");
         node.run("DEL copy");
     }
+    let before = dump(&mut node, "valkey");
+    let reply = node.raw(&[b"BF.LOADCHUNK", b"valkey", b"4", &[0; 3]]);
+    assert_eq!(reply, b"-ERR item exists\r\n");
+    assert!(dump(&mut node, "valkey") == before);
 }
 
 /// Payloads that Redis Stack 7.4 has made, and what it answers for them: wrong answers are the same, too.

@@ -232,6 +232,7 @@ pub fn load_chunk(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             // It says where the chunk ends.
             let from = at.checked_sub(bytes.len() as i64).filter(|from| *from >= 0);
             let from = from.filter(|_| at > 0).ok_or(BAD)?;
+            let has_seed = matches!(filter.form, Form::Valkey(_));
             let parts = filter.layers.iter_mut().map(|layer| &mut layer.bytes);
             let (part, from) = scan::find(parts, from - 1)
                 .ok_or(CmdError::Static("ERR invalid offset - no link found"))?;
@@ -240,6 +241,12 @@ pub fn load_chunk(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
                     "ERR invalid chunk - Too big for current filter",
                 ));
             }
+            // Bits of a filter with another seed would make this one forget its items, and bring none.
+            let mut old = part.pieces(from..from + bytes.len()).flatten().zip(bytes);
+            if has_seed && old.any(|(old, new)| old & !new != 0) {
+                return Err(CmdError::Static("ERR item exists"));
+            }
+            drop(old);
             part.write(from, bytes);
         }
     }

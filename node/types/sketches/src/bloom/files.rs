@@ -128,12 +128,18 @@ fn valkey_layer(
     Some((layer, *header[13..].first_chunk()?))
 }
 
-/// A filter of valkey-bloom that has layers, if they have one seed.
+/// A filter of valkey-bloom that has layers, if they have one seed. Files have the number of items of the last layer only,
+/// so all others must be full, and none more than that.
 fn valkey_filter(with: Valkey, layers: Vec<(Layer, [u8; 32])>) -> Option<Filter> {
-    let seed = layers.first()?.1;
-    let is_one = layers.iter().all(|(_, other)| *other == seed);
+    let ((last, seed), others) = layers.split_last()?;
+    let is_full = |(layer, other): &(Layer, _)| layer.items == layer.capacity && other == seed;
+    let is_sound = last.items <= last.capacity && others.iter().all(is_full);
+    let form = Form::Valkey(Valkey {
+        seed: *seed,
+        ..with
+    });
     let layers = layers.into_iter().map(|(layer, _)| layer).collect();
-    is_one.then(|| Filter::of(Form::Valkey(Valkey { seed, ..with }), layers))
+    is_sound.then(|| Filter::of(form, layers))
 }
 
 pub fn load_valkey(version: u16, items: &mut dyn LoadItems) -> Result<Filter, String> {
@@ -165,7 +171,7 @@ pub fn load_valkey(version: u16, items: &mut dyn LoadItems) -> Result<Filter, St
         let layer = valkey_layer(&items.string()?, (capacity, has), error);
         layers.push(layer.ok_or("a malformed layer of a Bloom filter")?);
     }
-    valkey_filter(with, layers).ok_or_else(|| "layers with several seeds".into())
+    valkey_filter(with, layers).ok_or_else(|| "layers that do not fit together".into())
 }
 
 pub fn load_redis(version: u16, items: &mut dyn LoadItems) -> Result<Filter, String> {
@@ -301,22 +307,16 @@ fn of_valkey_head(head: &[u8]) -> Option<Filter> {
         room = room.checked_sub(bytes)?;
         let is_sound = layers.len() < VALKEY_LAYERS_MAX
             && (1..=HASHES_MAX).contains(&hashes)
-            && (1..=i64::MAX as u64).contains(&capacity)
-            // Files have the number of items of the last layer only.
-            && (items == capacity || head.0.is_empty());
+            && (1..=i64::MAX as u64).contains(&capacity);
         if !is_sound {
             return None;
         }
         let how = (with.error_at(layers.len()).ok()?, hashes, Extra::default());
         let bits = bytes as u64 * 8;
-        layers.push(Layer::of(
-            (capacity, items),
-            how,
-            bits,
-            Chunks::zeros(bytes),
-        )?);
+        let layer = Layer::of((capacity, items), how, bits, Chunks::zeros(bytes))?;
+        layers.push((layer, with.seed));
     }
-    Some(Filter::of(Form::Valkey(with), layers))
+    valkey_filter(with, layers)
 }
 
 fn redis_head(filter: &Filter, options: u32, growth: u32) -> Vec<u8> {
@@ -462,6 +462,9 @@ mod tests {
             };
             if let Some(mut made) = made {
                 taken += 1;
+                if let Form::Valkey(_) = made.form {
+                    assert!(made.items() <= made.capacity());
+                }
                 made.has(b"x");
                 let _ = made.add(b"x", 1 << 20);
             }
