@@ -3,6 +3,9 @@
 //! It does no I/O, starts no thread and reads no clock. A driver tells it what has come and what time it is
 //! ([`executor`]). What it needs of the machine it asks its [`Host`](executor::Host) for. What it and the control
 //! thread say to each other is in [`seam`]; what "acknowledged" means is in [`journal`] and [`gate`].
+//!
+//! Imports run one way: [`core`], then the parts, then `path`, then [`commands`]. Only the last two see
+//! the whole executor.
 
 pub mod commands;
 pub mod config;
@@ -31,6 +34,7 @@ mod table;
 mod tests;
 pub mod texts;
 pub mod ticks;
+mod upkeep;
 
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The version of Valkey whose commands and replies are followed.

@@ -16,7 +16,8 @@ use crate::migrate::exec::{Events, ExportStep, Flow, Lasts, PauseId};
 use crate::migrate::held::DropStep;
 use crate::migrate::plain::Dropping;
 use crate::migrate::stream::KeyForm;
-use crate::passing::{Links, ShardView};
+use crate::passing::ShardView;
+use crate::passing::messages::Links;
 use crate::persist::load::SyncLoad;
 use crate::seam::ToExecutor;
 use bytes::Bytes;
@@ -143,7 +144,7 @@ requests! { ex:
         let _ = paused.send((pause, end));
     }
     /// Here it stands how much waits to be sent to other nodes.
-    CountLinkBytes(bytes: LinkBytes) -> () { ex.link_bytes = bytes; }
+    CountLinkBytes(bytes: LinkBytes) -> () { ex.listeners.channels.count_with(bytes); }
     EndTakeoverPause() -> () { ex.end_takeover_pause() }
     SendSetslot(argv: Vec<Bytes>) -> Option<(u64, usize)> { ex.send_setslot(&argv) }
     /// Whether a client's `SETSLOT` is wanted still. Once `count` followers have it, also how many keys
@@ -320,8 +321,8 @@ requests! { ex:
     // Clients.
 
     SetLinks(links: Links) -> () { ex.set_links(links) }
-    SetShardView(view: ShardView) -> () { ex.set_shard_view(view) }
-    AwaitServer(what: Option<String>) -> () { ex.await_server(what.as_deref()) }
+    SetShardView(view: ShardView) -> () { ex.passing.set_shard_view(view) }
+    AwaitServer(what: Option<String>) -> () { ex.passing.await_server(what.as_deref()) }
     /// `PING` is answered by `-LOADING` from now on.
     BeginCatchingUp() -> () { ex.core.shard.catches_up = true; }
     EndCatchingUp() -> () {

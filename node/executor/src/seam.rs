@@ -8,7 +8,7 @@ pub use crate::core::control::{
 
 use crate::executor::Executor;
 use crate::journal::JournalPos;
-use crate::passing::FromLinks;
+use crate::passing::messages::FromLinks;
 use crate::requests::{Ask, Request};
 use crate::routing::Routing;
 use bytes::Bytes;

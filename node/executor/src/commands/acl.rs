@@ -1,9 +1,9 @@
 //! `ACL`.
 
-use super::ServerCommand;
-use super::rows::*;
+use super::rows::{ServerCommand, *};
 use crate::connection::ConnId;
 use crate::executor::Executor;
+use crate::sessions::access::would_forbid;
 use holdfast_acl::{Commands as _, Context, LogEntry, Selector, Why};
 use holdfast_resp::{Proto, parse_i64, write};
 
@@ -30,7 +30,8 @@ fn setuser(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     match ex.access.users.set(table, name, &argv[3..]) {
         Ok(consequences) => {
             write::ok(ex.core.out(id));
-            ex.after_users_change(Some(id), &consequences);
+            ex.access
+                .after_users_change(&mut ex.core, Some(id), &consequences);
         }
         Err(reason) => ex.core.reply_error(id, &format!("ERR {}", text(&reason))),
     }
@@ -50,7 +51,8 @@ fn deluser(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         gone,
         ..Default::default()
     };
-    ex.after_users_change(Some(id), &consequences);
+    ex.access
+        .after_users_change(&mut ex.core, Some(id), &consequences);
 }
 
 /// A selector's four fields, without the map that they are in.
@@ -119,17 +121,18 @@ fn whoami(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 }
 
 fn load(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    match ex.load_users() {
+    match ex.access.load_users(&ex.core) {
         Ok(consequences) => {
             write::ok(ex.core.out(id));
-            ex.after_users_change(Some(id), &consequences);
+            ex.access
+                .after_users_change(&mut ex.core, Some(id), &consequences);
         }
         Err(reason) => ex.core.reply_error(id, &format!("ERR {reason}")),
     }
 }
 
 fn save(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    match ex.save_users() {
+    match ex.access.save_users(&ex.core) {
         Ok(()) => write::ok(ex.core.out(id)),
         Err(reason) => ex.core.reply_error(id, &format!("ERR {reason}")),
     }
@@ -137,7 +140,7 @@ fn save(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 
 fn cat(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if argv.len() > 3 {
-        return super::wrong_arguments(ex, id, argv);
+        return crate::commands::rows::wrong_arguments(ex, id, argv);
     }
     let Some(name) = argv.get(2) else {
         let out = ex.core.out(id);
@@ -166,7 +169,7 @@ fn cat(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 
 fn genpass(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if argv.len() > 3 {
-        return super::wrong_arguments(ex, id, argv);
+        return crate::commands::rows::wrong_arguments(ex, id, argv);
     }
     let bits = match argv.get(2).map(|bits| parse_i64(bits)) {
         None => PASSWORD_BITS,
@@ -193,7 +196,7 @@ fn genpass(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 
 fn log(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if argv.len() > 3 {
-        return super::wrong_arguments(ex, id, argv);
+        return crate::commands::rows::wrong_arguments(ex, id, argv);
     }
     let count = match argv.get(2) {
         None => LOG_ENTRIES,
@@ -260,7 +263,7 @@ fn dryrun(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         let text = format!("ERR wrong number of arguments for '{name}' command");
         return ex.core.reply_error(id, &text);
     }
-    match ex.would_forbid(user, entry, command, ex.core.conns[id].next_db()) {
+    match would_forbid(&ex.core, user, entry, command, ex.core.conns[id].next_db()) {
         Some(reason) => write::bulk(ex.core.out(id), &reason),
         None => write::ok(ex.core.out(id)),
     }
@@ -272,7 +275,14 @@ pub(super) fn log_password(ex: &mut Executor, id: ConnId, user: &[u8], command: 
         Some(_) => Context::Multi,
         None => Context::TopLevel,
     };
-    ex.log_refusal(id, Why::Password, context, user.into(), command.into());
+    ex.access.log_refusal(
+        &mut ex.core,
+        id,
+        Why::Password,
+        context,
+        user.into(),
+        command.into(),
+    );
 }
 
 const OPEN: Flags = flags([Flags::NOSCRIPT, Flags::LOADING, Flags::STALE]);
@@ -368,7 +378,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
                 "Lists the subcommands.",
             )
         },
-        super::help as ServerFn,
+        crate::commands::rows::help as ServerFn,
     ),
     Command::new(
         sub("list", 2, ADMIN, "Lists all users with their rules."),

@@ -1,14 +1,13 @@
 //! `SHUTDOWN`, `ROLE`, `WAIT`, `TIME`, `LASTSAVE`, `LOLWUT`.
 
-use super::ServerCommand;
-use super::rows::*;
+use super::rows::{ServerCommand, *};
 use crate::connection::ConnId;
 use crate::core::Ending;
 use crate::executor::Executor;
 use crate::following::Stage;
 use crate::listeners::blocking::{CopiesWanted, NOT_LOGGED};
-use crate::path::shutdown::ShutdownOptions;
 use crate::sessions::describe::client_for_log;
+use crate::upkeep::shutdown::ShutdownOptions;
 use holdfast_engine::number::parse_f64;
 use holdfast_resp::{parse_i64, write};
 
@@ -40,7 +39,7 @@ fn shutdown(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             false => ex.core.reply_error(id, "ERR No shutdown in progress."),
         };
     }
-    if let Some(paused) = &ex.scripts.paused
+    if let Some(paused) = ex.scripts.paused()
         && options.save != Some(false)
     {
         let text = paused.run.program.kind().busy();
@@ -118,7 +117,7 @@ fn wait(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             .core
             .reply_error(id, "ERR value is not an integer or out of range");
     };
-    let timeout = match super::timeout_ms(ex, argv[2]) {
+    let timeout = match crate::commands::rows::timeout_ms(ex, argv[2]) {
         Ok(ms) => ms,
         Err(text) => return ex.core.reply_error(id, text),
     };
@@ -154,7 +153,7 @@ fn waitaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 .reply_error(id, "ERR value is out of range, must be positive");
         }
     };
-    let timeout = match super::timeout_ms(ex, argv[3]) {
+    let timeout = match crate::commands::rows::timeout_ms(ex, argv[3]) {
         Ok(ms) => ms,
         Err(text) => return ex.core.reply_error(id, text),
     };
@@ -198,7 +197,9 @@ fn wait_or_answer(
     let left_ms = timeout.saturating_sub(ex.core.conns[id].waited_ms());
     let deadline_ms = (timeout > 0).then(|| now_ms.saturating_add(left_ms));
     let argv = argv.iter().map(|a| Box::from(*a)).collect();
-    ex.wait_for_copies(id, argv, wanted, deadline_ms);
+    ex.listeners
+        .waiting
+        .wait_for_copies(&mut ex.core, id, argv, wanted, deadline_ms);
 }
 
 fn time(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {

@@ -1,10 +1,10 @@
 //! `CLIENT`.
 
 use super::client_filter::Filter;
+use super::client_tracking;
 use super::connection::{NAME_ERROR, valid_name};
-use super::rows::*;
-use super::{ServerCommand, client_tracking};
-use crate::connection::{Close, ConnId, Connection, DurabilityChoice, ReplyMode};
+use super::rows::{ServerCommand, *};
+use crate::connection::{Close, ConnId, DurabilityChoice, ReplyMode};
 use crate::executor::Executor;
 use crate::sessions::describe::describe;
 use crate::texts::UNBLOCKED;
@@ -52,18 +52,6 @@ fn client_setinfo(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
     ex.core.conns[id].lib.insert(option, argv[3].into());
     write::ok(ex.core.out(id));
-}
-
-pub(super) fn kind_of(c: &Connection) -> &'static str {
-    if c.is_primary {
-        "primary"
-    } else if c.follows {
-        "replica"
-    } else if c.is_subscriber() {
-        "pubsub"
-    } else {
-        "normal"
-    }
 }
 
 fn client_info(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -253,10 +241,12 @@ fn client_unblock(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         .find(|c| c.id as i64 == n)
         .map(|c| c.conn);
     let done = target.is_some_and(|t| {
-        if ex.unblock_passed(t, error) {
+        if ex.passing.unblock(&ex.core, t, error) {
             true
         } else if error {
-            ex.unblock_with(t, UNBLOCKED)
+            ex.listeners
+                .waiting
+                .unblock_with(&mut ex.core, t, UNBLOCKED)
         } else {
             ex.unblock_as_timeout(t)
         }
@@ -275,7 +265,7 @@ fn client_pause(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 .reply_error(id, "ERR CLIENT PAUSE mode must be WRITE or ALL");
         }
     };
-    let ms = match super::timeout_ms(ex, argv[2]) {
+    let ms = match crate::commands::rows::timeout_ms(ex, argv[2]) {
         Ok(ms) => ms,
         Err(text) => return ex.core.reply_error(id, text),
     };
@@ -562,7 +552,7 @@ args: "(ON | OFF)<enabled>",
                 summary: "Lists the subcommands.",
                 ..CommandSpec::EMPTY
             },
-            super::help as ServerFn,
+            crate::commands::rows::help as ServerFn,
         ),
     ]),
 ];

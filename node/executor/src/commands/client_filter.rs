@@ -1,9 +1,8 @@
 //! The filters of `CLIENT LIST` and `CLIENT KILL`.
 
-use super::client::kind_of;
 use crate::connection::Connection;
 use crate::executor::Executor;
-use crate::sessions::describe::{address_of, flags_of};
+use crate::sessions::describe::{address_of, flags_of, kind_of};
 use holdfast_acl::UserId;
 use holdfast_resp::parse_i64;
 use std::collections::BTreeSet;

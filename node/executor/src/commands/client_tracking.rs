@@ -1,7 +1,6 @@
 //! `CLIENT TRACKING` and what belongs to it.
 
-use super::ServerCommand;
-use super::rows::*;
+use super::rows::{ServerCommand, *};
 use crate::connection::ConnId;
 use crate::connection::tracking::{ClientTracking, redirection};
 use crate::executor::Executor;
@@ -61,7 +60,7 @@ fn is_deaf(ex: &Executor) -> bool {
         .shard
         .routing
         .as_deref()
-        .filter(|_| ex.passing.is_on);
+        .filter(|_| ex.core.shard.is_server);
     routing.is_some_and(|routing| routing.role == ShardRole::Witness)
 }
 
@@ -141,9 +140,9 @@ fn client_tracking(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 some => set.extend(some.iter().map(|p| Box::from(*p))),
             }
         }
-        ex.start_tracking(id, wanted);
+        ex.listeners.caching.start(&mut ex.core, id, wanted);
     } else if argv[2].eq_ignore_ascii_case(b"off") {
-        ex.stop_tracking(id);
+        ex.listeners.caching.stop(&mut ex.core, id);
     } else {
         return ex.core.reply_error(id, "ERR syntax error");
     }

@@ -1,7 +1,6 @@
 //! `CLUSTER`: what the keyspace can tell is answered here; the rest by the control thread, which knows the bus and the shard.
 
-use super::ServerCommand;
-use super::rows::*;
+use super::rows::{ServerCommand, *};
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::routing::Open;
@@ -51,7 +50,7 @@ fn cluster(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
     // A script waits for what tells of the cluster. Changes may need the executor, which waits for the script.
     let tells = |entry: &crate::table::Entry| !entry.spec.flags.has(Flags::ADMIN);
-    let may_wait = ex.may_script_wait(id) && ex.core.table.find(argv).is_some_and(tells);
+    let may_wait = ex.scripts.may_wait(id) && ex.core.table.find(argv).is_some_and(tells);
     if ex.core.is_executing_transaction() && !may_wait {
         return ex.core.reply_error(
             id,
@@ -500,7 +499,7 @@ Command::new(
                 summary: "Lists the subcommands.",
                 ..CommandSpec::EMPTY
             },
-            super::help as ServerFn,
+            crate::commands::rows::help as ServerFn,
         ),
         Command::new(
             CommandSpec {

@@ -1,7 +1,6 @@
 //! `COMMAND`: what this server can do, derived from the rows.
 
-use super::ServerCommand;
-use super::rows::*;
+use super::rows::{ServerCommand, *};
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::table::Entry;
@@ -298,6 +297,6 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
             summary: "Lists the subcommands.",
             ..CommandSpec::EMPTY
         },
-        super::help as ServerFn,
+        crate::commands::rows::help as ServerFn,
     ),
 ])];

@@ -1,7 +1,6 @@
 //! `COMMANDLOG` and `SLOWLOG`.
 
-use super::ServerCommand;
-use super::rows::*;
+use super::rows::{ServerCommand, *};
 use crate::connection::ConnId;
 use crate::core::observer::commandlog::LogKind;
 use crate::executor::Executor;
@@ -55,7 +54,7 @@ fn slowlog_get(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let count = match argv {
         [_, _] => Some(SHOWN),
         [_, _, count] => count_of(ex, id, count),
-        _ => return super::wrong_arguments(ex, id, argv),
+        _ => return crate::commands::rows::wrong_arguments(ex, id, argv),
     };
     if let Some(count) = count {
         show(ex, id, LogKind::Slow, count);
@@ -165,7 +164,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
                 summary: "Lists the subcommands.",
                 ..CommandSpec::EMPTY
             },
-            super::help as ServerFn,
+            crate::commands::rows::help as ServerFn,
         ),
     ]),
     Command::new(
@@ -240,7 +239,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
                 summary: "Lists the subcommands.",
                 ..CommandSpec::EMPTY
             },
-            super::help as ServerFn,
+            crate::commands::rows::help as ServerFn,
         ),
     ]),
 ];

@@ -1,15 +1,14 @@
 //! `CONFIG`.
 
-use super::ServerCommand;
 use super::info::primary_endpoint;
-use super::rows::*;
+use super::rows::{ServerCommand, *};
 use crate::connection::ConnId;
 use crate::core::control::ToControl;
 use crate::executor::Executor;
 use crate::path::checks::names_fixed;
 use crate::path::leadership::role_name;
 use crate::texts::LOADING;
-use holdfast_config::SetError;
+use holdfast_config::{Config, SetError};
 use holdfast_resp::write;
 use std::io;
 
@@ -63,8 +62,44 @@ fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let local = ex.core.conns[id].info.is_local();
     let protected = ex.core.settings.protected_configs.permits(local);
     let mut new = ex.core.config.clone();
-    let set = new.set_all(&pairs, protected).and_then(|names| {
-        match ex.core.host.can_listen(&ex.core.config, &new) {
+    match set_checked(ex, &mut new, &pairs, protected) {
+        Ok(names) => {
+            ex.core.config = new;
+            ex.apply_config();
+            ex.access.take_settings(&ex.core, &names);
+            ex.take_log_settings(&names);
+            ex.core.host.configure_log(&ex.core.config);
+            for text in names.iter().filter_map(|n| ex.core.config.idle_warning(n)) {
+                tracing::warn!("{text}");
+            }
+            let changed: Vec<(&'static str, String)> = names
+                .into_iter()
+                .map(|n| (n, ex.core.config.get(n).to_string()))
+                .collect();
+            ex.core
+                .for_driver
+                .config_changed
+                .extend(changed.iter().map(|(n, _)| *n));
+            ex.core.control.send(ToControl::Config(changed));
+            write::ok(ex.core.out(id));
+        }
+        Err(e) => {
+            // Another directive may have been refused behind `oom-score-adj`.
+            ex.show_role();
+            ex.core.reply_error(id, &e.to_string());
+        }
+    }
+}
+
+/// Changes `new`, and asks the host whether it can work with that. Returns the directives' names.
+fn set_checked(
+    ex: &Executor,
+    new: &mut Config,
+    pairs: &[(&str, &str)],
+    protected: bool,
+) -> Result<Vec<&'static str>, SetError> {
+    let set = new.set_all(pairs, protected).and_then(|names| {
+        match ex.core.host.can_listen(&ex.core.config, new) {
             Ok(()) => Ok(names),
             Err((name, reason)) => Err(SetError::Refused {
                 name: name.to_string(),
@@ -113,7 +148,7 @@ fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     // Last, since these take effect at once.
     let set = set.and_then(|names| {
         if let Some(name) = names.iter().find(|name| name.starts_with("oom-score-adj")) {
-            let set = ex.core.host.set_oom_score(&new, role_name(ex) == "slave");
+            let set = ex.core.host.set_oom_score(new, role_name(ex) == "slave");
             set.map_err(|_| SetError::Refused {
                 name: name.to_string(),
                 reason: "Failed to set current oom_score_adj. Check server logs.".into(),
@@ -121,10 +156,10 @@ fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         }
         Ok(names)
     });
-    let set = set.and_then(|names| {
+    set.and_then(|names| {
         // Also when nothing is changed: that is how new certificates in the same files are taken.
         if let Some(name) = names.iter().find(|name| name.starts_with("tls-")) {
-            ex.core.host.use_tls(&new).map_err(|reason| {
+            ex.core.host.use_tls(new).map_err(|reason| {
                 tracing::warn!("{reason}");
                 SetError::Refused {
                     name: name.to_string(),
@@ -133,31 +168,7 @@ fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             })?;
         }
         Ok(names)
-    });
-    match set {
-        Ok(names) => {
-            ex.core.config = new;
-            ex.apply_config();
-            ex.take_access_settings(&names);
-            ex.take_log_settings(&names);
-            ex.core.host.configure_log(&ex.core.config);
-            for text in names.iter().filter_map(|n| ex.core.config.idle_warning(n)) {
-                tracing::warn!("{text}");
-            }
-            let changed: Vec<(&'static str, String)> = names
-                .into_iter()
-                .map(|n| (n, ex.core.config.get(n).to_string()))
-                .collect();
-            ex.config_changed.extend(changed.iter().map(|(n, _)| *n));
-            ex.core.control.send(ToControl::Config(changed));
-            write::ok(ex.core.out(id));
-        }
-        Err(e) => {
-            // Another directive may have been refused behind `oom-score-adj`.
-            ex.show_role();
-            ex.core.reply_error(id, &e.to_string());
-        }
-    }
+    })
 }
 
 fn config_resetstat(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
@@ -186,7 +197,10 @@ pub(super) fn rewrite_file(ex: &mut Executor, all: bool) -> io::Result<()> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => String::new(),
         Err(e) => return Err(e),
     };
-    let new = ex.core.config.rewritten(&old, all, &ex.user_lines());
+    let new = ex
+        .core
+        .config
+        .rewritten(&old, all, &ex.access.user_lines(&ex.core));
     ex.core.host.replace_file(path, new.as_bytes())?;
     ex.core.config.note_file();
     Ok(())
@@ -292,6 +306,6 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
             summary: "Lists the subcommands.",
             ..CommandSpec::EMPTY
         },
-        super::help as ServerFn,
+        crate::commands::rows::help as ServerFn,
     ),
 ])];

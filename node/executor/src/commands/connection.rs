@@ -1,7 +1,6 @@
 //! `PING`, `ECHO`, `AUTH`, `HELLO`, `SELECT`, `QUIT`, `RESET`, and the flags that cluster clients set.
 
-use super::ServerCommand;
-use super::rows::*;
+use super::rows::{ServerCommand, *};
 use crate::connection::{Close, ConnId, DurabilityChoice, ReplyMode};
 use crate::executor::Executor;
 use holdfast_acl::UserId;
@@ -72,7 +71,7 @@ fn authenticate(
 
 fn auth(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let ok = match argv {
-        [_, _] if ex.has_no_password() => {
+        [_, _] if ex.access.has_no_password() => {
             return ex.core.reply_error(
                 id,
                 "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
@@ -131,7 +130,7 @@ fn hello(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     {
         return;
     }
-    if !ex.core.conns[id].authenticated && !ex.lets_strangers_in() {
+    if !ex.core.conns[id].authenticated && !ex.access.needs_no_login() {
         return ex.core.reply_error(
             id,
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time",
@@ -204,11 +203,11 @@ fn reset(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     let may_answer =
         ex.core.conns[id].reply != ReplyMode::Off || ex.core.may_speak_of_silent_writes(id);
     ex.discard(id);
-    ex.stop_monitoring(id);
-    ex.drop_subscriptions(id);
-    ex.stop_tracking(id);
+    ex.core.stop_monitoring(id);
+    ex.listeners.channels.drop_subscriptions(&mut ex.core, id);
+    ex.listeners.caching.stop(&mut ex.core, id);
     ex.core.set_readonly(id, false);
-    let authenticated = ex.lets_strangers_in();
+    let authenticated = ex.access.needs_no_login();
     let c = &mut ex.core.conns[id];
     c.db = 0;
     c.proto = Proto::Resp2;

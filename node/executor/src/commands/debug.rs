@@ -1,352 +1,136 @@
 //! `DEBUG`: what tests need. Refused unless `enable-debug-command` allows it.
 
-use super::ServerCommand;
-use super::rows::*;
+use super::rows::{ServerCommand, *};
 use crate::connection::ConnId;
 use crate::core::Ending;
 use crate::core::switches::REPLY_PEAK_MS;
 use crate::executor::Executor;
-use crate::path::shutdown::ShutdownOptions;
 use crate::persist::load::Reload;
 use crate::persist::log::NOT_RELOADED;
+use crate::sessions::client_memory::describe_client_memory;
 use crate::texts::LOADING;
+use crate::upkeep::shutdown::ShutdownOptions;
 use holdfast_config::parse_memory;
 use holdfast_engine::{Mode, StrValue, Value};
 use holdfast_resp::write;
 use std::io::Write as _;
 use std::time::Duration;
 
+const HELP: &[&str] = &[
+    "ASSERT",
+    "    End the process as a broken invariant does.",
+    "CHANGE-REPL-ID",
+    "    Give the replication stream a new ID.",
+    "CLIENT-ENFORCE-REPLY-LIST <0|1>",
+    "    With 1, no reply is short enough for a client that has not authenticated itself.",
+    "CLIENT-EVICTION",
+    "    Say how many clients take how much memory (maxmemory-clients).",
+    "CLOSE-CLUSTER-LINK-ON-PACKET-DROP <0|1>",
+    "    With 1, the link is closed over which a message came that is dropped.",
+    "CLUSTERLINK KILL <to|from|all> <node-id>",
+    "    Close the cluster links to a node, from it, or both.",
+    "CONFIG-REWRITE-FORCE-ALL",
+    "    Like CONFIG REWRITE, but with all directives.",
+    "DELAY-RDB-CLIENT-FREE-SECONDS <seconds>",
+    "    For how long a replica that has the file of a full synchronization on two connections may",
+    "    take to ask for what is behind it.",
+    "DICT-RESIZING <0|1>",
+    "    Accepted and ignored: tables grow and shrink in small steps.",
+    "DIGEST",
+    "    Return a digest of all data.",
+    "DIGEST-VALUE <key> [<key> ...]",
+    "    Return a digest of the value of each key.",
+    "DISABLE-CLUSTER-RANDOM-PING <0|1>",
+    "    With 1, no node of the cluster is pinged at random.",
+    "DISABLE-CLUSTER-RECONNECTION <0|1>",
+    "    With 1, cluster links that are gone are not made anew.",
+    "DROP-CLUSTER-PACKET-FILTER <packet-type>",
+    "    Drop all cluster messages of this type that come in; -1 for none, -2 for all.",
+    "ERROR <string>",
+    "    Answer with this error.",
+    "FORCE-TLS-WRITE-ERROR <0|1>",
+    "    With 1, nothing is written to clients that use TLS, as if their sockets were full.",
+    "HASHTABLE-CAN-ABORT-SHRINK <0|1>",
+    "    Accepted and ignored, as DICT-RESIZING is.",
+    "HTSTATS <dbid> [full]",
+    "    Describe the hash tables of a database.",
+    "HTSTATS-KEY <key> [full]",
+    "    Describe the hash table within a value.",
+    "LISTPACK <key>",
+    "    Print on stdout what is known of a value encoded as a listpack.",
+    "LOG <message>",
+    "    Write a line into the log.",
+    "OBJECT <key> [fast]",
+    "    Describe how a value is stored.",
+    "PANIC",
+    "    End the process as a bug would.",
+    "PAUSE-AFTER-FORK <0|1>",
+    "    With 1, the process stops itself (SIGSTOP) in full synchronizations on two connections:",
+    "    a primary when the file is sent, a replica before it asks for what is behind the file.",
+    "PAUSE-CRON <0|1>",
+    "    With 1, nothing periodic is done.",
+    "POPULATE <count> [<prefix>] [<size>]",
+    "    Create strings named key:0 and so on, of <size> bytes.",
+    "PROTOCOL <type>",
+    "    Answer with an example of this type.",
+    "QUICKLIST <key> [<0|1>]",
+    "    Print on stdout what is known of a value encoded as a quicklist.",
+    "QUICKLIST-PACKED-THRESHOLD <size>",
+    "    Checked and ignored: elements of any size are packed in one way.",
+    "RELOAD [option ...]",
+    "    Save the data (not with NOSAVE) and load it again. MERGE: keys",
+    "    may be there already; NOFLUSH: what is there stays.",
+    "REPLICATE <word> [<word> ...]",
+    "    Send these words to the replicas as a command, without executing it here.",
+    "REPLYBUFFER PEAK-RESET-TIME <NEVER|RESET|time>",
+    "    For how many milliseconds the longest output of a client counts for the size of its buffer.",
+    "REPLYBUFFER RESIZING <0|1>",
+    "    Whether clients' output buffers are made smaller.",
+    "RESTART [<milliseconds>] | CRASH-AND-RECOVER [<milliseconds>]",
+    "    Start the server anew after a while: in order, with the configuration rewritten, or as if it",
+    "    had crashed.",
+    "SEGFAULT",
+    "    End the process at once.",
+    "SET-ACTIVE-EXPIRE <0|1>",
+    "    With 0, keys expire only when they are used.",
+    "SET-SKIP-CHECKSUM-VALIDATION <0|1>",
+    "    With 1, checksums of RDB files and of RESTORE's payloads are not looked at.",
+    "SET-DISABLE-DENY-SCRIPTS <0|1>",
+    "    With 1, scripts may call any command.",
+    "SLOTMIGRATION PREVENT-PAUSE <0|1>",
+    "    With 1, slots that are moved away stay here: writes to them are not paused.",
+    "SLOTMIGRATION PREVENT-FAILOVER <0|1>",
+    "    With 1, this node does not become the owner of slots that are moved to it.",
+    "SLEEP <seconds>",
+    "    Do nothing for so many seconds.",
+];
+
+/// Each group of subcommands hands those that it does not know to the next.
 fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let words: Vec<Vec<u8>> = argv[1..].iter().map(|a| a.to_ascii_lowercase()).collect();
     let words: Vec<&[u8]> = words.iter().map(|w| &w[..]).collect();
     match words.as_slice() {
-        [b"help"] => super::reply_help(
-            ex.core.out(id),
-            "DEBUG",
-            &[
-                "ASSERT",
-                "    End the process as a broken invariant does.",
-                "CHANGE-REPL-ID",
-                "    Give the replication stream a new ID.",
-                "CLIENT-ENFORCE-REPLY-LIST <0|1>",
-                "    With 1, no reply is short enough for a client that has not authenticated itself.",
-                "CLIENT-EVICTION",
-                "    Say how many clients take how much memory (maxmemory-clients).",
-                "CLOSE-CLUSTER-LINK-ON-PACKET-DROP <0|1>",
-                "    With 1, the link is closed over which a message came that is dropped.",
-                "CLUSTERLINK KILL <to|from|all> <node-id>",
-                "    Close the cluster links to a node, from it, or both.",
-                "CONFIG-REWRITE-FORCE-ALL",
-                "    Like CONFIG REWRITE, but with all directives.",
-                "DELAY-RDB-CLIENT-FREE-SECONDS <seconds>",
-                "    For how long a replica that has the file of a full synchronization on two connections may",
-                "    take to ask for what is behind it.",
-                "DICT-RESIZING <0|1>",
-                "    Accepted and ignored: tables grow and shrink in small steps.",
-                "DIGEST",
-                "    Return a digest of all data.",
-                "DIGEST-VALUE <key> [<key> ...]",
-                "    Return a digest of the value of each key.",
-                "DISABLE-CLUSTER-RANDOM-PING <0|1>",
-                "    With 1, no node of the cluster is pinged at random.",
-                "DISABLE-CLUSTER-RECONNECTION <0|1>",
-                "    With 1, cluster links that are gone are not made anew.",
-                "DROP-CLUSTER-PACKET-FILTER <packet-type>",
-                "    Drop all cluster messages of this type that come in; -1 for none, -2 for all.",
-                "ERROR <string>",
-                "    Answer with this error.",
-                "FORCE-TLS-WRITE-ERROR <0|1>",
-                "    With 1, nothing is written to clients that use TLS, as if their sockets were full.",
-                "HASHTABLE-CAN-ABORT-SHRINK <0|1>",
-                "    Accepted and ignored, as DICT-RESIZING is.",
-                "HTSTATS <dbid> [full]",
-                "    Describe the hash tables of a database.",
-                "HTSTATS-KEY <key> [full]",
-                "    Describe the hash table within a value.",
-                "LISTPACK <key>",
-                "    Print on stdout what is known of a value encoded as a listpack.",
-                "LOG <message>",
-                "    Write a line into the log.",
-                "OBJECT <key> [fast]",
-                "    Describe how a value is stored.",
-                "PANIC",
-                "    End the process as a bug would.",
-                "PAUSE-AFTER-FORK <0|1>",
-                "    With 1, the process stops itself (SIGSTOP) in full synchronizations on two connections:",
-                "    a primary when the file is sent, a replica before it asks for what is behind the file.",
-                "PAUSE-CRON <0|1>",
-                "    With 1, nothing periodic is done.",
-                "POPULATE <count> [<prefix>] [<size>]",
-                "    Create strings named key:0 and so on, of <size> bytes.",
-                "PROTOCOL <type>",
-                "    Answer with an example of this type.",
-                "QUICKLIST <key> [<0|1>]",
-                "    Print on stdout what is known of a value encoded as a quicklist.",
-                "QUICKLIST-PACKED-THRESHOLD <size>",
-                "    Checked and ignored: elements of any size are packed in one way.",
-                "RELOAD [option ...]",
-                "    Save the data (not with NOSAVE) and load it again. MERGE: keys",
-                "    may be there already; NOFLUSH: what is there stays.",
-                "REPLICATE <word> [<word> ...]",
-                "    Send these words to the replicas as a command, without executing it here.",
-                "REPLYBUFFER PEAK-RESET-TIME <NEVER|RESET|time>",
-                "    For how many milliseconds the longest output of a client counts for the size of its buffer.",
-                "REPLYBUFFER RESIZING <0|1>",
-                "    Whether clients' output buffers are made smaller.",
-                "RESTART [<milliseconds>] | CRASH-AND-RECOVER [<milliseconds>]",
-                "    Start the server anew after a while: in order, with the configuration rewritten, or as if it",
-                "    had crashed.",
-                "SEGFAULT",
-                "    End the process at once.",
-                "SET-ACTIVE-EXPIRE <0|1>",
-                "    With 0, keys expire only when they are used.",
-                "SET-SKIP-CHECKSUM-VALIDATION <0|1>",
-                "    With 1, checksums of RDB files and of RESTORE's payloads are not looked at.",
-                "SET-DISABLE-DENY-SCRIPTS <0|1>",
-                "    With 1, scripts may call any command.",
-                "SLOTMIGRATION PREVENT-PAUSE <0|1>",
-                "    With 1, slots that are moved away stay here: writes to them are not paused.",
-                "SLOTMIGRATION PREVENT-FAILOVER <0|1>",
-                "    With 1, this node does not become the owner of slots that are moved to it.",
-                "SLEEP <seconds>",
-                "    Do nothing for so many seconds.",
-            ],
-        ),
+        [b"help"] => crate::commands::rows::reply_help(ex.core.out(id), "DEBUG", HELP),
         [b"sleep", seconds] => match std::str::from_utf8(seconds)
             .ok()
             .and_then(|s| s.parse::<f64>().ok())
         {
             Some(s) if (0.0..1e6).contains(&s) => {
-                ex.sleep(Duration::from_secs_f64(s));
+                ex.core.sleep(Duration::from_secs_f64(s));
                 write::ok(ex.core.out(id));
             }
             // As Valkey reads what is no number.
             _ => write::ok(ex.core.out(id)),
         },
-        // The bus is the control thread's.
-        [
-            b"drop-cluster-packet-filter"
-            | b"close-cluster-link-on-packet-drop"
-            | b"disable-cluster-random-ping"
-            | b"disable-cluster-reconnection",
-            _,
-        ] if !ex.core.settings.cluster_enabled => write::ok(ex.core.out(id)),
-        [b"clusterlink", b"kill", _, _] if !ex.core.settings.cluster_enabled => {
-            ex.core.reply_error(
-                id,
-                "ERR Debug option only available for cluster mode enabled setup!",
-            )
-        }
-        [
-            b"drop-cluster-packet-filter"
-            | b"close-cluster-link-on-packet-drop"
-            | b"disable-cluster-random-ping"
-            | b"disable-cluster-reconnection",
-            _,
-        ]
-        | [b"clusterlink", b"kill", _, _] => match ex.core.is_executing_transaction() {
-            true => ex
-                .core
-                .reply_error(id, "ERR not allowed in a transaction with data"),
-            false => ex.core.defer(id, argv),
-        },
-        [b"slotmigration", b"prevent-pause" | b"prevent-failover", _] => {
-            match ex.core.settings.cluster_enabled && !ex.core.is_executing_transaction() {
-                true => ex.core.defer(id, argv),
-                false => write::ok(ex.core.out(id)),
-            }
-        }
-        // Half of the keys would be saved as if they were all, or what is being loaded be lost.
-        [b"reload" | b"loadaof" | b"populate", ..] if ex.is_loading() => {
-            ex.core.reply_error(id, LOADING);
-        }
-        // It is no write by its flags. Slots are about to leave, or another node is to lead.
-        [b"populate", ..] if ex.core.shard.served.is_paused() => {
-            ex.core
-                .reply_error(id, "TRYAGAIN Writes are waiting on this node");
-        }
-        [b"reload", options @ ..] => reload(ex, id, options),
-        [b"loadaof"] if ex.core.shard.journal.gates_replies() => {
-            ex.core.reply_error(id, super::persistence::KEPT_BY_LOG)
-        }
-        [b"loadaof"] => match ex.reload_log(id) {
-            Some(true) => write::ok(ex.core.out(id)),
-            Some(false) => ex.core.reply_error(id, NOT_RELOADED),
-            None => {}
-        },
-        [b"aof-flush-sleep", us] => {
-            let us = holdfast_resp::parse_i64(us).unwrap_or(0).max(0) as u64;
-            ex.delay_log(Duration::from_micros(us));
-            write::ok(ex.core.out(id));
-        }
-        [b"digest"] => {
-            let hex: String = ex
-                .core
-                .engine
-                .digest()
-                .iter()
-                .map(|b| format!("{b:02x}"))
-                .collect();
-            write::simple(ex.core.out(id), &hex);
-        }
-        [b"digest-value", ..] => {
-            let db = ex.core.conns.get(id).map_or(0, |c| c.db);
-            write::array(ex.core.out(id), argv.len() - 2);
-            for key in &argv[2..] {
-                let digest = ex.core.engine.digest_value(db, key);
-                let hex: String = digest.iter().map(|b| format!("{b:02x}")).collect();
-                write::simple(ex.core.out(id), &hex);
-            }
-        }
-        [b"set-active-expire", n] => {
-            ex.core.switches.active_expire = *n != b"0";
-            write::ok(ex.core.out(id));
-        }
-        [b"object", _, rest @ ..] => {
-            let fast = rest.first() == Some(&&b"fast"[..]);
-            let db = ex.core.conns[id].db;
-            let known = ex
-                .core
-                .key_info(db, argv[2], Mode::Apply)
-                .zip(ex.core.engine.value_info(db, argv[2]));
-            match known {
-                Some((key, value)) => {
-                    // The time of the last access, as many bits of it as Valkey keeps.
-                    let accessed_s =
-                        (ex.core.now.unix_ms() / 1000).saturating_sub(u64::from(key.idle_s));
-                    let serialized = match fast {
-                        true => String::new(),
-                        false => format!(" serializedlength:{}", value.serialized_len),
-                    };
-                    let mut text = format!(
-                        "Value at:0x0 refcount:1 encoding:{}{serialized} lru:{} lru_seconds_idle:{}",
-                        key.encoding,
-                        accessed_s & 0xff_ffff,
-                        key.idle_s
-                    );
-                    if let Some((len, nodes, bytes)) = value.list.filter(|_| !fast) {
-                        let average = len as f64 / nodes as f64;
-                        let max = ex.core.config.int("list-max-listpack-size");
-                        let compressed = u8::from(ex.core.config.int("list-compress-depth") != 0);
-                        text += &format!(
-                            " ql_nodes:{nodes} ql_avg_node:{average:.2} ql_listpack_max:{max} \
-                             ql_compressed:{compressed} ql_uncompressed_size:{bytes}"
-                        );
-                    }
-                    write::simple(ex.core.out(id), &text);
-                }
-                None => ex.core.reply_error(id, "ERR no such key"),
-            }
-        }
-        [b"set-skip-checksum-validation", n] => {
-            ex.core.switches.ignore_checksums = *n != b"0";
-            ex.apply_config();
-            write::ok(ex.core.out(id));
-        }
-        [b"populate", count, rest @ ..] if rest.len() <= 2 => {
-            let count = holdfast_resp::parse_i64(count).filter(|n| *n >= 0);
-            let size = match rest {
-                [_, size] => holdfast_resp::parse_i64(size).filter(|n| *n >= 0),
-                _ => Some(0),
-            };
-            let (Some(count), Some(size)) = (count, size) else {
-                return ex
-                    .core
-                    .reply_error(id, "ERR value is out of range, must be positive");
-            };
-            let bytes = (count as usize).saturating_mul(size as usize + 64);
-            if ex.core.shard.journal.gates_replies() {
-                // A shard that follows a primary has the primary's keys and no others.
-                if ex.core.shard.journal.serving().is_none() || ex.following.has_primary() {
-                    return ex.core.reply_error(id, NOT_A_PRIMARY);
-                }
-                if bytes > ex.core.settings.write_bytes_max {
-                    return ex.core.reply_error(id, TOO_MUCH);
-                }
-            }
-            let prefix = argv.get(3).copied().unwrap_or(b"key").to_vec();
-            populate(ex, id, &prefix, count as u64, size as usize);
-            write::ok(ex.core.out(id));
-        }
-        [b"htstats", n, ..] => {
-            let Some(n) = holdfast_resp::parse_i64(n) else {
-                return ex.core.reply_error(id, NOT_AN_INTEGER);
-            };
-            match u16::try_from(n)
-                .ok()
-                .and_then(|db| ex.core.engine.describe_keyspace(db))
-            {
-                None => ex.core.reply_error(id, "ERR Out of range database"),
-                Some(text) => {
-                    let proto = ex.core.conns[id].proto;
-                    write::verbatim(ex.core.out(id), proto, b"txt", text.as_bytes());
-                }
-            }
-        }
-        [b"htstats-key", _, ..] => {
-            let db = ex.core.conns[id].db;
-            match (ex.core.key_exists(db, argv[2]), ex.core.engine.describe_table(db, argv[2])) {
-                (false, _) => ex.core.reply_error(id, "ERR no such key"),
-                (true, None) => ex.core.reply_error(
-                    id,
-                    "ERR The value stored at the specified key is not represented using an hash table",
-                ),
-                (true, Some(text)) => {
-                    let proto = ex.core.conns[id].proto;
-                    write::verbatim(ex.core.out(id), proto, b"txt", text.as_bytes());
-                }
-            }
-        }
-        [b"set-disable-deny-scripts", n] => {
-            ex.scripts.call_anything = *n != b"0";
-            write::ok(ex.core.out(id));
-        }
-        [b"pause-cron", n] => {
-            ex.core.switches.cron_paused = *n != b"0";
-            write::ok(ex.core.out(id));
-        }
         [b"config-rewrite-force-all"] => match super::config::rewrite_file(ex, true) {
             Ok(()) => write::ok(ex.core.out(id)),
             Err(e) => ex
                 .core
                 .reply_error(id, &format!("ERR CONFIG-REWRITE-FORCE-ALL failed: {e}")),
         },
-        [b"client-enforce-reply-list", n] => {
-            ex.core.switches.strangers_get_nothing = *n != b"0";
-            write::ok(ex.core.out(id));
-        }
-        [b"replybuffer", b"resizing", n] => {
-            ex.core.switches.resizes_replies = *n != b"0";
-            write::ok(ex.core.out(id));
-        }
-        [b"replybuffer", b"peak-reset-time", time] => {
-            ex.core.switches.reply_peak_ms = match *time {
-                b"never" => u64::MAX,
-                b"reset" => REPLY_PEAK_MS,
-                ms => match holdfast_resp::parse_i64(ms).and_then(|n| u64::try_from(n).ok()) {
-                    Some(ms) => ms,
-                    None => return ex.core.reply_error(id, NOT_AN_INTEGER),
-                },
-            };
-            write::ok(ex.core.out(id));
-        }
-        [b"force-tls-write-error", n] => match holdfast_resp::parse_i64(n) {
-            Some(n @ (0 | 1)) => {
-                ex.core.host.hold_tls_writes(n == 1);
-                ex.tls_writes_go_on = n == 0;
-                write::ok(ex.core.out(id));
-            }
-            Some(_) => ex.core.reply_error(id, "ERR Value must be 0 or 1"),
-            None => ex.core.reply_error(id, NOT_AN_INTEGER),
-        },
         [b"log", _] => {
             tracing::warn!("DEBUG LOG: {}", String::from_utf8_lossy(argv[2]));
             write::ok(ex.core.out(id));
-        }
-        [kind @ (b"listpack" | b"quicklist"), _, rest @ ..]
-            if rest.is_empty() || (*kind == b"quicklist" && rest.len() == 1) =>
-        {
-            encoded(ex, id, kind, argv[2]);
         }
         [b"change-repl-id"] => {
             tracing::info!("Changing the replication ID because of DEBUG CHANGE-REPL-ID");
@@ -359,44 +143,11 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 .core
                 .reply_error(id, "ERR maxmemory-clients is disabled."),
             _ => {
-                let text = ex.describe_client_memory();
+                let text = describe_client_memory(&ex.core);
                 let proto = ex.core.conns[id].proto;
                 write::verbatim(ex.core.out(id), proto, b"txt", text.as_bytes());
             }
         },
-        // There is one way of packing elements here, whatever their size.
-        [b"quicklist-packed-threshold", size] => {
-            const BYTES_MAX: u64 = (4 << 30) - (1 << 20);
-            let size = std::str::from_utf8(size).ok().and_then(parse_memory);
-            match size.is_some_and(|n| n <= BYTES_MAX) {
-                true => write::ok(ex.core.out(id)),
-                false => ex.core.reply_error(
-                    id,
-                    "ERR argument must be a memory value bigger than 1 and smaller than 4gb",
-                ),
-            }
-        }
-        // What these are about is not here: tables that are resized as a whole, clients that
-        // others hold on to, children of the process.
-        [
-            b"dict-resizing"
-            | b"hashtable-can-abort-shrink"
-            | b"protect-client"
-            | b"unprotect-client"
-            | b"force-free-primary-async",
-            _,
-        ] => {
-            write::ok(ex.core.out(id));
-        }
-        [b"pause-after-fork", n] => {
-            ex.followers.pauses = *n != b"0";
-            write::ok(ex.core.out(id));
-        }
-        [b"delay-rdb-client-free-seconds", seconds] => {
-            let seconds = holdfast_resp::parse_i64(seconds).and_then(|n| u64::try_from(n).ok());
-            ex.followers.grace_s = seconds.unwrap_or(0);
-            write::ok(ex.core.out(id));
-        }
         [b"replicate", _, ..] => {
             // A shard's log takes only what its members can execute.
             if !ex.core.shard.journal.gates_replies() {
@@ -435,6 +186,282 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 .for_each(|c| *c = b' ');
             line.extend(b"\r\n");
             ex.core.reply_raw_error(id, &line);
+        }
+        _ => of_cluster(ex, id, argv, &words),
+    }
+}
+
+/// What is about the cluster. `words`: the arguments in lower case.
+fn of_cluster(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
+    match words {
+        // The bus is the control thread's.
+        [
+            b"drop-cluster-packet-filter"
+            | b"close-cluster-link-on-packet-drop"
+            | b"disable-cluster-random-ping"
+            | b"disable-cluster-reconnection",
+            _,
+        ] if !ex.core.settings.cluster_enabled => write::ok(ex.core.out(id)),
+        [b"clusterlink", b"kill", _, _] if !ex.core.settings.cluster_enabled => {
+            ex.core.reply_error(
+                id,
+                "ERR Debug option only available for cluster mode enabled setup!",
+            )
+        }
+        [
+            b"drop-cluster-packet-filter"
+            | b"close-cluster-link-on-packet-drop"
+            | b"disable-cluster-random-ping"
+            | b"disable-cluster-reconnection",
+            _,
+        ]
+        | [b"clusterlink", b"kill", _, _] => match ex.core.is_executing_transaction() {
+            true => ex
+                .core
+                .reply_error(id, "ERR not allowed in a transaction with data"),
+            false => ex.core.defer(id, argv),
+        },
+        [b"slotmigration", b"prevent-pause" | b"prevent-failover", _] => {
+            match ex.core.settings.cluster_enabled && !ex.core.is_executing_transaction() {
+                true => ex.core.defer(id, argv),
+                false => write::ok(ex.core.out(id)),
+            }
+        }
+        _ => of_dataset(ex, id, argv, words),
+    }
+}
+
+/// What saves, loads or fills the keyspace.
+fn of_dataset(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
+    match words {
+        // Half of the keys would be saved as if they were all, or what is being loaded be lost.
+        [b"reload" | b"loadaof" | b"populate", ..] if ex.is_loading() => {
+            ex.core.reply_error(id, LOADING);
+        }
+        // It is no write by its flags. Slots are about to leave, or another node is to lead.
+        [b"populate", ..] if ex.core.shard.served.is_paused() => {
+            ex.core
+                .reply_error(id, "TRYAGAIN Writes are waiting on this node");
+        }
+        [b"reload", options @ ..] => reload(ex, id, options),
+        [b"loadaof"] if ex.core.shard.journal.gates_replies() => {
+            ex.core.reply_error(id, super::persistence::KEPT_BY_LOG)
+        }
+        [b"loadaof"] => match ex.reload_log(id) {
+            Some(true) => write::ok(ex.core.out(id)),
+            Some(false) => ex.core.reply_error(id, NOT_RELOADED),
+            None => {}
+        },
+        [b"aof-flush-sleep", us] => {
+            let us = holdfast_resp::parse_i64(us).unwrap_or(0).max(0) as u64;
+            ex.delay_log(Duration::from_micros(us));
+            write::ok(ex.core.out(id));
+        }
+        [b"populate", count, rest @ ..] if rest.len() <= 2 => {
+            let count = holdfast_resp::parse_i64(count).filter(|n| *n >= 0);
+            let size = match rest {
+                [_, size] => holdfast_resp::parse_i64(size).filter(|n| *n >= 0),
+                _ => Some(0),
+            };
+            let (Some(count), Some(size)) = (count, size) else {
+                return ex
+                    .core
+                    .reply_error(id, "ERR value is out of range, must be positive");
+            };
+            let bytes = (count as usize).saturating_mul(size as usize + 64);
+            if ex.core.shard.journal.gates_replies() {
+                // A shard that follows a primary has the primary's keys and no others.
+                if ex.core.shard.journal.serving().is_none() || ex.following.has_primary() {
+                    return ex.core.reply_error(id, NOT_A_PRIMARY);
+                }
+                if bytes > ex.core.settings.write_bytes_max {
+                    return ex.core.reply_error(id, TOO_MUCH);
+                }
+            }
+            let prefix = argv.get(3).copied().unwrap_or(b"key").to_vec();
+            populate(ex, id, &prefix, count as u64, size as usize);
+            write::ok(ex.core.out(id));
+        }
+        _ => of_values(ex, id, argv, words),
+    }
+}
+
+/// What describes keys and values.
+fn of_values(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
+    match words {
+        [b"digest"] => {
+            let hex: String = ex
+                .core
+                .engine
+                .digest()
+                .iter()
+                .map(|b| format!("{b:02x}"))
+                .collect();
+            write::simple(ex.core.out(id), &hex);
+        }
+        [b"digest-value", ..] => {
+            let db = ex.core.conns.get(id).map_or(0, |c| c.db);
+            write::array(ex.core.out(id), argv.len() - 2);
+            for key in &argv[2..] {
+                let digest = ex.core.engine.digest_value(db, key);
+                let hex: String = digest.iter().map(|b| format!("{b:02x}")).collect();
+                write::simple(ex.core.out(id), &hex);
+            }
+        }
+        [b"object", _, rest @ ..] => {
+            let fast = rest.first() == Some(&&b"fast"[..]);
+            let db = ex.core.conns[id].db;
+            let known = ex
+                .core
+                .key_info(db, argv[2], Mode::Apply)
+                .zip(ex.core.engine.value_info(db, argv[2]));
+            match known {
+                Some((key, value)) => {
+                    // The time of the last access, as many bits of it as Valkey keeps.
+                    let accessed_s =
+                        (ex.core.now.unix_ms() / 1000).saturating_sub(u64::from(key.idle_s));
+                    let serialized = match fast {
+                        true => String::new(),
+                        false => format!(" serializedlength:{}", value.serialized_len),
+                    };
+                    let mut text = format!(
+                        "Value at:0x0 refcount:1 encoding:{}{serialized} lru:{} lru_seconds_idle:{}",
+                        key.encoding,
+                        accessed_s & 0xff_ffff,
+                        key.idle_s
+                    );
+                    if let Some((len, nodes, bytes)) = value.list.filter(|_| !fast) {
+                        let average = len as f64 / nodes as f64;
+                        let max = ex.core.config.int("list-max-listpack-size");
+                        let compressed = u8::from(ex.core.config.int("list-compress-depth") != 0);
+                        text += &format!(
+                            " ql_nodes:{nodes} ql_avg_node:{average:.2} ql_listpack_max:{max} \
+                             ql_compressed:{compressed} ql_uncompressed_size:{bytes}"
+                        );
+                    }
+                    write::simple(ex.core.out(id), &text);
+                }
+                None => ex.core.reply_error(id, "ERR no such key"),
+            }
+        }
+        [b"htstats", n, ..] => {
+            let Some(n) = holdfast_resp::parse_i64(n) else {
+                return ex.core.reply_error(id, NOT_AN_INTEGER);
+            };
+            match u16::try_from(n)
+                .ok()
+                .and_then(|db| ex.core.engine.describe_keyspace(db))
+            {
+                None => ex.core.reply_error(id, "ERR Out of range database"),
+                Some(text) => {
+                    let proto = ex.core.conns[id].proto;
+                    write::verbatim(ex.core.out(id), proto, b"txt", text.as_bytes());
+                }
+            }
+        }
+        [b"htstats-key", _, ..] => {
+            let db = ex.core.conns[id].db;
+            match (ex.core.key_exists(db, argv[2]), ex.core.engine.describe_table(db, argv[2])) {
+                (false, _) => ex.core.reply_error(id, "ERR no such key"),
+                (true, None) => ex.core.reply_error(
+                    id,
+                    "ERR The value stored at the specified key is not represented using an hash table",
+                ),
+                (true, Some(text)) => {
+                    let proto = ex.core.conns[id].proto;
+                    write::verbatim(ex.core.out(id), proto, b"txt", text.as_bytes());
+                }
+            }
+        }
+        [kind @ (b"listpack" | b"quicklist"), _, rest @ ..]
+            if rest.is_empty() || (*kind == b"quicklist" && rest.len() == 1) =>
+        {
+            encoded(ex, id, kind, argv[2]);
+        }
+        _ => of_switches(ex, id, argv, words),
+    }
+}
+
+/// What switches something on or off.
+fn of_switches(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
+    match words {
+        [b"set-active-expire", n] => {
+            ex.core.switches.active_expire = *n != b"0";
+            write::ok(ex.core.out(id));
+        }
+        [b"set-skip-checksum-validation", n] => {
+            ex.core.switches.ignore_checksums = *n != b"0";
+            ex.apply_config();
+            write::ok(ex.core.out(id));
+        }
+        [b"set-disable-deny-scripts", n] => {
+            ex.scripts.call_anything = *n != b"0";
+            write::ok(ex.core.out(id));
+        }
+        [b"pause-cron", n] => {
+            ex.core.switches.cron_paused = *n != b"0";
+            write::ok(ex.core.out(id));
+        }
+        [b"client-enforce-reply-list", n] => {
+            ex.core.switches.unauthenticated_get_nothing = *n != b"0";
+            write::ok(ex.core.out(id));
+        }
+        [b"replybuffer", b"resizing", n] => {
+            ex.core.switches.resizes_replies = *n != b"0";
+            write::ok(ex.core.out(id));
+        }
+        [b"replybuffer", b"peak-reset-time", time] => {
+            ex.core.switches.reply_peak_ms = match *time {
+                b"never" => u64::MAX,
+                b"reset" => REPLY_PEAK_MS,
+                ms => match holdfast_resp::parse_i64(ms).and_then(|n| u64::try_from(n).ok()) {
+                    Some(ms) => ms,
+                    None => return ex.core.reply_error(id, NOT_AN_INTEGER),
+                },
+            };
+            write::ok(ex.core.out(id));
+        }
+        [b"force-tls-write-error", n] => match holdfast_resp::parse_i64(n) {
+            Some(n @ (0 | 1)) => {
+                ex.core.host.hold_tls_writes(n == 1);
+                ex.core.for_driver.tls_writes_go_on = n == 0;
+                write::ok(ex.core.out(id));
+            }
+            Some(_) => ex.core.reply_error(id, "ERR Value must be 0 or 1"),
+            None => ex.core.reply_error(id, NOT_AN_INTEGER),
+        },
+        // There is one way of packing elements here, whatever their size.
+        [b"quicklist-packed-threshold", size] => {
+            const BYTES_MAX: u64 = (4 << 30) - (1 << 20);
+            let size = std::str::from_utf8(size).ok().and_then(parse_memory);
+            match size.is_some_and(|n| n <= BYTES_MAX) {
+                true => write::ok(ex.core.out(id)),
+                false => ex.core.reply_error(
+                    id,
+                    "ERR argument must be a memory value bigger than 1 and smaller than 4gb",
+                ),
+            }
+        }
+        // What these are about is not here: tables that are resized as a whole, clients that
+        // others hold on to, children of the process.
+        [
+            b"dict-resizing"
+            | b"hashtable-can-abort-shrink"
+            | b"protect-client"
+            | b"unprotect-client"
+            | b"force-free-primary-async",
+            _,
+        ] => {
+            write::ok(ex.core.out(id));
+        }
+        [b"pause-after-fork", n] => {
+            ex.followers.pauses = *n != b"0";
+            write::ok(ex.core.out(id));
+        }
+        [b"delay-rdb-client-free-seconds", seconds] => {
+            let seconds = holdfast_resp::parse_i64(seconds).and_then(|n| u64::try_from(n).ok());
+            ex.followers.grace_s = seconds.unwrap_or(0);
+            write::ok(ex.core.out(id));
         }
         _ => {
             let sub = String::from_utf8_lossy(argv[1]).into_owned();

@@ -1,8 +1,8 @@
 //! `INFO`.
 
+use super::info_stats;
 use super::memory::Overview;
-use super::rows::*;
-use super::{ServerCommand, info_stats};
+use super::rows::{ServerCommand, *};
 use crate::connection::{ConnId, Connection, State};
 use crate::durable::journal::QuorumJournal;
 use crate::durable::status;
@@ -234,7 +234,7 @@ fn server(ex: &Executor, out: &mut String) {
         "gcc_version" = "0.0.0",
         "process_id" = std::process::id(),
         "process_supervised" = ex.core.host.supervised_by(&ex.core.config),
-        "run_id" = ex.run_id,
+        "run_id" = ex.core.run_id,
         "tcp_port" = match ex.core.config.get("port") {
             "0" => ex.core.config.get("tls-port"),
             port => port,
@@ -345,7 +345,7 @@ fn clients(ex: &Executor, out: &mut String) {
         pubsub += usize::from(c.is_subscriber());
         watching += usize::from(c.watched_keys() > 0);
     }
-    let (waiting, keys, on_nokey) = ex.blocked_counts();
+    let (waiting, keys, on_nokey) = ex.listeners.waiting.counts();
     let parked = |c: &&Connection| {
         matches!(
             c.state,
@@ -369,7 +369,7 @@ fn clients(ex: &Executor, out: &mut String) {
         "client_recent_max_input_buffer" = input,
         "client_recent_max_output_buffer" = output,
         "blocked_clients" = blocked,
-        "tracking_clients" = ex.tracking_figures()[0],
+        "tracking_clients" = ex.listeners.caching.figures()[0],
         "pubsub_clients" = pubsub,
         "watching_clients" = watching,
         "clients_in_timeout_table" = waiting,
@@ -483,7 +483,7 @@ fn memory(ex: &Executor, out: &mut String) {
         "mem_durability_log" = m.log,
         "mem_allocator" = "libc",
         "mem_overhead_db_hashtable_rehashing" = 0,
-        "active_defrag_running" = ex.defrag.effort,
+        "active_defrag_running" = ex.defrag.effort(),
         "lazyfree_pending_objects" = ex.core.engine.pending_free(),
         "lazyfreed_objects" = ex.core.engine.stats().lazy_freed
             + ex.following

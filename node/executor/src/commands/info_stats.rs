@@ -3,6 +3,7 @@
 use super::info::lines;
 use crate::core::observer::histogram::Histogram;
 use crate::executor::Executor;
+use crate::listeners::pubsub::Kind;
 use std::fmt::Write;
 
 pub(super) fn stats(ex: &Executor, out: &mut String) {
@@ -10,7 +11,7 @@ pub(super) fn stats(ex: &Executor, out: &mut String) {
     let e = ex.core.engine.stats();
     let rates = s.rates();
     let threads = super::info::io_threads(ex);
-    let defragging_ms = ex.defragging_ms();
+    let defragging_ms = ex.defrag.running_ms(&ex.core);
     let is_limited = ex.core.settings.memory_bytes_max > 0;
     let full_since_us = s.full_since_us.filter(|_| is_limited);
     let full_us = full_since_us.map_or(0, |since_us| ex.core.now.mono_us.saturating_sub(since_us));
@@ -46,9 +47,9 @@ pub(super) fn stats(ex: &Executor, out: &mut String) {
         "current_eviction_exceeded_time" = full_us / 1000,
         "keyspace_hits" = e.keyspace_hits,
         "keyspace_misses" = e.keyspace_misses,
-        "pubsub_channels" = ex.channels.channels.len(),
-        "pubsub_patterns" = ex.channels.patterns.len(),
-        "pubsubshard_channels" = ex.channels.shard_channels.len(),
+        "pubsub_channels" = ex.listeners.channels.of(Kind::Channel).len(),
+        "pubsub_patterns" = ex.listeners.channels.of(Kind::Pattern).len(),
+        "pubsubshard_channels" = ex.listeners.channels.of(Kind::Shard).len(),
         "latest_fork_usec" = 0,
         "total_forks" = ex.persist.figures().snapshots,
         "migrate_cached_sockets" = ex.migrate.sockets,
@@ -57,11 +58,11 @@ pub(super) fn stats(ex: &Executor, out: &mut String) {
         "active_defrag_misses" = e.defrag_left,
         "active_defrag_key_hits" = e.defrag_moved,
         "active_defrag_key_misses" = e.defrag_left,
-        "total_active_defrag_time" = ex.defrag.total_ms + defragging_ms,
+        "total_active_defrag_time" = ex.defrag.total_ms() + defragging_ms,
         "current_active_defrag_time" = defragging_ms,
-        "tracking_total_keys" = ex.tracking_figures()[1],
-        "tracking_total_items" = ex.tracking_figures()[2],
-        "tracking_total_prefixes" = ex.tracking_figures()[3],
+        "tracking_total_keys" = ex.listeners.caching.figures()[1],
+        "tracking_total_items" = ex.listeners.caching.figures()[2],
+        "tracking_total_prefixes" = ex.listeners.caching.figures()[3],
         "unexpected_error_replies" = s.unexpected_errors,
         "total_error_replies" = s.error_replies,
         "dump_payload_sanitizations" = 0,

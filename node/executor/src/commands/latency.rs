@@ -1,7 +1,6 @@
 //! `LATENCY`, and `MONITOR`.
 
-use super::ServerCommand;
-use super::rows::*;
+use super::rows::{ServerCommand, *};
 use crate::connection::ConnId;
 use crate::core::observer::commandlog::LogKind;
 use crate::core::observer::histogram::Histogram;
@@ -25,7 +24,7 @@ fn monitor(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
             .reply_error(id, "ERR MONITOR isn't allowed for DENY BLOCKING client");
     }
     if !ex.core.conns[id].monitor {
-        ex.start_monitoring(id);
+        ex.core.start_monitoring(id);
         write::ok(ex.core.out(id));
     }
 }
@@ -311,7 +310,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
                 summary: "Lists the subcommands.",
                 ..CommandSpec::EMPTY
             },
-            super::help as ServerFn,
+            crate::commands::rows::help as ServerFn,
         ),
         Command::new(
             CommandSpec {

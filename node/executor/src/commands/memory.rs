@@ -1,9 +1,10 @@
 //! `MEMORY`.
 
-use super::ServerCommand;
-use super::rows::*;
+use super::rows::{ServerCommand, *};
 use crate::connection::ConnId;
 use crate::executor::Executor;
+use crate::sessions::client_memory::buffers_of;
+use crate::upkeep::memory::bytes_for_quorum;
 use holdfast_engine::Mode;
 use holdfast_resp::{Proto, parse_i64, write};
 
@@ -71,7 +72,7 @@ impl Overview {
         let resident = ex.core.host.memory().1;
         let used = ex.core.used_memory();
         let allocated = used + ex.core.engine.unused_bytes() as u64;
-        let (clients, replicas) = (ex.buffers_of(false), ex.buffers_of(true));
+        let (clients, replicas) = (buffers_of(&ex.core, false), buffers_of(&ex.core, true));
         let startup = ex.memory.at_start().min(used);
         let databases = 0..ex.core.engine.config().databases;
         let tables: usize = databases
@@ -82,8 +83,8 @@ impl Overview {
         let pending = ex.core.conns.iter().filter(|c| c.follows);
         let pending = pending.map(|c| c.out.pending_bytes()).sum::<usize>() as u64;
         let ahead = ex.following.primary().map_or(0, |up| up.ahead.bytes());
-        let (links, tables) = (ex.link_bytes.get(), tables as u64);
-        let log = ex.bytes_for_quorum();
+        let (links, tables) = (ex.listeners.channels.link_bytes(), tables as u64);
+        let log = bytes_for_quorum(&ex.core);
         let buffers = clients + replicas + backlog + ahead + links + log + ex.bytes_for_log();
         Overview {
             used,
@@ -386,6 +387,6 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
             "O(1)",
             "Lists the subcommands.",
         ),
-        super::help as ServerFn,
+        crate::commands::rows::help as ServerFn,
     ),
 ])];

@@ -1,7 +1,6 @@
 //! `MIGRATE`: checked here, carried out by the control thread.
 
-use super::ServerCommand;
-use super::rows::*;
+use super::rows::{ServerCommand, *};
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::migrate::command::Migrate;

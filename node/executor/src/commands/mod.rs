@@ -20,7 +20,7 @@ mod memory;
 mod migrate;
 pub(crate) mod modules;
 mod persistence;
-mod pubsub;
+pub(crate) mod pubsub;
 mod replication;
 pub(crate) mod rows;
 mod scripting;
@@ -32,14 +32,8 @@ pub use crate::path::leadership::role_name;
 pub use crate::table::{Entry, Run, Special, Table};
 pub use info::{executable, text as info_text};
 
-use crate::connection::ConnId;
-use crate::executor::Executor;
-use holdfast_engine::Command;
-use holdfast_resp::parse_i64;
+use rows::ServerCommand;
 use std::sync::OnceLock;
-
-/// A row of a server command.
-pub type ServerCommand = Command<ServerFn>;
 
 /// The table without renamed commands, and the server's functions. Made once a process.
 fn shared() -> &'static (Table, Vec<ServerFn>) {
@@ -89,51 +83,6 @@ fn server_tables() -> &'static [&'static [ServerCommand]] {
         migrate::COMMANDS,
         modules::COMMANDS,
     ]
-}
-
-/// `<CONTAINER> HELP`.
-fn help(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let table = ex.core.table;
-    let entry = table.find(argv).and_then(|entry| entry.parent);
-    let container = table.entry(entry.expect("HELP is a subcommand of a container"));
-    let subcommands = container.subs.iter().map(|id| table.entry(*id).spec);
-    holdfast_engine::docs::write_help(ex.core.out(id), container.spec, subcommands);
-}
-
-/// The reply of `<CONTAINER> HELP` for words that are no subcommands.
-fn reply_help(out: &mut Vec<u8>, container: &str, lines: &[&str]) {
-    use holdfast_resp::write;
-    write::array(out, lines.len() + 1);
-    write::simple(
-        out,
-        &format!("{container} <subcommand> [<argument> ...]. Subcommands are:"),
-    );
-    lines.iter().for_each(|line| write::simple(out, line));
-}
-
-/// How long to wait, in milliseconds; 0 is without limit.
-///
-/// # Errors
-/// What is wrong with the argument.
-pub(crate) fn timeout_ms(ex: &Executor, arg: &[u8]) -> Result<u64, &'static str> {
-    let ms = parse_i64(arg).ok_or("ERR timeout is not an integer or out of range")?;
-    let ms = u64::try_from(ms).map_err(|_| "ERR timeout is negative")?;
-    match ms > i64::MAX as u64 - ex.core.now.unix_ms() {
-        true => Err("ERR timeout is out of range"),
-        false => Ok(ms),
-    }
-}
-
-/// The error for a subcommand with a number of arguments that its arity allows and it does not.
-pub(crate) fn wrong_arguments(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    let sub = String::from_utf8_lossy(argv.get(1).copied().unwrap_or_default()).into_owned();
-    let name = String::from_utf8_lossy(argv[0]).to_ascii_uppercase();
-    ex.core.reply_error(
-        id,
-        &format!(
-            "ERR unknown subcommand or wrong number of arguments for '{sub}'. Try {name} HELP."
-        ),
-    );
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! `MODULE`: there are the one for scripts, and those of value types. All belong to the server.
 
-use super::ServerCommand;
-use super::rows::*;
+use super::rows::{ServerCommand, *};
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use holdfast_config::NO_MODULES;
@@ -112,7 +111,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[Command::new(
         "5.0.0",
         "Lists the subcommands.",
         "",
-        super::help,
+        crate::commands::rows::help,
     ),
     Command::new(
         CommandSpec {

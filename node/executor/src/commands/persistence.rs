@@ -1,7 +1,6 @@
 //! `SAVE`, `BGSAVE`.
 
-use super::ServerCommand;
-use super::rows::*;
+use super::rows::{ServerCommand, *};
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::texts::LOADING;

@@ -1,46 +1,12 @@
 //! `SUBSCRIBE` and `PUBLISH` in all their kinds, and `PUBSUB`.
 
-use super::ServerCommand;
-use super::rows::*;
-use crate::connection::{ConnId, Subscriptions};
+use super::rows::{ServerCommand, *};
+use crate::connection::ConnId;
 use crate::executor::Executor;
+use crate::listeners::pubsub::Kind;
 use holdfast_engine::glob;
 use holdfast_resp::write;
-use std::collections::{BTreeMap, BTreeSet};
-
-/// Which of a client's three sets of subscriptions.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    Channel,
-    Pattern,
-    Shard,
-}
-
-impl Kind {
-    fn of(self, subs: &mut Subscriptions) -> &mut BTreeSet<Box<[u8]>> {
-        match self {
-            Kind::Channel => &mut subs.channels,
-            Kind::Pattern => &mut subs.patterns,
-            Kind::Shard => &mut subs.shard_channels,
-        }
-    }
-
-    fn map(self, ex: &mut Executor) -> &mut BTreeMap<Box<[u8]>, BTreeSet<ConnId>> {
-        match self {
-            Kind::Channel => &mut ex.channels.channels,
-            Kind::Pattern => &mut ex.channels.patterns,
-            Kind::Shard => &mut ex.channels.shard_channels,
-        }
-    }
-
-    fn words(self) -> (&'static [u8], &'static [u8]) {
-        match self {
-            Kind::Channel => (b"subscribe", b"unsubscribe"),
-            Kind::Pattern => (b"psubscribe", b"punsubscribe"),
-            Kind::Shard => (b"ssubscribe", b"sunsubscribe"),
-        }
-    }
-}
+use std::collections::BTreeSet;
 
 /// The confirmation of one change: the word, the name, and how many subscriptions are left.
 fn confirm(ex: &mut Executor, id: ConnId, word: &[u8], name: Option<&[u8]>, kind: Kind) {
@@ -62,13 +28,12 @@ fn confirm(ex: &mut Executor, id: ConnId, word: &[u8], name: Option<&[u8]>, kind
 
 fn add(ex: &mut Executor, id: ConnId, names: &[&[u8]], kind: Kind) {
     for name in names {
-        let subs = ex.core.conns[id].subs.get_or_insert_default();
-        if kind.of(subs).insert(Box::from(*name)) {
-            kind.map(ex).entry(Box::from(*name)).or_default().insert(id);
-        }
+        ex.listeners
+            .channels
+            .subscribe(&mut ex.core.conns[id], kind, name);
         confirm(ex, id, kind.words().0, Some(name), kind);
     }
-    ex.update_tracking();
+    ex.listeners.channels.note_interest(&mut ex.core);
 }
 
 fn remove(ex: &mut Executor, id: ConnId, names: &[&[u8]], kind: Kind) {
@@ -87,16 +52,9 @@ fn remove(ex: &mut Executor, id: ConnId, names: &[&[u8]], kind: Kind) {
         return confirm(ex, id, kind.words().1, None, kind);
     }
     for name in names {
-        let was = ex.core.conns[id]
-            .subs
-            .as_mut()
-            .is_some_and(|s| kind.of(s).remove(name));
-        if was && let Some(set) = kind.map(ex).get_mut(name) {
-            set.remove(&id);
-            if set.is_empty() {
-                kind.map(ex).remove(name);
-            }
-        }
+        ex.listeners
+            .channels
+            .unsubscribe(&mut ex.core.conns[id], kind, name);
         confirm(ex, id, kind.words().1, Some(name), kind);
     }
     if ex.core.conns[id]
@@ -106,35 +64,38 @@ fn remove(ex: &mut Executor, id: ConnId, names: &[&[u8]], kind: Kind) {
     {
         ex.core.conns[id].subs = None;
     }
-    ex.update_tracking();
+    ex.listeners.channels.note_interest(&mut ex.core);
 }
 
-fn subscribe(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+pub(crate) fn subscribe(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     add(ex, id, &argv[1..], Kind::Channel);
 }
 
-fn psubscribe(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+pub(crate) fn psubscribe(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     add(ex, id, &argv[1..], Kind::Pattern);
 }
 
-fn ssubscribe(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+pub(crate) fn ssubscribe(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     add(ex, id, &argv[1..], Kind::Shard);
 }
 
-fn unsubscribe(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+pub(crate) fn unsubscribe(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     remove(ex, id, &argv[1..], Kind::Channel);
 }
 
-fn punsubscribe(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+pub(crate) fn punsubscribe(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     remove(ex, id, &argv[1..], Kind::Pattern);
 }
 
-fn sunsubscribe(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+pub(crate) fn sunsubscribe(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     remove(ex, id, &argv[1..], Kind::Shard);
 }
 
 fn publish_any(ex: &mut Executor, id: ConnId, argv: &[&[u8]], sharded: bool) {
-    let receivers = ex.publish(argv[1], argv[2], sharded);
+    let receivers =
+        ex.listeners
+            .channels
+            .publish(&mut ex.core, &mut ex.passing, argv[1], argv[2], sharded);
     if !ex.core.settings.cluster_enabled && !ex.core.settings.quorum && !ex.core.follows() {
         let db = ex.core.conns[id].db;
         ex.core.fx.propagate_message(db, argv);
@@ -142,7 +103,7 @@ fn publish_any(ex: &mut Executor, id: ConnId, argv: &[&[u8]], sharded: bool) {
     write::int(ex.core.out(id), receivers as i64);
 }
 
-fn publish(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+pub(crate) fn publish(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     publish_any(ex, id, argv, false);
 }
 
@@ -151,8 +112,10 @@ fn spublish(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn list_channels(ex: &mut Executor, id: ConnId, pattern: Option<&&[u8]>, kind: Kind) {
-    let names: Vec<Box<[u8]>> = kind
-        .map(ex)
+    let names: Vec<Box<[u8]>> = ex
+        .listeners
+        .channels
+        .of(kind)
         .keys()
         .filter(|n| pattern.is_none_or(|p| glob::matches(p, n)))
         .cloned()
@@ -167,7 +130,13 @@ fn list_channels(ex: &mut Executor, id: ConnId, pattern: Option<&&[u8]>, kind: K
 fn count_subscribers(ex: &mut Executor, id: ConnId, names: &[&[u8]], kind: Kind) {
     let counts: Vec<usize> = names
         .iter()
-        .map(|n| kind.map(ex).get(*n).map_or(0, BTreeSet::len))
+        .map(|n| {
+            ex.listeners
+                .channels
+                .of(kind)
+                .get(*n)
+                .map_or(0, BTreeSet::len)
+        })
         .collect();
     let out = ex.core.out(id);
     // Not a map, in RESP3 either.
@@ -180,14 +149,14 @@ fn count_subscribers(ex: &mut Executor, id: ConnId, names: &[&[u8]], kind: Kind)
 
 fn pubsub_channels(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if argv.len() > 3 {
-        return super::wrong_arguments(ex, id, argv);
+        return crate::commands::rows::wrong_arguments(ex, id, argv);
     }
     list_channels(ex, id, argv.get(2), Kind::Channel);
 }
 
 fn pubsub_shardchannels(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if argv.len() > 3 {
-        return super::wrong_arguments(ex, id, argv);
+        return crate::commands::rows::wrong_arguments(ex, id, argv);
     }
     list_channels(ex, id, argv.get(2), Kind::Shard);
 }
@@ -201,7 +170,7 @@ fn pubsub_shardnumsub(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn pubsub_numpat(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let n = ex.channels.patterns.len();
+    let n = ex.listeners.channels.of(Kind::Pattern).len();
     write::int(ex.core.out(id), n as i64);
 }
 
@@ -431,7 +400,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
                 summary: "Lists the subcommands.",
                 ..CommandSpec::EMPTY
             },
-            super::help as ServerFn,
+            crate::commands::rows::help as ServerFn,
         ),
     ]),
 ];

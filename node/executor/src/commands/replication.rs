@@ -1,7 +1,6 @@
 //! `SYNC`, `PSYNC`, `REPLCONF`: what followers say to a node under `durability async`. `REPLICAOF`, `FAILOVER`.
 
-use super::ServerCommand;
-use super::rows::*;
+use super::rows::{ServerCommand, *};
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::sessions::describe::client_for_log;
@@ -136,7 +135,7 @@ fn failover(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             "ERR FAILOVER not allowed in cluster mode. Use CLUSTER FAILOVER command instead.",
         );
     }
-    if ex.passing.is_on {
+    if ex.core.shard.is_server {
         return hand_server_over(ex, id, argv);
     }
     if ex.core.settings.quorum {

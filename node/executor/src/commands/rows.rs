@@ -1,8 +1,12 @@
-//! What the rows of the server's commands are written with.
+//! What the rows of the server's commands are written with, and what their functions share.
 
 pub(super) use crate::executor::ServerFn;
 pub(super) use holdfast_engine::spec::{Channels, databases_at};
 pub(super) use holdfast_engine::{Acl, Command, CommandSpec, Flags, Group, Key, KeySpec};
+
+use crate::connection::ConnId;
+use crate::executor::Executor;
+use holdfast_resp::parse_i64;
 
 /// A union of flags.
 pub(super) const fn flags<const N: usize>(of: [Flags; N]) -> Flags {
@@ -28,3 +32,51 @@ pub(super) const fn acl<const N: usize>(of: [Acl; N]) -> Acl {
 
 /// The function of a container: its subcommands are found before it is called.
 pub(super) const CONTAINER: ServerFn = crate::path::dispatch::unknown_subcommand;
+
+/// A row of a server command.
+pub type ServerCommand = Command<ServerFn>;
+
+/// `<CONTAINER> HELP`.
+pub(super) fn help(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+    let table = ex.core.table;
+    let entry = table.find(argv).and_then(|entry| entry.parent);
+    let container = table.entry(entry.expect("HELP is a subcommand of a container"));
+    let subcommands = container.subs.iter().map(|id| table.entry(*id).spec);
+    holdfast_engine::docs::write_help(ex.core.out(id), container.spec, subcommands);
+}
+
+/// The reply of `<CONTAINER> HELP` for words that are no subcommands.
+pub(super) fn reply_help(out: &mut Vec<u8>, container: &str, lines: &[&str]) {
+    use holdfast_resp::write;
+    write::array(out, lines.len() + 1);
+    write::simple(
+        out,
+        &format!("{container} <subcommand> [<argument> ...]. Subcommands are:"),
+    );
+    lines.iter().for_each(|line| write::simple(out, line));
+}
+
+/// How long to wait, in milliseconds; 0 is without limit.
+///
+/// # Errors
+/// What is wrong with the argument.
+pub(super) fn timeout_ms(ex: &Executor, arg: &[u8]) -> Result<u64, &'static str> {
+    let ms = parse_i64(arg).ok_or("ERR timeout is not an integer or out of range")?;
+    let ms = u64::try_from(ms).map_err(|_| "ERR timeout is negative")?;
+    match ms > i64::MAX as u64 - ex.core.now.unix_ms() {
+        true => Err("ERR timeout is out of range"),
+        false => Ok(ms),
+    }
+}
+
+/// The error for a subcommand with a number of arguments that its arity allows and it does not.
+pub(super) fn wrong_arguments(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+    let sub = String::from_utf8_lossy(argv.get(1).copied().unwrap_or_default()).into_owned();
+    let name = String::from_utf8_lossy(argv[0]).to_ascii_uppercase();
+    ex.core.reply_error(
+        id,
+        &format!(
+            "ERR unknown subcommand or wrong number of arguments for '{sub}'. Try {name} HELP."
+        ),
+    );
+}

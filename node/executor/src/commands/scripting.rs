@@ -1,10 +1,10 @@
 //! `EVAL`, `SCRIPT`, `FCALL`, `FUNCTION` and their kind.
 
-use super::ServerCommand;
-use super::rows::*;
+use super::rows::{ServerCommand, *};
 use crate::connection::{Close, ConnId};
 use crate::core::observer::Observer;
 use crate::executor::Executor;
+use crate::scripts::running::keys_of_script;
 use crate::scripts::{Kind, Policy, Program, hex, sha_of};
 use holdfast_engine::BadPayload;
 use holdfast_engine::catalog::Kind::Library;
@@ -19,7 +19,7 @@ const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 const NOTHING_FORKED: &str = "ERR Nothing is forked here: use SCRIPT DEBUG SYNC (valkey-cli --ldb-sync-mode), which stops all clients";
 
 fn run_eval(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) {
-    ex.feed_script(id, argv);
+    ex.core.feed_script(id, argv);
     let start = ex.core.out(id).len();
     match ex.core.conns[id].debugging_refused {
         true => ex.core.reply_error(id, NOTHING_FORKED),
@@ -37,11 +37,11 @@ fn run_eval(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) {
 }
 
 fn run_body(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) {
-    if ex.keys_of_script(id, argv, Kind::Script).is_none() {
+    if keys_of_script(&mut ex.core, id, argv, Kind::Script).is_none() {
         return;
     }
     let sha = sha1(argv[1]);
-    match ex.known_script(sha, argv[1], false) {
+    match ex.scripts.known(&mut ex.core, sha, argv[1], false) {
         Ok(known) => {
             let program = Program::Script(known.script, sha);
             ex.run_script(id, argv, program, known.flags, is_read_only);
@@ -51,13 +51,13 @@ fn run_body(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) {
 }
 
 fn run_evalsha(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) {
-    ex.feed_script(id, argv);
+    ex.core.feed_script(id, argv);
     if ex.core.conns[id].debugs {
         return ex
             .core
             .reply_error(id, "ERR Please use EVAL instead of EVALSHA for debugging");
     }
-    if ex.keys_of_script(id, argv, Kind::Script).is_none() {
+    if keys_of_script(&mut ex.core, id, argv, Kind::Script).is_none() {
         return;
     }
     let sha = sha_of(argv[1]);
@@ -70,8 +70,8 @@ fn run_evalsha(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool
 }
 
 fn run_fcall(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) {
-    ex.feed_script(id, argv);
-    ex.follow_functions();
+    ex.core.feed_script(id, argv);
+    ex.scripts.follow_functions(&mut ex.core);
     let Some(found) = ex.scripts.loaded.find(argv[1]).cloned() else {
         return ex.core.reply_error(id, "ERR Function not found");
     };
@@ -105,7 +105,7 @@ fn fcall_ro(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 
 fn script_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let sha = sha1(argv[2]);
-    match ex.known_script(sha, argv[2], true) {
+    match ex.scripts.known(&mut ex.core, sha, argv[2], true) {
         Ok(_) => write::bulk(ex.core.out(id), hex(&sha).as_bytes()),
         Err(text) => ex.core.reply_error(id, &format!("ERR {text}")),
     }
@@ -150,7 +150,7 @@ fn script_flush(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn script_kill(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    ex.kill_script(id, Kind::Script);
+    ex.scripts.kill(&mut ex.core, id, Kind::Script);
 }
 
 fn script_debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -159,7 +159,7 @@ fn script_debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             ex.core
                 .reply_error(id, "ERR SCRIPT DEBUG must be called outside a pipeline");
         }
-        _ if argv.len() > 4 => super::wrong_arguments(ex, id, argv),
+        _ if argv.len() > 4 => crate::commands::rows::wrong_arguments(ex, id, argv),
         _ if argv
             .get(3)
             .is_some_and(|name| !name.eq_ignore_ascii_case(b"lua")) =>
@@ -224,7 +224,7 @@ fn function_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if !may_change(ex, id) {
         return;
     }
-    ex.follow_functions();
+    ex.scripts.follow_functions(&mut ex.core);
     let mut interpreter = ex.scripts.take(Kind::Function, &mut ex.core.rng);
     let (loaded, replaces) = (&mut ex.scripts.loaded, !options.is_empty());
     let loaded = loaded.load(
@@ -257,7 +257,7 @@ fn function_delete(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if !may_change(ex, id) {
         return;
     }
-    ex.follow_functions();
+    ex.scripts.follow_functions(&mut ex.core);
     if !ex.core.engine.catalog.remove(Library, argv[2]) {
         ex.scripts.loaded.note(ex.core.engine.catalog.of(Library));
         return ex.core.reply_error(id, "ERR Library not found");
@@ -273,7 +273,7 @@ fn function_delete(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 
 fn function_flush(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if argv.len() > 3 {
-        return super::wrong_arguments(ex, id, argv);
+        return crate::commands::rows::wrong_arguments(ex, id, argv);
     }
     if !is_flush_mode(argv) {
         return ex
@@ -302,7 +302,7 @@ fn function_dump(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 
 fn function_restore(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if argv.len() > 4 {
-        return super::wrong_arguments(ex, id, argv);
+        return crate::commands::rows::wrong_arguments(ex, id, argv);
     }
     let policy = argv.get(3).map(|word| word.to_ascii_lowercase());
     let policy = match policy.as_deref() {
@@ -330,7 +330,7 @@ fn function_restore(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             return ex.core.reply_error(id, &format!("ERR {reason}"));
         }
     };
-    ex.follow_functions();
+    ex.scripts.follow_functions(&mut ex.core);
     let mut interpreter = ex.scripts.take(Kind::Function, &mut ex.core.rng);
     let loaded = &mut ex.scripts.loaded;
     let restored = loaded.restore(
@@ -383,7 +383,7 @@ fn function_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if !ex.core.may_show_functions(id) {
         return;
     }
-    ex.follow_functions();
+    ex.scripts.follow_functions(&mut ex.core);
     let c = &mut ex.core.conns[id];
     let (out, proto) = (&mut c.out.buf, c.proto);
     let fits = |name: &[u8]| {
@@ -432,7 +432,7 @@ fn function_stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     if !ex.scripts.is_paused() && !ex.core.may_show_functions(id) {
         return;
     }
-    let paused = ex.scripts.paused.as_ref();
+    let paused = ex.scripts.paused();
     if let Some(paused) = paused.filter(|paused| paused.run.program.kind() == Kind::Script) {
         let text = paused.run.program.kind().busy();
         return ex.core.reply_error(id, text);
@@ -441,7 +441,7 @@ fn function_stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
         // Its interpreter is in use.
         Some(_) => ex.scripts.loaded.counts(),
         None => {
-            ex.follow_functions();
+            ex.scripts.follow_functions(&mut ex.core);
             ex.scripts.loaded.counts()
         }
     };
@@ -449,7 +449,7 @@ fn function_stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     let (out, proto) = (&mut c.out.buf, c.proto);
     write::map(out, proto, 2);
     write::bulk(out, b"running_script");
-    match &ex.scripts.paused {
+    match ex.scripts.paused() {
         None => write::null(out, proto),
         Some(paused) => {
             let took_ns = ex
@@ -480,7 +480,7 @@ fn function_stats(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 }
 
 fn function_kill(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    ex.kill_script(id, Kind::Function);
+    ex.scripts.kill(&mut ex.core, id, Kind::Function);
 }
 
 const WRITES: Flags = flags([
@@ -684,7 +684,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             ("5.0.0", "O(1)", "Lists the subcommands."),
             "",
             &[],
-            super::help,
+            crate::commands::rows::help,
         ),
         sub(
             "kill",
@@ -768,7 +768,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
             ("7.0.0", "O(1)", "Lists the subcommands."),
             "",
             &[],
-            super::help,
+            crate::commands::rows::help,
         ),
         sub(
             "kill",

@@ -52,7 +52,7 @@ pub(super) fn slot_stats(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let chosen = match argv {
         [_, _, by, first, last] if is(by, "slotsrange") => in_range(ex, first, last),
         [_, _, by, metric, options @ ..] if is(by, "orderby") => ordered(ex, metric, options),
-        _ => return super::wrong_arguments(ex, id, argv),
+        _ => return crate::commands::rows::wrong_arguments(ex, id, argv),
     };
     match chosen {
         Ok(slots) => {

@@ -1,7 +1,6 @@
 //! `MULTI`, `EXEC`, `DISCARD`, `WATCH`, `UNWATCH`.
 
-use super::ServerCommand;
-use super::rows::*;
+use super::rows::{ServerCommand, *};
 use crate::connection::{ConnId, Multi};
 use crate::executor::Executor;
 use holdfast_resp::write;
@@ -41,14 +40,14 @@ fn watch(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     // What is broken already cannot become whole.
     if !ex.core.conns[id].watch_broken {
         for key in &argv[1..] {
-            ex.watch(id, key);
+            ex.listeners.watchers.watch(&mut ex.core, id, key);
         }
     }
     write::ok(ex.core.out(id));
 }
 
 fn unwatch(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    ex.unwatch(id);
+    ex.listeners.watchers.unwatch(&mut ex.core, id);
     write::ok(ex.core.out(id));
 }
 

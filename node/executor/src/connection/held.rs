@@ -1,6 +1,6 @@
 //! A large write that waits until its arguments are logged.
 
-use super::OwnedArgv;
+use super::choices::OwnedArgv;
 use std::sync::Arc;
 
 /// An argument of a command that waits.

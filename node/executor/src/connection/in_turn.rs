@@ -1,6 +1,6 @@
 //! The reply of a transaction whose commands the control thread answers.
 
-use super::OwnedArgv;
+use super::choices::OwnedArgv;
 use super::replies::Replies;
 use crate::journal::JournalPos;
 use crate::texts::{Unserved, WRITE_LOST};
@@ -56,7 +56,7 @@ impl InTurn {
 
     /// This node leads its shard no longer. Nobody can confirm any more what the reply says of the
     /// data. What was written may be lost, though others write as far as that in the log.
-    pub fn lose_office(&mut self) {
+    pub fn lose_leadership(&mut self) {
         self.lost = match self.depends {
             Depends { wrote: true, .. } => Some(WRITE_LOST),
             Depends { read: true, .. } => Some(Unserved::IN_CLUSTER.read_lost),

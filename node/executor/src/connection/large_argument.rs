@@ -6,14 +6,10 @@
 //!  apart                            └ the argument, CR LF          CR LF goes when it is whole
 //! ```
 
-use super::Connection;
-use super::query::QUERY_BYTES_MIN;
-use holdfast_engine::Engine;
+use super::query::{LARGE_ARGUMENT, QUERY_BYTES_MIN};
 use holdfast_resp::RequestParser;
 use std::sync::Arc;
 
-/// An argument from this length on is gathered apart,
-pub(crate) const LARGE_ARGUMENT: usize = Engine::OFFER_BYTES_MIN;
 /// and read to there without detours while so much is to come. Room is made for more than what has come of it, but no more than this; and then as
 /// much again as has come.
 const AHEAD_BYTES_MAX: usize = 1024 * 1024;
@@ -286,22 +282,6 @@ impl<'a> Intake<'a> {
         if let Some(coming) = large.coming {
             self.query.extend_from_slice(&coming.bytes);
         }
-    }
-}
-
-impl Connection {
-    /// What has come of it.
-    pub(crate) fn intake(&mut self) -> Intake<'_> {
-        Intake {
-            parser: &mut self.parser,
-            query: &mut self.query,
-            large: &mut self.large,
-        }
-    }
-
-    /// Bytes that have come and wait to be executed.
-    pub fn unexecuted_bytes(&self) -> usize {
-        self.query.len() + self.large.as_ref().map_or(0, |l| l.wire_bytes())
     }
 }
 

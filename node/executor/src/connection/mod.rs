@@ -1,21 +1,27 @@
 //! One client's state: what it has sent, what it is to be sent, and what it has chosen.
 
+pub(crate) mod choices;
 pub(crate) mod dirty;
 pub(crate) mod flow;
+pub(crate) mod guest;
 pub(crate) mod held;
 pub(crate) mod id;
 pub(crate) mod in_turn;
 pub(crate) mod large_argument;
+pub(crate) mod memory;
 pub(crate) mod output;
 pub(crate) mod parcel;
+pub(crate) mod passed;
+pub(crate) mod passing;
 pub(crate) mod query;
 pub(crate) mod replies;
+pub(crate) mod side;
 pub(crate) mod text;
 pub(crate) mod tracking;
 
+pub use choices::{DurabilityChoice, OwnedArgv, ReplyMode};
 pub use id::ConnId;
 
-use crate::passing::Side;
 use holdfast_acl::UserId;
 use holdfast_cluster_bus::Reach;
 use holdfast_engine::{Type, Wakes};
@@ -23,6 +29,7 @@ use holdfast_resp::{Proto, RequestParser};
 use in_turn::InTurn;
 use large_argument::told_query_len;
 use output::Output;
+use side::Side;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -90,9 +97,6 @@ pub enum Close {
     AfterReplies,
     Now,
 }
-
-/// A command kept to be executed later.
-pub type OwnedArgv = Vec<Box<[u8]>>;
 
 /// What the next command of the connection waits for.
 #[derive(Debug)]
@@ -180,29 +184,6 @@ impl Subscriptions {
     pub fn is_empty(&self) -> bool {
         self.count() == 0 && self.shard_channels.is_empty()
     }
-}
-
-/// `CLIENT REPLY`
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReplyMode {
-    /// Every command is answered.
-    On,
-    Off,
-    /// The next one is not.
-    SkipNext,
-    /// This one is not.
-    Skip,
-}
-
-/// `CLIENT DURABILITY`
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum DurabilityChoice {
-    #[default]
-    Server,
-    /// Replies wait for nothing.
-    Async,
-    /// Replies wait for the quorum.
-    Quorum,
 }
 
 #[derive(Debug)]

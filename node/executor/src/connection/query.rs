@@ -1,6 +1,12 @@
 //! When a query buffer gives memory back.
 
-use super::large_argument::LARGE_ARGUMENT;
+use holdfast_engine::Engine;
+
+/// A larger query buffer is not kept for the next command.
+pub const QUERY_KEEP_BYTES: usize = 512 * 1024;
+
+/// An argument from this length on is gathered apart,
+pub(crate) const LARGE_ARGUMENT: usize = Engine::OFFER_BYTES_MIN;
 
 /// The least that a query buffer has room for.
 pub const QUERY_BYTES_MIN: usize = 16 * 1024;

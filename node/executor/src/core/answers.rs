@@ -1,13 +1,15 @@
 //! Replies: written, held until what they depend on is durable, or left to the control thread.
 
 use super::Core;
-use crate::connection::output::HeldKind;
+use crate::connection::output::{HeldKind, UNIT_END};
 use crate::connection::replies::Replies;
-use crate::connection::{Close, ConnId, Connection, ReplyMode};
+use crate::connection::{Close, ConnId, Connection, Multi, ReplyMode, State};
 use crate::journal::JournalPos;
+use crate::table::{Entry, Special};
 use crate::texts::as_redis;
 use holdfast_config::{OutputLimit, Settings};
-use holdfast_resp::write;
+use holdfast_engine::Blobs;
+use holdfast_resp::{Proto, write};
 use std::borrow::Cow;
 
 impl Core {
@@ -214,6 +216,104 @@ impl Core {
             self.stats.output_limit_disconnections += 1;
             self.warn_output_limit(id);
             self.close_client(id, Close::Now);
+        }
+    }
+
+    /// Appends a push message to a connection's output, to leave when what it depends on allows it. Returns whether the
+    /// connection is still there.
+    pub(crate) fn push_with(
+        &mut self,
+        id: ConnId,
+        (needs, kind): (JournalPos, HeldKind),
+        encode: impl FnOnce(&mut Vec<u8>, &mut Blobs, Proto),
+    ) -> bool {
+        let Some(c) = self.conns.get_mut(id) else {
+            return false;
+        };
+        if c.is_guest() {
+            // Its own node tells it.
+            return true;
+        }
+        if self.current.client() == Some(id) {
+            let mut kept = Replies::default();
+            encode(&mut kept.buf, &mut kept.blobs, c.proto);
+            self.current.keep_push(kept, needs, kind);
+            return true;
+        }
+        if c.is_within_answer() {
+            let mut kept = Replies::default();
+            encode(&mut kept.buf, &mut kept.blobs, c.proto);
+            self.tell_behind_answer(id, kept);
+            return true;
+        }
+        let start = c.out.buf.len();
+        encode(&mut c.out.buf, &mut c.out.blobs, c.proto);
+        if needs == UNIT_END && !c.out.is_open() {
+            self.holding.add_open(id);
+        }
+        self.hold_reply(id, start, needs, kind);
+        self.mark_dirty(id);
+        true
+    }
+
+    /// Appends the messages that had to wait for the end of a client's own command.
+    pub(crate) fn deliver_self_pushes(&mut self, id: ConnId) {
+        for (message, needs, kind) in self.current.take_pushes() {
+            let Some(c) = self.conns.get_mut(id) else {
+                continue;
+            };
+            if c.is_within_answer() {
+                self.tell_behind_answer(id, message);
+                continue;
+            }
+            let start = c.out.buf.len();
+            c.out.put_back(message);
+            self.hold_reply(id, start, needs, kind);
+        }
+    }
+
+    /// Why a client that speaks RESP2 may not send a command: it has subscriptions.
+    pub(crate) fn refuses_subscriber(&self, id: ConnId, entry: &Entry) -> Option<String> {
+        let subscribes = matches!(
+            entry.special,
+            Special::Subscriber | Special::SubscriberNotQueued
+        );
+        let c = self.conns.get(id).filter(|_| !subscribes)?;
+        let is_refused = c.proto == Proto::Resp2 && c.subs.as_ref().is_some_and(|s| !s.is_empty());
+        is_refused.then(|| {
+            format!(
+                "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
+                entry.full_name
+            )
+        })
+    }
+
+    pub(crate) fn queue(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) {
+        let Some(c) = self.conns.get_mut(id) else {
+            return;
+        };
+        let multi = c.multi.get_or_insert_with(|| Box::new(Multi::default()));
+        if entry.spec.name == "select"
+            && let Some(db) = argv.get(1).and_then(|db| holdfast_resp::parse_i64(db))
+        {
+            // What is no database is refused when it is executed, and leaves the selected one.
+            multi.db = u16::try_from(db).unwrap_or(multi.db);
+        }
+        // An aborted transaction will not run: what follows need not be kept.
+        if !multi.aborted {
+            multi.bytes += argv.iter().map(|a| a.len() + 16).sum::<usize>();
+            multi
+                .queue
+                .push(argv.iter().map(|a| Box::from(*a)).collect());
+        }
+        write::simple(&mut c.out.buf, "QUEUED");
+    }
+
+    /// Keeps a command until a load that has just begun is over, or takes longer than most.
+    pub(crate) fn wait_for_load(&mut self, id: ConnId, argv: &[&[u8]]) {
+        if let Some(c) = self.conns.get_mut(id) {
+            c.state = State::Parked(argv.iter().map(|a| Box::from(*a)).collect());
+            self.postponed.await_load(id);
         }
     }
 }

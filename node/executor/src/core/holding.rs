@@ -2,7 +2,7 @@
 
 use super::rounds::Rounds;
 use crate::connection::dirty::Dirty;
-use crate::connection::output::Output;
+use crate::connection::output::{HeldKind, Output};
 use crate::connection::{ConnId, Connection, Connections};
 use crate::journal::{Journal, JournalPos};
 
@@ -13,6 +13,8 @@ pub(crate) struct Holding {
     /// Replies that were answered by an error, since the start.
     failed: u64,
     rounds: Rounds,
+    /// Clients with messages that wait for the end of the transaction or script under way.
+    open: Vec<ConnId>,
 }
 
 impl Holding {
@@ -115,5 +117,24 @@ impl Holding {
         self.rounds.want(unconfirmed);
         self.begin_round(journal);
         resumable
+    }
+
+    /// This client has a message that waits for the end of the transaction or script under way.
+    pub fn add_open(&mut self, id: ConnId) {
+        self.open.push(id);
+    }
+
+    /// That has ended: its messages depend on this.
+    pub fn settle_open(
+        &mut self,
+        conns: &mut Connections,
+        behind: (JournalPos, HeldKind),
+        now_ms: u64,
+    ) {
+        for id in self.open.drain(..) {
+            if let Some(c) = conns.get_mut(id) {
+                c.out.settle(behind, now_ms);
+            }
+        }
     }
 }

@@ -10,6 +10,7 @@ pub(crate) mod files;
 pub(crate) mod holding;
 pub(crate) mod host;
 pub(crate) mod leadership;
+pub(crate) mod listening;
 pub(crate) mod logins;
 pub(crate) mod observer;
 pub(crate) mod pausing;
@@ -17,6 +18,7 @@ pub(crate) mod postponed;
 pub(crate) mod role;
 pub(crate) mod rounds;
 pub mod served;
+pub(crate) mod setup;
 pub(crate) mod shard;
 pub(crate) mod switches;
 
@@ -25,7 +27,6 @@ use crate::connection::{Close, ConnId, Connections, State};
 use crate::table::Table;
 use control::{ControlOut, DeferredToken};
 use current::Current;
-use engine::engine_config;
 use holdfast_config::{Config, Settings};
 use holdfast_engine::{Effects, Engine, Rng, ValueCodec};
 use holding::Holding;
@@ -33,7 +34,9 @@ use host::{Host, Now};
 use observer::Observer;
 use observer::stats::Stats;
 use postponed::Postponed;
+use setup::engine_config;
 use shard::Shard;
+use std::time::Duration;
 use switches::Switches;
 
 /// A pause under way.
@@ -104,6 +107,16 @@ pub struct Core {
     pub(crate) next_deferred: u64,
     /// This node's place in its shard and its cluster.
     pub shard: Shard,
+    /// What listeners want to hear of.
+    pub(crate) interest: Interest,
+    /// Changed or ready keys, or keyspace events, are being listed.
+    pub(crate) tracking: bool,
+    /// 40 hex digits, another at each start.
+    pub run_id: String,
+    /// How long the command under way has slept.
+    slept_us: u64,
+    /// What the driver is to act on.
+    pub for_driver: ForDriver,
 }
 
 impl Core {
@@ -120,6 +133,7 @@ impl Core {
         let mut rng = Rng::new(host.seed());
         let drawn = [rng.next_u64(), rng.next_u64()];
         let hash_seed = config.hash_numbers().map_or(drawn, |[a, b, ..]| [a, b]);
+        let run_id = random_id(&mut rng);
         let mut engine = Engine::new(engine_config(&config, &settings, hash_seed), codec);
         if let Some(reaper) = host.reaper() {
             engine.set_reaper(reaper);
@@ -149,6 +163,11 @@ impl Core {
             ending: Ending::Running,
             next_client_id: 1,
             next_deferred: 0,
+            for_driver: ForDriver::default(),
+            interest: Interest::default(),
+            tracking: false,
+            run_id,
+            slept_us: 0,
         }
     }
 
@@ -262,14 +281,26 @@ impl Core {
         self.postponed.unblock(id);
     }
 
-    /// An event for the latency monitor, if it took long enough.
-    pub(crate) fn note_latency(&mut self, event: &'static str, took_ns: u64) {
-        let threshold_ms = self.observer.settings.latency_ms;
-        let ms = took_ns / 1_000_000;
-        if threshold_ms > 0 && ms >= threshold_ms {
-            let at_s = self.now.unix_us / 1_000_000;
-            self.observer.latency.add(event, at_s, ms);
+    /// Stops for a while. What follows the command under way sees the later time.
+    pub(crate) fn sleep(&mut self, time: Duration) {
+        self.host.sleep(time);
+        self.slept_us += u64::try_from(time.as_micros()).unwrap_or(u64::MAX / 2);
+    }
+
+    /// Puts the clock forward by what the command under way has slept.
+    #[inline]
+    pub(crate) fn wake(&mut self) {
+        if self.slept_us > 0 {
+            let slept_us = std::mem::take(&mut self.slept_us);
+            self.now.unix_us += slept_us;
+            self.now.mono_us += slept_us;
         }
+    }
+
+    /// Whether more memory is in use than may be, whatever it is for.
+    pub fn lacks_memory(&self) -> bool {
+        let max = self.settings.memory_bytes_max;
+        max > 0 && self.used_memory() > max
     }
 }
 
@@ -279,4 +310,30 @@ impl std::fmt::Debug for Core {
             .field("clients", &self.conns.len())
             .finish_non_exhaustive()
     }
+}
+
+/// What listeners want to hear of. Each notes its own, and calls [`Core::update_tracking`].
+#[derive(Debug, Default)]
+pub(crate) struct Interest {
+    /// Keys are watched.
+    pub watches: bool,
+    /// Clients keep what they read.
+    pub caches: bool,
+    /// Clients wait for keys,
+    pub waits: bool,
+    /// and some of them also for a key to vanish.
+    pub waits_for_any_change: bool,
+    /// Clients of this node are subscribed to channels or patterns.
+    pub subscribers: bool,
+    /// Other nodes have asked for keyspace events.
+    pub remote_subscribers: bool,
+}
+
+/// What commands have changed that concerns the driver, which takes it.
+#[derive(Debug, Default)]
+pub struct ForDriver {
+    /// Directives that `CONFIG SET` has changed.
+    pub config_changed: Vec<&'static str>,
+    /// Writes to TLS clients are not held up any more.
+    pub tls_writes_go_on: bool,
 }

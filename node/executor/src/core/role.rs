@@ -4,6 +4,7 @@ use super::Core;
 use super::leadership::SILENCE_MS_MIN;
 use crate::connection::{ConnId, Connection, DurabilityChoice};
 use crate::routing::Standing;
+use crate::texts::Unserved;
 use holdfast_ids::NodeId;
 
 impl Core {
@@ -55,7 +56,7 @@ impl Core {
         !self.fx.is_empty() || self.shard.journal.durable() < self.shard.journal.position()
     }
 
-    /// A round of confirmations that was asked for in another office never ends, also if this one is of the same term.
+    /// A round of confirmations that was asked for under an earlier leadership never ends, also if this one is of the same term.
     pub(crate) fn abandon_round(&mut self) {
         self.holding.abandon_round();
     }
@@ -133,12 +134,16 @@ impl Core {
         is_long_unled && routing.is_some_and(|it| !it.reads_when_down)
     }
 
-    /// For how long nothing has been committed although something is in flight. The others may
-    /// answer heartbeats while their disks hang. Time in which this node was busy does not count.
-    pub(crate) fn standstill_ms(&self) -> u64 {
-        match self.shard.journal.in_flight_bytes() {
-            0 => 0,
-            _ => self.shard.commits.still_ms,
+    /// What clients are told whose commands were not executed, in words that they know.
+    pub(crate) fn unserved(&self) -> &'static Unserved {
+        match self.shard.is_server {
+            true => &Unserved::IN_SERVER,
+            false => &Unserved::IN_CLUSTER,
         }
+    }
+
+    /// Whether this node hands most commands on.
+    pub(crate) fn passes_on(&self) -> bool {
+        self.shard.is_server && !self.leads()
     }
 }

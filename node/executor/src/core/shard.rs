@@ -29,6 +29,8 @@ pub struct Shard {
     pub catches_up: bool,
     /// Clients that have said `READONLY`.
     pub(crate) readers: usize,
+    /// This is a node of a durable server, which clients do not see as a cluster.
+    pub(crate) is_server: bool,
 }
 
 impl Shard {
@@ -43,6 +45,7 @@ impl Shard {
             journal: Box::new(AsyncJournal::default()),
             gate: Gate::default(),
             gated: false,
+            is_server: settings.has_bus && !settings.cluster_enabled,
             leadership,
             routing,
             served: Served::default(),

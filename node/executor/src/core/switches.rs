@@ -19,7 +19,7 @@ pub struct Switches {
     /// Set by `DEBUG SET-SKIP-CHECKSUM-VALIDATION 1`.
     pub ignore_checksums: bool,
     /// Set by `DEBUG CLIENT-ENFORCE-REPLY-LIST`: any reply counts as more than a stranger may be owed.
-    pub strangers_get_nothing: bool,
+    pub unauthenticated_get_nothing: bool,
     /// `DEBUG RESTART`: the program is to begin anew so long after its end.
     pub restart_after: Option<Duration>,
 }
@@ -32,7 +32,7 @@ impl Default for Switches {
             reply_peak_ms: REPLY_PEAK_MS,
             resizes_replies: true,
             ignore_checksums: false,
-            strangers_get_nothing: false,
+            unauthenticated_get_nothing: false,
             restart_after: None,
         }
     }

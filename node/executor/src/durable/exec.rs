@@ -168,9 +168,11 @@ impl Executor {
         self.show_role();
         self.migrate_on_office();
         // Nor will it hear what others change.
-        self.invalidate_replaced();
+        self.listeners.caching.invalidate_replaced(&mut self.core);
         if let Some(text) = self.core.shard.journal.refusal(false) {
-            self.unblock_all(format!("-{text}\r\n").as_bytes());
+            self.listeners
+                .waiting
+                .unblock_all(&mut self.core, format!("-{text}\r\n").as_bytes());
         }
     }
 
@@ -197,7 +199,7 @@ impl Executor {
     pub fn end_script_of_other_office(&mut self, office: Office) {
         let is_other = self.replica().is_some_and(|r| *r.office() != office);
         if is_other && self.core.leads() {
-            self.kill_paused_script();
+            self.scripts.kill_paused();
         }
     }
 
@@ -207,7 +209,7 @@ impl Executor {
     pub fn end_script_of_replica(&mut self, office: Office) -> bool {
         let serves = self.core.leads();
         if !serves {
-            self.kill_paused_script();
+            self.scripts.kill_paused();
         }
         serves && self.replica().is_some_and(|r| *r.office() == office)
     }
@@ -227,7 +229,7 @@ impl Executor {
                 let (leader, term) = (None, entry.term);
                 self.take_office(Office::Follower { leader, term });
             }
-            let waits = self.waits_for_keys();
+            let waits = !self.listeners.waiting.is_empty();
             let Some(journal) = self.core.shard.journal.quorum_mut() else {
                 break;
             };
@@ -263,8 +265,12 @@ impl Executor {
             }
             entries.pop_front();
             self.settle_snapshot();
-            self.deliver_applied(&state.fx.take_events());
-            self.tell_changes(None);
+            self.listeners.channels.deliver_applied(
+                &mut self.core,
+                &mut self.passing,
+                &state.fx.take_events(),
+            );
+            self.listeners.tell_changes(&mut self.core, None);
             for (db, key) in state.fx.take_ready().iter() {
                 self.core.fx.signal_ready(db, key);
             }
@@ -465,7 +471,9 @@ impl Executor {
         self.show_slots();
         self.show_office();
         // Those who wait for keys may find them in the new state.
-        self.signal_exchanged(&[None]);
+        self.listeners
+            .waiting
+            .signal_exchanged(&mut self.core, &[None]);
         self.serve_ready();
         Some(old)
     }
@@ -557,7 +565,7 @@ impl Executor {
         // Clients may also have kept that a key is not there. These are nobody's changes: clients
         // with NOLOOP are told, too.
         self.core.engine.note_lost_slots(&slots);
-        self.tell_changes(None);
+        self.listeners.tell_changes(&mut self.core, None);
     }
 
     /// `dirty`: those that have keys.

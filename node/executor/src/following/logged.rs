@@ -714,7 +714,9 @@ impl Executor {
                 self.core.engine.note_replaced();
                 self.core.fx.note_flush_all();
                 // Readers may wait for streams that have come with the file.
-                self.signal_exchanged(&[None]);
+                self.listeners
+                    .waiting
+                    .signal_exchanged(&mut self.core, &[None]);
                 self.log_origin();
                 let position = self.core.shard.journal.position();
                 if let Some(up) = self.linked(link) {

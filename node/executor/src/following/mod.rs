@@ -568,7 +568,10 @@ impl Executor {
     pub(super) fn unblock_for_replica(&mut self) {
         if self.core.settings.cluster_enabled && !self.core.settings.quorum {
             // Who waits for a key is sent to its primary with the next routing table.
-            return self.unblock_writers(UNBLOCKED);
+            return self
+                .listeners
+                .waiting
+                .unblock_writers(&mut self.core, UNBLOCKED);
         }
         let Some(up) = self.following.upstream.as_deref() else {
             return;
@@ -578,7 +581,9 @@ impl Executor {
             &mut redirect,
             format!("REDIRECT {}:{}", up.host, up.port).as_bytes(),
         );
-        self.unblock_by_new_role(UNBLOCKED, &redirect);
+        self.listeners
+            .waiting
+            .unblock_by_new_role(&mut self.core, UNBLOCKED, &redirect);
     }
 
     /// Has the control thread make the link. Not before this node's own files are loaded.
@@ -995,7 +1000,9 @@ impl Executor {
             }
         }
         // Those who wait for keys may find them in the new data.
-        self.signal_exchanged(&[None]);
+        self.listeners
+            .waiting
+            .signal_exchanged(&mut self.core, &[None]);
         self.after_effects();
         self.retry_parked();
     }

@@ -76,7 +76,7 @@ impl Executor {
         body: &[u8],
     ) -> Result<(Script, [u8; 20]), String> {
         let sha = sha1(body);
-        let known = self.known_script(sha, body, true)?;
+        let known = self.scripts.known(&mut self.core, sha, body, true)?;
         self.scripts.streamed.insert(sha);
         Ok((known.script, sha))
     }

@@ -301,7 +301,7 @@ impl Executor {
         // The primary may have selected it before this node was started, or got its copy. If it is
         // missing here, its keys get into another one.
         self.core.engine.make_database(stream.db);
-        stream.begun_ns = self.begin_streamed();
+        stream.begun_ns = self.core.begin_streamed();
         let since_ns = stream.begun_ns;
         // A script that was cut off begins anew.
         stream.replaying = 0;
@@ -425,7 +425,7 @@ impl Executor {
                 self.feed_on_as(&data[done..end], b"");
                 fed = end;
             }
-            let serves = logs_own && self.tracking;
+            let serves = logs_own && self.core.tracking;
             if serves {
                 // Clients may have waited for this. What they write now stands behind it.
                 self.feed_on(&data[fed..end]);
@@ -644,7 +644,7 @@ impl Executor {
                 }
             }
         }
-        stream.begun_ns = self.observe_streamed(entry, stream.begun_ns);
+        stream.begun_ns = self.core.observe_streamed(entry, stream.begun_ns);
         if !stream.is_file {
             if self.core.observer.slots().is_some() {
                 stream.keys = stream.keys.and(entry, argv);

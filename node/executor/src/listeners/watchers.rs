@@ -1,7 +1,8 @@
 //! Keys that clients watch (`WATCH`): a change of one breaks the watch, and `EXEC` executes nothing.
 
 use crate::connection::{ConnId, Connections, Watched};
-use holdfast_engine::{Changes, Engine, key_slot};
+use crate::core::Core;
+use holdfast_engine::{Changes, Engine, Mode, key_slot};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A database, and a key there.
@@ -12,11 +13,11 @@ type Key = (u16, Box<[u8]>);
 pub(crate) struct Watchers(BTreeMap<Key, BTreeSet<ConnId>>);
 
 impl Watchers {
-    pub fn add(&mut self, key: Key, id: ConnId) {
+    fn add(&mut self, key: Key, id: ConnId) {
         self.0.entry(key).or_default().insert(id);
     }
 
-    pub fn remove(&mut self, key: &Key, id: ConnId) {
+    fn remove(&mut self, key: &Key, id: ConnId) {
         if let Some(ids) = self.0.get_mut(key) {
             ids.remove(&id);
             if ids.is_empty() {
@@ -105,4 +106,58 @@ impl Watchers {
             }
         }
     }
+
+    pub(crate) fn watch(&mut self, core: &mut Core, id: ConnId, key: &[u8]) {
+        let Some(db) = core.conns.get(id).map(|c| c.db) else {
+            return;
+        };
+        let was = if core.key_exists(db, key) {
+            Watched::Present
+        } else if core.key_info(db, key, Mode::Apply).is_some() {
+            Watched::Expired
+        } else {
+            Watched::Absent
+        };
+        let Some(c) = core.conns.get_mut(id) else {
+            return;
+        };
+        let key = (db, Box::from(key));
+        if c.watched.contains_key(&key) {
+            return;
+        }
+        c.watched.insert(key.clone(), was);
+        self.add(key, id);
+        core.interest.watches = true;
+        core.update_tracking();
+    }
+
+    /// Watches nothing any more.
+    pub(crate) fn unwatch(&mut self, core: &mut Core, id: ConnId) {
+        let Some(c) = core.conns.get_mut(id) else {
+            return;
+        };
+        c.watch_broken = false;
+        if c.watched.is_empty() {
+            return;
+        }
+        for key in std::mem::take(&mut c.watched).into_keys() {
+            self.remove(&key, id);
+        }
+        core.interest.watches = !self.is_empty();
+        core.update_tracking();
+    }
+}
+
+/// Whether a key that was there when it was watched has expired since, noticed by nobody.
+pub(crate) fn watched_key_expired(core: &mut Core, id: ConnId) -> bool {
+    let Some(c) = core.conns.get(id) else {
+        return false;
+    };
+    let keys: Vec<(u16, Box<[u8]>)> = c
+        .watched
+        .iter()
+        .filter(|(_, was)| **was == Watched::Present)
+        .map(|(key, _)| key.clone())
+        .collect();
+    keys.iter().any(|(db, key)| !core.key_exists(*db, key))
 }

@@ -506,7 +506,7 @@ impl Executor {
     /// Slots may be served here no longer. Whoever waits for keys of such a slot starts over. So
     /// does who said `ASKING` for one that is not open any more.
     pub(crate) fn rerun_blocked_elsewhere(&mut self) {
-        if self.core.shard.routing.is_none() || !self.waits_for_keys() {
+        if self.core.shard.routing.is_none() || self.listeners.waiting.is_empty() {
             return;
         }
         if let Some(served) = self.core.shard.served.with_coming() {

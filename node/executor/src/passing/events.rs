@@ -1,10 +1,11 @@
 //! Keyspace events for subscribers at other nodes of a durable server. The primary sends them over the links, to nodes that have asked
 //! for them. So they take no room from published messages, which go over the bus.
 
-use super::frames::{Invalid, Kind, Session};
-use super::lines::{LINK_BYTES_MAX, Passing, Port};
-use super::{LinkId, frames};
-use crate::executor::Executor;
+use super::frames;
+use super::frames::Kind;
+use super::lines::{Dropped, LINK_BYTES_MAX, Passing, Port};
+use crate::connection::guest::{LinkId, Session};
+use crate::core::Core;
 
 /// With so much in flight over a link its events are dropped. Clients' commands and replies need the rest.
 const IN_FLIGHT_MAX: u64 = LINK_BYTES_MAX / 2;
@@ -26,13 +27,6 @@ impl Event {
     pub fn bytes(&self) -> usize {
         self.0.len()
     }
-}
-
-/// Events that were dropped since the log last said so.
-#[derive(Debug, Default)]
-pub(super) struct Dropped {
-    count: u64,
-    said_ms: Option<u64>,
 }
 
 /// Whether the other end of a link has asked for events.
@@ -81,13 +75,15 @@ impl Passing {
             };
         }
     }
-}
 
-impl Executor {
+    /// Has the core know whether other nodes want events.
+    pub(super) fn note_interest(&self, core: &mut Core) {
+        core.interest.remote_subscribers = self.sends_events();
+    }
+
     /// Tells the primary whether subscribers here may want events.
-    pub(super) fn ask_for_events(&mut self) {
-        let asks = self.passes_on() && self.channels.may_match_events();
-        for (link, port) in &mut self.passing.ports {
+    pub(crate) fn ask_for_events(&mut self, asks: bool) {
+        for (link, port) in &mut self.ports {
             if matches!(link, LinkId::Dialled(_)) && port.has_asked != asks {
                 port.has_asked = asks;
                 frames::put_number(&mut port.out, Kind::WantEvents, NO_CLIENT, asks.into());
@@ -95,18 +91,11 @@ impl Executor {
         }
     }
 
-    pub(super) fn on_asked_for_events(&mut self, link: LinkId, asks: bool) {
-        if let Some(port) = self.passing.ports.get_mut(&link) {
+    pub(crate) fn on_asked_for_events(&mut self, core: &mut Core, link: LinkId, asks: bool) {
+        if let Some(port) = self.ports.get_mut(&link) {
             port.has_asked = asks;
         }
-        self.update_tracking();
-    }
-
-    pub(super) fn on_event(&mut self, rest: &[u8]) -> Result<(), Invalid> {
-        let (len, rest) = rest.split_first_chunk().ok_or(Invalid)?;
-        let len = u32::from_le_bytes(*len) as usize;
-        let (channel, message) = rest.split_at_checked(len).ok_or(Invalid)?;
-        self.deliver_published(channel, message, false);
-        Ok(())
+        self.note_interest(core);
+        core.update_tracking();
     }
 }

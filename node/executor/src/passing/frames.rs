@@ -7,6 +7,7 @@
 //! can say more.
 
 use crate::connection::DurabilityChoice;
+use crate::connection::guest::{End, Session};
 use holdfast_ids::NodeId;
 use holdfast_resp::Proto;
 use std::ops::Range;
@@ -18,11 +19,6 @@ const KIND_SHIFT: u32 = 56;
 pub const PIECE_BYTES: usize = 1 << 20;
 /// A longer one is no frame of this protocol. Transactions are sent in one.
 const REST_BYTES_MAX: u64 = 1 << 40;
-
-/// Names what a primary has to do with one client of the other node. The next time it has another number: nobody takes what was said
-/// in the one for what belongs to the other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Session(pub u64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -145,43 +141,6 @@ pub fn next(bytes: &[u8], at: usize) -> Result<Option<Frame>, Invalid> {
 const REFUSED: u64 = 1;
 const COMMITTED: u64 = 2;
 
-/// How far a node has come with a client for which it does nothing more.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct End {
-    /// So many of its commands were begun.
-    pub begun: u64,
-    /// The next one was refused.
-    pub is_refused: bool,
-    /// All that the client has written is committed. Only said if no command was refused: earlier versions read one number of both.
-    pub is_committed: bool,
-    /// The node that has the keys of that one. Their slot is moving there.
-    pub asked: Option<NodeId>,
-}
-
-impl End {
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.begun.to_le_bytes());
-        let how = match self.is_refused {
-            true => REFUSED,
-            false if self.is_committed => COMMITTED,
-            false => 0,
-        };
-        out.extend_from_slice(&how.to_le_bytes());
-        out.extend(self.asked.iter().flat_map(|node| node.0));
-    }
-
-    pub fn decode(rest: &[u8]) -> End {
-        let (begun, rest) = rest.split_at(rest.len().min(8));
-        let (how, asked) = rest.split_at(rest.len().min(8));
-        End {
-            begun: number(begun),
-            is_refused: number(how) == REFUSED,
-            is_committed: number(how) == COMMITTED,
-            asked: asked.first_chunk().copied().map(NodeId),
-        }
-    }
-}
-
 /// What a client has chosen, as far as its commands depend on it.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Choices {
@@ -283,6 +242,30 @@ impl Choices {
             name: text()?,
             peer: text()?,
         })
+    }
+}
+
+impl End {
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.begun.to_le_bytes());
+        let how = match self.is_refused {
+            true => REFUSED,
+            false if self.is_committed => COMMITTED,
+            false => 0,
+        };
+        out.extend_from_slice(&how.to_le_bytes());
+        out.extend(self.asked.iter().flat_map(|node| node.0));
+    }
+
+    pub fn decode(rest: &[u8]) -> End {
+        let (begun, rest) = rest.split_at(rest.len().min(8));
+        let (how, asked) = rest.split_at(rest.len().min(8));
+        End {
+            begun: number(begun),
+            is_refused: number(how) == REFUSED,
+            is_committed: number(how) == COMMITTED,
+            asked: asked.first_chunk().copied().map(NodeId),
+        }
     }
 }
 

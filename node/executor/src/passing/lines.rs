@@ -1,26 +1,26 @@
 //! The links between nodes: which node clients' commands go to, and what comes over a link.
 
-use super::events::Dropped;
-use super::frames::{End, Invalid, Kind, Session};
-use super::{FromLinks, LinkId, Links, ToLinks, frames};
-use crate::connection::{Close, ConnId, Connection};
+use super::messages::{Links, ToLinks};
+use crate::connection::ConnId;
+use crate::connection::guest::{LinkId, Session};
+use crate::connection::passed::Passed;
+use crate::core::Core;
 use crate::core::control::LinkBytes;
-use crate::executor::Executor;
-use crate::path::input::{READS_MAX, Read};
+use crate::migrate::exec::ExecMigrations;
 use crate::routing::Endpoint;
 use holdfast_ids::{NodeId, ShardRole};
 use holdfast_raft_log::GroupStatus;
-use holdfast_raft_log::planted::planted;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 /// This node's link to itself: a client whose commands are on their way when it is elected goes on as before, until all are answered.
 const OWN: u64 = 0;
+/// Its two ends.
+pub(crate) const OWN_ENDS: [LinkId; 2] = [LinkId::Dialled(OWN), LinkId::Accepted(OWN)];
 /// With so much on its way over a link, no more commands and replies are sent there.
 pub(super) const LINK_BYTES_MAX: u64 = 64 << 20;
-/// After so long commands that a node has sent back are sent there again.
-const AGAIN_MS: u64 = 20;
+
 /// After so long a link to a node is made again that was lost, or could not be made.
 const REDIAL_MS: u64 = 50;
 /// The same if the node has refused it.
@@ -31,6 +31,13 @@ const POLL_MS: u64 = 2;
 const READ_POLL_MS: u64 = 20;
 /// Once another node is known in its place, a primary has so much time to say what it has begun.
 const FAREWELL_MS: u64 = 100;
+
+/// Events that were dropped since the log last said so.
+#[derive(Debug, Default)]
+pub(super) struct Dropped {
+    pub count: u64,
+    pub said_ms: Option<u64>,
+}
 
 /// A link to a node that clients' commands may go to.
 #[derive(Debug)]
@@ -94,7 +101,7 @@ impl fmt::Debug for ShardView {
 #[derive(Debug, Default)]
 pub(crate) struct Passing {
     /// This is a node of a durable server.
-    pub is_on: bool,
+    is_on: bool,
     links: Option<Links>,
     /// A witness has its shard's log, too, though the executor has nothing of it.
     shard: Option<ShardView>,
@@ -105,7 +112,7 @@ pub(crate) struct Passing {
     /// Some primary has been known since the start.
     has_known_primary: bool,
     /// The error for clients while the server lacks something before it can serve them.
-    pub awaited: Option<Arc<str>>,
+    pub(super) awaited: Option<Arc<str>>,
     /// Clients with something to be sent.
     pub(super) listed: Vec<ConnId>,
     /// Those that nodes know to which there are lines.
@@ -158,7 +165,7 @@ impl Passing {
     }
 
     /// Whether a node has said that it takes no commands of this node's clients.
-    pub(super) fn is_refused_by(&self, node: &NodeId) -> bool {
+    pub(crate) fn is_refused_by(&self, node: &NodeId) -> bool {
         self.barred.get(node).is_some_and(|it| it.has_refused)
     }
 
@@ -197,17 +204,17 @@ impl Passing {
     }
 
     /// Where the link of this name goes to, if clients' commands go over it.
-    fn end_of(&self, link: LinkId) -> Option<Option<NodeId>> {
+    pub(super) fn end_of(&self, link: LinkId) -> Option<Option<NodeId>> {
         let mut lines = self.lines.iter();
         lines.find_map(|(to, line)| (line.link == link).then_some(*to))
     }
 
-    fn has_sessions(&self, to: Option<NodeId>) -> bool {
+    pub(crate) fn has_sessions(&self, to: Option<NodeId>) -> bool {
         let all = (to, Session(0))..=(to, Session(u64::MAX));
         self.sessions.range(all).next().is_some()
     }
 
-    fn hang_up(&mut self, link: LinkId) {
+    pub(crate) fn hang_up(&mut self, link: LinkId) {
         self.ports.remove(&link);
         if let Some(links) = &self.links {
             // If there are no links any more, this one is closed.
@@ -216,7 +223,7 @@ impl Passing {
     }
 
     /// Hands over what is to be sent.
-    fn send(&mut self) {
+    pub(crate) fn send(&mut self) {
         for (link, port) in &mut self.ports {
             if port.out.is_empty() {
                 continue;
@@ -240,28 +247,104 @@ impl Passing {
             }
         }
     }
-}
 
-impl Executor {
+    /// The error for clients while the server lacks something before it can serve them.
+    pub fn awaited(&self) -> Option<Arc<str>> {
+        self.awaited.clone()
+    }
+
+    /// What this node has said to itself.
+    pub fn take_own(&mut self) -> Vec<(LinkId, Vec<u8>)> {
+        std::mem::take(&mut self.own)
+    }
+
+    /// Clients with something to be sent.
+    pub fn take_listed(&mut self) -> Vec<ConnId> {
+        std::mem::take(&mut self.listed)
+    }
+
+    /// Marks the guests whose replies have waited for room that is there now.
+    pub fn wake_held_up(&mut self, core: &mut Core) {
+        for port in self.ports.values_mut() {
+            if !port.held_up.is_empty() && port.has_room() {
+                port.held_up.drain(..).for_each(|id| core.mark_dirty(id));
+            }
+        }
+    }
+
+    /// Makes the link to the primary of a durable server before it is needed.
+    pub fn reach_primary(&mut self, primary: Option<Option<NodeId>>, now_ms: u64) {
+        self.barred.retain(|_, it| now_ms < it.until_ms);
+        if let Some(to) = primary.filter(|_| self.is_on) {
+            self.has_known_primary = true;
+            if to.is_some() {
+                self.reaches(to);
+            }
+        }
+    }
+
+    /// Closes the link to a node. Returns whether there was one.
+    pub fn remove_line(&mut self, core: &mut Core, to: Option<NodeId>) -> bool {
+        let Some(line) = self.lines.remove(&to) else {
+            return false;
+        };
+        match to {
+            Some(_) => self.hang_up(line.link),
+            None => self.ports.retain(|link, _| !OWN_ENDS.contains(link)),
+        }
+        self.note_interest(core);
+        true
+    }
+
+    /// A link is there.
+    pub fn open(&mut self, link: LinkId) {
+        let line = self.lines.values_mut().find(|line| line.link == link);
+        let is_wanted = line.map(|line| line.is_open = true).is_some();
+        if is_wanted || matches!(link, LinkId::Accepted(_)) {
+            self.ports.insert(link, Port::default());
+        }
+    }
+
+    /// Bytes that have come, behind the beginning of a frame that was kept. `None`: the link is gone.
+    pub fn behind_kept(&mut self, link: LinkId, bytes: Vec<u8>) -> Option<Vec<u8>> {
+        let port = self.ports.get_mut(&link)?;
+        if port.input.is_empty() {
+            return Some(bytes);
+        }
+        let mut begun = std::mem::take(&mut port.input);
+        begun.extend_from_slice(&bytes);
+        Some(begun)
+    }
+
+    /// Keeps what is behind the whole frames, which end at `read`.
+    pub fn keep_rest(&mut self, link: LinkId, mut bytes: Vec<u8>, read: usize) {
+        if read < bytes.len()
+            && let Some(port) = self.ports.get_mut(&link)
+        {
+            bytes.drain(..read);
+            port.input = bytes;
+        }
+    }
+
     /// Where links are asked for from now on.
-    pub fn set_links(&mut self, links: Links) {
-        self.passing.links = Some(links);
+    pub fn use_links(&mut self, links: Links) {
+        self.links = Some(links);
     }
 
     /// How to ask what has become of the shard.
     pub(crate) fn set_shard_view(&mut self, view: ShardView) {
-        self.passing.shard = Some(view);
+        self.shard = Some(view);
     }
 
     /// What clients wait for, while they get the error `LOADING`; `None`: for data to be loaded.
     pub fn await_server(&mut self, what: Option<&str>) {
-        self.passing.awaited = what.map(|what| format!("LOADING {what}").into());
+        self.awaited = what.map(|what| format!("LOADING {what}").into());
     }
 
     /// When a turn is to begin for what is passed on, by the monotonic clock.
-    pub(crate) fn passing_deadline_ms(&self) -> Option<u64> {
-        let passing = &self.passing;
-        let now_ms = self.core.now.mono_ms();
+    pub(crate) fn deadline_ms(&self, core: &Core) -> Option<u64> {
+        let passing = self;
+        let now_ms = core.now.mono_ms();
         if !passing.own.is_empty() {
             return Some(now_ms);
         }
@@ -279,106 +362,22 @@ impl Executor {
     /// Whether this node has yet to hear something that it has said to itself.
     #[cfg(test)]
     pub(crate) fn says_to_itself(&self) -> bool {
-        !self.passing.own.is_empty()
+        !self.own.is_empty()
     }
 
-    /// Before the effects of a turn are logged: executes what this node has said to itself.
-    pub(crate) fn hear_itself(&mut self) {
-        for (link, bytes) in std::mem::take(&mut self.passing.own) {
-            self.on_link_bytes(link, bytes);
-        }
-    }
-
-    /// The end of a turn: hands over what guests are told, and what clients of this node have sent.
-    pub(crate) fn send_over_links(&mut self) {
-        let ports = self.passing.ports.values_mut();
-        let roomy = ports.filter(|port| !port.held_up.is_empty() && port.has_room());
-        let held_up: Vec<ConnId> = roomy.flat_map(|port| port.held_up.drain(..)).collect();
-        held_up.into_iter().for_each(|id| self.core.mark_dirty(id));
-        if !self.passing.guests.is_empty() {
-            let is_guest = |c: &Connection| c.is_guest();
-            for id in self.core.dirty.take_some(&mut self.core.conns, is_guest) {
-                self.send_guest(id);
-            }
-        }
-        self.tend_lines();
-        if !self.passing.owing.is_empty() {
-            self.confirm_owed();
-        }
-        // Before clients' commands: they may cause events.
-        self.ask_for_events();
-        for id in std::mem::take(&mut self.passing.listed) {
-            self.send_passed(id);
-        }
-        self.passing.send();
-    }
-
-    /// The node that clients' commands go to, if one is known: `Some(None)` is this one.
-    fn known_primary(&self) -> Option<Option<NodeId>> {
-        if self.core.leads() {
-            return Some(None);
-        }
-        let routing = self.core.shard.routing.as_deref()?;
-        // A witness hears of it from the bus alone.
-        let listed = || {
-            routing
-                .owner(0)
-                .filter(|_| routing.role == ShardRole::Witness)
+    /// The lines to nodes in whose place another one is known, and whether their time to answer is over.
+    pub(crate) fn replaced_lines(
+        &mut self,
+        core: &Core,
+        primary: Option<Option<NodeId>>,
+    ) -> Vec<(Option<NodeId>, bool)> {
+        let now_ms = core.now.mono_ms();
+        let Some(routing) = core.shard.routing.clone() else {
+            return Vec::new();
         };
-        let node = self
-            .core
-            .shard
-            .leadership
-            .other_leader()
-            .or_else(|| listed().map(|owner| owner.node));
-        node.filter(|node| *node != routing.me).map(Some)
-    }
-
-    /// Where clients find the primary, if that is another node.
-    pub(super) fn primary_of_clients(&self) -> Option<&Endpoint> {
-        let node = self.known_primary()??;
-        let endpoint = self.core.shard.routing.as_deref()?.endpoint(&node)?;
-        Some(endpoint).filter(|endpoint| !endpoint.is_nowhere())
-    }
-
-    /// The node that executes commands about the keys of a slot, if one is known: `Some(None)` is this one. Without a slot it is the
-    /// primary of this node's shard.
-    pub(super) fn primary_of(&self, slot: Option<u16>) -> Option<Option<NodeId>> {
-        let Some(slot) = slot else {
-            return self.known_primary();
-        };
-        // The log of this node's shard hears of elections and of moved slots before the table does.
-        if self.core.standing_to(slot).is_some_and(|it| it.owned) {
-            return self.known_primary();
-        }
-        let routing = self.core.shard.routing.as_deref()?;
-        let listed = routing.owner(slot)?.node;
-        let gone_to = self.migrate.gone_to(slot).filter(|_| listed == routing.me);
-        let node = gone_to.unwrap_or(listed);
-        Some((node != routing.me).then_some(node))
-    }
-
-    /// Makes the link to the primary of a durable server before it is needed, and closes those that are not needed any more.
-    fn tend_lines(&mut self) {
-        let now_ms = self.core.now.mono_ms();
-        let primary = self.known_primary();
-        let passing = &mut self.passing;
-        passing.barred.retain(|_, it| now_ms < it.until_ms);
-        if let Some(to) = primary.filter(|_| passing.is_on) {
-            passing.has_known_primary = true;
-            if to.is_some() {
-                passing.reaches(to);
-            }
-        }
-        if !passing.has_sessions(None) {
-            self.close_line(None);
-        }
-        let Some(routing) = self.core.shard.routing.clone() else {
-            return;
-        };
-        let is_server = self.passing.is_on;
+        let is_server = core.shard.is_server;
         let mut ended = Vec::new();
-        for (to, line) in &mut self.passing.lines {
+        for (to, line) in &mut self.lines {
             let Some(node) = to else { continue };
             if line.table != Some(routing.version) {
                 line.table = Some(routing.version);
@@ -397,211 +396,97 @@ impl Executor {
             let since_ms = *line.replaced_since_ms.get_or_insert(now_ms);
             ended.push((*to, now_ms >= since_ms + FAREWELL_MS));
         }
-        for (to, is_late) in ended {
-            if is_late || !self.passing.has_sessions(to) {
-                self.close_line(to);
-            }
-        }
+        ended
     }
 
-    fn close_line(&mut self, to: Option<NodeId>) {
-        let Some(line) = self.passing.lines.remove(&to) else {
-            return;
-        };
-        if to.is_some() {
-            self.passing.hang_up(line.link);
-        } else {
-            for end in [LinkId::Dialled(OWN), LinkId::Accepted(OWN)] {
-                self.passing.ports.remove(&end);
-                self.drop_guests(end);
-            }
-        }
-        self.end_sessions(to);
-    }
-
-    /// A node says nothing more.
-    fn end_sessions(&mut self, to: Option<NodeId>) {
-        let sessions = self.passing.sessions.iter();
-        let clients = sessions.filter(|((at, _), _)| *at == to);
-        for id in clients.map(|(_, id)| *id).collect::<Vec<_>>() {
-            let end = End {
-                begun: u64::MAX,
-                ..End::default()
-            };
-            self.on_session_over(id, end);
-        }
-    }
-
-    pub(crate) fn on_passing(&mut self, news: FromLinks) {
-        match news {
-            FromLinks::Open { link } => {
-                let mut lines = self.passing.lines.values_mut();
-                let line = lines.find(|line| line.link == link);
-                let is_wanted = line.map(|line| line.is_open = true).is_some();
-                if is_wanted || matches!(link, LinkId::Accepted(_)) {
-                    self.passing.ports.insert(link, Port::default());
-                }
-            }
-            FromLinks::Bytes { link, bytes } => self.on_link_bytes(link, bytes),
-            FromLinks::Lost { link } => self.on_link_lost(link, false),
-            FromLinks::Refused { link } => {
-                self.on_link_lost(link, true);
-                self.expire_unsent();
-            }
-        }
-    }
-
-    fn on_link_lost(&mut self, link: LinkId, has_refused: bool) {
-        let passing = &mut self.passing;
-        passing.ports.remove(&link);
-        let to = passing.end_of(link);
+    /// Forgets a link. Returns where it went, if clients' commands went over it.
+    pub(crate) fn lose_link(
+        &mut self,
+        core: &mut Core,
+        link: LinkId,
+        has_refused: bool,
+    ) -> Option<Option<NodeId>> {
+        self.ports.remove(&link);
+        let to = self.end_of(link);
         if let Some(to) = to {
-            passing.lines.remove(&to);
+            self.lines.remove(&to);
         }
         if let Some(Some(node)) = to {
             let barred_ms = match has_refused {
                 true => REFUSED_MS,
                 false => REDIAL_MS,
             };
-            let until_ms = self.core.now.mono_ms() + barred_ms;
+            let until_ms = core.now.mono_ms() + barred_ms;
             let barred = Barred {
                 until_ms,
                 has_refused,
             };
-            passing.barred.insert(node, barred);
+            self.barred.insert(node, barred);
         }
-        self.drop_guests(link);
-        if let Some(to) = to {
-            self.end_sessions(to);
-        }
+        self.note_interest(core);
+        to
     }
+}
 
-    fn on_link_bytes(&mut self, link: LinkId, mut bytes: Vec<u8>) {
-        let Some(port) = self.passing.ports.get_mut(&link) else {
-            return;
-        };
-        if !port.input.is_empty() {
-            let begun = std::mem::take(&mut port.input);
-            let rest = std::mem::replace(&mut bytes, begun);
-            bytes.extend_from_slice(&rest);
-        }
-        let read = match link {
-            LinkId::Dialled(_) => self.on_answers(link, &bytes),
-            LinkId::Accepted(_) => self.on_requests_of(link, &bytes),
-        };
-        match read {
-            Ok(read) if read < bytes.len() => {
-                if let Some(port) = self.passing.ports.get_mut(&link) {
-                    bytes.drain(..read);
-                    port.input = bytes;
-                }
-            }
-            Ok(_) => {}
-            Err(Invalid) => {
-                tracing::warn!("Another node says what nobody understands about clients' commands");
-                self.passing.hang_up(link);
-                self.on_link_lost(link, false);
-            }
-        }
+/// The node that clients' commands go to, if one is known: `Some(None)` is this one.
+pub(crate) fn known_primary(core: &Core) -> Option<Option<NodeId>> {
+    if core.leads() {
+        return Some(None);
     }
+    let routing = core.shard.routing.as_deref()?;
+    // A witness hears of it from the bus alone.
+    let listed = || {
+        routing
+            .owner(0)
+            .filter(|_| routing.role == ShardRole::Witness)
+    };
+    let node = core
+        .shard
+        .leadership
+        .other_leader()
+        .or_else(|| listed().map(|owner| owner.node));
+    node.filter(|node| *node != routing.me).map(Some)
+}
 
-    /// Another node says something of this node's clients.
-    fn on_answers(&mut self, link: LinkId, bytes: &[u8]) -> Result<usize, Invalid> {
-        let mut at = 0;
-        while let Some(frame) = frames::next(bytes, at)? {
-            at = frame.rest.end;
-            if frame.kind == Some(Kind::Event) {
-                self.on_event(&bytes[frame.rest])?;
-                continue;
-            }
-            let rest = &bytes[frame.rest];
-            let Some(to) = self.passing.end_of(link) else {
-                continue;
-            };
-            let sessions = &self.passing.sessions;
-            let mut client = sessions.get(&(to, frame.session)).copied();
-            if client.is_none() && planted("reply_to_neighbour") {
-                // Its client has gone, and another one waits.
-                let waits =
-                    |id: &ConnId| self.core.conns.get(*id).is_some_and(|c| c.awaits_primary());
-                client = sessions.values().copied().find(waits);
-            }
-            let Some(id) = client else {
-                continue;
-            };
-            match frame.kind {
-                Some(Kind::Replies) => self.on_passed_replies(id, rest),
-                Some(Kind::Ended) => {
-                    let end = End::decode(rest);
-                    // Others may have been begun before, and will be sent again.
-                    let passed = self.core.conns.get(id).and_then(Connection::passed);
-                    let is_next = passed.is_some_and(|it| it.answered() == end.begun);
-                    self.on_session_over(id, end);
-                    let again_ms = self.core.now.mono_ms() + AGAIN_MS;
-                    let asked = end.asked.filter(|_| is_next);
-                    self.choose_next(id, asked, (to, again_ms));
-                }
-                Some(Kind::Closed) => {
-                    self.passing.sessions.remove(&(to, frame.session));
-                    self.forget_answers(id);
-                    self.core.close_client(id, Close::AfterReplies);
-                }
-                _ => {}
-            }
-        }
-        Ok(at)
+/// Where clients find the primary, if that is another node.
+pub(super) fn primary_of_clients(core: &Core) -> Option<&Endpoint> {
+    let node = known_primary(core)??;
+    let endpoint = core.shard.routing.as_deref()?.endpoint(&node)?;
+    Some(endpoint).filter(|endpoint| !endpoint.is_nowhere())
+}
+
+/// The node that executes commands about the keys of a slot, if one is known: `Some(None)` is this one. Without a slot it is the
+/// primary of this node's shard.
+pub(crate) fn primary_of(
+    core: &Core,
+    migrate: &ExecMigrations,
+    slot: Option<u16>,
+) -> Option<Option<NodeId>> {
+    let Some(slot) = slot else {
+        return known_primary(core);
+    };
+    // The log of this node's shard hears of elections and of moved slots before the table does.
+    if core.standing_to(slot).is_some_and(|it| it.owned) {
+        return known_primary(core);
     }
+    let routing = core.shard.routing.as_deref()?;
+    let listed = routing.owner(slot)?.node;
+    let gone_to = migrate.gone_to(slot).filter(|_| listed == routing.me);
+    let node = gone_to.unwrap_or(listed);
+    Some((node != routing.me).then_some(node))
+}
 
-    /// Another node says something of its clients. Their commands are executed as if they had come from sockets: many at a time.
-    fn on_requests_of(&mut self, link: LinkId, bytes: &[u8]) -> Result<usize, Invalid> {
-        let mut at = 0;
-        let mut reads: Vec<Read> = Vec::new();
-        while let Some(frame) = frames::next(bytes, at)? {
-            at = frame.rest.end;
-            let guest = self.passing.guests.get(&(link, frame.session)).copied();
-            if let Some(id) = guest {
-                self.admit_stranger(id);
-            }
-            if let (Some(Kind::Commands), Some(conn)) = (frame.kind, guest) {
-                if reads.len() == READS_MAX || reads.iter().any(|read| read.conn == conn) {
-                    self.on_reads(&std::mem::take(&mut reads), bytes);
-                }
-                let (from, to) = (frame.rest.start, frame.rest.end);
-                reads.push(Read { conn, from, to });
-                continue;
-            }
-            if !reads.is_empty() {
-                self.on_reads(&std::mem::take(&mut reads), bytes);
-            }
-            let rest = &bytes[frame.rest];
-            match (frame.kind, guest) {
-                (Some(Kind::Open), _) => self.open_guest(link, frame.session, rest)?,
-                (Some(Kind::Transaction), Some(id)) => self.on_transaction(id, rest)?,
-                (Some(Kind::InputOver), Some(id)) => {
-                    self.on_input_over(id);
-                    self.core.mark_dirty(id);
-                }
-                (Some(Kind::Unblock), Some(id)) => {
-                    self.unblock_guest(id, frames::number(rest) == 1)
-                }
-                (Some(Kind::Close), Some(id)) => self.drop_guest(id),
-                (Some(Kind::Room), Some(id)) => self.on_room(id, frames::number(rest)),
-                (Some(Kind::WantEvents), _) => {
-                    self.on_asked_for_events(link, frames::number(rest) == 1);
-                }
-                _ => {}
-            }
+/// The node that a client's next command goes to, if it is known.
+pub(crate) fn next_stop(
+    core: &Core,
+    migrate: &ExecMigrations,
+    passed: &Passed,
+) -> Option<Option<NodeId>> {
+    match passed.session {
+        Some(opened) if passed.sent > 0 => Some(opened.to),
+        _ => {
+            let primary = || primary_of(core, migrate, passed.queue.front()?.slot);
+            passed.asked.or_else(primary)
         }
-        if !reads.is_empty() {
-            self.on_reads(&reads, bytes);
-        }
-        Ok(at)
-    }
-
-    fn unblock_guest(&mut self, id: ConnId, with_error: bool) {
-        match with_error {
-            true => self.unblock_with(id, crate::texts::UNBLOCKED),
-            false => self.unblock_as_timeout(id),
-        };
     }
 }

@@ -3,402 +3,88 @@
 //! Each keeps what it has sent until that is answered. When the primary changes, nobody can say what has become of writes that the last
 //! one may have begun: they are answered so, and never sent again. Whatever else is unanswered goes to the next primary.
 
-mod sending;
-
-use super::frames::{End, Invalid, Kind, Session};
-use super::{Side, frames};
-use crate::connection::replies::Replies;
+use super::frames;
+use super::frames::{Invalid, Kind};
+use super::lines::{Passing, next_stop};
+use crate::connection::guest::{End, LinkId};
+use crate::connection::passed::{Command, LOST, Passed};
+use crate::connection::side::Side;
 use crate::connection::{Close, ConnId, Connection, DurabilityChoice, State};
-use crate::executor::Executor;
+use crate::core::Core;
 use crate::journal::JournalPos;
+use crate::migrate::exec::ExecMigrations;
 use crate::routing::{Endpoint, Route};
+use crate::sessions::invalidation::forget_stale;
 use crate::texts::{READ_ONLY, Unserved, WRITE_LOST};
-use holdfast_acl::UserId;
 use holdfast_ids::NodeId;
 use holdfast_raft_log::planted::planted;
-use holdfast_resp::skip::Skip;
-use holdfast_resp::{Proto, write};
-use std::collections::{BTreeSet, VecDeque};
+use holdfast_resp::write;
 
-/// Commands of one client that wait for their answers, beyond which no more of it is read.
-const COMMANDS_MAX: usize = 1000;
-/// The same in bytes. A longer command alone may pass.
-const COMMAND_BYTES_MAX: usize = 256 * 1024;
-/// A larger buffer is not kept for the next commands.
-const KEEP_BYTES: usize = 16 * 1024;
+/// After so long commands that a node has sent back are sent there again.
+const AGAIN_MS: u64 = 20;
+
 /// The primary is told of so many bytes of replies at a time that they have reached the client.
-const ROOM_STEP_BYTES: u64 = super::guests::WINDOW_BYTES as u64 / 4;
-/// With more changed keys a client is told to forget everything.
-const STALE_KEYS_MAX: usize = 100;
+const ROOM_STEP_BYTES: u64 = crate::connection::guest::WINDOW_BYTES as u64 / 4;
+
 /// A read is not sent again after so many links were lost meanwhile.
 const LOSSES_MAX: u8 = 2;
 /// The reply to a command that no primary has taken in time. Clients know the word: they try again.
 const NO_PRIMARY: &[u8] =
     b"-LOADING No primary answers at present. The command was not executed\r\n";
-/// The position of a write that was lost, or may have been: see `Executor::fail_held_writes`.
-pub(super) const LOST: JournalPos = JournalPos(u64::MAX);
 
-/// A command that has no answer yet.
-#[derive(Debug)]
-struct Command {
-    /// Its bytes.
-    len: usize,
-    since_ms: u64,
-    writes: bool,
-    /// It may write, or publishes something: it is not sent again once it may have begun.
-    is_once: bool,
-    /// It may wait for a key.
-    blocks: bool,
-    is_exec: bool,
-    is_watch: bool,
-    /// It is `EXEC`, and keys were watched for it.
-    has_watches: bool,
-    /// So many links were lost while it was on its way.
-    losses: u8,
-    /// Its reply is not wanted (`CLIENT REPLY`).
-    is_silent: bool,
-    /// Its client keeps what it reads, and is told of changes (`CLIENT TRACKING`).
-    is_cached: bool,
-    /// The database that is selected once it has succeeded.
-    selects: Option<u16>,
-    /// The slot of its keys. Without one it is for the primary of this node's shard.
-    slot: Option<u16>,
-    /// What this node has to tell the client behind its reply.
-    behind: Option<Box<Replies>>,
+/// Has a command wait until all are answered that were passed on before it.
+pub(crate) fn wait_for_answers(core: &mut Core, id: ConnId, argv: &[&[u8]]) {
+    let Some(c) = core.conns.get_mut(id) else {
+        return;
+    };
+    c.state = State::Parked(argv.iter().map(|arg| Box::from(*arg)).collect());
+    if let Some(passed) = c.passed_mut() {
+        passed.is_waiting = true;
+    }
 }
 
-/// What a node does for a client, and what it was told of that one's choices.
-#[derive(Clone, Copy, Debug)]
-struct Opened {
-    /// `None`: this node itself.
-    to: Option<NodeId>,
-    session: Session,
-    chosen: Chosen,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Chosen {
-    db: u16,
-    proto: Proto,
-    durability: DurabilityChoice,
-    no_touch: bool,
-    import_source: bool,
-    /// The next command is one for which a client says `ASKING`.
-    asks: bool,
-    user: UserId,
-}
-
-impl Chosen {
-    fn of(c: &Connection, asks: bool) -> Chosen {
-        Chosen {
-            asks,
-            db: c.db,
-            proto: c.proto,
-            durability: c.durability,
-            no_touch: c.no_touch,
-            import_source: c.import_source,
-            user: c.user,
+/// A node has sent a client's next command back, or ends. `asked` has the keys. If there is none, the node gets nothing before the
+/// time in `again`.
+pub(super) fn choose_next(
+    core: &mut Core,
+    id: ConnId,
+    asked: Option<NodeId>,
+    again: (Option<NodeId>, u64),
+) {
+    let me = core.shard.routing.as_deref().map(|routing| routing.me);
+    if let Some(passed) = core.conns.get_mut(id).and_then(Connection::passed_mut) {
+        let asked = asked.filter(|_| passed.awaits_answers());
+        passed.asked = asked.map(|node| (Some(node) != me).then_some(node));
+        if asked.is_none() {
+            // Otherwise two nodes that each have some of its keys would send it to and fro without a pause.
+            passed.again = Some(again);
         }
     }
 }
 
-/// What a client has to do with other nodes. Only one of them at a time executes its commands: those for another one wait until all
-/// are answered.
-#[derive(Debug, Default)]
-pub(crate) struct Passed {
-    queue: VecDeque<Command>,
-    /// Their bytes, as they are sent, from `start` on.
-    bytes: Vec<u8>,
-    start: usize,
-    /// So many of them are sent.
-    sent: usize,
-    sent_bytes: usize,
-    /// Commands that were answered in this session.
-    answered: u64,
-    /// The reply that is on its way.
-    reply: Skip,
-    /// `None`: no node knows of this client.
-    session: Option<Opened>,
-    /// The first command goes to this node, and no other one with it: the keys are there, and their slot is about to follow.
-    asked: Option<Option<NodeId>>,
-    /// A node that has sent commands back gets nothing before this time.
-    again: Option<(Option<NodeId>, u64)>,
-    /// So many `WATCH` were passed on since the last `EXEC`, without those that have failed. Their keys are in this slot, if slots matter.
-    watches: usize,
-    /// These keys, with their databases.
-    watched: BTreeSet<(u16, Box<[u8]>)>,
-    watched_slot: Option<u16>,
-    /// The slot of the last write, if there was one.
-    wrote: Option<Option<u16>>,
-    /// The node that has executed the last write, if the reply has not waited for the quorum (`CLIENT DURABILITY async`).
-    async_write_at: Option<Option<NodeId>>,
-    /// The next command is executed here, and waits for all answers.
-    is_waiting: bool,
-    /// It is in the list of those with something to be sent.
-    pub(super) is_listed: bool,
-    /// The primary knows that it sends nothing more.
-    is_over_told: bool,
-    /// Since when there is something that could not be sent.
-    unsent_since_ms: u64,
-    /// When something was sent last after nothing was.
-    sent_since_ms: u64,
-    /// Bytes of replies that the primary does not know to have arrived.
-    unconfirmed: u64,
-    is_owing: bool,
-    /// Keys that have changed while a read was on its way whose client keeps what it reads. Empty: any.
-    stale: Option<BTreeSet<Box<[u8]>>>,
-}
-
-impl Passed {
-    /// Whether there are commands without an answer.
-    pub fn awaits_answers(&self) -> bool {
-        !self.queue.is_empty()
-    }
-
-    /// Whether keys are watched at the primary.
-    pub fn watches(&self) -> bool {
-        self.watches > 0
-    }
-
-    /// Whether the client was told that keys are watched at the primary. A `WATCH` without an answer is sent again if need be.
-    fn has_watched(&self) -> bool {
-        let unanswered = self.queue.iter().filter(|command| command.is_watch);
-        self.watches > unanswered.count()
-    }
-
-    /// If a command that has failed is `WATCH`, later ones need not be about its keys.
-    fn forget_watch(&mut self, failed: &Command) {
-        self.watches = self.watches.saturating_sub(usize::from(failed.is_watch));
-        if !self.watches() {
-            self.watched.clear();
-        }
-    }
-
-    /// Forgets all that is watched. Returns whether anything was.
-    fn unwatch(&mut self) -> bool {
-        self.watched.clear();
-        std::mem::take(&mut self.watches) > 0
-    }
-
-    /// Notes a `WATCH` that is passed on.
-    fn watch(&mut self, db: u16, keys: &[&[u8]], slot: Option<u16>) {
-        self.watched
-            .extend(keys.iter().map(|key| (db, Box::from(*key))));
-        self.watched_slot = slot;
-        self.watches += 1;
-    }
-
-    /// The slot of the keys that are watched elsewhere.
-    pub fn watched_slot(&self) -> Option<u16> {
-        self.watched_slot.filter(|_| self.watches())
-    }
-
-    /// Commands that were answered in this session.
-    pub fn answered(&self) -> u64 {
-        self.answered
-    }
-
-    /// The slot of the last write that another node was to execute, unless this one has written since.
-    pub fn wrote(&self) -> Option<Option<u16>> {
-        self.wrote
-    }
-
-    /// This node writes for the client.
-    pub fn forget_write(&mut self) {
-        (self.wrote, self.async_write_at) = (None, None);
-    }
-
-    /// Whether the next command has to go where the last ones went.
-    pub fn is_bound(&self) -> bool {
-        self.awaits_answers() || self.watches()
-    }
-
-    /// Whether no more commands are taken. Nor are they as long as one was refused here whose error has to wait for its turn.
-    pub fn is_full(&self) -> bool {
-        self.queue.len() >= COMMANDS_MAX
-            || self.bytes.len() - self.start >= COMMAND_BYTES_MAX
-            || self.queue.back().is_some_and(|last| last.behind.is_some())
-    }
-
-    /// Whether the client has a part of a reply.
-    fn is_within_reply(&self) -> bool {
-        self.reply.is_within()
-    }
-
-    /// What is to be told behind all answers that are on their way.
-    fn tell_behind(&mut self, said: Replies) {
-        if let Some(last) = self.queue.back_mut() {
-            last.behind.get_or_insert_default().append(said);
-        }
-    }
-
-    /// The same behind the answer that the client has a part of.
-    /// Returns how many bytes wait there.
-    pub(crate) fn tell_next(&mut self, said: Replies) -> usize {
-        self.queue.front_mut().map_or(0, |first| {
-            let behind = first.behind.get_or_insert_default();
-            behind.append(said);
-            behind.len()
-        })
-    }
-
-    fn awaits_cached(&self) -> bool {
-        self.queue.iter().any(|command| command.is_cached)
-    }
-
-    /// Notes that a key has changed, or any key.
-    fn note_stale(&mut self, key: Option<&[u8]>) {
-        if !self.awaits_cached() {
-            return;
-        }
-        match (&mut self.stale, key) {
-            (None, Some(key)) => self.stale = Some([key.into()].into()),
-            (Some(keys), Some(_)) if keys.is_empty() => {}
-            (Some(keys), Some(key)) if keys.len() < STALE_KEYS_MAX => {
-                keys.insert(key.into());
-            }
-            _ => self.stale = Some(BTreeSet::new()),
-        }
-    }
-
-    fn pop(&mut self) -> Option<Command> {
-        let command = self.queue.pop_front()?;
-        self.asked = None;
-        self.start += command.len;
-        if self.sent > 0 {
-            self.sent -= 1;
-            self.sent_bytes -= command.len;
-        }
-        if self.queue.is_empty() {
-            self.start = 0;
-            match self.bytes.capacity() > KEEP_BYTES {
-                true => self.bytes = Vec::new(),
-                false => self.bytes.clear(),
-            }
-        } else if self.start >= COMMAND_BYTES_MAX {
-            self.bytes.drain(..self.start);
-            self.start = 0;
-        }
-        Some(command)
-    }
-
-    /// Forgets the session, and returns which it was. Nothing of the queue counts as sent.
-    fn leave(&mut self) -> Option<(Option<NodeId>, Session)> {
-        let session = self.session.take().map(|it| (it.to, it.session));
-        (self.sent, self.sent_bytes, self.answered) = (0, 0, 0);
-        (self.reply, self.is_over_told, self.unconfirmed) = (Skip::default(), false, 0);
-        session
+/// The connection of a client is about to be closed: nothing that is unanswered matters.
+pub(super) fn forget_answers(core: &mut Core, id: ConnId) {
+    if let Some(passed) = core.conns.get_mut(id).and_then(Connection::passed_mut) {
+        *passed = Passed::default();
     }
 }
 
-impl Connection {
-    pub(super) fn passed(&self) -> Option<&Passed> {
-        match self.passing.as_deref() {
-            Some(Side::Client(passed)) => Some(passed),
-            _ => None,
-        }
-    }
-
-    pub(crate) fn passed_mut(&mut self) -> Option<&mut Passed> {
-        match self.passing.as_deref_mut() {
-            Some(Side::Client(passed)) => Some(passed),
-            _ => None,
-        }
-    }
-
-    /// The keys that it watches at another node.
-    pub(crate) fn watched_elsewhere(&self) -> impl Iterator<Item = &(u16, Box<[u8]>)> {
-        self.passed().into_iter().flat_map(|it| &it.watched)
-    }
-
-    /// How many keys it watches, wherever they are.
-    pub(crate) fn watched_keys(&self) -> usize {
-        self.watched.len() + self.passed().map_or(0, |it| it.watched.len())
-    }
-
-    /// Whether another node has a command of it that may wait for a key.
-    pub(crate) fn waits_elsewhere(&self) -> bool {
-        let passed = self.passed().filter(|it| it.sent > 0);
-        passed.is_some_and(|it| it.queue.front().is_some_and(|it| it.blocks))
-    }
-
-    /// Whether the primary has yet to answer commands of this client.
-    #[inline]
-    pub fn awaits_primary(&self) -> bool {
-        self.passing.is_some() && self.passed().is_some_and(Passed::awaits_answers)
-    }
-
-    /// Takes what a command has said here since `buf` was so long, if it has to wait for answers of the primary.
-    pub(crate) fn hold_behind_answers(&mut self, start: usize) {
-        if self.awaits_primary() && self.out.bytes_since(start) > 0 {
-            let said = self.out.take_since(start);
-            self.tell_behind_answers(said);
-        }
-    }
-
-    /// Tells the client something behind all answers that are on their way.
-    pub(crate) fn tell_behind_answers(&mut self, said: Replies) {
-        if let Some(passed) = self.passed_mut() {
-            passed.tell_behind(said);
-        }
-    }
-
-    pub(crate) fn note_stale(&mut self, key: Option<&[u8]>) {
-        if let Some(passed) = self.passed_mut() {
-            passed.note_stale(key);
-        }
-    }
-
-    /// This node has become the primary, and has written up to `position`. It may lack a write that
-    /// the last one has not replicated.
-    pub(super) fn take_over_writes(&mut self, position: JournalPos) {
-        let Some(passed) = self.passed_mut() else {
-            return;
-        };
-        let has_written = passed.wrote.is_some();
-        let is_in_doubt = passed.async_write_at.is_some();
-        passed.forget_write();
-        if is_in_doubt {
-            self.last_write = LOST;
-        } else if has_written {
-            // `WAIT` asks who has that write.
-            self.last_write = self.last_write.max(position);
-        }
-    }
-
-    /// Whether the client has a part of an answer, in which no message may stand.
-    pub(crate) fn is_within_answer(&self) -> bool {
-        self.passing.is_some() && self.passed().is_some_and(Passed::is_within_reply)
-    }
-}
-
-impl Executor {
-    /// Has a command wait until all are answered that were passed on before it.
-    pub(super) fn wait_for_answers(&mut self, id: ConnId, argv: &[&[u8]]) {
-        let Some(c) = self.core.conns.get_mut(id) else {
-            return;
-        };
-        c.state = State::Parked(argv.iter().map(|arg| Box::from(*arg)).collect());
-        if let Some(passed) = c.passed_mut() {
-            passed.is_waiting = true;
-        }
-    }
-
+impl Passing {
     /// Has the primary forget what the client watches, unless that one has yet to answer.
-    pub(crate) fn end_watches(&mut self, id: ConnId) {
-        let passed = self.core.conns.get_mut(id).and_then(Connection::passed_mut);
+    pub(crate) fn end_watches(&mut self, core: &mut Core, id: ConnId) {
+        let passed = core.conns.get_mut(id).and_then(Connection::passed_mut);
         let passed = passed.filter(|passed| !passed.awaits_answers());
         if passed.is_some_and(Passed::unwatch) {
-            self.leave_primary(id);
+            self.leave_primary(core, id);
         }
     }
 
     /// Ends a client's session, with all that is at the other node. Nothing of it may wait for an answer.
-    pub(super) fn leave_primary(&mut self, id: ConnId) {
-        let passed = self.core.conns.get_mut(id).and_then(Connection::passed_mut);
+    pub(super) fn leave_primary(&mut self, core: &mut Core, id: ConnId) {
+        let passed = core.conns.get_mut(id).and_then(Connection::passed_mut);
         if let Some((to, session)) = passed.and_then(Passed::leave)
-            && self.passing.sessions.remove(&(to, session)).is_some()
-            && let Some(out) = self.passing.line_out(to)
+            && self.sessions.remove(&(to, session)).is_some()
+            && let Some(out) = self.line_out(to)
         {
             frames::put_number(out, Kind::Close, session, 0);
         }
@@ -406,8 +92,8 @@ impl Executor {
 
     /// The next commands of a client are for this node: ends its session at any other one. Nobody can say what becomes of keys that are
     /// watched there.
-    pub(super) fn leave_others(&mut self, id: ConnId, to: Option<NodeId>) {
-        let Some(c) = self.core.conns.get_mut(id) else {
+    pub(crate) fn leave_others(&mut self, core: &mut Core, id: ConnId, to: Option<NodeId>) {
+        let Some(c) = core.conns.get_mut(id) else {
             return;
         };
         let passed = c
@@ -415,53 +101,48 @@ impl Executor {
             .filter(|it| it.session.is_some_and(|it| it.to != to));
         if let Some(passed) = passed {
             c.watch_broken |= passed.has_watched();
-            self.leave_primary(id);
+            self.leave_primary(core, id);
         }
     }
 
     /// A client of this node is gone.
-    pub(crate) fn forget_passed(&mut self, id: ConnId) {
-        if self
-            .core
-            .conns
-            .get(id)
-            .is_some_and(|c| c.passed().is_some())
-        {
-            self.leave_primary(id);
+    pub(crate) fn forget_client(&mut self, core: &mut Core, id: ConnId) {
+        if core.conns.get(id).is_some_and(|c| c.passed().is_some()) {
+            self.leave_primary(core, id);
         }
     }
 
     /// A client of this node sends nothing more. The primary is to know if it waits for a key.
-    pub(crate) fn tell_input_over(&mut self, id: ConnId) {
-        if self
-            .core
-            .conns
-            .get(id)
-            .is_some_and(Connection::awaits_primary)
-        {
-            self.list_sender(id);
+    pub(crate) fn tell_input_over(&mut self, core: &mut Core, id: ConnId) {
+        if core.conns.get(id).is_some_and(Connection::awaits_primary) {
+            self.list_sender(core, id);
         }
     }
 
-    pub(super) fn list_sender(&mut self, id: ConnId) {
-        let passed = self.core.conns.get_mut(id).and_then(Connection::passed_mut);
+    pub(super) fn list_sender(&mut self, core: &mut Core, id: ConnId) {
+        let passed = core.conns.get_mut(id).and_then(Connection::passed_mut);
         if let Some(passed) = passed.filter(|passed| !passed.is_listed) {
             passed.is_listed = true;
-            self.passing.listed.push(id);
+            self.listed.push(id);
         }
     }
 
     /// Bytes of replies have come for a client.
-    pub(super) fn on_passed_replies(&mut self, id: ConnId, bytes: &[u8]) {
-        if self.take_passed_replies(id, bytes).is_err() {
+    pub(super) fn on_passed_replies(&mut self, core: &mut Core, id: ConnId, bytes: &[u8]) {
+        if self.take_passed_replies(core, id, bytes).is_err() {
             tracing::warn!("The primary has sent a client something that is no answer");
-            self.core.close_client(id, Close::Now);
+            core.close_client(id, Close::Now);
         }
     }
 
-    fn take_passed_replies(&mut self, id: ConnId, bytes: &[u8]) -> Result<(), Invalid> {
-        let now_ms = self.core.now.mono_ms();
-        let Some(c) = self.core.conns.get_mut(id) else {
+    fn take_passed_replies(
+        &mut self,
+        core: &mut Core,
+        id: ConnId,
+        bytes: &[u8],
+    ) -> Result<(), Invalid> {
+        let now_ms = core.now.mono_ms();
+        let Some(c) = core.conns.get_mut(id) else {
             return Ok(());
         };
         let start = c.out.buf.len();
@@ -496,7 +177,7 @@ impl Executor {
             }
             if let Some(db) = command.as_ref().and_then(|it| it.selects)
                 && head.is_some_and(|head| head.kind == b'*' && head.number >= 0)
-                && db < self.core.settings.databases
+                && db < core.settings.databases
             {
                 c.db = db;
                 // So has the primary.
@@ -514,23 +195,23 @@ impl Executor {
         if passed.sent == 0 && passed.awaits_answers() {
             // The others have waited for this one.
             passed.unsent_since_ms = now_ms;
-            self.list_sender(id);
+            self.list_sender(core, id);
         }
-        self.end_passed_replies(id, start, was_full);
+        self.end_passed_replies(core, id, start, was_full);
         Ok(())
     }
 
     /// What was said to a client since `start` may leave, and it may go on.
-    fn end_passed_replies(&mut self, id: ConnId, start: usize, was_full: bool) {
-        self.core.hold_reply(
+    fn end_passed_replies(&mut self, core: &mut Core, id: ConnId, start: usize, was_full: bool) {
+        core.hold_reply(
             id,
             start,
             JournalPos(0),
             crate::connection::output::HeldKind::Free,
         );
-        self.core.mark_dirty(id);
-        self.confirm_replies(id);
-        let Some(passed) = self.core.conns.get_mut(id).and_then(Connection::passed_mut) else {
+        core.mark_dirty(id);
+        self.confirm_replies(core, id);
+        let Some(passed) = core.conns.get_mut(id).and_then(Connection::passed_mut) else {
             return;
         };
         let (is_answered, is_bound) = (!passed.awaits_answers(), passed.is_bound());
@@ -542,22 +223,22 @@ impl Executor {
         };
         let is_waiting = is_answered && std::mem::take(&mut passed.is_waiting);
         if let Some(keys) = stale {
-            self.forget_stale(id, &keys);
+            forget_stale(core, id, &keys);
         }
         if !is_bound && is_here {
             // This node executes the next ones without a detour.
-            self.leave_primary(id);
+            self.leave_primary(core, id);
         }
         if is_waiting {
-            self.core.retry_later(id);
+            core.retry_later(id);
         } else if may_go_on {
-            self.core.resume_later(id);
+            core.resume_later(id);
         }
     }
 
     /// Tells the primary of replies that have reached the client, if they are worth it.
-    fn confirm_replies(&mut self, id: ConnId) {
-        let Some(c) = self.core.conns.get_mut(id) else {
+    fn confirm_replies(&mut self, core: &mut Core, id: ConnId) {
+        let Some(c) = core.conns.get_mut(id) else {
             return;
         };
         let unread = c.out.pending_bytes() as u64;
@@ -570,32 +251,32 @@ impl Executor {
         };
         if unread >= ROOM_STEP_BYTES {
             if !std::mem::replace(&mut passed.is_owing, true) {
-                self.passing.owing.push(id);
+                self.owing.push(id);
             }
             return;
         }
         passed.is_owing = false;
         let bytes = std::mem::take(&mut passed.unconfirmed);
-        if let Some(out) = self.passing.line_out(opened.to) {
+        if let Some(out) = self.line_out(opened.to) {
             frames::put_number(out, Kind::Room, opened.session, bytes);
         }
     }
 
     /// Looks again at the clients that had replies to read.
-    pub(super) fn confirm_owed(&mut self) {
-        for id in std::mem::take(&mut self.passing.owing) {
-            if let Some(passed) = self.core.conns.get_mut(id).and_then(Connection::passed_mut) {
+    pub(crate) fn confirm_owed(&mut self, core: &mut Core) {
+        for id in std::mem::take(&mut self.owing) {
+            if let Some(passed) = core.conns.get_mut(id).and_then(Connection::passed_mut) {
                 passed.is_owing = false;
-                self.confirm_replies(id);
+                self.confirm_replies(core, id);
             }
         }
     }
 
     /// The primary does nothing more for a client. If the link is lost, it may have begun `u64::MAX` commands. One that it has sent back
     /// goes on waiting for a primary that takes it.
-    pub(super) fn on_session_over(&mut self, id: ConnId, end: End) {
-        let now_ms = self.core.now.mono_ms();
-        let Some(c) = self.core.conns.get_mut(id) else {
+    pub(super) fn on_session_over(&mut self, core: &mut Core, id: ConnId, end: End) {
+        let now_ms = core.now.mono_ms();
+        let Some(c) = core.conns.get_mut(id) else {
             return;
         };
         let start = c.out.buf.len();
@@ -616,7 +297,7 @@ impl Executor {
         let is_cut = passed.is_within_reply();
         passed.asked = None;
         if let Some(session) = passed.leave() {
-            self.passing.sessions.remove(&session);
+            self.sessions.remove(&session);
             if passed.async_write_at == Some(session.0) {
                 passed.async_write_at = None;
                 if !end.is_committed {
@@ -637,8 +318,8 @@ impl Executor {
         let closes = |command: &Command| command.is_once && (command.blocks || !knows);
         if is_cut || passed.queue.iter().take(lost).any(closes) {
             // The connection is still there at the end of the turn, when waiting commands are sent.
-            self.forget_answers(id);
-            return self.core.close_client(id, Close::Now);
+            forget_answers(core, id);
+            return core.close_client(id, Close::Now);
         }
         let mut is_lost_silently = false;
         for at in 0.. {
@@ -673,69 +354,51 @@ impl Executor {
             c.last_write = LOST;
         }
         if passed.awaits_answers() {
-            self.list_sender(id);
+            self.list_sender(core, id);
         }
-        self.end_passed_replies(id, start, was_full);
-    }
-
-    /// A node has sent a client's next command back, or ends. `asked` has the keys. If there is none, the node gets nothing before the
-    /// time in `again`.
-    pub(super) fn choose_next(
-        &mut self,
-        id: ConnId,
-        asked: Option<NodeId>,
-        again: (Option<NodeId>, u64),
-    ) {
-        let me = self.core.shard.routing.as_deref().map(|routing| routing.me);
-        if let Some(passed) = self.core.conns.get_mut(id).and_then(Connection::passed_mut) {
-            let asked = asked.filter(|_| passed.awaits_answers());
-            passed.asked = asked.map(|node| (Some(node) != me).then_some(node));
-            if asked.is_none() {
-                // Otherwise two nodes that each have some of its keys would send it to and fro without a pause.
-                passed.again = Some(again);
-            }
-        }
+        self.end_passed_replies(core, id, start, was_full);
     }
 
     /// In a cluster: the node that a client's next command is for, if it takes none of this node's clients. It may be of an earlier
     /// version.
-    fn refusing_node(&self, passed: &Passed) -> Option<Endpoint> {
-        if self.passing.is_on {
+    fn refusing_node(
+        &self,
+        core: &Core,
+        migrate: &ExecMigrations,
+        passed: &Passed,
+    ) -> Option<Endpoint> {
+        if core.shard.is_server {
             return None;
         }
-        let node = self.next_stop(passed)??;
-        let endpoint = self.core.shard.routing.as_deref()?.endpoint(&node)?;
-        Some(endpoint.clone()).filter(|_| self.passing.is_refused_by(&node))
+        let node = next_stop(core, migrate, passed)??;
+        let endpoint = core.shard.routing.as_deref()?.endpoint(&node)?;
+        Some(endpoint.clone()).filter(|_| self.is_refused_by(&node))
     }
 
     /// Answers the commands of clients that no primary has taken in time.
-    pub(crate) fn expire_unsent(&mut self) {
-        let (now_ms, limit_ms) = (
-            self.core.now.mono_ms(),
-            self.core.settings.durability_timeout_ms,
-        );
-        let awaited = self.passing.awaited.as_ref();
+    pub(crate) fn expire_unsent(&mut self, core: &mut Core, migrate: &ExecMigrations) {
+        let (now_ms, limit_ms) = (core.now.mono_ms(), core.settings.durability_timeout_ms);
+        let awaited = self.awaited.as_ref();
         let awaited = awaited.map(|what| format!("-{what}\r\n").into_bytes());
         let refusal = awaited.as_deref().unwrap_or(NO_PRIMARY);
         // While a node loads its data for long it finds no primary. Not each command is to wait for that.
-        let since_start_ms = now_ms.saturating_sub(self.core.started().mono_ms());
-        let is_starting = self.passing.is_on && !self.passing.knows_primary();
+        let since_start_ms = now_ms.saturating_sub(core.started().mono_ms());
+        let is_starting = core.shard.is_server && !self.knows_primary();
         let limit_ms = match is_starting && since_start_ms >= limit_ms {
             true => 0,
             false => limit_ms,
         };
-        let conns = &self.core.conns;
-        self.passing.listed.retain(|id| conns.get(*id).is_some());
-        for id in self.passing.listed.clone() {
+        let conns = &core.conns;
+        self.listed.retain(|id| conns.get(*id).is_some());
+        for id in self.listed.clone() {
             let waits = |it: &&Passed| it.sent == 0 && it.awaits_answers();
-            let passed = self.core.conns.get(id).and_then(Connection::passed);
+            let passed = core.conns.get(id).and_then(Connection::passed);
             let Some(passed) = passed.filter(waits) else {
                 continue;
             };
-            let refusing = self.refusing_node(passed);
+            let refusing = self.refusing_node(core, migrate, passed);
             let is_late = now_ms.saturating_sub(passed.unsent_since_ms) >= limit_ms;
-            let Some(c) = self
-                .core
+            let Some(c) = core
                 .conns
                 .get_mut(id)
                 .filter(|_| is_late || refusing.is_some())
@@ -771,28 +434,76 @@ impl Executor {
                     break;
                 }
             }
-            self.end_passed_replies(id, start, was_full);
+            self.end_passed_replies(core, id, start, was_full);
         }
     }
 
     /// `CLIENT UNBLOCK` for a client that waits at the primary. Returns whether it does.
-    pub(crate) fn unblock_passed(&mut self, id: ConnId, with_error: bool) -> bool {
-        let waiting = self.core.conns.get(id).filter(|c| c.waits_elsewhere());
+    pub(crate) fn unblock(&mut self, core: &Core, id: ConnId, with_error: bool) -> bool {
+        let waiting = core.conns.get(id).filter(|c| c.waits_elsewhere());
         let session = waiting.and_then(|c| c.passed()?.session);
         let Some(opened) = session else {
             return false;
         };
-        let Some(out) = self.passing.line_out(opened.to) else {
+        let Some(out) = self.line_out(opened.to) else {
             return false;
         };
         frames::put_number(out, Kind::Unblock, opened.session, u64::from(with_error));
         true
     }
 
-    /// The connection of a client is about to be closed: nothing that is unanswered matters.
-    pub(super) fn forget_answers(&mut self, id: ConnId) {
-        if let Some(passed) = self.core.conns.get_mut(id).and_then(Connection::passed_mut) {
-            *passed = Passed::default();
+    /// A node says nothing more.
+    pub(crate) fn end_sessions(&mut self, core: &mut Core, to: Option<NodeId>) {
+        let sessions = self.sessions.iter();
+        let clients = sessions.filter(|((at, _), _)| *at == to);
+        for id in clients.map(|(_, id)| *id).collect::<Vec<_>>() {
+            let end = End {
+                begun: u64::MAX,
+                ..End::default()
+            };
+            self.on_session_over(core, id, end);
+        }
+    }
+
+    /// Another node says something of a client of this one.
+    pub(crate) fn on_answer(
+        &mut self,
+        core: &mut Core,
+        link: LinkId,
+        frame: &frames::Frame,
+        rest: &[u8],
+    ) {
+        let Some(to) = self.end_of(link) else {
+            return;
+        };
+        let sessions = &self.sessions;
+        let mut client = sessions.get(&(to, frame.session)).copied();
+        if client.is_none() && planted("reply_to_neighbour") {
+            // Its client has gone, and another one waits.
+            let waits = |id: &ConnId| core.conns.get(*id).is_some_and(|c| c.awaits_primary());
+            client = sessions.values().copied().find(waits);
+        }
+        let Some(id) = client else {
+            return;
+        };
+        match frame.kind {
+            Some(Kind::Replies) => self.on_passed_replies(core, id, rest),
+            Some(Kind::Ended) => {
+                let end = End::decode(rest);
+                // Others may have been begun before, and will be sent again.
+                let passed = core.conns.get(id).and_then(Connection::passed);
+                let is_next = passed.is_some_and(|it| it.answered() == end.begun);
+                self.on_session_over(core, id, end);
+                let again_ms = core.now.mono_ms() + AGAIN_MS;
+                let asked = end.asked.filter(|_| is_next);
+                choose_next(core, id, asked, (to, again_ms));
+            }
+            Some(Kind::Closed) => {
+                self.sessions.remove(&(to, frame.session));
+                forget_answers(core, id);
+                core.close_client(id, Close::AfterReplies);
+            }
+            _ => {}
         }
     }
 }

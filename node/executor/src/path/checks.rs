@@ -96,7 +96,9 @@ impl Executor {
             _ => false,
         };
         if !self.access.users.is_plain()
-            && let Some(forbidden) = self.forbids(id, entry, argv, caller.context())
+            && let Some(forbidden) =
+                self.access
+                    .forbids(&mut self.core, id, entry, argv, caller.context())
         {
             return Err(Box::new(Refusal::Forbidden(forbidden)));
         }
@@ -136,7 +138,7 @@ impl Executor {
         while_loading: bool,
         has: impl Fn(Flags) -> bool,
     ) -> Option<&'static str> {
-        if self.is_out_of_memory() && has(Flags::DENYOOM) {
+        if self.memory.is_out_of_memory(&self.core) && has(Flags::DENYOOM) {
             return Some(OUT_OF_MEMORY);
         }
         if self.persist.restricts()
@@ -149,11 +151,6 @@ impl Executor {
             && has(Flags::WRITE)
             && self.lacks_followers();
         lacks_copies.then_some(NO_REPLICAS)
-    }
-
-    /// Whether memory was full when the last command of a client came.
-    pub(crate) fn is_out_of_memory(&self) -> bool {
-        self.core.settings.memory_bytes_max > 0 && self.memory.is_full()
     }
 }
 

@@ -1,16 +1,17 @@
 //! One command of a client: found, checked, routed, executed, its reply held if it depends on something.
 
 use super::checks::{Caller, is_fixed_while_loading};
-use crate::connection::{Close, ConnId, Multi, ReplyMode, State};
+use crate::connection::{Close, ConnId, Connection, ReplyMode, State};
 use crate::core::observer::bytes_on_wire;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::migrate::exec::PauseId;
-use crate::passing::Step;
+use crate::passing::places::Step;
+use crate::sessions::invalidation::end_caching_choice;
 use crate::table::{Entry, Run, Special};
 use crate::texts::{LOADING, NO_PRIMARY, NOT_LOGGED};
 use holdfast_engine::{Call, Command, Flags, Group, Mode, Outcome};
-use holdfast_resp::{Proto, write};
+use holdfast_resp::Proto;
 use smallvec::SmallVec;
 
 const NO_AUTH: &str = "NOAUTH Authentication required.";
@@ -93,7 +94,7 @@ impl Executor {
             self.core.current.end();
             return;
         }
-        if self.caching.is_active() {
+        if self.listeners.caching.is_active() {
             self.after_tracked_command(id, entry);
         }
         let depends = self.core.current.depends();
@@ -101,7 +102,7 @@ impl Executor {
             && depends.wrote
             && let Some(entry) = entry
         {
-            self.time_commit(id, entry, argv, depends.needs);
+            self.core.time_commit(id, entry, argv, depends.needs);
         }
         self.after_command(id, self.core.current.reply_start(), was_asking);
         self.bound_turn();
@@ -113,7 +114,7 @@ impl Executor {
             && self.core.fx.len() > TURN_BYTES_MAX
             && self.large_writes.executing().is_none()
         {
-            self.settle_group();
+            self.core.settle_group();
             self.flush_effects();
             self.core.observer.start();
         }
@@ -186,8 +187,10 @@ impl Executor {
         }
         if self.core.shard.gated {
             self.core.gate_reply(id, start);
-            if self.channels.is_open && !self.scripts.is_paused() {
-                self.settle_messages();
+            if self.listeners.channels.is_open() && !self.scripts.is_paused() {
+                self.listeners
+                    .channels
+                    .settle_messages(&mut self.core, &mut self.passing);
             }
         } else {
             self.note_position(id);
@@ -195,11 +198,9 @@ impl Executor {
         // Not before: what the client is told until here comes behind its reply. In front of that
         // mark it would let the reply leave.
         self.core.current.end();
-        if self.slept_us > 0 {
-            self.wake();
-        }
+        self.core.wake();
         if self.core.current.keeps_pushes() {
-            self.deliver_self_pushes(id);
+            self.core.deliver_self_pushes(id);
         }
         if has_much {
             self.check_output_limit(id);
@@ -228,9 +229,11 @@ impl Executor {
     /// What must follow a command's effects: keyspace events, news for listeners, and clients that may go on.
     #[inline]
     pub(crate) fn after_effects(&mut self) {
-        if self.tracking {
-            self.deliver_events();
-            self.tell_changes(None);
+        if self.core.tracking {
+            self.listeners
+                .channels
+                .deliver_events(&mut self.core, &mut self.passing);
+            self.listeners.tell_changes(&mut self.core, None);
             self.core.fx.clear_touched();
             self.serve_ready();
         }
@@ -238,7 +241,7 @@ impl Executor {
 
     fn checked(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) {
         if self.core.settings.certificates_name_users {
-            self.log_in_by_certificate(id);
+            self.access.log_in_by_certificate(&mut self.core, id);
         }
         if entry.special == Special::Exec {
             self.forget_doomed(id);
@@ -252,10 +255,10 @@ impl Executor {
         if is_fed && flags.has_any(ABOUT_KEYS) {
             return self.reject(id, entry, FOLLOWER);
         }
-        // Strangers learn nothing, not even which commands there are.
+        // Unauthenticated clients learn nothing, not even which commands there are.
         let in_multi = c.multi.is_some();
-        let is_passing = self.passing.is_on || c.passing.is_some();
-        if !c.authenticated && !flags.has(Flags::NO_AUTH) && !self.lets_strangers_in() {
+        let is_passing = self.core.shard.is_server || c.passing.is_some();
+        if !c.authenticated && !flags.has(Flags::NO_AUTH) && !self.access.needs_no_login() {
             return self.reject(id, entry, NO_AUTH);
         }
         if !entry.subs.is_empty() && argv.len() > 1 {
@@ -277,33 +280,36 @@ impl Executor {
         if step == Step::Done {
             return;
         }
-        if self.scripts.is_paused() && !self.lets_pass(entry) {
+        if self.scripts.is_paused() && !self.scripts.lets_pass(&self.core, entry) {
             if self.load_forbids(flags.has(Flags::LOADING), |flag| flags.has(flag)) {
                 // The script may be one of the file. In Valkey, too, the load is named first.
                 return match self.is_loading_briefly() {
-                    true => self.wait_for_load(id, argv),
+                    true => self.core.wait_for_load(id, argv),
                     false => self.reject(id, entry, LOADING),
                 };
             }
-            return match self.busy_text() {
+            return match self.scripts.busy_text() {
                 Some(text) => self.reject(id, entry, text),
                 None => self.park(id, argv.iter().map(|a| Box::from(*a)).collect()),
             };
         }
-        let flags = self.flags_of(entry, argv);
+        let flags = self.scripts.flags_of(&self.core, entry, argv);
         if step == Step::Here && self.check_route(id, entry, argv).is_err() {
             return;
         }
         // Clients before keys: what they are owed may be what memory is full of.
-        if self.core.settings.client_bytes_max > 0 && self.is_evicted(id) {
+        if self.core.settings.client_bytes_max > 0
+            && self.client_memory.is_evicted(&mut self.core, id)
+        {
             return;
         }
         if self.core.settings.memory_bytes_max > 0 && !self.scripts.is_paused() {
             let has_room = self.ahead_of_reply(id, Executor::make_room);
             self.memory.note_full(!has_room);
         }
-        if self.caching.is_active() && self.tracks_too_much() {
-            self.ahead_of_reply(id, Executor::bound_tracking);
+        if self.listeners.caching.is_active() && self.listeners.caching.tracks_too_much(&self.core)
+        {
+            self.ahead_of_reply(id, |ex| ex.listeners.caching.bound(&mut ex.core));
         }
         // Who asks whether a server is well is to hear that it cannot save.
         let asks = self.persist.restricts() && entry.spec.name == "ping";
@@ -315,12 +321,12 @@ impl Executor {
             && self.is_loading_briefly()
             && (self.load_forbids(while_loading, has) || is_fixed_while_loading(entry, argv))
         {
-            return self.wait_for_load(id, argv);
+            return self.core.wait_for_load(id, argv);
         }
         if let Some(text) = self.cannot_take(while_loading, has) {
             return self.reject(id, entry, text);
         }
-        if let Some(text) = self.refuses_subscriber(id, entry) {
+        if let Some(text) = self.core.refuses_subscriber(id, entry) {
             return self.reject(id, entry, &text);
         }
         let is_paused = self.core.pause.is_some() && self.is_paused(id, entry, argv);
@@ -331,7 +337,7 @@ impl Executor {
             return self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
         }
         if in_multi && matches!(entry.special, Special::None | Special::Subscriber) {
-            self.queue(id, entry, argv);
+            self.core.queue(id, entry, argv);
             return;
         }
         if self.core.engine.has_snapshots() && self.waits_for_snapshot(id, entry, argv) {
@@ -341,22 +347,6 @@ impl Executor {
             return;
         }
         self.run(id, entry, argv, !in_multi);
-    }
-
-    /// Why a client that speaks RESP2 may not send a command: it has subscriptions.
-    pub(crate) fn refuses_subscriber(&self, id: ConnId, entry: &Entry) -> Option<String> {
-        let subscribes = matches!(
-            entry.special,
-            Special::Subscriber | Special::SubscriberNotQueued
-        );
-        let c = self.core.conns.get(id).filter(|_| !subscribes)?;
-        let is_refused = c.proto == Proto::Resp2 && c.subs.as_ref().is_some_and(|s| !s.is_empty());
-        is_refused.then(|| {
-            format!(
-                "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
-                entry.full_name
-            )
-        })
     }
 
     /// Does something before the command under way: what its client is told of it comes before the reply.
@@ -378,7 +368,11 @@ impl Executor {
         argv: &[&[u8]],
         flags: Flags,
     ) -> bool {
-        if self.flags_of(entry, argv).has_any(flags) {
+        if self
+            .scripts
+            .flags_of(&self.core, entry, argv)
+            .has_any(flags)
+        {
             return true;
         }
         let queue = self.core.conns.get(id).and_then(|c| c.multi.as_ref());
@@ -387,7 +381,8 @@ impl Executor {
                 m.queue.iter().any(|argv| {
                     let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
                     let entry = self.core.table.find(&argv);
-                    entry.is_some_and(|e| self.flags_of(e, &argv).has_any(flags))
+                    entry
+                        .is_some_and(|e| self.scripts.flags_of(&self.core, e, &argv).has_any(flags))
                 })
             })
     }
@@ -402,12 +397,12 @@ impl Executor {
     ) -> bool {
         let queue = self.core.conns.get(id).and_then(|c| c.multi.as_ref());
         let queue = queue.filter(|_| entry.special == Special::Exec);
-        self.flags_of(entry, argv).has(flag)
+        self.scripts.flags_of(&self.core, entry, argv).has(flag)
             && queue.is_none_or(|m| {
                 m.queue.iter().all(|argv| {
                     let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
                     let entry = self.core.table.find(&argv);
-                    entry.is_some_and(|e| self.flags_of(e, &argv).has(flag))
+                    entry.is_some_and(|e| self.scripts.flags_of(&self.core, e, &argv).has(flag))
                 })
             })
     }
@@ -420,7 +415,7 @@ impl Executor {
         argv: &[&[u8]],
         may_block: bool,
     ) {
-        let grouped = self.observe_next(entry);
+        let grouped = self.core.observe_next(entry);
         let begin_ns = self.core.observer.at_ns();
         let start = self.core.conns.get(id).map_or(0, |c| c.out.buf.len());
         match entry.run {
@@ -569,7 +564,9 @@ impl Executor {
             Outcome::Block(block) => {
                 let db = c.db;
                 self.core.gate_expired(before);
-                self.block(id, db, argv, *block);
+                self.listeners
+                    .waiting
+                    .block(&mut self.core, id, db, argv, *block);
                 return;
             }
         }
@@ -578,7 +575,9 @@ impl Executor {
             self.note_own_write(db, command, argv);
         }
         if self.core.engine.lists_keys() {
-            self.after_listened(self.core.client_behind(id), command, argv);
+            let client = self.core.client_behind(id);
+            self.listeners
+                .after_listened(&mut self.core, client, command, argv);
         }
         if self.core.shard.gated {
             self.core.note_dependence(id, command, argv, before);
@@ -598,30 +597,9 @@ impl Executor {
         }
     }
 
-    pub(crate) fn queue(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) {
-        let Some(c) = self.core.conns.get_mut(id) else {
-            return;
-        };
-        let multi = c.multi.get_or_insert_with(|| Box::new(Multi::default()));
-        if entry.spec.name == "select"
-            && let Some(db) = argv.get(1).and_then(|db| holdfast_resp::parse_i64(db))
-        {
-            // What is no database is refused when it is executed, and leaves the selected one.
-            multi.db = u16::try_from(db).unwrap_or(multi.db);
-        }
-        // An aborted transaction will not run: what follows need not be kept.
-        if !multi.aborted {
-            multi.bytes += argv.iter().map(|a| a.len() + 16).sum::<usize>();
-            multi
-                .queue
-                .push(argv.iter().map(|a| Box::from(*a)).collect());
-        }
-        write::simple(&mut c.out.buf, "QUEUED");
-    }
-
     pub(crate) fn reject(&mut self, id: ConnId, entry: &Entry, text: &str) {
         let waits = [LOADING, NO_PRIMARY].contains(&text);
-        let awaited = self.passing.awaited.clone().filter(|_| waits);
+        let awaited = self.passing.awaited().filter(|_| waits);
         let text = awaited.as_deref().unwrap_or(text);
         self.core.mark_transaction_failed(id);
         self.core.stats.reject(entry.id);
@@ -645,7 +623,9 @@ impl Executor {
             return self.core.close_client(id, Close::Now);
         }
         self.core.mark_transaction_failed(id);
-        if self.core.conns.get(id).is_some_and(|c| !c.authenticated) && !self.lets_strangers_in() {
+        if self.core.conns.get(id).is_some_and(|c| !c.authenticated)
+            && !self.access.needs_no_login()
+        {
             return self.core.reply_error(id, NO_AUTH);
         }
         self.core.stats.unknown_commands += 1;
@@ -665,6 +645,21 @@ impl Executor {
             id,
             &format!("ERR unknown command '{name}', with args beginning with: {args}"),
         );
+    }
+
+    /// A client's command was executed. `CLIENT CACHING` was for this one, unless a transaction has
+    /// begun. While the client waits for a key it has yet to read.
+    #[cold]
+    pub(crate) fn after_tracked_command(&mut self, id: ConnId, entry: Option<&'static Entry>) {
+        self.listeners.tell_changes(&mut self.core, Some(id));
+        let parent = entry
+            .and_then(|e| e.parent)
+            .map(|p| self.core.table.entry(p));
+        let is_client_command = parent.is_some_and(|p| p.spec.name == "client");
+        let is_over = |c: &Connection| c.multi.is_none() && !matches!(c.state, State::Blocked(_));
+        if !is_client_command && self.core.conns.get(id).is_some_and(is_over) {
+            end_caching_choice(&mut self.core, id);
+        }
     }
 }
 

@@ -1,8 +1,4 @@
-//! Changes of huge values while a snapshot is under way.
-//!
-//! A snapshot gets each value before that changes. With millions of elements this takes seconds,
-//! and nobody would be served meanwhile. So the command waits, the value is given in pieces, and
-//! other clients go on.
+//! Commands wait until snapshots have the huge values that they change. See [`crate::upkeep::huge_values`].
 
 use crate::connection::ConnId;
 use crate::durable::exec::ShardSnapshot;
@@ -13,13 +9,9 @@ use holdfast_engine::Flags;
 
 /// A command with longer arguments does not wait. They would have to be copied.
 const ARGUMENT_BYTES_MAX: usize = 1 << 20;
-/// Pieces given in a turn, and how long they may take.
-const PIECES_A_TURN: usize = 8;
-const TURN_US: u64 = 500;
-/// No more is given while so much waits for a disk,
+
+/// No more is given while so much waits for a disk.
 const WAITING_BYTES_MAX: usize = 16 << 20;
-/// unless that has been so for this long: the disk may hang.
-const PATIENCE_MS: u64 = 2000;
 
 impl Executor {
     /// Has a command wait if it may change a huge value that a snapshot has yet to get.
@@ -52,7 +44,7 @@ impl Executor {
             });
         }
         if waits {
-            self.huge_values_ms.get_or_insert(self.core.now.mono_ms());
+            self.huge_values.await_one(&self.core);
             self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
         }
         waits
@@ -60,10 +52,8 @@ impl Executor {
 
     /// Whether a turn that begins now gives snapshots more of what commands wait for.
     pub(crate) fn gives_huge_values(&self) -> bool {
-        self.huge_values_ms.is_some_and(|had_room_ms| {
-            let waited_ms = self.core.now.mono_ms().saturating_sub(had_room_ms);
-            self.has_room_for_huge_values() || waited_ms >= PATIENCE_MS
-        })
+        self.huge_values
+            .is_due(&self.core, || self.has_room_for_huge_values())
     }
 
     /// Links of replicas do not count. Some are so slow that the commands would wait for minutes.
@@ -78,24 +68,9 @@ impl Executor {
     /// Gives snapshots more of what commands wait for. With each value that they have, the commands
     /// are looked at again: none waits for the values of others.
     pub(crate) fn give_huge_values(&mut self) {
-        if !self.gives_huge_values() {
-            return;
-        }
-        if self.has_room_for_huge_values() {
-            self.huge_values_ms = Some(self.core.now.mono_ms());
-        }
-        let until_us = self.core.host.thread_cpu_us() + TURN_US;
-        for _ in 0..PIECES_A_TURN {
-            if !self.core.engine.snapshot_give_piece() {
-                self.huge_values_ms = None;
-                return self.core.retry_parked_later();
-            }
-            if self.core.engine.snapshot_gave_large() {
-                return self.core.retry_parked_later();
-            }
-            if self.core.host.thread_cpu_us() >= until_us {
-                break;
-            }
+        if self.gives_huge_values() {
+            let has_room = self.has_room_for_huge_values();
+            self.huge_values.give(&mut self.core, has_room);
         }
     }
 }

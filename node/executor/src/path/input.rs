@@ -2,202 +2,18 @@
 
 use crate::connection::large_argument::LargeArgument;
 use crate::connection::parcel::Parcel;
+use crate::connection::query::QUERY_KEEP_BYTES;
 use crate::connection::{AcceptInfo, Close, ConnId, Connection, State};
 use crate::executor::Executor;
+use crate::sessions::ahead::{
+    AHEAD_MAX, Ahead, Begun, GROUP_MAX, GROUP_READS_MAX, Group, Keys, Read, STEPS, Share, before,
+};
 use crate::sessions::describe::client_for_log;
-use crate::table::{Entry, Table};
-use holdfast_engine::{Engine, Prefetch};
-use holdfast_resp::{Limits, Parse, ProtocolError, RequestParser, write};
+use holdfast_engine::Prefetch;
+use holdfast_resp::{Limits, Parse, RequestParser, write};
 use smallvec::SmallVec;
 use std::ops::Range;
 use std::sync::Arc;
-
-/// A larger query buffer is not kept for the next command.
-pub const QUERY_KEEP_BYTES: usize = 512 * 1024;
-
-/// What has been read of so many connections should be given to the executor at a time, if so many have sent something.
-pub const READS_MAX: usize = 64;
-
-/// Commands of a connection that are parsed before the first of them is executed, at most.
-const AHEAD_MAX: usize = 16;
-/// Arguments in them, beyond which no further command is parsed.
-const AHEAD_ARGS_MAX: usize = 48;
-/// Commands that have been parsed are executed in groups, of some connections each: with so many, those of no further one are added.
-const GROUP_MAX: usize = AHEAD_MAX;
-/// The same of arguments.
-const GROUP_ARGS_MAX: usize = AHEAD_ARGS_MAX;
-const GROUP_READS_MAX: usize = AHEAD_MAX;
-/// Groups that are looked at between the parsing of one and its execution, and itself.
-const STEPS: usize = 3;
-
-/// The group that many steps ago, if there is, or was, one.
-fn before(step: usize, ago: usize, count: usize) -> Option<usize> {
-    step.checked_sub(ago).filter(|n| *n < count)
-}
-
-/// What has been read of a connection, as a part of a buffer.
-#[derive(Debug, Clone, Copy)]
-pub struct Read {
-    pub conn: ConnId,
-    pub from: usize,
-    pub to: usize,
-}
-
-/// Commands, mostly of one connection, that have been parsed and are about to be executed.
-#[derive(Default)]
-struct Ahead<'a> {
-    /// The arguments of all, one after the other.
-    argv: SmallVec<[&'a [u8]; GROUP_ARGS_MAX + AHEAD_ARGS_MAX]>,
-    commands: SmallVec<[Parsed; GROUP_MAX + AHEAD_MAX]>,
-    /// So many commands are kept while those behind them are replaced.
-    kept: usize,
-}
-
-/// The first commands of what was read of a connection.
-struct Begun {
-    read: Read,
-    /// Which of those that have been parsed ahead. `None` if it was not looked at.
-    parsed: Option<Share>,
-}
-
-/// Commands of some connections on their way to be executed.
-#[derive(Default)]
-struct Group<'a> {
-    ahead: Ahead<'a>,
-    begun: SmallVec<[Begun; GROUP_READS_MAX]>,
-    keys: Prefetch,
-}
-
-/// One connection's part of an [`Ahead`].
-struct Share {
-    commands: Range<usize>,
-    /// What the parser said to what follows the last of them, if it is known yet.
-    end: Option<Result<Parse, ProtocolError>>,
-}
-
-struct Parsed {
-    entry: Option<&'static Entry>,
-    /// Where its arguments end.
-    argv_end: usize,
-    /// Where it ends in the bytes.
-    end: usize,
-}
-
-impl<'a> Ahead<'a> {
-    /// Parses commands from `at` on, beside those that are there. `large` are arguments of the first that lie elsewhere.
-    fn parse(
-        &mut self,
-        parser: &mut RequestParser,
-        (data, mut at): (&'a [u8], usize),
-        mut large: &'a [LargeArgument],
-        limits: &Limits,
-        table: &'static Table,
-    ) -> Share {
-        let begin = self.commands.len();
-        // What a client may send changes when it authenticates.
-        let max = begin + if limits.authenticated { AHEAD_MAX } else { 1 };
-        let args_max = self.argv.len() + AHEAD_ARGS_MAX;
-        let mut end = None;
-        while self.commands.len() < max && self.argv.len() < args_max {
-            let rest = &data[at..];
-            match parser.parse(rest, limits) {
-                Ok(Parse::Command { consumed }) if !parser.is_inline() => {
-                    let begin = self.argv.len();
-                    self.argv
-                        .extend((0..parser.argc()).map(|i| parser.span(rest, i)));
-                    for LargeArgument { place, bytes, .. } in std::mem::take(&mut large) {
-                        self.argv[begin + place] = bytes;
-                    }
-                    at += consumed;
-                    self.commands.push(Parsed {
-                        entry: table.find(&self.argv[begin..]),
-                        argv_end: self.argv.len(),
-                        end: at,
-                    });
-                }
-                other => {
-                    end = Some(other);
-                    break;
-                }
-            }
-        }
-        Share {
-            commands: begin..self.commands.len(),
-            end,
-        }
-    }
-
-    /// Keeps what has been parsed so far.
-    fn keep(&mut self) {
-        self.kept = self.commands.len();
-    }
-
-    /// Makes room for others behind what is kept.
-    fn drop_rest(&mut self) {
-        self.commands.truncate(self.kept);
-        let argv_end = self.commands.last().map_or(0, |c| c.argv_end);
-        self.argv.truncate(argv_end);
-    }
-
-    /// Whether those of another connection may be added.
-    fn has_room(&self) -> bool {
-        self.commands.len() < GROUP_MAX && self.argv.len() < GROUP_ARGS_MAX
-    }
-
-    /// A command: its row, its arguments, and where it ends.
-    #[inline(always)]
-    fn command(&self, i: usize) -> (Option<&'static Entry>, &[&'a [u8]], usize) {
-        let begin = i.checked_sub(1).map_or(0, |i| self.commands[i].argv_end);
-        let Parsed {
-            entry,
-            argv_end,
-            end,
-        } = self.commands[i];
-        (entry, &self.argv[begin..argv_end], end)
-    }
-}
-
-/// Keys that commands name.
-struct Keys<'a>(SmallVec<[&'a [u8]; Engine::PREFETCH_MAX]>);
-
-impl<'a> Keys<'a> {
-    fn new() -> Self {
-        Keys(SmallVec::new())
-    }
-
-    /// Adds those of a command, as far as there is room.
-    fn add(&mut self, entry: Option<&'static Entry>, argv: &[&'a [u8]]) {
-        let Some(entry) = entry else {
-            return;
-        };
-        if let Some(at) = entry.only_key {
-            return self.push(argv.get(usize::from(at)));
-        }
-        // Keys that fit no rule are refused by the command itself.
-        let _ = entry
-            .spec
-            .each_key(argv, &mut |i, _| self.push(argv.get(i)));
-    }
-
-    /// [`Keys::add`] for a command of a parcel.
-    fn add_of(&mut self, parcel: &'a Parcel, i: usize) {
-        match parcel.commands[i].entry {
-            Some(Entry {
-                only_key: Some(at), ..
-            }) => self.push(parcel.argv(i).nth(usize::from(*at)).as_ref()),
-            entry => {
-                let argv: SmallVec<[&[u8]; 16]> = parcel.argv(i).collect();
-                self.add(entry, &argv);
-            }
-        }
-    }
-
-    fn push(&mut self, key: Option<&&'a [u8]>) {
-        if self.0.len() < Engine::PREFETCH_MAX {
-            self.0.extend(key.copied());
-        }
-    }
-}
 
 impl Executor {
     /// Takes a new connection.
@@ -211,13 +27,13 @@ impl Executor {
             self.core.stats.rejected_connections += 1;
             return Err(b"-ERR max number of clients reached\r\n");
         }
-        if self.core.settings.protected_mode && self.has_no_password() && !info.is_local() {
+        if self.core.settings.protected_mode && self.access.has_no_password() && !info.is_local() {
             self.core.stats.rejected_connections += 1;
             return Err(crate::texts::PROTECTED_MODE);
         }
         self.core.stats.connections += 1;
         let client = self.core.new_client_id();
-        let authenticated = self.lets_strangers_in();
+        let authenticated = self.access.needs_no_login();
         let now = self.core.now;
         Ok(self.core.conns.insert(|id| {
             let mut c = Connection::new(id, client, info, now.unix_ms(), now.mono_ms());
@@ -245,21 +61,23 @@ impl Executor {
 
     /// The connection is gone: the peer or the driver has closed it.
     pub fn on_closed(&mut self, id: ConnId) {
-        if self.core.conns.get(id).is_none() || self.outlives(id) {
+        if self.core.conns.get(id).is_none() || self.scripts.outlives(id) {
             return;
         }
-        self.unblock_quietly(id);
-        self.drop_large_write(id);
-        self.drop_subscriptions(id);
-        self.unwatch(id);
-        self.stop_tracking(id);
+        self.listeners.waiting.unblock_quietly(&mut self.core, id);
+        self.large_writes.forget_client(&mut self.core, id);
+        self.listeners
+            .channels
+            .drop_subscriptions(&mut self.core, id);
+        self.listeners.watchers.unwatch(&mut self.core, id);
+        self.listeners.caching.stop(&mut self.core, id);
         self.migrate_on_closed(id);
         self.forget_follower(id);
-        self.stop_monitoring(id);
+        self.core.stop_monitoring(id);
         self.core.set_readonly(id, false);
-        self.forget_passed(id);
+        self.passing.forget_client(&mut self.core, id);
         if let Some(c) = self.core.conns.get(id) {
-            self.clients_bytes -= c.noted_bytes;
+            self.client_memory.forget(c);
         }
         self.core.conns.remove(id);
     }
@@ -284,9 +102,9 @@ impl Executor {
             // An element must not be taken out of a list for somebody who is gone. And clients try
             // again during a pause: their old connections must not take the place of new ones.
             c.close_when(Close::AfterReplies);
-            self.unblock_quietly(id);
+            self.listeners.waiting.unblock_quietly(&mut self.core, id);
         }
-        self.tell_input_over(id);
+        self.passing.tell_input_over(&mut self.core, id);
         self.is_over(id)
     }
 
@@ -376,8 +194,8 @@ impl Executor {
     /// Notes what has come, and parses the first commands if they are next.
     fn begin<'a>(&mut self, read: Read, buffer: &'a [u8], ahead: &mut Ahead<'a>) -> Begun {
         if self.core.settings.certificates_name_users {
-            // Before its first command is parsed, which may be longer than a stranger's.
-            self.log_in_by_certificate(read.conn);
+            // Before its first command is parsed, which may be longer than an unauthenticated client's.
+            self.access.log_in_by_certificate(&mut self.core, read.conn);
         }
         let Some(c) = self.core.conns.get_mut(read.conn) else {
             return Begun { read, parsed: None };
@@ -421,7 +239,9 @@ impl Executor {
     /// Begins to have the memory of keys fetched, if there are several.
     fn fetch(&self, keys: &Keys<'_>, db: Option<u16>) -> Prefetch {
         match db {
-            Some(db) if keys.0.len() > 1 && self.core.settings.prefetches && !self.passes_on() => {
+            Some(db)
+                if keys.0.len() > 1 && self.core.settings.prefetches && !self.core.passes_on() =>
+            {
                 self.core.engine.prefetch_keys(db, keys.0.iter().copied())
             }
             _ => Prefetch::default(),
@@ -485,7 +305,7 @@ impl Executor {
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
-        // Strangers' limits are the parser's.
+        // Unauthenticated clients' limits are the parser's.
         if parcel.commands.is_empty() || !c.query.is_empty() || !c.is_ready() || !c.authenticated {
             return self.on_bytes(id, &parcel.all_bytes());
         }
@@ -546,7 +366,7 @@ impl Executor {
                 self.core.engine.withdraw();
             }
         }
-        self.end_batch();
+        self.core.end_batch();
         if self
             .core
             .conns
@@ -755,7 +575,7 @@ impl Executor {
                 }
                 at = end;
             }
-            self.end_batch();
+            self.core.end_batch();
             let Some(end) = end else { continue };
             match end {
                 Ok(Parse::Incomplete { .. }) => break,
@@ -794,7 +614,7 @@ impl Executor {
                 }
             }
         }
-        self.end_batch();
+        self.core.end_batch();
         if parsed.is_some() {
             // They may not be executed any more.
             parser.restart();
@@ -813,7 +633,7 @@ impl Executor {
     fn may_execute(&self, id: ConnId) -> bool {
         self.core.executes()
             && !self.core.control.is_congested()
-            && !self.is_serving()
+            && !self.listeners.waiting.is_serving()
             && self.core.conns.get(id).is_some_and(Connection::is_ready)
     }
 

@@ -1,11 +1,11 @@
-//! The reply gate at work: holding, releasing, and what becomes of held replies when the office is lost.
+//! The reply gate at work: holding, releasing, and what becomes of held replies when leadership is lost.
 
+use crate::connection::guest::Parting;
 use crate::connection::output::{HeldKind, UNIT_END};
 use crate::connection::{Close, ConnId, OwnedArgv, State};
 use crate::executor::Executor;
 use crate::journal::JournalPos;
-use crate::passing::Parting;
-use crate::texts::{Unserved, WRITE_LOST};
+use crate::texts::WRITE_LOST;
 use holdfast_ids::ShardRole;
 
 /// A write of unknown outcome.
@@ -15,7 +15,7 @@ const WRITE_LATE: &[u8] =
 /// Parked commands executed at once, when they may go on.
 const RETRIES_A_TURN: usize = 256;
 /// If they take longer than this, the others go on with the next turn. The control thread's messages
-/// wait meanwhile, and a node that says nothing for long loses its office.
+/// wait meanwhile, and a node that says nothing for long loses leadership.
 const RETRYING_NS_MAX: u64 = 100_000_000;
 /// In place of a message about a write of unknown outcome.
 const NO_MESSAGE: &[u8] = b"";
@@ -28,7 +28,7 @@ impl Executor {
         let durable = self.core.shard.journal.durable();
         self.core.shard.gate.on_durable(durable);
         self.each_sink(|sink, around| sink.on_durable(durable, around));
-        self.note_commits(durable);
+        self.core.note_commits(durable);
         self.note_progress();
         self.release_committed();
     }
@@ -51,21 +51,21 @@ impl Executor {
             self.end_guests();
             self.core.shard.leadership.on_lead_lost();
             self.end_committed_stream();
-            self.abandon_commit();
-            let lost = self.unserved().read_lost;
+            self.core.abandon_commit();
+            let lost = self.core.unserved().read_lost;
             self.core.holding.fail(&mut self.core.conns, |out| {
                 out.replace(|kind, _, _| (kind == HeldKind::Read).then_some(lost))
             });
             self.release_held();
             self.core.shard.gate.clear();
-            self.displace_waiting();
-            self.unblock_writers(
+            self.listeners.waiting.displace(&mut self.core);
+            self.listeners.waiting.unblock_writers(&mut self.core,
                 b"-UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)\r\n",
             );
             for c in self.core.conns.iter_mut() {
                 c.watch_broken |= !c.watched.is_empty();
                 if let Some(whole) = &mut c.in_turn {
-                    whole.lose_office();
+                    whole.lose_leadership();
                 }
             }
         }
@@ -77,17 +77,9 @@ impl Executor {
             self.count_near_members();
         }
         self.show_role();
-        self.update_tracking();
+        self.core.update_tracking();
         self.redirect_displaced();
         self.retry_parked();
-    }
-
-    /// What clients are told whose commands were not executed, in words that they know.
-    pub(crate) fn unserved(&self) -> &'static Unserved {
-        match self.passing.is_on {
-            true => &Unserved::IN_SERVER,
-            false => &Unserved::IN_CLUSTER,
-        }
     }
 
     /// The shard's log has been read. Only now this node can hear who leads, so clients wait for
@@ -112,7 +104,7 @@ impl Executor {
             .shard
             .leadership
             .watch_leader(&*self.core.shard.journal, now_ms, timeout_ms);
-        if self.waits_for_keys() && self.core.is_cut_off() {
+        if !self.listeners.waiting.is_empty() && self.core.is_cut_off() {
             self.rerun_blocked(|_| true);
         }
     }
@@ -146,8 +138,9 @@ impl Executor {
                 c.last_write = JournalPos(u64::MAX);
             }
         });
-        let outgoing = &mut self.channels.outgoing;
-        outgoing.drop_lost(|needs, _| needs > durable);
+        self.listeners
+            .channels
+            .drop_lost(|needs, _| needs > durable);
         self.core.holding.fail(&mut self.core.conns, |out| {
             out.free_invalidations(|needs, _| needs > durable);
             out.replace(|kind, needs, _| match kind {
@@ -164,7 +157,9 @@ impl Executor {
     /// Where the quorum's answers take longer than a lease, there is never one. The quorum goes on
     /// to follow this node, so nobody takes its place. Reads are confirmed by its next answer then.
     pub(crate) fn release_held(&mut self) {
-        self.release_published();
+        self.listeners
+            .channels
+            .release_published(&mut self.core, &mut self.passing);
         if self.core.holding.len() == 0 {
             return;
         }
@@ -199,15 +194,16 @@ impl Executor {
             self.retry_parked();
         }
         // While parts of a large write are committed the quorum answers, and what stands behind them will be, too.
-        let progress_ms = self.large_writes.progress_ms;
+        let progress_ms = self.large_writes.progress_ms();
         let late = |since: u64| now.saturating_sub(since.max(progress_ms)) >= limit;
         let durable = self.core.shard.journal.durable();
         // The quorum is asked about a script once that has ended.
         let is_lost = |needs: JournalPos, since: u64| needs != UNIT_END && late(since);
-        let outgoing = &mut self.channels.outgoing;
-        outgoing.drop_lost(|needs, since| needs > durable && is_lost(needs, since));
+        self.listeners
+            .channels
+            .drop_lost(|needs, since| needs > durable && is_lost(needs, since));
         let mut any = false;
-        let unanswered = self.unserved().no_quorum_read;
+        let unanswered = self.core.unserved().no_quorum_read;
         self.core.holding.fail(&mut self.core.conns, |out| {
             if !out.held_since_ms().is_some_and(late) {
                 return 0;
@@ -221,16 +217,16 @@ impl Executor {
                 _ => None,
             })
         });
-        self.note_late_commit(limit);
+        self.core.note_late_commit(limit);
         if any {
             self.release_held();
         }
     }
 
-    /// A primary that is cut off from its quorum keeps its office. Who waits there for a key, or for a slot to be
+    /// A primary that is cut off from its quorum keeps leadership. Who waits there for a key, or for a slot to be
     /// served again, is told after `durability-timeout`: another node may serve the key by now.
     pub(crate) fn watch_quorum(&mut self) {
-        self.let_writes_go_on();
+        self.core.let_writes_go_on();
         let now_ms = self.core.now.mono_ms();
         if !self
             .core
@@ -243,7 +239,8 @@ impl Executor {
         // What is in flight will be committed when the others are back.
         self.core.shard.commits.rest(now_ms);
         if self.core.quorum_is_silent() {
-            self.unblock_all(self.unserved().no_quorum_read);
+            let error = self.core.unserved().no_quorum_read;
+            self.listeners.waiting.unblock_all(&mut self.core, error);
             self.retry_parked();
         }
     }
@@ -257,7 +254,7 @@ impl Executor {
             return self.end_guest(id, Parting::Refused);
         }
         self.core
-            .reply_raw_error(id, self.unserved().no_quorum_read);
+            .reply_raw_error(id, self.core.unserved().no_quorum_read);
         match argv.first() {
             Some(name) if name.eq_ignore_ascii_case(b"exec") => self.discard(id),
             _ => self.core.mark_transaction_failed(id),
@@ -276,14 +273,6 @@ impl Executor {
             // As in `on_input_over`, which may have come while this was being tried again.
             c.close_when(Close::AfterReplies);
             self.core.mark_dirty(id);
-        }
-    }
-
-    /// Keeps a command until a load that has just begun is over, or takes longer than most.
-    pub(crate) fn wait_for_load(&mut self, id: ConnId, argv: &[&[u8]]) {
-        if let Some(c) = self.core.conns.get_mut(id) {
-            c.state = State::Parked(argv.iter().map(|a| Box::from(*a)).collect());
-            self.core.postponed.await_load(id);
         }
     }
 
@@ -314,14 +303,14 @@ impl Executor {
         let mut end_ns = None;
         for _ in 0..RETRIES_A_TURN {
             // Those who wait for keys come first, and no input is read before they are served: not even `SCRIPT KILL`.
-            if self.is_serving() {
+            if self.listeners.waiting.is_serving() {
                 return;
             }
             let Some(id) = self.core.postponed.next_retry() else {
                 return;
             };
             let c = self.core.conns.get(id);
-            if c.is_some_and(|c| c.held_back && !c.input_over) && self.holds_writes_back() {
+            if c.is_some_and(|c| c.held_back && !c.input_over) && self.core.holds_writes_back() {
                 // Its words may be long, and need not be copied once more.
                 self.core.postponed.park(id);
                 continue;
@@ -353,13 +342,31 @@ impl Executor {
             }
         }
     }
+
+    /// Has a client's write wait for that.
+    pub(crate) fn hold_back(&mut self, id: ConnId, argv: &[&[u8]]) {
+        self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
+        if let Some(c) = self.core.conns.get_mut(id) {
+            c.held_back = true;
+        }
+    }
+
+    /// The quorum has taken something.
+    pub(crate) fn note_progress(&mut self) {
+        self.core.shard.commits.rest(self.core.now.mono_ms());
+        // Keys that have expired may have waited for that.
+        if self.core.shard.commits.has_many_expired() {
+            self.upkeep.go_on_expiring();
+        }
+        self.core.let_writes_go_on();
+    }
 }
 
 /// What a node calls itself: `master` or `slave`. Proxies and clients look for a `master` to write
 /// to, so a witness is none, nor is a node of a durable shard that does not lead.
 pub fn role_name(ex: &Executor) -> &'static str {
     let is_copy = ex.core.shard.routing.as_ref().is_some_and(|routing| {
-        // The table hears of a lost office later, and at the start it says nothing yet.
+        // The table hears of lost leadership later, and at the start it says nothing yet.
         routing.role != ShardRole::Primary || ex.core.follows_log()
     });
     match ex.following.has_primary() || is_copy {

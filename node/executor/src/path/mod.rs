@@ -1,21 +1,24 @@
-//! The command path, and the turn around it: the only code that sees the whole executor.
+//! The command path, and the turn around it. It calls the parts in order, and acts on their outcomes.
 
+mod blocking;
 pub(crate) mod checks;
-mod commits;
+mod clients;
 mod cron;
-pub(crate) mod defrag;
 pub(crate) mod dispatch;
-pub(crate) mod gathering;
+mod effects;
+mod ending;
+pub(crate) mod eviction;
 mod huge_values;
 pub(crate) mod input;
-pub(crate) mod large_write;
+mod large_writes;
 pub(crate) mod leadership;
-pub(crate) mod memory;
+mod links;
 mod observe;
+mod passing;
 mod pause;
+mod replace;
 mod route;
 mod script;
-pub(crate) mod shutdown;
+mod script_calls;
 mod transactions;
 mod turn;
-pub(crate) mod upkeep;

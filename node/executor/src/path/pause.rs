@@ -1,10 +1,10 @@
 //! `CLIENT PAUSE`: commands that wait until it is over. And writes to slots whose keys are on their way to another node.
 
-use super::shutdown::Pending;
 use crate::connection::ConnId;
 use crate::core::Pause;
 use crate::executor::Executor;
 use crate::table::Entry;
+use crate::upkeep::shutdown::Pending;
 use holdfast_engine::{Command, Flags, key_slot};
 
 impl Executor {
@@ -30,7 +30,7 @@ impl Executor {
         }
     }
 
-    /// What `CLIENT PAUSE` has asked for, while writes wait anyhow: until the office is handed over, or the process ends.
+    /// What `CLIENT PAUSE` has asked for, while writes wait anyhow: until leadership is handed over, or the process ends.
     pub(crate) fn pause_of_clients(&mut self) -> Option<&mut Option<Pause>> {
         if let Some(asked) = self.shutdown.as_mut().and_then(Pending::pause_of_clients) {
             return Some(asked);

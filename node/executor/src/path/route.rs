@@ -2,10 +2,12 @@
 
 use super::dispatch::bytes_of;
 use crate::connection::ConnId;
+use crate::connection::guest::Parting;
 use crate::durable::modules;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
-use crate::passing::{Parting, Place, Step};
+use crate::passing::places::watched_slot;
+use crate::passing::places::{Place, Step};
 use crate::routing::{KeyPresence, NOT_LEADING, Query, Route, Routing};
 use crate::table::{Entry, Run, Special};
 use crate::texts::{
@@ -133,7 +135,8 @@ impl Executor {
         let routing = self.core.shard.routing.clone();
         let placed = self.place(routing.as_deref(), id, entry, argv);
         // A durable server has passed it on before.
-        if !self.passing.is_on && (self.core.settings.passes_on || self.passing.is_active()) {
+        if !self.core.shard.is_server && (self.core.settings.passes_on || self.passing.is_active())
+        {
             let place = placed
                 .as_ref()
                 .map_or_else(Elsewhere::place, |_| Place::Here);
@@ -141,7 +144,7 @@ impl Executor {
                 Step::Here => {}
                 Step::Queue => {
                     // What this node lacks, such as memory, does not matter there.
-                    self.queue(id, entry, argv);
+                    self.core.queue(id, entry, argv);
                     return Err(());
                 }
                 Step::Done => return Err(()),
@@ -175,8 +178,10 @@ impl Executor {
             Elsewhere::Route(route) => {
                 let mut text = Vec::new();
                 match route {
-                    Route::NoQuorum { may_write: true } => text.extend(self.unserved().no_quorum),
-                    Route::NoQuorum { .. } => text.extend(self.unserved().no_quorum_read),
+                    Route::NoQuorum { may_write: true } => {
+                        text.extend(self.core.unserved().no_quorum)
+                    }
+                    Route::NoQuorum { .. } => text.extend(self.core.unserved().no_quorum_read),
                     route => route.write_error(self.core.conns[id].info.reach(), &mut text),
                 }
                 self.core.stats.reject(entry.id);
@@ -222,7 +227,7 @@ impl Executor {
         let wanted = self.wants(id, entry, argv);
         // Whoever watches the nodes is to send clients to others as long as this one knows no primary.
         // Whoever restarts them one by one asks by this whether the next one may go.
-        if entry.spec.name == "ping" && self.passing.is_on && !self.passing.knows_primary() {
+        if entry.spec.name == "ping" && self.core.shard.is_server && !self.passing.knows_primary() {
             return Err(Elsewhere::Refused(NO_PRIMARY));
         }
         if entry.spec.name == "ping" && self.core.shard.catches_up {
@@ -240,7 +245,7 @@ impl Executor {
             return Err(Elsewhere::Refused(text));
         }
         // A durable server is a cluster of one shard that clients do not see.
-        let has_slots = routing.is_some() && !self.passing.is_on;
+        let has_slots = routing.is_some() && !self.core.shard.is_server;
         let slot = wanted.keys.slot.filter(|_| has_slots);
         let may_change_all = wanted.flushes || wanted.may_write && slot.is_none();
         if may_change_all && self.core.shard.served.is_paused() {
@@ -293,9 +298,9 @@ impl Executor {
                 return Err(Elsewhere::Refused(LOADING));
             }
             // A node of a durable server treats all data as those of one slot.
-            let has_slot = wanted.keys.slot.is_some() || self.passing.is_on;
+            let has_slot = wanted.keys.slot.is_some() || self.core.shard.is_server;
             let is_reader = self.core.conns.get(id).is_some_and(|c| c.readonly);
-            served_as_replica |= self.passing.is_on && is_reader;
+            served_as_replica |= self.core.shard.is_server && is_reader;
             let is_unled = routing.is_some()
                 && self.core.shard.leadership.leader().is_none()
                 && self
@@ -325,7 +330,7 @@ impl Executor {
         // to be logged once more. What is queued waits with its transaction.
         let has_begun = id == ConnId::SCRIPT || self.large_writes.executing().is_some();
         let goes_on = has_begun || self.is_only_queued(id, entry);
-        if self.core.shard.gated && wanted.may_write && !goes_on && self.holds_writes_back() {
+        if self.core.shard.gated && wanted.may_write && !goes_on && self.core.holds_writes_back() {
             return Err(Elsewhere::Behind);
         }
         Ok(slot)
@@ -492,20 +497,24 @@ impl Executor {
     /// What a command needs, or the transaction that it ends.
     fn wants(&self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) -> Wanted {
         let mut wanted = Wanted::default();
-        wanted.add(entry, self.flags_of(entry, argv), argv);
+        wanted.add(entry, self.scripts.flags_of(&self.core, entry, argv), argv);
         if entry.special == Special::Exec {
             let queue = self.core.conns.get(id).and_then(|c| c.multi.as_ref());
             for owned in queue.into_iter().flat_map(|m| &m.queue) {
                 let queued: SmallVec<[&[u8]; 16]> = owned.iter().map(|a| &a[..]).collect();
                 if let Some(entry) = self.core.table.find(&queued) {
-                    wanted.add(entry, self.flags_of(entry, &queued), &queued);
+                    wanted.add(
+                        entry,
+                        self.scripts.flags_of(&self.core, entry, &queued),
+                        &queued,
+                    );
                 }
             }
         }
         if self.core.settings.passes_on
             && (wanted.keys.slot.is_some()
                 || entry.special == Special::Exec && self.is_in_transaction(id))
-            && let Some(slot) = self.watched_slot(id)
+            && let Some(slot) = watched_slot(&self.core, id)
         {
             wanted.keys.add_slot(slot);
         }

@@ -3,10 +3,11 @@
 use super::checks::Caller;
 use crate::connection::in_turn::{Depends, InTurn};
 use crate::connection::replies::Replies;
-use crate::connection::{Close, ConnId, OwnedArgv, State, Watched};
+use crate::connection::{Close, ConnId, OwnedArgv, State};
 use crate::executor::Executor;
+use crate::listeners::watchers::watched_key_expired;
 use crate::table::{Entry, Run};
-use holdfast_engine::{Flags, Mode};
+use holdfast_engine::Flags;
 use holdfast_resp::write;
 use smallvec::SmallVec;
 use std::collections::VecDeque;
@@ -44,8 +45,8 @@ impl Executor {
             return self.core.reply_error(id, "ERR EXEC without MULTI");
         };
         let proto = c.proto;
-        let broken = c.watch_broken || self.watched_key_expired(id);
-        self.unwatch(id);
+        let broken = c.watch_broken || watched_key_expired(&mut self.core, id);
+        self.listeners.watchers.unwatch(&mut self.core, id);
         if multi.aborted || broken {
             // The memory of its words goes.
             self.core.fx.set_logged(Vec::new());
@@ -106,12 +107,14 @@ impl Executor {
             at += 1;
             self.execute_queued(id, argv);
             if self.scripts.is_paused() {
-                self.keep_transaction(queue.split_off(at));
+                self.scripts.keep_transaction(queue.split_off(at));
                 self.core.current.set_within(false);
                 self.core.control.release();
                 return queue;
             }
-            self.deliver_events();
+            self.listeners
+                .channels
+                .deliver_events(&mut self.core, &mut self.passing);
         }
         self.core.current.set_within(false);
         self.core.control.release();
@@ -223,69 +226,14 @@ impl Executor {
         if let Some(c) = self.core.conns.get_mut(id) {
             c.multi = None;
         }
-        self.unwatch(id);
-        self.end_watches(id);
-    }
-
-    pub(crate) fn watch(&mut self, id: ConnId, key: &[u8]) {
-        let Some(db) = self.core.conns.get(id).map(|c| c.db) else {
-            return;
-        };
-        let was = if self.core.key_exists(db, key) {
-            Watched::Present
-        } else if self.core.key_info(db, key, Mode::Apply).is_some() {
-            Watched::Expired
-        } else {
-            Watched::Absent
-        };
-        let Some(c) = self.core.conns.get_mut(id) else {
-            return;
-        };
-        let key = (db, Box::from(key));
-        if c.watched.contains_key(&key) {
-            return;
-        }
-        c.watched.insert(key.clone(), was);
-        self.watchers.add(key, id);
-        self.update_tracking();
-    }
-
-    /// Watches nothing any more.
-    pub(crate) fn unwatch(&mut self, id: ConnId) {
-        let Some(c) = self.core.conns.get_mut(id) else {
-            return;
-        };
-        c.watch_broken = false;
-        if c.watched.is_empty() {
-            return;
-        }
-        for key in std::mem::take(&mut c.watched).into_keys() {
-            self.watchers.remove(&key, id);
-        }
-        self.update_tracking();
-    }
-
-    /// Whether anybody watches a key.
-    pub(crate) fn watches(&self) -> bool {
-        !self.watchers.is_empty()
+        self.listeners.watchers.unwatch(&mut self.core, id);
+        self.passing.end_watches(&mut self.core, id);
     }
 
     /// Keys of these slots begin to come from another node, or have gone to one. See `Watchers::break_in`.
     pub(crate) fn break_watches_in(&mut self, moves: impl Fn(u16) -> bool) {
-        self.watchers.break_in(&mut self.core.conns, moves);
-    }
-
-    /// Whether a key that was there when it was watched has expired since, noticed by nobody.
-    fn watched_key_expired(&mut self, id: ConnId) -> bool {
-        let Some(c) = self.core.conns.get(id) else {
-            return false;
-        };
-        let keys: Vec<(u16, Box<[u8]>)> = c
-            .watched
-            .iter()
-            .filter(|(_, was)| **was == Watched::Present)
-            .map(|(key, _)| key.clone())
-            .collect();
-        keys.iter().any(|(db, key)| !self.core.key_exists(*db, key))
+        self.listeners
+            .watchers
+            .break_in(&mut self.core.conns, moves);
     }
 }

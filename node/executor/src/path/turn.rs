@@ -1,34 +1,22 @@
 //! Turns: time comes in, messages come in, effects go to the journal, replies are released.
 
 use super::leadership::role_name;
-use super::shutdown::ShutdownOptions;
 use crate::connection::output::FREE;
-use crate::connection::{Close, ConnId, State};
+use crate::connection::{Close, ConnId, Connection, State};
 use crate::core::Ending;
 use crate::core::host::Now;
 use crate::executor::Executor;
 use crate::routing::Routing;
+use crate::scripts::running::on_script_reply;
 use crate::seam::ToExecutor;
-use std::time::Duration;
+use crate::upkeep::shutdown::ShutdownOptions;
+use std::collections::BTreeSet;
 
 impl Executor {
     /// The time of what follows.
     pub fn begin_turn(&mut self, now: Now) {
         self.core.now = now;
-        self.observe_turn();
-    }
-
-    /// Stops for a while. What follows the command under way sees the later time.
-    pub(crate) fn sleep(&mut self, time: Duration) {
-        self.core.host.sleep(time);
-        self.slept_us += u64::try_from(time.as_micros()).unwrap_or(u64::MAX / 2);
-    }
-
-    /// Puts the clock forward by what the command under way has slept.
-    pub(crate) fn wake(&mut self) {
-        let slept_us = std::mem::take(&mut self.slept_us);
-        self.core.now.unix_us += slept_us;
-        self.core.now.mono_us += slept_us;
+        self.core.observe_turn();
     }
 
     /// Takes a message of the control thread.
@@ -57,9 +45,9 @@ impl Executor {
                 if role_name(self) != role {
                     self.show_role();
                 }
-                self.drop_moved_channels();
+                self.listeners.channels.drop_moved_channels(&mut self.core);
                 self.redirect_displaced();
-                self.redirect_waiting();
+                self.listeners.waiting.redirect(&mut self.core);
                 self.retry_parked();
             }
             ToExecutor::Durable { upto } => self.on_durable(upto),
@@ -71,7 +59,12 @@ impl Executor {
                 message,
                 sharded,
             } => {
-                self.deliver_published(&channel, &message, sharded);
+                self.listeners.channels.deliver_published(
+                    &mut self.core,
+                    &channel,
+                    &message,
+                    sharded,
+                );
             }
             ToExecutor::Request { request, now } => {
                 if !now {
@@ -112,7 +105,7 @@ impl Executor {
             return;
         }
         if id == ConnId::SCRIPT {
-            return self.on_script_reply(bytes);
+            return on_script_reply(&mut self.core, bytes);
         }
         if is_last {
             c.state = State::Ready;
@@ -129,6 +122,79 @@ impl Executor {
         if is_last {
             self.go_on_in_turn(id);
             self.resume(id);
+        }
+    }
+
+    /// Keeps a message until the script that runs has ended, if it cannot be taken before.
+    pub(crate) fn keep_message(&mut self, message: ToExecutor) -> Option<ToExecutor> {
+        if !self.scripts.is_paused() {
+            return Some(message);
+        }
+        match message {
+            ToExecutor::Request { now: true, .. }
+            | ToExecutor::Read { now: true, .. }
+            | ToExecutor::Wake
+            | ToExecutor::Durable { .. }
+            | ToExecutor::Publish { .. }
+            | ToExecutor::Reply { .. }
+            | ToExecutor::Passing(_)
+            | ToExecutor::Exit => return Some(message),
+            // Nothing may be saved in the midst of it.
+            ToExecutor::Shutdown { .. } => self.scripts.end_harmless(),
+            // Only the newest counts.
+            ToExecutor::Routing(_) => {
+                let last = self.kept_messages.back_mut();
+                if let Some(last @ ToExecutor::Routing(_)) = last {
+                    *last = message;
+                    return None;
+                }
+            }
+            ToExecutor::Request { .. } | ToExecutor::Read { .. } => {}
+            #[cfg(any(test, madsim))]
+            ToExecutor::Visit(_) => {}
+        }
+        self.kept_messages.push_back(message);
+        None
+    }
+
+    /// How many keys are watched, here or for clients of this node elsewhere.
+    pub(crate) fn watched_keys(&self) -> usize {
+        let elsewhere = self
+            .core
+            .conns
+            .iter()
+            .flat_map(Connection::watched_elsewhere);
+        let elsewhere: BTreeSet<_> = elsewhere.collect();
+        self.listeners.watchers.len() + elsewhere.len()
+    }
+
+    /// Whether the driver should read from clients at all: not while messages to the control thread wait.
+    pub fn takes_input(&self) -> bool {
+        self.core.executes()
+            && !self.core.control.is_congested()
+            && !self.waits_for_disk()
+            && !self.listeners.waiting.is_serving()
+    }
+
+    /// Whether clients wait for a disk that is far behind.
+    ///
+    /// Not while a script is set aside. No snapshot goes on then, so the disk would stay behind for
+    /// as long as the script runs, and nobody could say `SCRIPT KILL`.
+    pub(crate) fn waits_for_disk(&self) -> bool {
+        self.upkeep.is_disk_behind() && !self.scripts.is_paused()
+    }
+
+    /// Connections with something to be written, or to be closed. Some may be gone.
+    pub fn take_dirty(&mut self, into: &mut Vec<ConnId>) {
+        into.clear();
+        if self.passing.is_active() {
+            self.send_over_links();
+        }
+        self.core.dirty.take(&mut self.core.conns, into);
+        if self.core.settings.client_bytes_max > 0 {
+            // What has come since the turn has looked at them counts as well: some never read it.
+            into.iter()
+                .for_each(|id| self.client_memory.note(&mut self.core, *id));
         }
     }
 }

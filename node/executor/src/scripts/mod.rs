@@ -7,16 +7,17 @@
 
 mod cache;
 mod libraries;
+pub(crate) mod running;
 
-pub(crate) use cache::{Cache, Known};
+pub(crate) use cache::Cache;
 pub(crate) use libraries::{Found, Policy};
 
 use crate::connection::replies::Replies;
 use crate::connection::{ConnId, OwnedArgv};
+use crate::core::Core;
 use crate::core::current::Current;
 use crate::core::host::Now;
 use crate::following::Replayed;
-use crate::seam::ToExecutor;
 use crate::table::Entry;
 use crate::texts::{BUSY_FUNCTION, BUSY_SCRIPT};
 use holdfast_engine::{Effects, Flags, Rng};
@@ -167,9 +168,8 @@ pub(crate) struct Scripts {
     for_functions: Option<Interpreter>,
     /// `lua-enable-insecure-api`
     allows_insecure: bool,
-    pub paused: Option<Box<Paused>>,
-    /// What waits until the script has ended.
-    pub messages: VecDeque<ToExecutor>,
+    paused: Option<Box<Paused>>,
+
     /// The one that runs can be set aside.
     pub can_wait: bool,
     /// Set by `DEBUG SET-DISABLE-DENY-SCRIPTS`: also what is not for them.
@@ -191,8 +191,10 @@ impl Scripts {
 
     /// Whether a command may be executed while a script is set aside. What is about scripts that run for too long, or ends the
     /// process, has to wait until this one has.
-    /// `never_late`: none ever counts as one that runs for too long, so nobody waits for that.
-    pub fn lets_pass(&self, entry: &Entry, never_late: bool) -> bool {
+    #[cold]
+    pub fn lets_pass(&self, core: &Core, entry: &Entry) -> bool {
+        // None ever counts as one that runs for too long, so nothing waits for that.
+        let never_late = core.config.size("busy-reply-threshold") == 0;
         let is_late = |paused: &Paused| never_late || paused.is_late || paused.run.awaits.is_some();
         let waits = || {
             let name = &entry.full_name[..];
@@ -287,6 +289,25 @@ impl Scripts {
             run.program.kind().kill_command(),
             run.program.name()
         );
+    }
+
+    /// The script that is set aside.
+    pub fn paused(&self) -> Option<&Paused> {
+        self.paused.as_deref()
+    }
+
+    pub fn paused_mut(&mut self) -> Option<&mut Paused> {
+        self.paused.as_deref_mut()
+    }
+
+    /// Sets a script aside until its next slice.
+    pub fn set_aside(&mut self, paused: Box<Paused>) {
+        self.paused = Some(paused);
+    }
+
+    /// Takes it for its next slice.
+    pub fn take_paused(&mut self) -> Option<Box<Paused>> {
+        self.paused.take()
     }
 }
 

@@ -2,8 +2,8 @@
 
 use super::describe::client_line;
 use crate::connection::{Close, ConnId, Connection};
+use crate::core::Core;
 use crate::core::logins::{Login, Logins, SharedLogins};
-use crate::executor::Executor;
 use crate::table::{Entry, Table};
 use holdfast_acl::{Consequences, Context, Denied, Event, Log, Request, User, UserId, Users, Why};
 use holdfast_config::{Config, plain_text, quote};
@@ -50,57 +50,45 @@ impl Access {
             logins: SharedLogins::default(),
         })
     }
-}
 
-/// What is said of a `user` line.
-pub(crate) fn declaration_error(text: &str, word: &[u8]) -> String {
-    let word = String::from_utf8_lossy(word);
-    format!("Error in user declaration '{word}': {text}")
-}
-
-/// Whether it lets everybody in.
-fn is_open(user: &User) -> bool {
-    user.is_enabled() && user.needs_no_password()
-}
-
-impl Executor {
     /// Takes over directives that have been changed, as far as they are about users.
-    pub(crate) fn take_access_settings(&mut self, changed: &[&'static str]) {
-        let (table, users) = (self.core.table, &mut self.access.users);
-        users.set_all_channels(self.core.config.get("acl-pubsub-default") == "allchannels");
+    pub(crate) fn take_settings(&mut self, core: &Core, changed: &[&'static str]) {
+        let (table, users) = (core.table, &mut self.users);
+        users.set_all_channels(core.config.get("acl-pubsub-default") == "allchannels");
         if changed.contains(&"requirepass") {
-            users.set_default_password(table, self.core.config.get("requirepass").as_bytes());
-            self.tell_logins();
+            users.set_default_password(table, core.config.get("requirepass").as_bytes());
+            self.tell_logins(core);
         }
     }
 
     /// Whether clients are somebody without logging in.
-    pub(crate) fn lets_strangers_in(&self) -> bool {
-        is_open(self.access.users.default_user())
+    pub(crate) fn needs_no_login(&self) -> bool {
+        is_open(self.users.default_user())
     }
 
     /// Whether the default user needs no password, be it enabled or not.
     pub(crate) fn has_no_password(&self) -> bool {
-        self.access.users.default_user().needs_no_password()
+        self.users.default_user().needs_no_password()
     }
 
     /// Why a client's user may not execute a command, as the text of the error; logged if it is a matter of rules.
     #[cold]
     pub(crate) fn forbids(
         &mut self,
+        core: &mut Core,
         id: ConnId,
         entry: &Entry,
         argv: &[&[u8]],
         context: Context,
     ) -> Option<Forbidden> {
-        let c = self.core.conns.get(id)?;
+        let c = core.conns.get(id)?;
         let user = c.user;
-        let request = self.request(entry, argv, c.next_db());
-        let Err(refusal) = self.access.users.check(user, &request) else {
+        let request = request(core, entry, argv, c.next_db());
+        let Err(refusal) = self.users.check(user, &request) else {
             let text = self.forbids_patterns(user, entry, &request)?;
             return Some(Forbidden { denied: None, text });
         };
-        let Some(user) = self.access.users.get(user) else {
+        let Some(user) = self.users.get(user) else {
             return Some(Forbidden {
                 denied: Some(refusal.denied),
                 text: "NOPERM The user of this connection is gone".into(),
@@ -113,22 +101,18 @@ impl Executor {
             at => argv.get(at).copied().unwrap_or_default(),
         };
         let (name, object) = (Box::from(user.name()), Box::from(object));
-        self.log_refusal(id, Why::Command(refusal.denied), context, name, object);
+        self.log_refusal(
+            core,
+            id,
+            Why::Command(refusal.denied),
+            context,
+            name,
+            object,
+        );
         Some(Forbidden {
             denied: Some(refusal.denied),
             text,
         })
-    }
-
-    fn request<'a>(&self, entry: &'a Entry, argv: &'a [&'a [u8]], db: u16) -> Request<'a> {
-        Request {
-            id: entry.id,
-            is_subcommand: entry.parent.is_some(),
-            spec: entry.spec,
-            argv,
-            db,
-            databases: self.core.settings.databases,
-        }
     }
 
     /// `SORT` looks at keys that its patterns make: only who may read all keys may use them.
@@ -136,7 +120,7 @@ impl Executor {
         if !matches!(entry.spec.name, "sort" | "sort_ro") {
             return None;
         }
-        let user = self.access.users.get(id)?;
+        let user = self.users.get(id)?;
         let mut words = request.argv.iter().skip(2);
         let option = loop {
             let word = words.next()?;
@@ -160,69 +144,60 @@ impl Executor {
     }
 
     /// The first command of a client that uses TLS: with `tls-auth-clients-user` its certificate says who it is.
-    pub(crate) fn log_in_by_certificate(&mut self, id: ConnId) {
-        let names = self
-            .core
-            .conns
-            .get_mut(id)
-            .and_then(|c| c.info.names.take());
+    pub(crate) fn log_in_by_certificate(&mut self, core: &mut Core, id: ConnId) {
+        let names = core.conns.get_mut(id).and_then(|c| c.info.names.take());
         let Some(names) = names.as_ref().and_then(|names| names.get()) else {
             return;
         };
-        let names = match self.core.config.get("tls-auth-clients-user") {
+        let names = match core.config.get("tls-auth-clients-user") {
             "CN" => names.common.as_slice(),
             "URI" => &names.uris[..],
             _ => return,
         };
         let user = |name: &Vec<u8>| {
-            let (user, rules) = self.access.users.find(name)?;
+            let (user, rules) = self.users.find(name)?;
             rules.is_enabled().then_some(user)
         };
         match (names.iter().find_map(user), names.first()) {
             (Some(user), _) => {
-                if let Some(c) = self.core.conns.get_mut(id) {
+                if let Some(c) = core.conns.get_mut(id) {
                     (c.user, c.authenticated, c.was_authenticated) = (user, true, true);
                 }
             }
             (None, Some(name)) => {
                 let name = Box::from(&name[..]);
                 let context = Context::TopLevel;
-                self.log_refusal(id, Why::Certificate, context, name, Box::default());
+                self.log_refusal(core, id, Why::Certificate, context, name, Box::default());
             }
             (None, None) => {}
         }
     }
 
     /// Whether a client's user may execute a command.
-    pub(crate) fn would_permit(&self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
-        self.core.conns.get(id).is_some_and(|c| {
-            let request = self.request(entry, argv, c.db);
-            self.access.users.check(c.user, &request).is_ok()
-        })
-    }
-
-    /// `ACL DRYRUN`: what a user would be told; `None` if it may.
-    pub(crate) fn would_forbid(
+    pub(crate) fn would_permit(
         &self,
-        user: &User,
+        core: &Core,
+        id: ConnId,
         entry: &Entry,
         argv: &[&[u8]],
-        db: u16,
-    ) -> Option<Vec<u8>> {
-        let refusal = user.check(&self.request(entry, argv, db)).err()?;
-        Some(refusal.message_in_full(user, &entry.full_name, argv))
+    ) -> bool {
+        core.conns.get(id).is_some_and(|c| {
+            let request = request(core, entry, argv, c.db);
+            self.users.check(c.user, &request).is_ok()
+        })
     }
 
     /// Notes that something was refused.
     pub(crate) fn log_refusal(
         &mut self,
+        core: &mut Core,
         id: ConnId,
         why: Why,
         context: Context,
         user: Box<[u8]>,
         object: Box<[u8]>,
     ) {
-        let denied = &mut self.core.stats.denied;
+        let denied = &mut core.stats.denied;
         *match why {
             Why::Command(Denied::Database) => &mut denied.database,
             Why::Command(Denied::Command) => &mut denied.command,
@@ -231,7 +206,7 @@ impl Executor {
             Why::Password => &mut denied.password,
             Why::Certificate => &mut denied.certificate,
         } += 1;
-        let client = client_line(&self.core, &self.access.users, self.core.client_behind(id));
+        let client = client_line(core, &self.users, core.client_behind(id));
         let event = Event {
             why,
             context,
@@ -239,15 +214,18 @@ impl Executor {
             user,
             client,
         };
-        let entries_max = self.core.config.size("acllog-max-len");
-        self.access
-            .log
-            .add(event, self.core.now.unix_ms(), entries_max);
+        let entries_max = core.config.size("acllog-max-len");
+        self.log.add(event, core.now.unix_ms(), entries_max);
     }
 
     /// What has to follow a change of users: clients are closed that would not be let in again, and nodes that want to join
     /// are judged by the new rules. `me` is the client that has changed them; it gets its reply first.
-    pub(crate) fn after_users_change(&mut self, me: Option<ConnId>, consequences: &Consequences) {
+    pub(crate) fn after_users_change(
+        &mut self,
+        core: &mut Core,
+        me: Option<ConnId>,
+        consequences: &Consequences,
+    ) {
         let must_go = |c: &Connection| {
             consequences.gone.contains(&c.user)
                 || consequences.narrowed.iter().any(|reach| {
@@ -264,15 +242,14 @@ impl Executor {
                             .all(|pattern| reach.covers(pattern, true)))
                 })
         };
-        let closing: Vec<ConnId> = self
-            .core
+        let closing: Vec<ConnId> = core
             .conns
             .iter()
             .filter(|c| must_go(c))
             .map(|c| c.conn)
             .collect();
         for id in closing {
-            if let Some(c) = self.core.conns.get_mut(id)
+            if let Some(c) = core.conns.get_mut(id)
                 && consequences.gone.contains(&c.user)
             {
                 (c.user, c.authenticated) = (UserId::DEFAULT, false);
@@ -281,28 +258,28 @@ impl Executor {
                 true => Close::AfterReplies,
                 false => Close::Now,
             };
-            self.core.close_client(id, when);
+            core.close_client(id, when);
         }
-        self.tell_logins();
+        self.tell_logins(core);
     }
 
     /// Tells the control thread who may join.
-    pub(crate) fn tell_logins(&mut self) {
-        self.access.logins.replace(self.logins());
+    pub(crate) fn tell_logins(&mut self, core: &Core) {
+        self.logins.replace(self.logins(core));
     }
 
     /// Where the present logins are found.
     pub(crate) fn shared_logins(&self) -> SharedLogins {
-        self.access.logins.clone()
+        self.logins.clone()
     }
 
-    fn logins(&self) -> Logins {
+    fn logins(&self, core: &Core) -> Logins {
         let argv: [&[u8]; 3] = [b"PSYNC", b"?", b"-1"];
         // It can be taken away by `rename-command`, but not from other nodes.
-        let Some(psync) = self.core.own_table.find(&argv) else {
+        let Some(psync) = core.own_table.find(&argv) else {
             return Logins::default();
         };
-        let request = self.request(psync, &argv, 0);
+        let request = request(core, psync, &argv, 0);
         let may = |user: &&User| user.is_enabled() && user.check(&request).is_ok();
         let login = |user: &User| {
             let login = match user.needs_no_password() {
@@ -311,23 +288,22 @@ impl Executor {
             };
             (user.name().to_vec(), login)
         };
-        Logins(self.access.users.iter().filter(may).map(login).collect())
+        Logins(self.users.iter().filter(may).map(login).collect())
     }
 
     /// Takes the users from `aclfile`.
     ///
     /// # Errors
     /// What is wrong with it, or that there is none.
-    pub(crate) fn load_users(&mut self) -> Result<Consequences, String> {
-        let name = self.acl_file()?;
-        let text = self
-            .core
+    pub(crate) fn load_users(&mut self, core: &Core) -> Result<Consequences, String> {
+        let name = acl_file(core)?;
+        let text = core
             .host
-            .read_file(&self.core.config.home_path(&name))
+            .read_file(&core.config.home_path(&name))
             .map_err(|e| format!("Error loading ACLs, opening file '{name}': {e}"))?;
         let text =
             plain_text(&text).map_err(|e| format!("Error loading ACLs from '{name}': {e}"))?;
-        let loaded = self.access.users.load(self.core.table, &name, text);
+        let loaded = self.users.load(core.table, &name, text);
         loaded.map_err(|error| error.0)
     }
 
@@ -335,11 +311,11 @@ impl Executor {
     ///
     /// # Errors
     /// The text for the client. The log says more.
-    pub(crate) fn save_users(&mut self) -> Result<(), String> {
-        let name = self.acl_file()?;
-        let text = self.access.users.describe();
-        self.core.host
-            .replace_file(&self.core.config.home_path(&name), &text)
+    pub(crate) fn save_users(&self, core: &Core) -> Result<(), String> {
+        let name = acl_file(core)?;
+        let text = self.users.describe();
+        core.host
+            .replace_file(&core.config.home_path(&name), &text)
             .map_err(|e| {
                 tracing::warn!("The ACL file '{name}' cannot be written: {e}");
                 "There was an error trying to save the ACLs. Please check the server logs for more information"
@@ -347,25 +323,15 @@ impl Executor {
             })
     }
 
-    fn acl_file(&self) -> Result<String, String> {
-        match self.core.config.get("aclfile") {
-            "" => Err(NO_FILE.into()),
-            name => Ok(name.into()),
-        }
-    }
-
     /// The users as lines of a configuration file. Not if they have a file of their own. The default user is left out as
     /// long as `requirepass` says all of it.
-    pub(crate) fn user_lines(&self) -> Vec<String> {
-        if !self.core.config.get("aclfile").is_empty() {
+    pub(crate) fn user_lines(&self, core: &Core) -> Vec<String> {
+        if !core.config.get("aclfile").is_empty() {
             return Vec::new();
         }
-        let mut plain = Users::new(self.core.table, false);
-        plain.set_default_password(
-            self.core.table,
-            self.core.config.get("requirepass").as_bytes(),
-        );
-        let users = self.access.users.iter();
+        let mut plain = Users::new(core.table, false);
+        plain.set_default_password(core.table, core.config.get("requirepass").as_bytes());
+        let users = self.users.iter();
         let users = users.filter(|user| *user != plain.default_user());
         let word = |word: &[u8]| match std::str::from_utf8(word) {
             Ok(text) if !text.contains(['"', '\'', '\\']) => text.to_string(),
@@ -380,6 +346,17 @@ impl Executor {
     }
 }
 
+/// What is said of a `user` line.
+pub(crate) fn declaration_error(text: &str, word: &[u8]) -> String {
+    let word = String::from_utf8_lossy(word);
+    format!("Error in user declaration '{word}': {text}")
+}
+
+/// Whether it lets everybody in.
+fn is_open(user: &User) -> bool {
+    user.is_enabled() && user.needs_no_password()
+}
+
 /// Why a command is not executed.
 #[derive(Debug)]
 pub(crate) struct Forbidden {
@@ -387,4 +364,34 @@ pub(crate) struct Forbidden {
     pub denied: Option<Denied>,
     /// The error, with its code word.
     pub text: String,
+}
+
+fn request<'a>(core: &Core, entry: &'a Entry, argv: &'a [&'a [u8]], db: u16) -> Request<'a> {
+    Request {
+        id: entry.id,
+        is_subcommand: entry.parent.is_some(),
+        spec: entry.spec,
+        argv,
+        db,
+        databases: core.settings.databases,
+    }
+}
+
+/// `ACL DRYRUN`: what a user would be told; `None` if it may.
+pub(crate) fn would_forbid(
+    core: &Core,
+    user: &User,
+    entry: &Entry,
+    argv: &[&[u8]],
+    db: u16,
+) -> Option<Vec<u8>> {
+    let refusal = user.check(&request(core, entry, argv, db)).err()?;
+    Some(refusal.message_in_full(user, &entry.full_name, argv))
+}
+
+fn acl_file(core: &Core) -> Result<String, String> {
+    match core.config.get("aclfile") {
+        "" => Err(NO_FILE.into()),
+        name => Ok(name.into()),
+    }
 }

@@ -182,3 +182,15 @@ pub(crate) fn describe(
     );
     s
 }
+
+pub(crate) fn kind_of(c: &Connection) -> &'static str {
+    if c.is_primary {
+        "primary"
+    } else if c.follows {
+        "replica"
+    } else if c.is_subscriber() {
+        "pubsub"
+    } else {
+        "normal"
+    }
+}

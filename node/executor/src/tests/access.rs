@@ -173,7 +173,7 @@ fn a_configuration_with_users_is_judged_by_line() {
 #[test]
 fn nodes_join_as_users_who_may_replicate() {
     let mut t = Test::with(false, &[("requirepass", "x")]);
-    let logins = t.ex.shared_logins();
+    let logins = t.ex.access.shared_logins();
     let with = |passwords: &[&str]| {
         let hashes = passwords
             .iter()
@@ -239,7 +239,7 @@ fn a_rewritten_configuration_says_all_of_the_default_user() {
         let admin = t.connect();
         t.send(admin, &format!("ACL SETUSER default {rules}\n"));
         assert_eq!(t.read(admin), "+OK\n");
-        let lines = t.ex.user_lines();
+        let lines = t.ex.access.user_lines(&t.ex.core);
         assert_eq!(lines.len(), 1, "{rules}: {lines:?}");
         let words = lines[0].strip_prefix("user ").expect("a user");
         let args: Vec<&str> = ["--user"].into_iter().chain(words.split(' ')).collect();
@@ -252,7 +252,7 @@ fn a_rewritten_configuration_says_all_of_the_default_user() {
     let mut t = Test::new(false);
     let admin = t.connect();
     t.send(admin, "CONFIG SET requirepass x\n");
-    assert!(t.ex.user_lines().is_empty());
+    assert!(t.ex.access.user_lines(&t.ex.core).is_empty());
 }
 
 /// Each command names them in places of its own.

@@ -89,7 +89,7 @@ fn other_memory_invalidates_everything() {
     let engine = t.ex.core.empty_engine(codec);
     drop(t.ex.replace_engine(engine));
     assert_eq!(t.read(a), invalidated("_\n"));
-    assert_eq!(t.ex.tracking_figures(), [1, 0, 0, 0]);
+    assert_eq!(t.ex.listeners.caching.figures(), [1, 0, 0, 0]);
 }
 
 /// Another one may have been elected, whose clients change what is read here.
@@ -262,12 +262,12 @@ fn a_table_that_is_too_full_gives_keys_up() {
         t.send(a, &format!("GET {n}\n"));
     }
     t.pass(200);
-    assert_eq!(t.ex.tracking_figures()[1], 3);
+    assert_eq!(t.ex.listeners.caching.figures()[1], 3);
     assert_eq!(t.read(a).matches("invalidate").count(), 1997);
     // When nobody tracks any more, nothing is left.
     t.send(a, "CLIENT TRACKING OFF\n");
     t.pass(200);
-    assert_eq!(t.ex.tracking_figures(), [0; 4]);
+    assert_eq!(t.ex.listeners.caching.figures(), [0; 4]);
 }
 
 #[test]
@@ -279,7 +279,9 @@ fn keys_of_slots_that_leave_are_invalidated() {
     }
     t.read(a);
     t.ex.begin_turn(t.now);
-    t.ex.invalidate_slots(0..8192);
+    t.ex.listeners
+        .caching
+        .invalidate_slots(&mut t.ex.core, 0..8192);
     t.ex.end_turn();
     for _ in 0..5 {
         t.pass(1);

@@ -9,7 +9,7 @@ use super::Test;
 use super::large_write::{UnitJournal, journal};
 use crate::connection::ConnId;
 use crate::executor::Executor;
-use crate::path::large_write::Lengths;
+use crate::sessions::large_writes::Lengths;
 use calls::Calls;
 use diary::shown;
 use held::held;
@@ -85,12 +85,12 @@ impl World {
         t.ex.on_role(ShardRole::Primary, 1);
         t.ex.core.rng = Rng::new(seed);
         t.slice_scripts();
-        t.ex.large_writes.lengths = Lengths {
+        t.ex.large_writes.set_lengths(Lengths {
             write: 1 << 10,
             refer: 32,
             part: 1 << 9,
             in_flight: 4 << 10,
-        };
+        });
         // Clients could have the engine allocate all of the machine's memory.
         let config = t.ex.core.engine.config_mut();
         (config.bulk_bytes_max, config.reply_bytes_max) = (1 << 16, 1 << 16);

@@ -6,7 +6,7 @@ use crate::core::Ending;
 use crate::core::files::{RdbOut, SaveRequest};
 use crate::core::host::Host;
 use crate::followers::shown::replicas;
-use crate::path::shutdown::ShutdownOptions;
+use crate::upkeep::shutdown::ShutdownOptions;
 use holdfast_ids::{ShardId, ShardRole};
 use holdfast_rdb::Draft;
 use holdfast_slot_migration::ShardSlots;

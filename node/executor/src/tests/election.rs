@@ -144,7 +144,7 @@ fn who_waits_for_a_key_waits_no_longer_because_of_an_election() {
     let (worker, producer) = (t.connect(), t.connect());
     t.ex.core.shard.served.own(SlotSet::full());
     t.ex.core.shard.routing = Some(table(1));
-    let lose_office = |t: &mut Test| {
+    let lose_leadership = |t: &mut Test| {
         t.ex.core.note_leader(false, None);
         t.ex.on_role(ShardRole::Replica, 2);
     };
@@ -154,7 +154,7 @@ fn who_waits_for_a_key_waits_no_longer_because_of_an_election() {
     };
     t.send(worker, "BLPOP x 1\n");
     t.pass(600);
-    lose_office(&mut t);
+    lose_leadership(&mut t);
     lead_again(&mut t);
     t.pass(399);
     assert_eq!(t.read(worker), "");
@@ -163,7 +163,7 @@ fn who_waits_for_a_key_waits_no_longer_because_of_an_election() {
 
     // The time of a command that was served is not that of the next one.
     t.send(worker, "BLPOP x 1\n");
-    lose_office(&mut t);
+    lose_leadership(&mut t);
     t.send(producer, "RPUSH x job\n");
     t.pass(500);
     lead_again(&mut t);
@@ -253,7 +253,7 @@ fn other_nodes_are_told_of_messages_that_nothing_can_disprove() {
     t.pass(1500);
     t.commit_all();
     assert_eq!(published(), 0, "the quorum does not answer");
-    assert_eq!(t.ex.link_bytes.get(), 0);
+    assert_eq!(t.ex.listeners.channels.link_bytes(), 0);
 }
 
 /// The quorum is not asked before that, and has all its time from then on.

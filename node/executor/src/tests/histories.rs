@@ -18,10 +18,10 @@ use crate::durable::journal::{GroupCell, QuorumJournal};
 use crate::durable::played::{Group, ME, OTHER};
 use crate::executor::Executor;
 use crate::migrate::exec::PauseId;
-use crate::path::large_write::Lengths;
 use crate::requests::{ApplyEntries, Ask, EndHandOver, EndScriptOfOtherOffice};
 use crate::routing::Routing;
 use crate::seam::ToExecutor;
+use crate::sessions::large_writes::Lengths;
 use bytes::Bytes;
 use holdfast_engine::{ApplyState, Engine, EngineConfig, Group as CommandGroup, Rng, Type};
 use holdfast_ids::{MemberId, ShardId, SlotRanges};
@@ -261,12 +261,12 @@ impl World {
         let Member { engine, replica } = Member::new(engine);
         t.ex.enter_shard(QuorumJournal::new(replica, cell), engine);
         t.ex.core.rng = Rng::new(seed);
-        t.ex.large_writes.lengths = Lengths {
+        t.ex.large_writes.set_lengths(Lengths {
             write: 1 << 10,
             refer: 32,
             part: 1 << 9,
             in_flight: 4 << 10,
-        };
+        });
         let config = t.ex.core.engine.config_mut();
         (config.bulk_bytes_max, config.reply_bytes_max) = (1 << 16, 1 << 16);
         let config = EngineConfig {

@@ -1,4 +1,4 @@
-//! Tests of [`crate::path::large_write`], with a log that the test commits.
+//! Tests of [`crate::sessions::large_writes`], with a log that the test commits.
 
 use super::Test;
 use crate::connection::{Close, ConnId};
@@ -270,7 +270,7 @@ fn a_logged_write_is_executed_before_scripts_that_have_waited() {
     t.send(c, "EVAL \"for i = 1, 1000000 do end\" 0\n");
     assert!(!t.ex.scripts.is_paused(), "it waits");
     commit_parts(&mut t);
-    while t.ex.is_serving() {
+    while t.ex.listeners.waiting.is_serving() {
         t.pass(0);
     }
     assert!(t.ex.scripts.is_paused());

@@ -136,7 +136,7 @@ fn watches_break_and_caches_are_told_whatever_has_changed_a_key() {
     for (name, node, cause, told) in CAUSES {
         let mut t = node();
         let (watches, caches) = (t.connect(), t.connect());
-        t.ex.watch(watches, b"k");
+        t.ex.listeners.watchers.watch(&mut t.ex.core, watches, b"k");
         t.send(caches, "HELLO 3\nCLIENT TRACKING ON BCAST PREFIX k\n");
         assert!(t.read(caches).ends_with("+OK\n"), "{name}");
         let is_broken = |t: &Test, id: ConnId| t.ex.core.conns[id].watch_broken;
@@ -153,7 +153,9 @@ fn watches_break_and_caches_are_told_whatever_has_changed_a_key() {
 fn listeners_are_told_after_each_command_of_a_transaction() {
     let mut t = plain();
     let (watches, writes) = (t.connect(), t.connect());
-    t.ex.watch(watches, b"other");
+    t.ex.listeners
+        .watchers
+        .watch(&mut t.ex.core, watches, b"other");
     t.send(writes, "MULTI\nSET k 2\nSET l 2\nEXEC\n");
     assert!(!t.ex.core.conns[watches].watch_broken);
     t.send(writes, "MULTI\nSET k 2\nDEL other\nEXEC\n");

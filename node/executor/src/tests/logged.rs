@@ -230,7 +230,7 @@ fn a_reader_gets_what_has_come_with_the_file() {
     let mut t = leader(Level::NEWEST);
     ask(&mut t, "REPLICAOF primary 6379\n");
     ask(&mut t, "XREAD BLOCK 0 STREAMS s 0\n");
-    assert!(t.ex.waits_for_keys());
+    assert!(!t.ex.listeners.waiting.is_empty());
     take(&mut t, Loaded::Accepted);
     let mut batch = LoadBatch::new(t.ex.core.engine.placer());
     let head = LoadHead {
@@ -242,7 +242,7 @@ fn a_reader_gets_what_has_come_with_the_file() {
     batch.push(&head, stream.expect("a stream"));
     take(&mut t, Loaded::Keys(batch));
     take(&mut t, Loaded::End);
-    assert!(!t.ex.waits_for_keys());
+    assert!(t.ex.listeners.waiting.is_empty());
 }
 
 /// The other members know no names of `rename-command`. The primary may know none either.

@@ -600,8 +600,8 @@ fn watches_break_when_a_slot_goes_to_another_shard() {
     let mut t = leader_of(shard);
     show_owners(&mut t, &[]);
     let (leaving, staying) = (t.connect(), t.connect());
-    t.ex.watch(leaving, b"a");
-    t.ex.watch(staying, b"b");
+    t.ex.listeners.watchers.watch(&mut t.ex.core, leaving, b"a");
+    t.ex.listeners.watchers.watch(&mut t.ex.core, staying, b"b");
     t.ex.pause_slots(PauseId::Job(job), &slots);
     commit_together(&mut t, [SlotRecord::HandOff { job }]);
     let are_broken = [leaving, staying].map(|id| t.ex.core.conns[id].watch_broken);

@@ -2,7 +2,8 @@
 
 use super::Test;
 use crate::connection::ConnId;
-use crate::passing::{FromLinks, LinkId, ToLinks};
+use crate::connection::guest::LinkId;
+use crate::passing::messages::{FromLinks, ToLinks};
 use crate::routing::{Endpoint, Routing};
 use crate::seam::ToExecutor;
 use holdfast_ids::{NodeId, SLOTS, ShardId, ShardRole};
@@ -162,7 +163,7 @@ impl Server {
                     is_done = false;
                     self.carry(i, message);
                 }
-                is_done &= !self.nodes[i].t.ex.says_to_itself();
+                is_done &= !self.nodes[i].t.ex.passing.says_to_itself();
             }
             if is_done {
                 return;
@@ -632,6 +633,7 @@ fn commands_wait_until_a_node_that_starts_finds_the_primary() {
     server.nodes[1]
         .t
         .ex
+        .passing
         .await_server(Some("One node is missing"));
     let a = server.connect(1);
     server.ask(a, "MULTI\nSET k 1\nEXEC\n");

@@ -9,7 +9,7 @@ use crate::following::StreamStart;
 use crate::migrate::exec::PauseId;
 use crate::migrate::plain::Dropping;
 use crate::migrate::stream::KeyForm;
-use crate::path::shutdown::ShutdownOptions;
+use crate::upkeep::shutdown::ShutdownOptions;
 use holdfast_engine::{StrValue, Value, key_slot};
 use holdfast_ids::{JobId, NodeId, SlotRanges};
 use holdfast_slot_migration::LinkMessage;
@@ -74,8 +74,8 @@ fn the_bytes_of_slots_are_counted() {
 fn watches_break_when_a_slot_begins_to_come() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
     let (link, a, b) = (t.connect(), t.connect(), t.connect());
-    t.ex.watch(a, b"foo");
-    t.ex.watch(b, b"bar");
+    t.ex.listeners.watchers.watch(&mut t.ex.core, a, b"foo");
+    t.ex.listeners.watchers.watch(&mut t.ex.core, b, b"bar");
     let slots = SlotRanges::single(key_slot(b"foo"));
     assert_eq!(t.ex.begin_plain_import(link, JOB, SOURCE, &slots), Ok(()));
     assert!(t.ex.core.conns[a].watch_broken && !t.ex.core.conns[b].watch_broken);

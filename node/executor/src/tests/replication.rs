@@ -7,10 +7,10 @@ use crate::core::control::{ToControl, control_queue};
 use crate::core::files::{Loaded, RdbIn};
 use crate::followers;
 use crate::following::{FileStream, Stage, StreamFacts, StreamStart};
-use crate::path::shutdown::ShutdownOptions;
 use crate::persist::load::{Purpose, SyncLoad};
 use crate::routing::Routing;
 use crate::seam::ToExecutor;
+use crate::upkeep::shutdown::ShutdownOptions;
 use bytes::Bytes;
 use holdfast_engine::types::HashValue;
 use holdfast_engine::{LoadBatch, LoadHead, StrValue, TypeLimits, Value, key_slot};
@@ -254,7 +254,7 @@ fn many_who_wait_for_copies_are_answered_in_steps() {
     let mut waiting = clients.len();
     for _ in 0..4 {
         t.pass(2);
-        let left = t.ex.blocked_counts().0;
+        let left = t.ex.listeners.waiting.counts().0;
         assert!(waiting - left <= 1024, "{waiting}, then {left}");
         waiting = left;
     }

@@ -576,7 +576,7 @@ fn nothing_is_evicted_behind_a_scripts_back() {
     let left = t.ex.core.engine.dbsize(0);
     // One step before it, as before every command.
     assert!(
-        left + crate::path::memory::EVICT_KEYS as usize >= 1000,
+        left + crate::path::eviction::EVICT_KEYS as usize >= 1000,
         "{left}"
     );
     t.pass(200);

@@ -267,7 +267,7 @@ fn info_counts_what_is_published_to_other_nodes() {
     let figures: Vec<u64> = figures.map(|figure| figure.parse().unwrap()).collect();
     assert!(figures[0] == 0 && figures[1] > 14, "{figures:?}");
     while inbox.try_recv().is_ok() {}
-    assert_eq!(t.ex.link_bytes.get(), 0);
+    assert_eq!(t.ex.listeners.channels.link_bytes(), 0);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! The slots of `b`, `k` and `a` are in the first, the second and the last third.
 
 use super::passing::{Server, endpoints, name};
-use crate::passing::Parting;
+use crate::connection::guest::Parting;
 use crate::routing::Routing;
 use crate::seam::ToExecutor;
 use holdfast_ids::{SLOTS, ShardRole};
@@ -193,7 +193,8 @@ fn a_client_that_waits_for_a_key_goes_on_when_its_slot_moves() {
     let guest = guest.conn;
     there.end_guest(guest, Parting::Elsewhere(None));
     cluster.run();
-    cluster.nodes[0].t.ex.expire_unsent();
+    let ex = &mut cluster.nodes[0].t.ex;
+    ex.passing.expire_unsent(&mut ex.core, &ex.migrate);
     cluster.pass(30);
     assert_eq!(cluster.ask(other, "RPUSH {k}l v\n"), ":1\n");
     assert_eq!(cluster.read(client), "*2\n$4\n{k}l\n$1\nv\n");

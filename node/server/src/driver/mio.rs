@@ -305,14 +305,14 @@ impl MioDriver {
                 self.executor.end_turn();
             }
             // First, so that who reads the answer to a change finds it done.
-            if !self.executor.config_changed.is_empty() {
+            if !self.executor.core.for_driver.config_changed.is_empty() {
                 self.on_config_changed();
             }
-            if std::mem::take(&mut self.executor.tls_writes_go_on) {
+            if std::mem::take(&mut self.executor.core.for_driver.tls_writes_go_on) {
                 self.go_on_with_tls_writes();
             }
             self.write_all();
-            self.executor.on_turn_over();
+            self.executor.core.on_turn_over();
             self.end_handshakes();
             self.revive_stalled();
             self.remotes.revive_stalled(&mut self.executor);
@@ -708,7 +708,7 @@ impl MioDriver {
         let mut dirty = std::mem::take(&mut self.dirty);
         self.executor.take_dirty(&mut dirty);
         self.links.write(self.poll.registry());
-        let lacks_memory = self.executor.lacks_memory();
+        let lacks_memory = self.executor.core.lacks_memory();
         for id in &dirty {
             self.write_one(*id);
             if lacks_memory && let Some(c) = self.executor.core.conns.get_mut(*id) {
@@ -852,7 +852,7 @@ impl MioDriver {
 
     /// Listens as the configuration says now. Whether that can be done was tried before it was accepted.
     fn on_config_changed(&mut self) {
-        let changed = std::mem::take(&mut self.executor.config_changed);
+        let changed = std::mem::take(&mut self.executor.core.for_driver.config_changed);
         if changed
             .iter()
             .any(|n| matches!(*n, "port" | "bind" | "tls-port"))

@@ -97,8 +97,8 @@ pub async fn run(
         for id in &dirty {
             hand_out(&mut executor, &mut peers, *id);
         }
-        executor.on_turn_over();
-        executor.config_changed.clear();
+        executor.core.on_turn_over();
+        executor.core.for_driver.config_changed.clear();
         if executor.core.ending() == Ending::Done {
             acceptor.abort();
             return Ok(executor);

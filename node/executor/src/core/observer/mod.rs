@@ -8,6 +8,8 @@
 pub(crate) mod commandlog;
 pub(crate) mod histogram;
 pub(crate) mod latency;
+pub(crate) mod measuring;
+pub(crate) mod monitor;
 pub(crate) mod stats;
 
 use crate::connection::ConnId;
@@ -23,11 +25,18 @@ use smallvec::SmallVec;
 const SLOTS: usize = 16384;
 
 /// Commands that are measured together, at most.
-pub(crate) const GROUP_MAX: usize = 8;
+const GROUP_MAX: usize = 8;
 /// A request or a reply of so many bytes is not small.
-pub(crate) const SMALL_BYTES: usize = 4096;
+const SMALL_BYTES: usize = 4096;
 /// With a threshold below this each command is measured by itself.
 const GROUPED_FROM_NS: u64 = 1_000_000;
+
+/// What a command has taken.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Cost {
+    pub took_ns: u64,
+    pub reply_bytes: usize,
+}
 
 /// What commands on the keys of a slot have used.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -70,9 +79,9 @@ impl KeySlots {
 /// What the transaction or the script that is being executed has done so far.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Parts {
-    pub(crate) keys: KeySlots,
+    keys: KeySlots,
     /// Bytes in which its commands came.
-    pub(crate) bytes_in: u64,
+    bytes_in: u64,
 }
 
 /// What was measured last, what is worth a note, and the notes.
@@ -80,34 +89,34 @@ pub(crate) struct Parts {
 pub struct Observer {
     pub(crate) ticks: Ticks,
     /// When what is under way began.
-    pub(crate) at_ns: u64,
+    at_ns: u64,
     /// More commands of the same batch may follow.
-    pub(crate) in_batch: bool,
+    in_batch: bool,
     /// The clock is read in microseconds: those of a slot add up to those of its commands.
-    pub(crate) in_whole_us: bool,
+    in_whole_us: bool,
     /// Commands since `at_ns`, by their ids.
-    pub(crate) group: SmallVec<[u16; GROUP_MAX]>,
+    group: SmallVec<[u16; GROUP_MAX]>,
     /// Bytes of the request that is being executed.
     pub(crate) request_bytes: usize,
     /// Figures from which on a command is looked at more closely.
-    pub(crate) slow_ns: u64,
-    pub(crate) request_bytes_noted: usize,
-    pub(crate) reply_bytes_noted: usize,
+    slow_ns: u64,
+    request_bytes_noted: usize,
+    reply_bytes_noted: usize,
     /// Every command is: somebody monitors, or traffic of slots is counted.
-    pub(crate) all_noted: bool,
-    pub(crate) settings: Observed,
-    pub(crate) monitors: Vec<ConnId>,
-    pub(crate) turn_ns: u64,
+    all_noted: bool,
+    settings: Observed,
+    monitors: Vec<ConnId>,
+    turn_ns: u64,
     /// The turn did more than to wait.
-    pub(crate) commands_at_turn: u64,
+    commands_at_turn: u64,
     /// `SLOWLOG`, `COMMANDLOG`
     pub log: CommandLog,
     /// `LATENCY`
     pub latency: LatencyMonitor,
-    pub(crate) slots: Option<Box<[SlotTraffic]>>,
-    pub(crate) parts: Parts,
+    slots: Option<Box<[SlotTraffic]>>,
+    parts: Parts,
     /// How long the effects were when the command under way began, and which database was selected.
-    pub(crate) effects: (usize, Option<u16>),
+    effects: (usize, Option<u16>),
 }
 
 impl Observer {
@@ -261,6 +270,18 @@ impl Observer {
     pub(crate) fn lap(&mut self, begin_ns: u64) -> u64 {
         self.at_ns = self.look();
         self.at_ns.saturating_sub(begin_ns)
+    }
+
+    /// Whether the request under way, or its reply, is long enough for the command log.
+    #[inline]
+    fn is_large(&self, reply_bytes: usize) -> bool {
+        self.request_bytes >= self.request_bytes_noted || reply_bytes >= self.reply_bytes_noted
+    }
+
+    /// Whether a client is shown every command.
+    #[inline]
+    pub(crate) fn is_monitored(&self) -> bool {
+        !self.monitors.is_empty()
     }
 }
 

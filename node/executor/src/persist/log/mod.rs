@@ -866,7 +866,9 @@ impl Executor {
         self.encode_effects();
         self.release_held();
         self.core.retry_parked_later();
-        self.unblock_who_wait_for_log();
+        self.listeners
+            .waiting
+            .unblock_who_wait_for_log(&mut self.core);
     }
 
     /// Nothing more goes there. That it could not be written keeps no client from writing any more.

@@ -1,84 +1,16 @@
 //! The end of the process, in order: followers are given a moment to catch up, and the RDB file is
 //! written. A durable shard gets another leader first.
 
-use crate::connection::{ConnId, State};
+use crate::connection::ConnId;
 use crate::core::control::ToControl;
 use crate::core::{Ending, Pause};
 use crate::executor::Executor;
 use crate::followers::shown::replicas;
 use crate::persist::log::LogState;
+use crate::upkeep::shutdown::{
+    Awaited, Pending, ShutdownOptions, may_leave_slots, tell_of_shutdown, wait_for_end,
+};
 use std::time::Duration;
-
-/// A leader waits for its successor for so long at most. It takes longer only if the control thread
-/// waits for a disk. Some service managers kill a process after 10 s.
-const SUCCESSOR_MS: u64 = 5000;
-
-/// How to end: the options of `SHUTDOWN`, or of the directive for the signal.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ShutdownOptions {
-    /// Whether to save whatever `save` says; if nothing is said here, `save` decides.
-    pub save: Option<bool>,
-    /// Nobody is waited for.
-    pub now: bool,
-    /// Not even a failed save keeps the process alive.
-    pub force: bool,
-    /// A primary with slots stays: without it the cluster may be down.
-    pub safe: bool,
-    /// In a cluster, a replica that has everything takes over.
-    pub failover: bool,
-}
-
-impl ShutdownOptions {
-    /// As `shutdown-on-sigint` and `shutdown-on-sigterm` have them.
-    pub(crate) fn from_directive(words: &str) -> Self {
-        let mut options = ShutdownOptions::default();
-        for word in words.split_whitespace() {
-            match word {
-                "save" => options.save = Some(true),
-                "nosave" => options.save = Some(false),
-                "now" => options.now = true,
-                "force" => options.force = true,
-                "safe" => options.safe = true,
-                "failover" => options.failover = true,
-                _ => {}
-            }
-        }
-        options
-    }
-}
-
-/// An end that waits for other nodes.
-#[derive(Debug)]
-pub(crate) struct Pending {
-    awaited: Awaited,
-    options: ShutdownOptions,
-    until_ms: u64,
-    /// Who waits for it, and is told when it comes to nothing.
-    clients: Vec<ConnId>,
-}
-
-/// Which nodes an end waits for.
-#[derive(Debug)]
-enum Awaited {
-    /// Followers, until they have everything. Writes wait with it.
-    Followers {
-        /// What `CLIENT PAUSE` has asked for.
-        pause: Option<Pause>,
-    },
-    /// The next leader of this node's durable shard, until all know it. Clients are served
-    /// meanwhile, or redirected.
-    Successor,
-}
-
-impl Pending {
-    /// What `CLIENT PAUSE` has asked for, if writes wait anyhow.
-    pub(crate) fn pause_of_clients(&mut self) -> Option<&mut Option<Pause>> {
-        match &mut self.awaited {
-            Awaited::Followers { pause } => Some(pause),
-            Awaited::Successor => None,
-        }
-    }
-}
 
 impl Executor {
     /// Begins to end the process: at once if nobody has to be waited for and there is no control thread.
@@ -87,8 +19,8 @@ impl Executor {
             return;
         }
         if let Some(pending) = &mut self.shutdown {
-            pending.clients.extend(client);
-            return self.wait_for_end(client);
+            pending.add_client(client);
+            return wait_for_end(&mut self.core, client);
         }
         let timeout_ms = self.core.config.size("shutdown-timeout") as u64 * 1000;
         // What this turn has written counts.
@@ -98,22 +30,17 @@ impl Executor {
             false => None,
         };
         if let Some(awaited) = awaited {
-            let limit_ms = match awaited {
-                Awaited::Followers { .. } => timeout_ms,
-                Awaited::Successor => timeout_ms.min(SUCCESSOR_MS),
-            };
-            self.shutdown = Some(Pending {
-                awaited,
-                options,
-                until_ms: self.core.now.mono_ms() + limit_ms,
-                clients: client.into_iter().collect(),
-            });
-            return self.wait_for_end(client);
+            self.shutdown = Some(Pending::new(
+                &self.core, awaited, options, timeout_ms, client,
+            ));
+            return wait_for_end(&mut self.core, client);
         }
         match self.finish_shutdown(options) {
             // It is to hear no answer to what it has sent behind that.
-            true => self.wait_for_end(client),
-            false => client.into_iter().for_each(|id| self.tell_of_shutdown(id)),
+            true => wait_for_end(&mut self.core, client),
+            false => client
+                .into_iter()
+                .for_each(|id| tell_of_shutdown(&mut self.core, id)),
         }
     }
 
@@ -152,10 +79,10 @@ impl Executor {
     /// ends with this turn. A script that has written nothing ends before.
     pub fn end_hand_over(&mut self) {
         if let Some(pending) = &mut self.shutdown
-            && matches!(pending.awaited, Awaited::Successor)
+            && pending.awaits_successor()
         {
-            pending.until_ms = self.core.now.mono_ms();
-            self.end_harmless_script();
+            pending.end_now(&self.core);
+            self.scripts.end_harmless();
         }
     }
 
@@ -170,16 +97,10 @@ impl Executor {
         self.shutdown.is_some() || self.core.ending != Ending::Running
     }
 
-    fn wait_for_end(&mut self, client: Option<ConnId>) {
-        if let Some(c) = client.and_then(|id| self.core.conns.get_mut(id)) {
-            c.state = State::Ending;
-        }
-    }
-
     /// How long an end under way waits for other nodes yet, in milliseconds.
     pub(crate) fn shutdown_in_ms(&self) -> Option<u64> {
         let pending = self.shutdown.as_ref()?;
-        Some(pending.until_ms.saturating_sub(self.core.now.mono_ms()))
+        Some(pending.left_ms(&self.core))
     }
 
     /// Gives up an end that waits. Whether there was one.
@@ -187,18 +108,8 @@ impl Executor {
         let Some(pending) = self.shutdown.take() else {
             return false;
         };
-        self.go_on_running(pending);
+        pending.abort(&mut self.core);
         true
-    }
-
-    /// An end that has waited comes to nothing.
-    fn go_on_running(&mut self, pending: Pending) {
-        if let Awaited::Followers { pause } = pending.awaited {
-            self.core.end_own_pause(pause);
-        }
-        for id in pending.clients {
-            self.tell_of_shutdown(id);
-        }
     }
 
     /// Ends the process once everybody waited for is there, or the time is over.
@@ -206,8 +117,8 @@ impl Executor {
         let Some(pending) = &self.shutdown else {
             return;
         };
-        let (options, is_late) = (pending.options, self.shutdown_in_ms() == Some(0));
-        if matches!(pending.awaited, Awaited::Successor) && !is_late {
+        let (options, is_late) = (pending.options(), self.shutdown_in_ms() == Some(0));
+        if pending.awaits_successor() && !is_late {
             return;
         }
         self.flush_effects();
@@ -217,7 +128,7 @@ impl Executor {
         if let Some(pending) = self.shutdown.take()
             && !self.finish_shutdown(options)
         {
-            self.go_on_running(pending);
+            pending.abort(&mut self.core);
         }
     }
 
@@ -247,25 +158,13 @@ impl Executor {
         }
     }
 
-    fn tell_of_shutdown(&mut self, id: ConnId) {
-        match self.core.conns.get_mut(id) {
-            Some(c) => c.state = State::Ready,
-            None => return,
-        }
-        self.core
-            .reply_error(id, "ERR Errors trying to SHUTDOWN. Check logs.");
-        self.core.mark_dirty(id);
-        // It may have sent more behind that.
-        self.core.postponed.unblock(id);
-    }
-
     /// Whether the process ends. If not, the log says why.
     fn finish_shutdown(&mut self, options: ShutdownOptions) -> bool {
         // Those of a durable shard have all that was acknowledged.
         if self.core.shard.journal.slots().is_none() {
             self.tell_of_replicas();
         }
-        let ends = self.may_leave_slots(options) && self.close_files(options);
+        let ends = may_leave_slots(&self.core, options) && self.close_files(options);
         if ends && options.failover {
             self.leave_slots_to_replica();
         }
@@ -280,30 +179,6 @@ impl Executor {
             );
         }
         ends
-    }
-
-    /// Whether the cluster can do without this node, or has to. A durable shard's primary hands its office over.
-    fn may_leave_slots(&self, options: ShutdownOptions) -> bool {
-        let routing = self
-            .core
-            .shard
-            .routing
-            .as_deref()
-            .filter(|_| !self.core.settings.quorum);
-        let serves =
-            routing.is_some_and(|it| !self.core.follows() && !it.slots_of(&it.me).is_empty());
-        if !options.safe || !serves {
-            return true;
-        }
-        tracing::warn!(
-            "This is a voting primary. Shutting down may cause the cluster to go down. {}",
-            if options.force {
-                "Exit anyway."
-            } else {
-                "Can't exit."
-            }
-        );
-        options.force
     }
 
     /// Starts the program anew (for tests), as if it had crashed. Returns only if that fails; the
@@ -358,6 +233,7 @@ mod tests {
     use crate::persist::load::Purpose;
     use crate::seam::ToExecutor;
     use crate::tests::Test;
+    use crate::upkeep::shutdown::SUCCESSOR_MS;
     use holdfast_ids::ShardRole;
 
     /// The leader of a durable shard, and what it tells its control thread.

@@ -1,49 +1,90 @@
 //! What other nodes are sent of clients' commands.
 
-use super::super::frames::{Choices, End, Kind, Session};
-use super::super::places::may_write;
-use super::super::{Side, frames};
-use super::{Chosen, Command, LOST, Opened, Passed};
+use super::frames;
+use super::frames::{Choices, Kind};
+use super::lines::{Passing, next_stop};
+use super::places::may_write;
+use crate::connection::guest::{End, Session};
+use crate::connection::passed::{Chosen, Command, LOST, Opened, Passed};
+use crate::connection::side::Side;
 use crate::connection::{ConnId, Connection, DurabilityChoice, ReplyMode};
-use crate::executor::Executor;
+use crate::core::Core;
 use crate::journal::JournalPos;
-use crate::scripts::{Cache, sha_of};
-use crate::table::{Entry, Run, Special};
+use crate::migrate::exec::ExecMigrations;
+use crate::scripts::{Cache, Scripts, sha_of};
+use crate::sessions::access::Access;
+use crate::table::{Entry, Special};
 use holdfast_engine::Flags;
-use holdfast_ids::NodeId;
 use holdfast_resp::write;
 use smallvec::SmallVec;
 
-impl Executor {
+/// Writes a command as another node is to get it. `scripts`: those that this node knows, and the other one may not.
+fn write_command(out: &mut Vec<u8>, argv: &[&[u8]], scripts: Option<&Cache>) {
+    let is_named = |name: &[u8]| argv[0].eq_ignore_ascii_case(name);
+    let name = match argv {
+        [_, _, ..] if is_named(b"evalsha") => Some(&b"EVAL"[..]),
+        [_, _, ..] if is_named(b"evalsha_ro") => Some(&b"EVAL_RO"[..]),
+        _ => None,
+    };
+    let body = name.and_then(|_| scripts?.body(&sha_of(argv[1])?));
+    match name.zip(body) {
+        Some((name, body)) => {
+            let argv: SmallVec<[&[u8]; 16]> = [name, body]
+                .into_iter()
+                .chain(argv[2..].iter().copied())
+                .collect();
+            write::command(out, &argv);
+        }
+        None => write::command(out, argv),
+    }
+}
+
+impl Chosen {
+    fn of(c: &Connection, asks: bool) -> Chosen {
+        Chosen {
+            asks,
+            db: c.db,
+            proto: c.proto,
+            durability: c.durability,
+            no_touch: c.no_touch,
+            import_source: c.import_source,
+            user: c.user,
+        }
+    }
+}
+
+impl Passing {
     /// Keeps a command until it is answered. It is sent with the end of the turn, to the primary of `slot`.
-    pub(in crate::passing) fn pass_on(
+    /// `read`: keys that its client is to forget behind the answer.
+    pub(crate) fn keep_command(
         &mut self,
+        core: &mut Core,
+        scripts: &Scripts,
         id: ConnId,
-        entry: &'static Entry,
-        argv: &[&[u8]],
+        (entry, argv): (&'static Entry, &[&[u8]]),
         slot: Option<u16>,
+        read: &[Box<[u8]>],
     ) {
-        let now_ms = self.core.now.mono_ms();
+        let now_ms = core.now.mono_ms();
         let is_exec = entry.special == Special::Exec;
         let is_watch = entry.spec.name == "watch";
-        let mut writes = self.may_write_there(entry, argv, slot);
+        let mut writes = may_write_there(core, scripts, entry, argv, slot);
         // To say something twice would be as bad as to write it.
         let mut says = entry.spec.flags.has(Flags::PUBSUB);
         let queue = match is_exec {
-            true => self.core.conns.get_mut(id).and_then(|c| c.multi.take()),
+            true => core.conns.get_mut(id).and_then(|c| c.multi.take()),
             false => None,
         };
-        let mut read = Vec::new();
+
         for argv in queue.iter().flat_map(|multi| &multi.queue) {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
-            if let Some(entry) = self.core.table.find(&argv) {
-                writes |= self.may_write_there(entry, &argv, slot);
+            if let Some(entry) = core.table.find(&argv) {
+                writes |= may_write_there(core, scripts, entry, &argv, slot);
                 says |= entry.spec.flags.has(Flags::PUBSUB);
-                self.note_passed_read(id, entry, &argv, slot, &mut read);
             }
         }
-        self.note_passed_read(id, entry, argv, slot, &mut read);
-        let Some(c) = self.core.conns.get_mut(id) else {
+
+        let Some(c) = core.conns.get_mut(id) else {
             return;
         };
         c.commands += 1;
@@ -59,7 +100,7 @@ impl Executor {
         };
         let before = passed.bytes.len();
         // A durable server has the scripts that clients load at the primary. Each node of a cluster has its own.
-        let scripts = (!self.passing.is_on).then_some(&self.scripts.cache);
+        let scripts = (!core.shard.is_server).then_some(&scripts.cache);
         for argv in queue.iter().flat_map(|multi| &multi.queue) {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
             write_command(&mut passed.bytes, &argv, scripts);
@@ -93,69 +134,22 @@ impl Executor {
         } else if is_exec {
             passed.unwatch();
         }
-        self.list_sender(id);
-    }
-
-    /// Whether a command may change the data of the shard that has this slot. Other shards have functions of their own: what this node
-    /// knows of one says nothing of theirs.
-    fn may_write_there(&self, entry: &Entry, argv: &[&[u8]], slot: Option<u16>) -> bool {
-        let is_function = entry.spec.name.starts_with("fcall");
-        let flags = match is_function && !self.is_of_shard(slot) {
-            true => entry.spec.flags,
-            false => self.flags_of(entry, argv),
-        };
-        may_write(entry, flags)
-    }
-
-    /// Whether a slot is this node's shard's. Commands without one are about that shard, too.
-    fn is_of_shard(&self, slot: Option<u16>) -> bool {
-        slot.is_none_or(|slot| self.core.standing_to(slot).is_some_and(|it| it.owned))
-    }
-
-    /// With `CLIENT TRACKING`: the client is about to know these keys. Those in `stale` it is to forget behind the answer: this node does
-    /// not hear when another shard changes its keys.
-    fn note_passed_read(
-        &mut self,
-        id: ConnId,
-        entry: &Entry,
-        argv: &[&[u8]],
-        slot: Option<u16>,
-        stale: &mut Vec<Box<[u8]>>,
-    ) {
-        if !self.tracks_clients() || !matches!(entry.run, Run::Data(_)) && !entry.runs_scripts {
-            // Nobody keeps anything.
-        } else if self.is_of_shard(slot) {
-            match entry.run {
-                Run::Data(command) => self.cache_read(id, command, argv),
-                // It may read any key that it names.
-                _ => self.cache_keys(id, entry.spec, argv),
-            }
-        } else {
-            // Keys that fit no rule are refused by the command itself.
-            let _ = entry.spec.each_key(argv, &mut |i, _| {
-                stale.extend(argv.get(i).map(|key| Box::from(*key)));
-            });
-        }
-    }
-
-    /// The node that a client's next command goes to, if it is known.
-    pub(in crate::passing) fn next_stop(&self, passed: &Passed) -> Option<Option<NodeId>> {
-        match passed.session {
-            Some(opened) if passed.sent > 0 => Some(opened.to),
-            _ => {
-                let primary = || self.primary_of(passed.queue.front()?.slot);
-                passed.asked.or_else(primary)
-            }
-        }
+        self.list_sender(core, id);
     }
 
     /// Sends a node what a client has for it, unless that has to wait.
-    pub(in crate::passing) fn send_passed(&mut self, id: ConnId) {
-        let now_ms = self.core.now.mono_ms();
-        if let Some(passed) = self.core.conns.get_mut(id).and_then(Connection::passed_mut) {
+    pub(crate) fn send_passed(
+        &mut self,
+        core: &mut Core,
+        access: &Access,
+        migrate: &ExecMigrations,
+        id: ConnId,
+    ) {
+        let now_ms = core.now.mono_ms();
+        if let Some(passed) = core.conns.get_mut(id).and_then(Connection::passed_mut) {
             passed.is_listed = false;
         }
-        let Some(passed) = self.core.conns.get(id).and_then(Connection::passed) else {
+        let Some(passed) = core.conns.get(id).and_then(Connection::passed) else {
             return;
         };
         let Some(first) = passed.queue.front() else {
@@ -164,19 +158,19 @@ impl Executor {
         let (is_idle, has_watches) = (passed.sent == 0, first.has_watches);
         let (opened, again) = (passed.session, passed.again.filter(|_| is_idle));
         let waits = |to| again.is_some_and(|(node, until_ms)| node == to && now_ms < until_ms);
-        let to = self.next_stop(passed).filter(|to| !waits(*to));
-        let Some(to) = to.filter(|to| self.passing.reaches(*to)) else {
-            return self.list_sender(id);
+        let to = next_stop(core, migrate, passed).filter(|to| !waits(*to));
+        let Some(to) = to.filter(|to| self.reaches(*to)) else {
+            return self.list_sender(core, id);
         };
         if opened.is_none_or(|it| it.to != to) {
-            self.leave_others(id, to);
+            self.leave_others(core, id, to);
             if has_watches {
                 // Its keys were watched at another node.
-                return self.on_session_over(id, End::default());
+                return self.on_session_over(core, id, End::default());
             }
         }
-        let leads = self.core.leads();
-        let Some(c) = self.core.conns.get_mut(id) else {
+        let leads = core.leads();
+        let Some(c) = core.conns.get_mut(id) else {
             return;
         };
         let asks = c.passed().is_some_and(|passed| passed.asked.is_some());
@@ -192,22 +186,22 @@ impl Executor {
         let known = passed.session;
         let session = known.map_or_else(
             || {
-                self.passing.sessions_begun += 1;
-                let session = Session(self.passing.sessions_begun);
-                self.passing.sessions.insert((to, session), id);
+                self.sessions_begun += 1;
+                let session = Session(self.sessions_begun);
+                self.sessions.insert((to, session), id);
                 session
             },
             |it| it.session,
         );
-        let Some(out) = self.passing.line_out(to) else {
+        let Some(out) = self.line_out(to) else {
             return;
         };
         if passed.sent < upto && known.is_none_or(|it| it.chosen != chosen) {
-            let user = self.access.users.get(chosen.user);
+            let user = access.users.get(chosen.user);
             let is_written_elsewhere = passed.async_write_at.is_some_and(|at| at != to);
             // What a primary has yet to commit is lost when it is deposed.
             let is_lost =
-                c.last_write == LOST || !leads && c.last_write > self.core.shard.journal.durable();
+                c.last_write == LOST || !leads && c.last_write > core.shard.journal.durable();
             let first = passed
                 .queue
                 .front()
@@ -274,23 +268,24 @@ impl Executor {
     }
 }
 
-/// Writes a command as another node is to get it. `scripts`: those that this node knows, and the other one may not.
-fn write_command(out: &mut Vec<u8>, argv: &[&[u8]], scripts: Option<&Cache>) {
-    let is_named = |name: &[u8]| argv[0].eq_ignore_ascii_case(name);
-    let name = match argv {
-        [_, _, ..] if is_named(b"evalsha") => Some(&b"EVAL"[..]),
-        [_, _, ..] if is_named(b"evalsha_ro") => Some(&b"EVAL_RO"[..]),
-        _ => None,
+/// Whether a command may change the data of the shard that has this slot. Other shards have functions of their own: what this node
+/// knows of one says nothing of theirs.
+fn may_write_there(
+    core: &Core,
+    scripts: &Scripts,
+    entry: &Entry,
+    argv: &[&[u8]],
+    slot: Option<u16>,
+) -> bool {
+    let is_function = entry.spec.name.starts_with("fcall");
+    let flags = match is_function && !is_of_shard(core, slot) {
+        true => entry.spec.flags,
+        false => scripts.flags_of(core, entry, argv),
     };
-    let body = name.and_then(|_| scripts?.body(&sha_of(argv[1])?));
-    match name.zip(body) {
-        Some((name, body)) => {
-            let argv: SmallVec<[&[u8]; 16]> = [name, body]
-                .into_iter()
-                .chain(argv[2..].iter().copied())
-                .collect();
-            write::command(out, &argv);
-        }
-        None => write::command(out, argv),
-    }
+    may_write(entry, flags)
+}
+
+/// Whether a slot is this node's shard's. Commands without one are about that shard, too.
+pub(crate) fn is_of_shard(core: &Core, slot: Option<u16>) -> bool {
+    slot.is_none_or(|slot| core.standing_to(slot).is_some_and(|it| it.owned))
 }

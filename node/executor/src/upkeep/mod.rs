@@ -1,5 +1,13 @@
 //! How far the work is that the clock asks for: when it is due, and where it goes on.
 
+pub(crate) mod defrag;
+pub(crate) mod gathering;
+pub(crate) mod huge_values;
+pub(crate) mod memory;
+pub(crate) mod shutdown;
+
+use crate::core::control::ControlOut;
+
 /// See the module's description.
 #[derive(Debug)]
 pub(crate) struct Upkeep {
@@ -13,6 +21,10 @@ pub(crate) struct Upkeep {
     expires_more: bool,
     /// Commands executed until the last look at expiry and freeing.
     commands_seen: u64,
+    /// The queue to the control thread has been full, and clients have yet to go on.
+    was_congested: bool,
+    /// The disk is so far behind that clients wait.
+    is_disk_behind: bool,
 }
 
 impl Upkeep {
@@ -23,6 +35,8 @@ impl Upkeep {
             next_client: 0,
             expires_more: false,
             commands_seen: 0,
+            was_congested: false,
+            is_disk_behind: false,
         }
     }
 
@@ -70,5 +84,31 @@ impl Upkeep {
 
     pub fn expires_more(&self) -> bool {
         self.expires_more
+    }
+
+    /// Whether the disk is so far behind that clients wait.
+    pub fn is_disk_behind(&self) -> bool {
+        self.is_disk_behind
+    }
+
+    pub fn set_disk_behind(&mut self, is_behind: bool) {
+        self.is_disk_behind = is_behind;
+    }
+
+    /// Sends the control thread what waits for room, while no client may go on.
+    pub fn relieve(&mut self, control: &mut ControlOut) {
+        if control.is_congested() {
+            self.was_congested = true;
+            control.retry();
+        }
+    }
+
+    /// The same where they may. Returns whether clients have waited for that, and may go on now.
+    pub fn is_relieved(&mut self, control: &mut ControlOut) -> bool {
+        // It may have been emptied while a script ran, when nobody could go on.
+        self.was_congested |= control.is_congested();
+        let is_relieved = self.was_congested && control.retry();
+        self.was_congested &= !is_relieved;
+        is_relieved
     }
 }

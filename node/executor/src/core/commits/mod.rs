@@ -4,55 +4,57 @@
 //! write would be given up before it is committed. So only those are executed that are committed in
 //! time. The others wait before that, as clients of a slow server do.
 
+pub(crate) mod timing;
+
 use super::observer::histogram::Histogram;
 use crate::connection::ConnId;
 use crate::durable::journal::BACKLOG_BYTES_MAX;
 use crate::journal::JournalPos;
 
 /// No disk that works takes so long: such a write is a slow command, too, if any are logged.
-pub(crate) const SLOW_US: u64 = 1_000_000;
+const SLOW_US: u64 = 1_000_000;
 /// With fewer bytes in front of it, a write that has waited long does not tell how much the quorum
 /// takes. A disk may have stalled.
 const TELLING_BYTES: u64 = 1 << 20;
 /// However much the quorum takes, no write is executed with more. Beyond twice as much, writes are
 /// refused.
-pub(crate) const IN_FLIGHT_BYTES_MAX: u64 = BACKLOG_BYTES_MAX / 2;
+const IN_FLIGHT_BYTES_MAX: u64 = BACKLOG_BYTES_MAX / 2;
 /// With more of their deletions in flight, keys that have expired are not deleted by themselves,
 /// unless other effects have as much. These are the deletions of some 100,000 keys.
-pub(crate) const EXPIRED_BYTES_MAX: u64 = 4 << 20;
+const EXPIRED_BYTES_MAX: u64 = 4 << 20;
 /// It is looked at least so often whether anything is committed, unless this node is busy.
 const LOOK_MS_MAX: u64 = 1000;
 
 /// A write whose effects are on their way.
 #[derive(Debug)]
-pub(crate) struct Timed {
-    pub(crate) needs: JournalPos,
+struct Timed {
+    needs: JournalPos,
     /// So many bytes were in flight before it.
-    pub(crate) behind: u64,
-    pub(crate) begun_us: u64,
-    pub(crate) client: ConnId,
-    pub(crate) argv: Vec<Box<[u8]>>,
+    behind: u64,
+    begun_us: u64,
+    client: ConnId,
+    argv: Vec<Box<[u8]>>,
 }
 
 /// The write that is timed, and what was measured.
 #[derive(Debug, Default)]
 pub struct Commits {
-    pub(crate) under_way: Option<Timed>,
+    under_way: Option<Timed>,
     /// How long each write that was timed has waited.
     pub waited: Histogram,
     /// While the quorum is slow: with more bytes in flight no write is executed.
-    pub(crate) in_flight_max: Option<u64>,
+    in_flight_max: Option<u64>,
     /// Clients wait for that.
-    pub(crate) holds_back: bool,
+    holds_back: bool,
     /// Where the last write of a client ends.
-    pub(crate) written: JournalPos,
+    written: JournalPos,
     /// Where the last deletion ends of a key that has expired by itself,
-    pub(crate) expired: JournalPos,
+    expired: JournalPos,
     /// and how many bytes such deletions have had since none was in flight.
-    pub(crate) expired_bytes: u64,
+    expired_bytes: u64,
     /// For how long nothing has been committed that was to be expected, as far as this node has
     /// looked,
-    pub(super) still_ms: u64,
+    still_ms: u64,
     /// and when it did so last.
     looked_ms: u64,
 }
@@ -97,6 +99,11 @@ impl Commits {
     /// Begins to count anew (`CONFIG RESETSTAT`).
     pub fn reset(&mut self) {
         self.waited = Histogram::default();
+    }
+
+    /// Whether so many deletions of expired keys are in flight that others may wait.
+    pub(crate) fn has_many_expired(&self) -> bool {
+        self.expired_bytes > EXPIRED_BYTES_MAX
     }
 }
 

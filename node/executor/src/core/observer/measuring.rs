@@ -1,0 +1,229 @@
+//! Commands and turns are measured as they are executed.
+
+use super::commandlog::{LogEntry, LogKind, shortened};
+use super::{Cost, GROUP_MAX, SMALL_BYTES, SlotTraffic, bytes_on_wire, secret_arguments};
+use crate::connection::ConnId;
+use crate::core::Core;
+use crate::table::Entry;
+use holdfast_engine::Flags;
+use holdfast_resp::format_i64;
+
+impl Core {
+    /// A command is about to be executed. Returns whether it may be measured together with others.
+    #[inline]
+    pub(crate) fn observe_next(&mut self, entry: &Entry) -> bool {
+        let flags = entry.spec.flags;
+        let grouped = self.observer.in_batch
+            && flags.has(Flags::FAST)
+            && !flags.has(Flags::BLOCKING)
+            && !self.is_executing_transaction();
+        if !grouped {
+            self.settle_group();
+        }
+        if self.observer.in_whole_us && !self.is_executing_transaction() {
+            self.observer.effects = (self.fx.len(), self.fx.selected_db());
+        }
+        grouped
+    }
+
+    /// Bytes that all followers together are sent for the command that has been executed. A
+    /// selected database belongs to no slot.
+    fn bytes_for_followers(&mut self, followers: usize) -> u64 {
+        let now = (self.fx.len(), self.fx.selected_db());
+        let (len, selected) = std::mem::replace(&mut self.observer.effects, now);
+        let mut bytes = now.0.saturating_sub(len);
+        if let Some(db) = now.1.filter(|db| bytes > 0 && selected != Some(*db)) {
+            let db = format_i64(i64::from(db));
+            bytes = bytes.saturating_sub(bytes_on_wire(&[b"SELECT", db.as_bytes()]));
+        }
+        (bytes * followers) as u64
+    }
+
+    /// A command has been executed that may be measured together with others. Returns its cost, if that is worth a note.
+    #[inline]
+    pub(crate) fn count_grouped(
+        &mut self,
+        id: ConnId,
+        entry: &Entry,
+        reply_start: usize,
+    ) -> Option<Cost> {
+        let c = self.conns.get_mut(id)?;
+        c.commands += 1;
+        let reply_bytes = c.out.bytes_since(reply_start);
+        self.observer.group.push(entry.id);
+        let large = reply_bytes.max(self.observer.request_bytes) >= SMALL_BYTES;
+        if large || self.observer.group.len() == GROUP_MAX {
+            let took_ns = self.settle_group();
+            (large || took_ns >= self.observer.slow_ns).then_some(Cost {
+                took_ns,
+                reply_bytes,
+            })
+        } else {
+            self.observer.is_large(reply_bytes).then_some(Cost {
+                took_ns: 0,
+                reply_bytes,
+            })
+        }
+    }
+
+    /// Counts a command that was measured by itself. Returns whether it is worth a note.
+    #[inline]
+    pub(crate) fn count_command(&mut self, entry: &Entry, cost: Cost) -> bool {
+        let tracking = self.observer.settings.tracking;
+        self.stats.executed(entry.id, cost.took_ns, tracking);
+        if !self.is_executing_transaction() {
+            self.stats.command_ns += cost.took_ns;
+        }
+        let o = &self.observer;
+        cost.took_ns >= o.slow_ns || o.is_large(cost.reply_bytes) || o.all_noted
+    }
+
+    /// Measures what has been executed since the clock was read last. Returns how long it took.
+    #[inline]
+    pub(crate) fn settle_group(&mut self) -> u64 {
+        if self.observer.group.is_empty() {
+            return 0;
+        }
+        let took_ns = self.observer.lap(self.observer.at_ns);
+        let tracking = self.observer.settings.tracking;
+        let each_ns = took_ns / self.observer.group.len() as u64;
+        for id in self.observer.group.drain(..) {
+            self.stats.executed(id, each_ns, tracking);
+        }
+        self.stats.command_ns += took_ns;
+        took_ns
+    }
+
+    /// The commands of a batch have been executed.
+    #[inline]
+    pub(crate) fn end_batch(&mut self) {
+        let took_ns = self.settle_group();
+        self.observer.in_batch = false;
+        if took_ns >= self.observer.slow_ns {
+            self.note_latency("fast-command", took_ns);
+        }
+    }
+
+    /// Begins to measure commands that come from a primary.
+    pub(crate) fn begin_streamed(&mut self) -> u64 {
+        self.observer.start();
+        self.observer.at_ns()
+    }
+
+    /// Counts one of them, and returns when the next one begins.
+    pub(crate) fn observe_streamed(&mut self, entry: &Entry, begin_ns: u64) -> u64 {
+        let took_ns = self.observer.lap(begin_ns);
+        let tracking = self.observer.settings.tracking;
+        self.stats.executed(entry.id, took_ns, tracking);
+        self.observer.at_ns()
+    }
+
+    /// A client that had to wait has its answer, in the making of which its command was executed for so long.
+    pub(crate) fn observe_unblocked(
+        &mut self,
+        id: ConnId,
+        entry: &'static Entry,
+        argv: &[&[u8]],
+        cost: Cost,
+        request_bytes: usize,
+        followers: usize,
+    ) {
+        let took_ns = cost.took_ns;
+        if let Some(c) = self.conns.get_mut(id) {
+            c.commands += 1;
+        }
+        let tracking = self.observer.settings.tracking;
+        self.stats.executed(entry.id, took_ns, tracking);
+        self.stats.command_ns += took_ns;
+        let under_way = std::mem::replace(&mut self.observer.request_bytes, request_bytes);
+        self.note_command(id, entry, argv, cost, followers);
+        self.observer.request_bytes = under_way;
+    }
+
+    /// Notes what is worth it. `followers`: so many are sent the command's effects.
+    #[cold]
+    pub(crate) fn note_command(
+        &mut self,
+        id: ConnId,
+        entry: &'static Entry,
+        argv: &[&[u8]],
+        cost: Cost,
+        followers: usize,
+    ) {
+        let Cost {
+            took_ns,
+            reply_bytes,
+        } = cost;
+        let flags = entry.spec.flags;
+        let request_bytes = match self.is_executing_transaction() {
+            true => bytes_on_wire(argv),
+            false => self.observer.request_bytes,
+        };
+        let event = match flags.has(Flags::FAST) {
+            true => "fast-command",
+            false => "command",
+        };
+        self.note_latency(event, took_ns);
+        if self.observer.slots.is_some() && self.is_executing_transaction() {
+            let parts = &mut self.observer.parts;
+            parts.keys = parts.keys.and(entry, argv);
+            // Nobody has sent what a script executes.
+            let is_sent = id != ConnId::SCRIPT;
+            parts.bytes_in += if is_sent { request_bytes as u64 } else { 0 };
+        } else if self.observer.slots.is_some() {
+            let used = SlotTraffic {
+                ns: took_ns,
+                bytes_in: request_bytes as u64,
+                bytes_out: reply_bytes as u64 + self.bytes_for_followers(followers),
+            };
+            self.observer.count_traffic(entry, argv, used);
+        }
+        if flags.has(Flags::SKIP_COMMANDLOG) {
+            return;
+        }
+        let figures = [took_ns / 1000, request_bytes as u64, reply_bytes as u64];
+        for (kind, value) in LogKind::ALL.into_iter().zip(figures) {
+            let limits = self.observer.settings.logs[kind as usize];
+            if limits.from.is_none() {
+                continue;
+            }
+            if limits.from.is_some_and(|from| value >= from) {
+                let c = self.conns.get(self.client_behind(id));
+                let entry = LogEntry {
+                    id: 0,
+                    at_s: self.now.unix_us / 1_000_000,
+                    value,
+                    argv: shortened(argv, &secret_arguments(entry, argv)),
+                    peer: c.map(|c| c.info.peer_name()).unwrap_or_default(),
+                    name: c.map(|c| c.name.clone()).unwrap_or_default(),
+                };
+                self.observer.log.push(kind, limits, entry);
+            }
+            self.observer.log.shorten(kind, limits.len);
+        }
+    }
+
+    pub(crate) fn observe_turn(&mut self) {
+        self.observer.start();
+        self.observer.turn_ns = self.observer.at_ns;
+        self.observer.commands_at_turn = self.stats.commands;
+    }
+
+    /// The driver has written what the turn has brought, and is about to wait.
+    pub fn on_turn_over(&mut self) {
+        let took_ns = self.observer.lap(self.observer.turn_ns);
+        let commands =
+            self.stats.commands - self.observer.commands_at_turn.min(self.stats.commands);
+        self.stats.turn_over(took_ns, commands);
+    }
+
+    /// An event for the latency monitor, if it took long enough.
+    pub(crate) fn note_latency(&mut self, event: &'static str, took_ns: u64) {
+        let threshold_ms = self.observer.settings.latency_ms;
+        let ms = took_ns / 1_000_000;
+        if threshold_ms > 0 && ms >= threshold_ms {
+            let at_s = self.now.unix_us / 1_000_000;
+            self.observer.latency.add(event, at_s, ms);
+        }
+    }
+}

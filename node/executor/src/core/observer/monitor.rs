@@ -1,0 +1,116 @@
+//! `MONITOR`: who is shown every command that is executed.
+
+use crate::connection::ConnId;
+use crate::connection::text::Text;
+use crate::core::Core;
+use crate::core::observer::commandlog::REDACTED;
+use crate::core::observer::secret_arguments;
+use crate::table::Entry;
+use holdfast_engine::Flags;
+
+/// A string in quotes, with what cannot be printed escaped.
+fn repr(bytes: &[u8], out: &mut String) {
+    out.push('"');
+    for b in bytes {
+        match b {
+            b'\\' | b'"' => {
+                out.push('\\');
+                out.push(*b as char);
+            }
+            b'\n' => out.push_str("\\n"),
+            b'\r' => out.push_str("\\r"),
+            b'\t' => out.push_str("\\t"),
+            0x07 => out.push_str("\\a"),
+            0x08 => out.push_str("\\b"),
+            0x20..=0x7e => out.push(*b as char),
+            _ => out.push_str(&format!("\\x{b:02x}")),
+        }
+    }
+    out.push('"');
+}
+
+impl Core {
+    /// Shows a client every command from now on.
+    pub(crate) fn start_monitoring(&mut self, id: ConnId) {
+        if let Some(c) = self.conns.get_mut(id)
+            && !c.monitor
+        {
+            c.monitor = true;
+            self.observer.monitors.push(id);
+            self.observer.update();
+        }
+    }
+
+    /// Shows a client no commands any more.
+    pub(crate) fn stop_monitoring(&mut self, id: ConnId) {
+        if let Some(c) = self.conns.get_mut(id)
+            && c.monitor
+        {
+            c.monitor = false;
+            self.observer.monitors.retain(|m| *m != id);
+            self.observer.update();
+        }
+    }
+
+    /// Shows a command to those who monitor.
+    #[inline]
+    pub(crate) fn feed_monitors(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) {
+        let hidden = Flags::ADMIN.and(Flags::SKIP_MONITOR);
+        if !self.observer.monitors.is_empty() && !entry.spec.flags.has_any(hidden) {
+            self.feed_of_client(id, entry, argv);
+        }
+    }
+
+    /// Shows a script to those who monitor, before what it does.
+    pub(crate) fn feed_script(&mut self, id: ConnId, argv: &[&[u8]]) {
+        if !self.observer.monitors.is_empty()
+            && let Some(entry) = self.table.find(argv)
+        {
+            self.feed_of_client(id, entry, argv);
+        }
+    }
+
+    #[cold]
+    fn feed_of_client(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) {
+        let Some(c) = self.conns.get(id) else {
+            return;
+        };
+        let caller = match &c.info.unix_path {
+            _ if id == ConnId::SCRIPT => "lua".into(),
+            Some(path) => format!("unix:{path}"),
+            None => c.info.peer_name(),
+        };
+        self.show_monitors(c.db, &caller, entry, argv);
+    }
+
+    pub(crate) fn show_monitors(&mut self, db: u16, caller: &str, entry: &Entry, argv: &[&[u8]]) {
+        let us = self.now.unix_us;
+        let (s, us) = (us / 1_000_000, us % 1_000_000);
+        let mut line = format!("+{s}.{us:06} [{db} {caller}]");
+        let secret = secret_arguments(entry, argv);
+        for (i, arg) in argv.iter().enumerate() {
+            let shown = if secret.contains(&i) { REDACTED } else { arg };
+            line.push(' ');
+            repr(shown, &mut line);
+        }
+        let line = Text::new(line.into_bytes());
+        for monitor in self.observer.monitors.clone() {
+            // What it executes itself is shown behind the reply.
+            self.push_with(monitor, crate::connection::output::FREE, |out, blobs, _| {
+                line.write_line(out, blobs);
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_cannot_be_printed_is_escaped() {
+        let mut out = String::new();
+        repr(b"a\\\"\n\r\t\x07\x08\x7f\xff z", &mut out);
+        assert_eq!(out, r#""a\\\"\n\r\t\a\b\x7f\xff z""#);
+    }
+}

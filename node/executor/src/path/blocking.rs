@@ -1,0 +1,274 @@
+//! The commands of waiting clients are executed anew, or answered when their time is over.
+
+use super::checks::Caller;
+use crate::connection::output::HeldKind;
+use crate::connection::{Close, ConnId, DurabilityChoice, State};
+use crate::core::observer::Cost;
+use crate::executor::Executor;
+use crate::journal::JournalPos;
+use crate::listeners::blocking::CopiesWanted;
+use crate::sessions::invalidation::end_caching_choice;
+use holdfast_engine::{Call, Flags, Mode, Outcome, Type, Wakes};
+use holdfast_resp::write;
+use smallvec::SmallVec;
+
+/// Waiting clients that are served in one step: far below a millisecond.
+const SERVED_A_STEP: usize = 128;
+
+impl Executor {
+    /// Whether there are as many copies as wanted, and the answer that says how many.
+    pub(crate) fn copies_there(&self, wanted: CopiesWanted) -> (bool, Vec<u8>) {
+        let mut copies = self.core.shard.journal.copies(wanted.upto) as i64;
+        let mut here = 0;
+        let mut answer = Vec::new();
+        if wanted.on_disk {
+            // Members of a shard speak of their disks anyhow.
+            (here, copies) = match self.core.shard.gated {
+                true => (
+                    i64::from(self.core.shard.journal.is_on_disk(wanted.upto)),
+                    copies,
+                ),
+                false => self.logged_copies(wanted.upto),
+            };
+            write::array(&mut answer, 2);
+            write::int(&mut answer, here);
+        }
+        write::int(&mut answer, copies);
+        (
+            copies >= wanted.count && here >= i64::from(wanted.here),
+            answer,
+        )
+    }
+
+    /// Answers those that have waited for copies which are there now.
+    pub(crate) fn serve_copies(&mut self) {
+        for (id, wanted) in self.listeners.waiting.due_copies(self.core.now.mono_ms()) {
+            let (is_there, reply) = self.copies_there(wanted);
+            if is_there {
+                self.listeners
+                    .waiting
+                    .unblock_with(&mut self.core, id, &reply);
+            }
+        }
+    }
+
+    /// Starts a waiting client's command over: its slot is served elsewhere now.
+    pub(crate) fn rerun_blocked_command(&mut self, id: ConnId) {
+        if let Some(argv) = self.listeners.waiting.take_command(&mut self.core, id) {
+            self.execute_owned(id, &argv);
+            self.core.mark_dirty(id);
+            self.core.postponed.unblock(id);
+        }
+    }
+
+    /// Serves clients that wait for keys that have become ready, until there are none or enough for one step; the rest
+    /// comes before anything else ([`Waiting::is_serving`]).
+    pub(crate) fn serve_ready(&mut self) {
+        // Nobody looks at the data before a script has ended.
+        if self.scripts.is_paused() || !self.core.may_go_on() {
+            return;
+        }
+        for _ in 0..SERVED_A_STEP {
+            let Some(id) = self.listeners.waiting.next_served(&mut self.core) else {
+                return;
+            };
+            if let Some(found) = self.listeners.waiting.served_type(&self.core) {
+                self.try_serve(id, found);
+            }
+        }
+        self.listeners.waiting.hold_others();
+    }
+
+    /// Goes on serving. When that is done, everybody may go on.
+    pub(crate) fn serve_more(&mut self) {
+        self.serve_ready();
+        if self.listeners.waiting.end_serving(&self.core) {
+            // They come before what others have sent since. Among that may be a long script, and
+            // the words would have to be logged once more behind it.
+            self.execute_logged_writes();
+            self.resume_all();
+        }
+    }
+
+    /// Executes a waiting client's command anew, if a key with a value of this type, or without a value, is what it waits for.
+    fn try_serve(&mut self, id: ConnId, ready: Option<Type>) {
+        // Who is about to be closed would take something and never get it.
+        let Some(c) = self.core.conns.get(id).filter(|c| c.close == Close::Open) else {
+            return;
+        };
+        let State::Blocked(blocked) = &c.state else {
+            return;
+        };
+        let (wanted, wakes) = (blocked.wanted, blocked.wakes);
+        let argv: Vec<Box<[u8]>> = blocked.argv.clone();
+        let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+        let table = self.core.table;
+        let Some(entry) = table.find(&argv) else {
+            return;
+        };
+        let crate::table::Run::Data(command) = entry.run else {
+            return;
+        };
+        if ready != wanted && wakes == Wakes::OnValue {
+            return;
+        }
+        if let Err(refusal) = self.permits(Caller::Woken, id, entry, &argv) {
+            return self
+                .listeners
+                .waiting
+                .refuse(&mut self.core, id, entry, &refusal.for_client());
+        }
+        let Some(State::Blocked(blocked)) = self.core.conns.get(id).map(|c| &c.state) else {
+            return;
+        };
+        let writes = command.spec.flags.has(Flags::WRITE);
+        if self.core.pause.is_some() && self.is_paused(id, entry, &argv)
+            || writes && (self.awaits_base() || self.core.are_leaving(&blocked.keys))
+        {
+            // What has come during a pause is taken when it is over.
+            if let Some(argv) = self.listeners.waiting.take_command(&mut self.core, id) {
+                self.park(id, argv);
+            }
+            return;
+        }
+        self.core.settle_group();
+        // A copy deletes no expired keys.
+        let keeps = self.is_copy() || !writes && self.keeps_still(command, &argv);
+        let Some(c) = self.core.conns.get_mut(id) else {
+            return;
+        };
+        let start = c.out.buf.len();
+        let before = self.core.fx.len();
+        self.core.current.take_depends();
+        self.core.observer.start();
+        let begin_ns = self.core.observer.at_ns();
+        let mode = match keeps {
+            true => Mode::Replica,
+            false => Mode::Primary,
+        };
+        let own_words = match self.core.shard.gated {
+            true => table.own_words(entry.id, &argv),
+            false => None,
+        };
+        let mut call = Call {
+            argv: own_words.as_deref().unwrap_or(&argv),
+            db: c.db,
+            slot: None,
+            proto: c.proto,
+            now_ms: self.core.now.unix_ms(),
+            mode,
+            may_block: true,
+            rng: &mut self.core.rng,
+            reply: &mut c.out.buf,
+            blobs: None,
+            fx: &mut self.core.fx,
+        };
+        let outcome = self.core.engine.execute(command, &mut call);
+        match outcome {
+            Outcome::Block(_) => return self.core.gate_expired(before),
+            Outcome::Done => {}
+            Outcome::Failed => self.core.stats.fail(entry.id, &c.out.buf[start..]),
+        }
+        let reply_bytes = c.out.buf.len() - start;
+        let took_ns = self.core.observer.lap(begin_ns);
+        if let Some(blocked) = self.listeners.waiting.stop_waiting(&mut self.core, id) {
+            if let Some(c) = self.core.conns.get_mut(id).filter(|_| blocked.is_silent) {
+                c.out.truncate(start);
+            }
+            let took_ns = took_ns + blocked.took_ns;
+            let request_bytes = blocked.request_bytes;
+            let (cost, followers) = (
+                Cost {
+                    took_ns,
+                    reply_bytes,
+                },
+                self.online_followers(),
+            );
+            self.core
+                .observe_unblocked(id, entry, &argv, cost, request_bytes, followers);
+        }
+        if self.core.shard.gated {
+            self.core.note_dependence(id, command, &argv, before);
+            self.core.gate_reply(id, start);
+        } else {
+            self.note_position(id);
+        }
+        if self.core.engine.lists_keys() {
+            self.listeners
+                .after_listened(&mut self.core, id, command, &argv);
+            end_caching_choice(&mut self.core, id);
+        }
+        self.listeners
+            .channels
+            .deliver_events(&mut self.core, &mut self.passing);
+        self.listeners.tell_changes(&mut self.core, None);
+        self.core.fx.clear_touched();
+        self.core.mark_dirty(id);
+        self.core.postponed.unblock(id);
+    }
+
+    /// Ends a client's waiting as if its time were over.
+    pub(crate) fn unblock_as_timeout(&mut self, id: ConnId) -> bool {
+        let Some(State::Blocked(b)) = self.core.conns.get(id).map(|c| &c.state) else {
+            return false;
+        };
+        let waits_for_key = !b.keys.is_empty();
+        let reply = match self.listeners.waiting.copies_wanted(id) {
+            Some(wanted) => self.copies_there(wanted).1,
+            None => b.on_timeout.clone(),
+        };
+        let leads = self.core.leads();
+        let durability = self.core.conns.get(id).map(|c| c.durability);
+        if self.core.shard.gated
+            && leads
+            && waits_for_key
+            && durability != Some(DurabilityChoice::Async)
+        {
+            // That nothing is there is what a read says: it may depend on what is not committed, or on another leader's writes.
+            let last = JournalPos(self.core.shard.journal.position().0 + self.core.fx.len() as u64);
+            let needs = if self.core.shard.gate.is_empty() {
+                JournalPos(0)
+            } else {
+                last
+            };
+            return self.listeners.waiting.end_waiting(
+                &mut self.core,
+                id,
+                &reply,
+                needs,
+                HeldKind::Read,
+            );
+        }
+        self.listeners
+            .waiting
+            .unblock_with(&mut self.core, id, &reply)
+    }
+
+    /// Sends displaced clients on whose next primary is known.
+    pub(crate) fn redirect_displaced(&mut self) {
+        if self.listeners.waiting.park_displaced(&mut self.core) {
+            self.retry_parked();
+        }
+    }
+
+    /// Ends the waiting of those whose time is over.
+    pub(crate) fn expire_waiting(&mut self) {
+        let now = self.core.now.mono_ms();
+        while let Some((at, id)) = self.listeners.waiting.first_due(now) {
+            if !self.unblock_as_timeout(id) {
+                self.listeners.waiting.drop_deadline(at, id);
+            }
+        }
+        self.resume_unblocked();
+    }
+
+    /// Goes on with the commands that served clients had sent meanwhile. Not from within a command.
+    pub(crate) fn resume_unblocked(&mut self) {
+        if self.listeners.waiting.is_serving() {
+            return;
+        }
+        while let Some(id) = self.core.postponed.next_unblocked() {
+            self.resume(id);
+        }
+    }
+}

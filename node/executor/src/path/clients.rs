@@ -1,0 +1,162 @@
+//! Clients that are closed: idle ones, and those that take too much memory.
+
+use crate::connection::{Close, ConnId, Connection, State};
+use crate::core::answers::limit_of;
+use crate::executor::Executor;
+use holdfast_config::OutputLimit;
+
+impl Executor {
+    /// Notes what the clients take that were looked at in this turn, and closes the largest ones if it is too much.
+    pub(crate) fn evict_clients(&mut self) {
+        if self.core.settings.client_bytes_max == 0 {
+            return;
+        }
+        for at in 0..self.core.dirty.len() {
+            let Some(id) = self.core.dirty.get(at) else {
+                break;
+            };
+            // What is above its output limit goes first, and makes room.
+            self.check_output_limit(id);
+            self.client_memory.note(&mut self.core, id);
+        }
+        self.client_memory.bound(&mut self.core);
+    }
+
+    /// Looks at some of the clients: at each once a second, or more often where there are few.
+    pub(super) fn check_clients(&mut self) {
+        let now = self.core.now.mono_ms();
+        let timeout_ms = self.core.settings.timeout_s * 1000;
+        let mut doomed: Vec<(ConnId, bool)> = Vec::new();
+        let (normal, pubsub) = (
+            self.core.settings.output_normal,
+            self.core.settings.output_pubsub,
+        );
+        let replica = self.core.settings.output_replica;
+        let at_once = self.core.conns.len() / self.core.settings.hz as usize;
+        let from = self.upkeep.next_client();
+        let (some, next) = self
+            .core
+            .conns
+            .some_mut(from, at_once.max(CLIENTS_AT_ONCE_MIN));
+        self.upkeep.set_next_client(next);
+        for c in some {
+            // A long command takes a slow network minutes, and so does a long reply. An I/O thread
+            // says nothing of either before it is whole.
+            let unsent = if c.follows { 0 } else { c.out.pending_bytes() };
+            let in_transit = c.query_len() + unsent;
+            if std::mem::replace(&mut c.in_transit, in_transit) != in_transit {
+                c.last_seen_ms = now;
+            }
+            if std::mem::replace(&mut c.bytes_out_seen, c.bytes_out) != c.bytes_out {
+                c.answered_ms = now;
+            }
+            let idle_ms = now.saturating_sub(c.last_seen_ms);
+            c.shrink_query(idle_ms);
+            let is_silent = idle_ms >= SILENT_MS;
+            if is_silent {
+                c.parser.give_back();
+            }
+            let told =
+                c.out
+                    .shrink_elsewhere(idle_ms, is_silent, self.core.switches.resizes_replies);
+            if told {
+                self.core.dirty.add(c);
+            }
+            if self.core.switches.resizes_replies {
+                c.out
+                    .shrink(now, self.core.switches.reply_peak_ms, is_silent);
+            }
+            let limit = if c.follows {
+                replica
+            } else if c.is_subscriber() {
+                pubsub
+            } else {
+                normal
+            };
+            let bytes = match c.follows && self.followers.is_fed(c.conn) {
+                true => 0,
+                false => counted_bytes(c),
+            };
+            if over_soft_limit(bytes, limit, &mut c.soft_limit_since_ms, now) {
+                doomed.push((c.conn, true));
+            } else if timeout_ms > 0
+                && !c.is_subscriber()
+                && !c.follows
+                // Another node, which says something once a second.
+                && !c.internal
+                && matches!(c.state, State::Ready)
+                // It waits for a commit.
+                && c.out.held_len() == 0
+                && !c.awaits_primary()
+                // Its own node looks at that.
+                && !c.is_guest()
+                // As in Valkey, an answer counts as much as a command. It may have come late.
+                && now.saturating_sub(c.last_seen_ms.max(c.answered_ms)) > timeout_ms
+            {
+                doomed.push((c.conn, false));
+            }
+        }
+        for (id, by_output) in doomed {
+            if by_output {
+                self.core.stats.output_limit_disconnections += 1;
+                self.core.warn_output_limit(id);
+            } else {
+                tracing::trace!("Closing idle client");
+            }
+            self.core.close_client(id, Close::Now);
+        }
+    }
+
+    /// Whether a connection's output is above its hard limit; it is closed at once then.
+    pub fn check_output_limit(&mut self, id: ConnId) -> bool {
+        let Some(c) = self.core.conns.get_mut(id) else {
+            return false;
+        };
+        if c.close == Close::Now {
+            return true;
+        }
+        let limit = limit_of(&self.core.settings, c);
+        // Unauthenticated clients are not worth much memory.
+        let pending = c.out.pending_bytes();
+        let stranger = !c.was_authenticated
+            && (pending > UNAUTHENTICATED_OUTPUT_BYTES_MAX
+                || self.core.switches.unauthenticated_get_nothing && pending > 0);
+        let over = limit.hard_bytes > 0
+            && counted_bytes(c) > limit.hard_bytes
+            && !(c.follows && self.followers.is_fed(id));
+        if !over && !stranger {
+            return false;
+        }
+        self.core.stats.output_limit_disconnections += 1;
+        self.core.warn_output_limit(id);
+        self.core.close_client(id, Close::Now);
+        true
+    }
+}
+
+/// Clients looked at in one go, at least.
+pub(super) const CLIENTS_AT_ONCE_MIN: usize = 64;
+
+/// How long a client has sent nothing when its buffers are given back altogether.
+const SILENT_MS: u64 = 5000;
+
+/// Unsent replies of a client that has not authenticated.
+const UNAUTHENTICATED_OUTPUT_BYTES_MAX: usize = 1024;
+
+/// What counts for a client's limit.
+fn counted_bytes(c: &Connection) -> usize {
+    match c.follows {
+        true => c.out.pending_bytes(),
+        false => c.out.listed_bytes(),
+    }
+}
+
+fn over_soft_limit(bytes: usize, limit: OutputLimit, since: &mut Option<u64>, now: u64) -> bool {
+    if limit.soft_bytes == 0 || bytes <= limit.soft_bytes {
+        *since = None;
+        return false;
+    }
+    let start = *since.get_or_insert(now);
+    // Whole seconds, as Valkey counts them: never early.
+    now.saturating_sub(start) / 1000 > limit.soft_seconds
+}

@@ -1,0 +1,130 @@
+//! The effects of a turn become an entry of the journal, and replies are released behind it.
+
+use crate::core::Ending;
+use crate::executor::Executor;
+use crate::sinks::Piece;
+use crate::upkeep::gathering::GATHER_MS;
+use holdfast_engine::Engine;
+use holdfast_shard::unit::Span;
+use std::borrow::Cow;
+
+/// How long effects gather at most where they are nothing but data of slots that come in: no client waits for these.
+const GATHER_MOVED_MS: u64 = 10;
+
+/// Effects that have gathered to this length become an entry at once.
+const GATHERED_BYTES_MAX: usize = 256 * 1024;
+
+impl Executor {
+    /// Releases what waits for a commit, and notes who may write again in a moment.
+    pub(crate) fn release_committed(&mut self) {
+        let waited = self.core.holding.len();
+        let guests = self.holding_guests();
+        self.release_held();
+        let answered = waited.saturating_sub(self.core.holding.len());
+        let has_guests = guests > self.holding_guests() + 1;
+        self.gathering
+            .on_commit(waited, answered, has_guests, self.core.now.mono_ms());
+    }
+
+    /// Under `durability async`: answers those for whom the append-only file is on the disk now, and
+    /// has it take what was logged since.
+    ///
+    /// Most clients write again at once when they are answered. Those of one sync are to share the
+    /// next one, too: it waits as long as each turn brings more of them.
+    pub(super) fn sync_log(&mut self) {
+        if self.core.shard.gated {
+            return;
+        }
+        let before = self.core.holding.len();
+        self.hold_unsynced();
+        let waiting = self.core.holding.len();
+        self.release_held();
+        let answered = waiting.saturating_sub(self.core.holding.len());
+        // One client alone waits for nobody.
+        let more_comes = waiting > before.max(1) || answered > 1;
+        self.commit_log(more_comes && !self.scripts.is_paused());
+    }
+
+    /// How many clients of other nodes wait for a commit.
+    fn holding_guests(&self) -> usize {
+        if self.passing.guests() == 0 {
+            return 0;
+        }
+        let clients = self.core.holding.clients(&self.core.conns);
+        clients.filter(|c| c.is_guest()).count()
+    }
+
+    /// Whether the effects so far wait for those of the next turns, to become one entry with them,
+    /// as long as an entry is on its way to a quorum. Each costs every member a write to its disk
+    /// and the leader two messages, however little is in it; and behind another one it would
+    /// hardly be committed sooner. With the commit of that one they go on, together with what the
+    /// clients write next that it answers. Any task of the control thread flushes them.
+    pub(super) fn gathers_effects(&self) -> bool {
+        let (waiting, effects) = (self.core.holding.len(), self.core.fx.len());
+        let now_ms = self.core.now.mono_ms();
+        self.core.shard.gated
+            && match self.core.shard.journal.in_flight() {
+                0 => self.gathering.awaits_more(waiting, effects, now_ms),
+                _ => now_ms < self.gathering.due_ms(self.gather_ms()),
+            }
+            && effects < GATHERED_BYTES_MAX
+            && !self.exports_slots()
+            && self.core.ending == Ending::Running
+    }
+
+    pub(super) fn gather_ms(&self) -> u64 {
+        match self.has_only_moved_data() {
+            true => GATHER_MOVED_MS,
+            false => GATHER_MS,
+        }
+    }
+
+    /// Ends the piece of the stream that the effects so far are. It becomes one entry of the journal.
+    pub fn flush_effects(&mut self) {
+        if !self.log_own_effects() {
+            self.pour_effects(None);
+        }
+    }
+
+    /// [`Executor::flush_effects`] where a unit of the shard's log has a part of them already.
+    pub(crate) fn pour_effects(&mut self, unit: Option<(u64, &[Span])>) {
+        // A unit is handed over as a whole.
+        if self.core.fx.is_empty() || self.core.fx.is_in_unit() {
+            return;
+        }
+        if cfg!(debug_assertions) && self.core.settings.quorum {
+            // The other members would stop there.
+            assert_eq!(Engine::check_effects(&self.core.fx.outline()), Ok(()));
+        }
+        if self.core.settings.quorum && self.following.has_primary() {
+            self.note_origin();
+        }
+        let mut fx = std::mem::take(&mut self.core.fx);
+        let file = match self.log.wants_effects() {
+            true => fx.for_file(),
+            false => Cow::default(),
+        };
+        self.pour(Piece {
+            file: &file,
+            unit,
+            ..Piece::new(fx.bytes())
+        });
+        drop(file);
+        fx.clear_turn();
+        self.core.fx = fx;
+        let waiting = self.core.holding.len();
+        self.gathering.on_entry(waiting, self.core.now.mono_ms());
+        if self.core.shard.gated {
+            // Each entry of a shard's log can be applied by itself.
+            self.core.fx.reset_stream();
+        }
+    }
+
+    /// Effects that no client asked for: watches break and later reads depend on them.
+    pub(crate) fn note_background_writes(&mut self) {
+        if self.core.shard.gated {
+            self.core.gate_touched();
+        }
+        self.after_effects();
+    }
+}

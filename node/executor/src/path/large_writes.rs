@@ -1,0 +1,165 @@
+//! Large writes wait until their words are logged, and are executed then. See [`LargeWrites`].
+
+use crate::connection::held::Argument;
+use crate::connection::output::FREE;
+use crate::connection::{Close, ConnId, OwnedArgv, ReplyMode, State};
+use crate::executor::Executor;
+use crate::table::{Entry, Special};
+use holdfast_engine::{Flags, LoggedArgument};
+use holdfast_shard::unit::{long_words, refer_around};
+use smallvec::SmallVec;
+
+impl Executor {
+    /// Has a command wait until its words are logged, if it is a large write. To be asked when nothing else keeps it from being executed.
+    pub(crate) fn logs_first(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
+        // What a script writes is not what it was sent. And what is executed in one go could
+        // not be suspended: nobody could end a script that does not end by itself.
+        let logs = self.large_writes.is_large(&self.core, id, entry, argv)
+            && !self.runs_scripts(id, entry)
+            && self.has_flags(id, entry, argv, Flags::WRITE);
+        logs && self.large_writes.begin(&mut self.core, id, entry, argv)
+    }
+
+    /// Whether a command, or one in the transaction that it ends, runs a script.
+    fn runs_scripts(&self, id: ConnId, entry: &Entry) -> bool {
+        let queue = self.core.conns.get(id).and_then(|c| c.multi.as_ref());
+        let is_script = |argv: &OwnedArgv| {
+            let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+            self.core
+                .table
+                .find(&argv)
+                .is_some_and(|it| it.runs_scripts)
+        };
+        entry.runs_scripts
+            || entry.special == Special::Exec
+                && queue.is_some_and(|multi| multi.queue.iter().any(is_script))
+    }
+
+    /// Parts are committed: these many bytes of these units.
+    pub(crate) fn on_parts_logged(&mut self, parts: &[(u64, usize)]) {
+        self.large_writes.on_logged(parts, self.core.now.mono_ms());
+        self.core.shard.leadership.hear_quorum();
+        self.note_progress();
+        self.execute_logged_writes();
+    }
+
+    /// Executes what is logged, unless clients are being served that have waited for an earlier
+    /// write: they come first.
+    pub(crate) fn execute_logged_writes(&mut self) {
+        while !self.listeners.waiting.is_serving()
+            && let Some((id, unit)) = self.large_writes.take_logged()
+        {
+            if let Some(unit) = unit {
+                self.execute_logged(id, unit);
+            }
+        }
+        self.large_writes.log_more(&mut self.core);
+    }
+
+    /// Executes a command whose words are logged.
+    fn execute_logged(&mut self, id: ConnId, unit: u64) {
+        let held = self.core.conns.get_mut(id).and_then(|c| {
+            let state = std::mem::replace(&mut c.state, State::Ready);
+            match state {
+                State::Logging(held) if c.close == Close::Open => {
+                    c.asking = held.asking;
+                    if held.is_silent {
+                        c.reply = ReplyMode::SkipNext;
+                    }
+                    Some(held)
+                }
+                _ => None,
+            }
+        });
+        let Some(held) = held else {
+            return self.core.shard.journal.abort_unit(unit);
+        };
+        // The entry is to hold the effects of this command alone.
+        self.flush_effects();
+        self.large_writes.begin_executing();
+        let [argv] = &held.commands;
+        let shared = |arg: &Argument| match arg {
+            Argument::Shared(bytes) => Some(bytes.clone()),
+            Argument::Own(_) => None,
+        };
+        self.core.engine.offer(argv.iter().filter_map(shared));
+        // Others want the effects as they are: targets of slots, and followers.
+        if !self.migrates() && !self.followers.is_active() {
+            let queue = self.core.conns.get(id).and_then(|c| c.multi.as_ref());
+            let logged = |(word, from)| LoggedArgument::new(word, from);
+            let bytes_min = self.large_writes.refer_bytes_min();
+            self.core.fx.set_logged(match queue {
+                Some(multi) if held.is_exec => {
+                    let words = long_words(&multi.queue[..], bytes_min);
+                    words.map(logged).collect()
+                }
+                _ => {
+                    let words = long_words(&held.commands[..], bytes_min);
+                    words.map(logged).collect()
+                }
+            });
+        }
+        let words: SmallVec<[&[u8]; 16]> = argv.iter().map(AsRef::as_ref).collect();
+        self.execute_kept(id, &words);
+        self.core.engine.withdraw();
+        self.core.fx.set_logged(Vec::new());
+        let logged = self.large_writes.end_executing();
+        if self.core.fx.is_empty() {
+            self.core.shard.journal.abort_unit(unit);
+        } else {
+            let (effects, omitted) = (self.core.fx.bytes(), self.core.fx.omitted());
+            let spans = match logged.queue.is_empty() {
+                true => refer_around(effects, omitted, &held.commands[..]),
+                false => refer_around(effects, omitted, &logged.queue[..]),
+            };
+            self.pour_effects(Some((unit, &spans[..])));
+        }
+        self.core.mark_dirty(id);
+        self.resume(id);
+    }
+
+    /// The term, or the state, is another one. Nothing has been executed: the commands begin anew, here or elsewhere
+    /// ([`Executor::retry_parked`]).
+    pub(crate) fn restart_large_writes(&mut self) {
+        for id in self.large_writes.take_all() {
+            let Some(c) = self.core.conns.get_mut(id) else {
+                continue;
+            };
+            match std::mem::replace(&mut c.state, State::Ready) {
+                State::Logging(held) => {
+                    c.asking = held.asking;
+                    if held.is_silent {
+                        c.reply = ReplyMode::SkipNext;
+                    }
+                    self.park(id, held.into_argv());
+                }
+                other => c.state = other,
+            }
+        }
+    }
+
+    /// Gives up writes of which the quorum has taken nothing for `limit_ms`.
+    pub(crate) fn expire_large_writes(&mut self, limit_ms: u64) {
+        while let Some(id) = self.large_writes.abort_late(&mut self.core, limit_ms) {
+            let Some(c) = self.core.conns.get_mut(id) else {
+                continue;
+            };
+            let is_exec = match std::mem::replace(&mut c.state, State::Ready) {
+                State::Logging(held) => {
+                    if held.is_silent {
+                        c.reply = ReplyMode::Skip;
+                    }
+                    held.is_exec
+                }
+                _ => false,
+            };
+            if is_exec {
+                self.discard(id);
+            }
+            let text = self.core.unserved().no_quorum;
+            self.core.stats.note_error(text);
+            self.core.append_answer(id, text, FREE);
+            self.resume(id);
+        }
+    }
+}

@@ -1,0 +1,298 @@
+//! What comes over the links between nodes is executed here. See [`crate::passing`].
+
+use crate::connection::guest::{End, LinkId, Parting};
+use crate::connection::{Close, ConnId, Connection, Multi, OwnedArgv, State};
+use crate::executor::Executor;
+use crate::passing::frames;
+use crate::passing::frames::{Invalid, Kind};
+use crate::passing::guests::{admit_again, on_room};
+use crate::passing::lines::{OWN_ENDS, known_primary};
+use crate::passing::messages::{FromLinks, Links};
+use crate::sessions::ahead::{READS_MAX, Read};
+use holdfast_ids::NodeId;
+use holdfast_resp::{Limits, Parse, RequestParser};
+
+impl Executor {
+    /// Before the effects of a turn are logged: executes what this node has said to itself.
+    pub(crate) fn hear_itself(&mut self) {
+        for (link, bytes) in self.passing.take_own() {
+            self.on_link_bytes(link, bytes);
+        }
+    }
+
+    /// The end of a turn: hands over what guests are told, and what clients of this node have sent.
+    pub(crate) fn send_over_links(&mut self) {
+        self.passing.wake_held_up(&mut self.core);
+        if self.passing.guests() > 0 {
+            let is_guest = |c: &Connection| c.is_guest();
+            for id in self.core.dirty.take_some(&mut self.core.conns, is_guest) {
+                if self.passing.send_guest(&mut self.core, id) {
+                    self.drop_guest(id);
+                }
+            }
+        }
+        self.tend_lines();
+        self.passing.confirm_owed(&mut self.core);
+        // Before clients' commands: they may cause events.
+        let asks = self.core.passes_on() && self.listeners.channels.may_match_events();
+        self.passing.ask_for_events(asks);
+        for id in self.passing.take_listed() {
+            self.passing
+                .send_passed(&mut self.core, &self.access, &self.migrate, id);
+        }
+        self.passing.send();
+    }
+
+    /// Makes the link to the primary of a durable server before it is needed, and closes those that are not needed any more.
+    fn tend_lines(&mut self) {
+        let primary = known_primary(&self.core);
+        self.passing.reach_primary(primary, self.core.now.mono_ms());
+        if !self.passing.has_sessions(None) {
+            self.close_line(None);
+        }
+        for (to, is_late) in self.passing.replaced_lines(&self.core, primary) {
+            if is_late || !self.passing.has_sessions(to) {
+                self.close_line(to);
+            }
+        }
+    }
+
+    fn close_line(&mut self, to: Option<NodeId>) {
+        if !self.passing.remove_line(&mut self.core, to) {
+            return;
+        }
+        if to.is_none() {
+            OWN_ENDS.into_iter().for_each(|end| self.drop_guests(end));
+        }
+        self.passing.end_sessions(&mut self.core, to);
+    }
+
+    pub(crate) fn on_passing(&mut self, news: FromLinks) {
+        match news {
+            FromLinks::Open { link } => self.passing.open(link),
+            FromLinks::Bytes { link, bytes } => self.on_link_bytes(link, bytes),
+            FromLinks::Lost { link } => self.on_link_lost(link, false),
+            FromLinks::Refused { link } => {
+                self.on_link_lost(link, true);
+                self.passing.expire_unsent(&mut self.core, &self.migrate);
+            }
+        }
+    }
+
+    fn on_link_lost(&mut self, link: LinkId, has_refused: bool) {
+        let to = self.passing.lose_link(&mut self.core, link, has_refused);
+        self.drop_guests(link);
+        if let Some(to) = to {
+            self.passing.end_sessions(&mut self.core, to);
+        }
+    }
+
+    fn on_link_bytes(&mut self, link: LinkId, bytes: Vec<u8>) {
+        let Some(bytes) = self.passing.behind_kept(link, bytes) else {
+            return;
+        };
+        let read = match link {
+            LinkId::Dialled(_) => self.on_answers(link, &bytes),
+            LinkId::Accepted(_) => self.on_requests_of(link, &bytes),
+        };
+        match read {
+            Ok(read) => self.passing.keep_rest(link, bytes, read),
+            Err(Invalid) => {
+                tracing::warn!("Another node says what nobody understands about clients' commands");
+                self.passing.hang_up(link);
+                self.on_link_lost(link, false);
+            }
+        }
+    }
+
+    /// Another node says something of this node's clients.
+    fn on_answers(&mut self, link: LinkId, bytes: &[u8]) -> Result<usize, Invalid> {
+        let mut at = 0;
+        while let Some(frame) = frames::next(bytes, at)? {
+            at = frame.rest.end;
+            let rest = &bytes[frame.rest.clone()];
+            match frame.kind {
+                Some(Kind::Event) => self.on_event(rest)?,
+                _ => self.passing.on_answer(&mut self.core, link, &frame, rest),
+            }
+        }
+        Ok(at)
+    }
+
+    /// Another node says something of its clients. Their commands are executed as if they had come from sockets: many at a time.
+    fn on_requests_of(&mut self, link: LinkId, bytes: &[u8]) -> Result<usize, Invalid> {
+        let mut at = 0;
+        let mut reads: Vec<Read> = Vec::new();
+        while let Some(frame) = frames::next(bytes, at)? {
+            at = frame.rest.end;
+            let guest = self.passing.guest(link, frame.session);
+            if let Some(id) = guest {
+                admit_again(&mut self.core, &self.access, id);
+            }
+            if let (Some(Kind::Commands), Some(conn)) = (frame.kind, guest) {
+                if reads.len() == READS_MAX || reads.iter().any(|read| read.conn == conn) {
+                    self.on_reads(&std::mem::take(&mut reads), bytes);
+                }
+                let (from, to) = (frame.rest.start, frame.rest.end);
+                reads.push(Read { conn, from, to });
+                continue;
+            }
+            if !reads.is_empty() {
+                self.on_reads(&std::mem::take(&mut reads), bytes);
+            }
+            let rest = &bytes[frame.rest];
+            match (frame.kind, guest) {
+                (Some(Kind::Open), _) => self.passing.open_guest(
+                    &mut self.core,
+                    &self.access,
+                    link,
+                    frame.session,
+                    rest,
+                )?,
+                (Some(Kind::Transaction), Some(id)) => self.on_transaction(id, rest)?,
+                (Some(Kind::InputOver), Some(id)) => {
+                    self.on_input_over(id);
+                    self.core.mark_dirty(id);
+                }
+                (Some(Kind::Unblock), Some(id)) => {
+                    self.unblock_guest(id, frames::number(rest) == 1)
+                }
+                (Some(Kind::Close), Some(id)) => self.drop_guest(id),
+                (Some(Kind::Room), Some(id)) => on_room(&mut self.core, id, frames::number(rest)),
+                (Some(Kind::WantEvents), _) => {
+                    self.passing.on_asked_for_events(
+                        &mut self.core,
+                        link,
+                        frames::number(rest) == 1,
+                    );
+                }
+                _ => {}
+            }
+        }
+        if !reads.is_empty() {
+            self.on_reads(&reads, bytes);
+        }
+        Ok(at)
+    }
+
+    fn unblock_guest(&mut self, id: ConnId, with_error: bool) {
+        match with_error {
+            true => {
+                self.listeners
+                    .waiting
+                    .unblock_with(&mut self.core, id, crate::texts::UNBLOCKED)
+            }
+            false => self.unblock_as_timeout(id),
+        };
+    }
+
+    pub(crate) fn on_event(&mut self, rest: &[u8]) -> Result<(), Invalid> {
+        let (len, rest) = rest.split_first_chunk().ok_or(Invalid)?;
+        let len = u32::from_le_bytes(*len) as usize;
+        let (channel, message) = rest.split_at_checked(len).ok_or(Invalid)?;
+        self.listeners
+            .channels
+            .deliver_published(&mut self.core, channel, message, false);
+        Ok(())
+    }
+
+    /// A whole transaction has come. Until now its commands were kept by the client's own node.
+    pub(crate) fn on_transaction(&mut self, id: ConnId, rest: &[u8]) -> Result<(), Invalid> {
+        let limits = Limits {
+            bulk_bytes_max: usize::MAX,
+            authenticated: true,
+        };
+        let mut parser = RequestParser::new();
+        let mut queue: Vec<OwnedArgv> = Vec::new();
+        let (mut last, mut end) = (0, 0);
+        while end < rest.len() {
+            let Ok(Parse::Command { consumed }) = parser.parse(&rest[end..], &limits) else {
+                return Err(Invalid);
+            };
+            queue.push(parser.args(&rest[end..]).map(Box::from).collect());
+            last = end;
+            end += consumed;
+        }
+        queue.pop();
+        let Some(c) = self.core.conns.get_mut(id) else {
+            return Ok(());
+        };
+        c.multi = Some(Box::new(Multi {
+            queue,
+            bytes: last,
+            db: c.db,
+            ..Multi::default()
+        }));
+        c.had_multi = true;
+        self.on_bytes(id, &rest[last..]);
+        Ok(())
+    }
+
+    /// This node can do nothing more for a guest. What it has executed and nobody has confirmed stays without an answer, unless it is to
+    /// be the primary of other slots still.
+    pub(crate) fn end_guest(&mut self, id: ConnId, why: Parting) {
+        let (is_refused, asked) = match why {
+            Parting::Deposed => (false, None),
+            Parting::Refused => (true, None),
+            Parting::Elsewhere(asked) => (true, asked),
+        };
+        let confirms = matches!(why, Parting::Elsewhere(_));
+        let durable = self.core.shard.journal.durable();
+        self.unblock_quietly_if(id, |c| {
+            let waits = matches!(
+                c.state,
+                State::Blocked(_) | State::Parked(_) | State::Logging(_)
+            );
+            let is_committed = c.last_write <= durable;
+            let Some(guest) = c.guest_mut() else {
+                return false;
+            };
+            let begun = guest.begun - u64::from(waits || is_refused);
+            guest.end.get_or_insert(End {
+                begun,
+                is_refused,
+                is_committed,
+                asked,
+            });
+            if !confirms {
+                c.out.drop_held();
+            }
+            c.close_when(Close::Now);
+            true
+        });
+    }
+
+    fn unblock_quietly_if(&mut self, id: ConnId, f: impl FnOnce(&mut Connection) -> bool) {
+        if self.core.conns.get_mut(id).is_some_and(f) {
+            self.listeners.waiting.unblock_quietly(&mut self.core, id);
+            self.core.mark_dirty(id);
+        }
+    }
+
+    /// This node is the primary no longer.
+    pub(crate) fn end_guests(&mut self) {
+        for id in self.passing.all_guests() {
+            self.end_guest(id, Parting::Deposed);
+        }
+    }
+
+    /// A guest is gone.
+    pub(crate) fn drop_guest(&mut self, id: ConnId) {
+        if self.passing.forget_guest(&mut self.core, id) {
+            // Its script may run on. Nobody hears what that says.
+            self.on_closed(id);
+        }
+    }
+
+    /// All guests of a link are gone.
+    pub(crate) fn drop_guests(&mut self, link: LinkId) {
+        for id in self.passing.guests_of(link) {
+            self.drop_guest(id);
+        }
+    }
+
+    /// Where links are asked for from now on.
+    pub fn set_links(&mut self, links: Links) {
+        self.passing.use_links(links);
+    }
+}

@@ -1,0 +1,268 @@
+//! A command is passed on to another node, or executed here. See [`crate::passing`].
+
+use crate::connection::ConnId;
+use crate::connection::passed::Passed;
+use crate::connection::side::Side;
+use crate::executor::Executor;
+use crate::passing::lines::{next_stop, primary_of};
+use crate::passing::places::{
+    Place, Step, ends_watches, goes_to_primary, is_queued, may_go_along, may_write, passes_for,
+    redirection_of,
+};
+use crate::passing::relay::wait_for_answers;
+use crate::passing::sending::is_of_shard;
+use crate::table::{Entry, Run, Special};
+use holdfast_engine::{Flags, Group};
+use holdfast_raft_log::planted::planted;
+use holdfast_resp::write;
+use smallvec::SmallVec;
+use std::borrow::Cow;
+
+impl Executor {
+    /// Before anything else is asked about a command that its client may use. What a client of a cluster's node has sent is passed on
+    /// later, by [`Executor::pass_in_cluster`].
+    pub(crate) fn pass(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) -> Step {
+        if planted("passed_read_from_memory") {
+            self.core.set_readonly(id, true);
+        }
+        let leads = self.core.leads();
+        let Some(c) = self.core.conns.get(id) else {
+            return Step::Done;
+        };
+        let passed = match c.passing.as_deref() {
+            Some(Side::Guest(guest)) => {
+                if guest.has_unknown_user {
+                    let text = "NOPERM The primary does not let the user of this connection in";
+                    self.reject(id, entry, text);
+                    return Step::Done;
+                }
+                return Step::Here;
+            }
+            _ if !self.core.shard.is_server => return Step::Here,
+            Some(Side::Client(passed)) => Some(passed),
+            None => None,
+        };
+        if leads && passed.is_none_or(|passed| !passed.is_bound()) {
+            let position = self.core.shard.journal.position();
+            if passed.is_some()
+                && let Some(c) = self.core.conns.get_mut(id)
+            {
+                c.take_over_writes(position);
+            }
+            return Step::Here;
+        }
+        let is_exec = entry.special == Special::Exec;
+        let may_go = c.multi.is_none() || is_exec;
+        let is_queued = !may_go && is_queued(entry);
+        if may_go && goes_to_primary(&self.core, &self.scripts, id, entry, argv) {
+            match (
+                self.refuses_to_pass(id, entry),
+                redirection_of(&self.core, id),
+            ) {
+                (Some(text), _) => self.reject(id, entry, &text),
+                (None, Some((host, port))) => self.redirect(id, entry, &host, port),
+                (None, None) => self.pass_on(id, entry, argv, None),
+            }
+            return Step::Done;
+        }
+        if passed.is_some_and(|passed| passed.awaits_answers()) {
+            wait_for_answers(&mut self.core, id, argv);
+            return Step::Done;
+        }
+        if ends_watches(c, entry) {
+            self.passing.end_watches(&mut self.core, id);
+        }
+        match is_queued {
+            true => Step::Queue,
+            false => Step::Here,
+        }
+    }
+
+    /// On a node of a cluster, once it is known who is to execute a command: passes it on, has it wait until all are answered that were
+    /// passed on before, or has this node execute or refuse it.
+    pub(crate) fn pass_in_cluster(
+        &mut self,
+        id: ConnId,
+        entry: &'static Entry,
+        argv: &[&[u8]],
+        place: Place,
+    ) -> Step {
+        let is_here = place == Place::Here;
+        if entry.spec.group == Group::Cluster
+            && ["slots", "shards"].contains(&entry.spec.name)
+            && let Some(c) = self.core.conns.get_mut(id)
+        {
+            c.knows_slots = true;
+        }
+        let Some(c) = self.core.conns.get(id) else {
+            return Step::Here;
+        };
+        let passes = passes_for(&self.core, c);
+        if c.is_guest() || !passes && c.passing.is_none() {
+            return Step::Here;
+        }
+        let is_exec = entry.special == Special::Exec;
+        // The transaction ends here, and its client is to hear why.
+        let is_over = is_exec && (c.watch_broken || c.multi.as_ref().is_none_or(|it| it.aborted));
+        // Messages of a shard reach its own nodes only.
+        let may_go = passes
+            && !is_over
+            && entry.special != Special::Subscriber
+            && !entry.spec.flags.has(Flags::ASKING);
+        let passed = c.passed();
+        let slot = match place {
+            Place::Primary(slot) if may_go => Some(slot),
+            // It is about the last write.
+            Place::Here if ["wait", "waitaof"].contains(&&*entry.full_name) => {
+                passed.and_then(Passed::wrote)
+            }
+            _ => None,
+        };
+        if c.multi.is_some() && !is_exec && slot.is_some() {
+            return Step::Queue;
+        }
+        let awaits = passed.is_some_and(Passed::awaits_answers);
+        let Some(slot) = slot else {
+            let ends_watches = ends_watches(c, entry);
+            if is_here && awaits {
+                wait_for_answers(&mut self.core, id, argv);
+                return Step::Done;
+            }
+            if passed.is_some() && (is_here || is_exec) {
+                self.end_passing(id, entry, argv, ends_watches);
+            }
+            return Step::Here;
+        };
+        if is_exec && !c.watched.is_empty() {
+            // This node watches the keys, and does not hear what becomes of them where the transaction would be executed.
+            let proto = c.proto;
+            write::null_array(self.core.out(id), proto);
+            self.discard(id);
+            return Step::Done;
+        }
+        let to = primary_of(&self.core, &self.migrate, slot);
+        let waits = awaits
+            && passed.is_some_and(|passed| next_stop(&self.core, &self.migrate, passed) != to);
+        let node = to.flatten();
+        if node.is_some_and(|node| self.passing.is_refused_by(&node)) {
+            return Step::Here;
+        }
+        if waits {
+            wait_for_answers(&mut self.core, id, argv);
+        } else if let Some(text) = self.refuses_to_pass(id, entry) {
+            self.reject(id, entry, &text);
+        } else {
+            if let Some(to) = to.filter(|_| !awaits && !is_exec) {
+                self.passing.leave_others(&mut self.core, id, to);
+            }
+            self.pass_on(id, entry, argv, slot);
+        }
+        Step::Done
+    }
+
+    /// This node is about to execute a command of a client that others have executed commands for, or to refuse its transaction.
+    fn end_passing(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]], ends_watches: bool) {
+        let writes = may_write(entry, self.scripts.flags_of(&self.core, entry, argv));
+        let Some(c) = self.core.conns.get_mut(id) else {
+            return;
+        };
+        let Some(Side::Client(passed)) = c.passing.as_deref_mut() else {
+            return;
+        };
+        if writes {
+            passed.forget_write();
+        }
+        // The slot of the watched keys has come here, and nobody can say whether they have changed.
+        c.watch_broken |= entry.special == Special::Exec && passed.watches();
+        if ends_watches {
+            self.passing.end_watches(&mut self.core, id);
+        }
+    }
+
+    /// Why a command that the primary would execute is not passed on.
+    fn refuses_to_pass(&mut self, id: ConnId, entry: &Entry) -> Option<Cow<'static, str>> {
+        if let Some(text) = self.core.refuses_subscriber(id, entry) {
+            return Some(text.into());
+        }
+        if entry.parent.is_some() && entry.spec.name == "debug" {
+            // What a debugger says is no command, and all clients wait for it.
+            return Some("ERR Scripts can only be debugged at the primary".into());
+        }
+        if entry.special != Special::Exec {
+            return None;
+        }
+        let multi = self.core.conns.get_mut(id)?.multi.take()?;
+        let refusal = multi.queue.iter().find_map(|argv| {
+            let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+            let entry = self.core.table.find(&argv)?;
+            match may_go_along(self.core.table, entry) {
+                true => self.forbids_queued(id, entry, &argv),
+                false => Some(format!(
+                    "ERR '{}' is about the node that is asked, and this transaction is the primary's",
+                    entry.full_name
+                )),
+            }
+        });
+        self.core.conns.get_mut(id)?.multi = Some(multi);
+        refusal.map(Cow::from)
+    }
+
+    /// With `CLIENT TRACKING`: the client is about to know these keys. Those in `stale` it is to forget behind the answer: this node does
+    /// not hear when another shard changes its keys.
+    fn note_passed_read(
+        &mut self,
+        id: ConnId,
+        entry: &Entry,
+        argv: &[&[u8]],
+        slot: Option<u16>,
+        stale: &mut Vec<Box<[u8]>>,
+    ) {
+        if !self.listeners.caching.is_active()
+            || !matches!(entry.run, Run::Data(_)) && !entry.runs_scripts
+        {
+            // Nobody keeps anything.
+        } else if is_of_shard(&self.core, slot) {
+            match entry.run {
+                Run::Data(command) => self
+                    .listeners
+                    .caching
+                    .cache_read(&self.core, id, command, argv),
+                // It may read any key that it names.
+                _ => self
+                    .listeners
+                    .caching
+                    .cache_keys(&self.core, id, entry.spec, argv),
+            }
+        } else {
+            // Keys that fit no rule are refused by the command itself.
+            let _ = entry.spec.each_key(argv, &mut |i, _| {
+                stale.extend(argv.get(i).map(|key| Box::from(*key)));
+            });
+        }
+    }
+
+    /// Passes a command on to the primary of `slot`.
+    fn pass_on(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]], slot: Option<u16>) {
+        let mut read = Vec::new();
+        if entry.special == Special::Exec
+            && let Some(multi) = self.core.conns.get_mut(id).and_then(|c| c.multi.take())
+        {
+            for argv in &multi.queue {
+                let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+                if let Some(entry) = self.core.table.find(&argv) {
+                    self.note_passed_read(id, entry, &argv, slot, &mut read);
+                }
+            }
+            self.core.conns[id].multi = Some(multi);
+        }
+        self.note_passed_read(id, entry, argv, slot, &mut read);
+        self.passing.keep_command(
+            &mut self.core,
+            &self.scripts,
+            id,
+            (entry, argv),
+            slot,
+            &read,
+        );
+    }
+}

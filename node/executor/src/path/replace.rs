@@ -1,0 +1,58 @@
+//! The journal, the engine or the settings are replaced, with all that follows from that.
+
+use crate::executor::Executor;
+use crate::journal::Journal;
+use holdfast_config::Settings;
+use holdfast_engine::Engine;
+
+impl Executor {
+    /// Puts a journal in place, with what it implies for the engine and the replies. Before the first command, or between turns.
+    pub fn set_journal(&mut self, journal: Box<dyn Journal>) {
+        self.core.shard.journal = journal;
+        self.core.shard.gated = self.core.shard.journal.gates_replies();
+        self.core.holding.abandon_round();
+        self.core
+            .fx
+            .set_enabled(self.core.shard.journal.wants_effects());
+        self.core.fx.reset_stream();
+        self.core.update_tracking();
+    }
+
+    /// Puts another engine in place: after losing leadership, or from a snapshot. What was known of the old one's keys is forgotten.
+    /// Returns the old one: dropping it may take long.
+    pub fn replace_engine(&mut self, engine: Engine) -> Engine {
+        let old = std::mem::replace(&mut self.core.engine, engine);
+        self.core.engine.succeed(&old);
+        if let Some(reaper) = self.core.host.reaper() {
+            self.core.engine.set_reaper(reaper);
+        }
+        if let Some(routing) = &self.core.shard.routing
+            && self.core.settings.cluster_enabled
+        {
+            self.core.engine.set_slot_run_ends(routing.run_ends());
+        }
+        self.scripts.forget_functions();
+        self.core.fx.reset_stream();
+        self.core.shard.gate.clear();
+        self.listeners.tell_changes(&mut self.core, None);
+        old
+    }
+
+    /// Takes over what has changed in the configuration.
+    pub(crate) fn apply_config(&mut self) {
+        self.core.settings = Settings::of(&self.core.config);
+        self.persist.configure(&self.core.config);
+        self.core.observer.configure(&self.core.settings.observed);
+        self.scripts
+            .allow_insecure(self.core.config.yes("lua-enable-insecure-api"));
+        self.update_restrictions();
+        self.count_near_members();
+        self.set_link_timeout();
+        *self.core.engine.config_mut() = self.core.engine_config();
+        self.core.renew_codec();
+        if self.core.settings.client_bytes_max > 0 {
+            self.client_memory.note_all(&mut self.core);
+        }
+        self.core.update_tracking();
+    }
+}

@@ -1,0 +1,302 @@
+//! A script's run: its flags, its end, and what is asked of it while it is set aside.
+
+use super::cache::Known;
+use super::{Kind, Measured, Rest, Scripts, flags_with};
+use crate::connection::{Close, ConnId, Connection, OwnedArgv, State};
+use crate::core::Core;
+use crate::table::Entry;
+use holdfast_engine::Flags;
+use holdfast_engine::catalog::Kind as Definition;
+use holdfast_resp::{Proto, write};
+use holdfast_script::Interpreter;
+
+/// What the debugger shows.
+pub(crate) fn write_lines(lines: &[Vec<u8>], out: &mut Vec<u8>) {
+    write::array(out, lines.len());
+    for line in lines {
+        write::simple(out, &String::from_utf8_lossy(line));
+    }
+}
+
+impl Scripts {
+    /// What a command may do: for a script or a function that says so itself, what that says.
+    #[inline]
+    pub(crate) fn flags_of(&self, core: &Core, entry: &Entry, argv: &[&[u8]]) -> Flags {
+        match entry.runs_scripts {
+            false => entry.spec.flags,
+            true => self.flags_of_script(core, entry, argv),
+        }
+    }
+
+    fn flags_of_script(&self, core: &Core, entry: &Entry, argv: &[&[u8]]) -> Flags {
+        let flags = entry.spec.flags;
+        let Some(subject) = argv.get(1) else {
+            return flags;
+        };
+        let says = match entry.spec.name {
+            "eval" | "eval_ro" => crate::scripts::flags_in(subject),
+            "evalsha" | "evalsha_ro" => crate::scripts::sha_of(subject)
+                .and_then(|sha| self.cache.peek(&sha))
+                .and_then(|known| known.flags),
+            // What it says now is known once somebody calls it.
+            _ if !self
+                .loaded
+                .is_current(core.engine.catalog.of(Definition::Library)) =>
+            {
+                None
+            }
+            _ => self.loaded.find(subject).map(|found| found.flags),
+        };
+        says.map_or(flags, |says| flags_with(flags, says))
+    }
+
+    /// The script has ended: its reply.
+    pub(crate) fn end(
+        &mut self,
+        core: &mut Core,
+        id: ConnId,
+        mut interpreter: Interpreter,
+        kind: Kind,
+    ) {
+        let calls = std::mem::take(&mut core.conns.script().commands);
+        if let Some(c) = core.conns.get_mut(id) {
+            c.commands += calls;
+        }
+        if let Some(lines) = interpreter.end_debugging()
+            && let Some(c) = core.conns.get_mut(id)
+        {
+            tracing::info!("Holdfast synchronous debugging eval session ended");
+            write_lines(&lines, &mut c.out.buf);
+            c.debugs = false;
+            c.close_when(Close::AfterReplies);
+        }
+        let mut nowhere = Vec::new();
+        let (proto, out) = match core.conns.get_mut(id) {
+            Some(c) => (c.proto, &mut c.out.buf),
+            None => (Proto::Resp2, &mut nowhere),
+        };
+        let start = out.len();
+        let outcome = interpreter.finish(proto, out);
+        if outcome.has_new_error {
+            let text = out.get(start + 1..).unwrap_or_default();
+            let code = text.split(|c| *c == b' ' || *c == b'\r').next();
+            let code = String::from_utf8_lossy(code.unwrap_or_default()).into_owned();
+            match &code[..] {
+                "ERR" => core.stats.count_error("ERR"),
+                made_up => core.stats.count_custom_error(made_up),
+            }
+        }
+        self.give_back(kind, interpreter);
+    }
+
+    /// What is left of a transaction whose script has been set aside.
+    pub(crate) fn keep_transaction(&mut self, rest: Vec<OwnedArgv>) {
+        if let Some(paused) = &mut self.paused {
+            paused.transaction = Some(Rest(rest.into()));
+        }
+    }
+
+    /// A command whose script has been set aside is measured when that has ended.
+    pub(crate) fn measure_later(
+        &mut self,
+        core: &Core,
+        entry: &Entry,
+        argv: &[&[u8]],
+        took_ns: u64,
+    ) {
+        let request_bytes = core.observer.request_bytes;
+        if let Some(paused) = &mut self.paused {
+            paused.measured.push(Measured {
+                entry: entry.id,
+                argv: argv.iter().map(|arg| Box::from(*arg)).collect(),
+                took_ns,
+                request_bytes,
+            });
+        }
+    }
+
+    /// Whether a script waits: for an answer of the control thread, or for who debugs it.
+    pub(crate) fn is_waiting(&self, core: &Core) -> bool {
+        let Some(paused) = self.paused.as_ref().filter(|p| !p.run.is_killed) else {
+            return false;
+        };
+        let script = core.conns.get(ConnId::SCRIPT);
+        let caller = core.conns.get(paused.run.caller);
+        let is_silent = |c: &Connection| {
+            paused.run.awaits == Some(c.query.len()) && !c.input_over && c.close == Close::Open
+        };
+        script.is_some_and(|c| matches!(c.state, State::Deferred(_)))
+            || !paused.run.is_caller_gone && caller.is_some_and(is_silent)
+    }
+
+    /// Whether the script has run for too long just now.
+    pub(crate) fn has_become_late(&mut self, core: &Core) -> bool {
+        let limit_ms = core.config.size("busy-reply-threshold") as u64;
+        let now_ns = core.observer.now_ns();
+        let Some(paused) = &mut self.paused else {
+            return false;
+        };
+        let elapsed_ms = now_ns.saturating_sub(paused.run.begun_ns) / 1_000_000;
+        if paused.is_late || limit_ms == 0 || elapsed_ms < limit_ms {
+            return false;
+        }
+        paused.is_late = true;
+        Scripts::warn(&paused.run, elapsed_ms);
+        true
+    }
+
+    /// What a client is told whose command may not be executed while a script runs. `None`: it is to wait.
+    pub(crate) fn busy_text(&self) -> Option<&'static str> {
+        let paused = self.paused.as_ref()?;
+        paused.is_late.then(|| paused.run.program.kind().busy())
+    }
+
+    /// Has the script that runs end, whatever it has done.
+    pub(crate) fn kill_paused(&mut self) {
+        if let Some(paused) = &mut self.paused {
+            paused.run.is_killed = true;
+            paused.interpreter.kill();
+        }
+    }
+
+    /// The process is to end: a script that has written nothing, or is debugged, ends before.
+    pub(crate) fn end_harmless(&mut self) {
+        let paused = self.paused.as_ref();
+        if paused.is_some_and(|paused| !paused.run.has_written || paused.run.awaits.is_some()) {
+            self.kill_paused();
+        }
+    }
+
+    /// `SCRIPT KILL` and `FUNCTION KILL`.
+    pub(crate) fn kill(&mut self, core: &mut Core, id: ConnId, kind: Kind) {
+        let text = match &mut self.paused {
+            None => "NOTBUSY No scripts in execution right now.",
+            Some(paused) if paused.replayed.is_some() => {
+                "UNKILLABLE The busy script was sent by a master instance in the context of \
+                 replication and cannot be killed."
+            }
+            Some(paused) if paused.run.has_written => {
+                "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either wait \
+                 the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command."
+            }
+            Some(paused) if paused.run.program.kind() != kind => paused.run.program.kind().busy(),
+            Some(paused) => {
+                let command = paused.run.program.kind().kill_command();
+                tracing::info!("Script killed by user with {command}.");
+                self.kill_paused();
+                return write::ok(core.out(id));
+            }
+        };
+        core.reply_error(id, text);
+    }
+
+    /// A client is gone whose script has not ended: it goes when that has. Whether that is so.
+    pub(crate) fn outlives(&mut self, id: ConnId) -> bool {
+        match &mut self.paused {
+            Some(paused) if paused.run.caller == id => {
+                paused.run.is_caller_gone = true;
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether a connection is that of a script which can be set aside until the control thread has answered.
+    pub(crate) fn may_wait(&self, id: ConnId) -> bool {
+        id == ConnId::SCRIPT && self.can_wait
+    }
+
+    /// Finds a script that came with `EVAL`, or compiles it.
+    ///
+    /// # Errors
+    /// What is wrong with it.
+    pub(crate) fn known(
+        &mut self,
+        core: &mut Core,
+        sha: [u8; 20],
+        body: &[u8],
+        for_good: bool,
+    ) -> Result<Known, String> {
+        if for_good {
+            self.cache.keep(&sha);
+        }
+        if let Some(known) = self.cache.find(&sha) {
+            return Ok(known);
+        }
+        let mut interpreter = self.take(Kind::Script, &mut core.rng);
+        let cache = &mut self.cache;
+        let added = cache.add(&mut interpreter, sha, body, for_good);
+        self.give_back(Kind::Script, interpreter);
+        let (known, evicted) = added?;
+        core.stats.evicted_scripts += evicted;
+        Ok(known)
+    }
+
+    /// Functions are those of the present keyspace from now on.
+    pub(crate) fn follow_functions(&mut self, core: &mut Core) {
+        core.note_functions_read();
+        if self
+            .loaded
+            .is_current(core.engine.catalog.of(Definition::Library))
+        {
+            return;
+        }
+        let mut interpreter = self.take(Kind::Function, &mut core.rng);
+        let loaded = &mut self.loaded;
+        loaded.follow(
+            core.engine.catalog.of(Definition::Library),
+            &mut interpreter,
+        );
+        self.give_back(Kind::Function, interpreter);
+    }
+}
+
+/// How many keys the command names.
+pub(crate) fn keys_of_script(
+    core: &mut Core,
+    id: ConnId,
+    argv: &[&[u8]],
+    kind: Kind,
+) -> Option<usize> {
+    let text = match holdfast_resp::parse_i64(argv[2]) {
+        None => match kind {
+            Kind::Script => "ERR value is not an integer or out of range",
+            Kind::Function => "ERR Bad number of keys provided",
+        },
+        Some(keys) => match usize::try_from(keys) {
+            Err(_) => "ERR Number of keys can't be negative",
+            Ok(keys) if keys > argv.len() - 3 => {
+                "ERR Number of keys can't be greater than number of args"
+            }
+            Ok(keys) => return Some(keys),
+        },
+    };
+    core.reply_error(id, text);
+    None
+}
+
+/// What scripts execute commands with becomes what the client is.
+pub(crate) fn prepare_caller(core: &mut Core, id: ConnId) {
+    let Some(c) = core.conns.get(id) else {
+        return;
+    };
+    let (db, user, asking, readonly) = (c.db, c.user, c.asking, c.readonly);
+    let (no_touch, import_source, durability) = (c.no_touch, c.import_source, c.durability);
+    let (client, last_write) = (c.id, c.last_write);
+    core.conns.script_caller = Some(id);
+    let script = core.conns.script();
+    (script.db, script.user, script.id) = (db, user, client);
+    (script.asking, script.readonly) = (asking, readonly);
+    (script.no_touch, script.import_source) = (no_touch, import_source);
+    (script.durability, script.last_write) = (durability, last_write);
+    (script.state, script.close) = (State::Ready, Close::Open);
+    // An answer that nobody has waited for any more.
+    script.out.buf.clear();
+}
+
+/// The answer for a script, or for whom else waits for it.
+pub(crate) fn on_script_reply(core: &mut Core, bytes: &[u8]) {
+    let c = core.conns.script();
+    c.state = State::Ready;
+    c.out.buf.extend_from_slice(bytes);
+}
