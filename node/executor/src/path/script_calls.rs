@@ -12,8 +12,8 @@ use holdfast_script::{Called, Interrupt, LogLevel, Server};
 
 /// A script's access to the server.
 pub(super) struct Access<'a> {
-    ex: &'a mut Executor,
-    run: &'a mut Run,
+    pub(super) ex: &'a mut Executor,
+    pub(super) run: &'a mut Run,
 }
 
 /// Of one word for the debugger.
