@@ -43,7 +43,7 @@ pub use crate::upkeep::memory::MemoryUse;
 pub use crate::upkeep::shutdown::ShutdownOptions;
 
 use crate::core::Core;
-use crate::durable::exec::ShardSnapshot;
+use crate::durable::snapshot::Snapshots;
 use crate::followers::Followers;
 use crate::following::Following;
 use crate::listeners::Listeners;
@@ -73,7 +73,7 @@ pub struct Executor {
     /// Who may do what.
     pub access: Access,
     /// The snapshot of the shard that is being taken.
-    pub(crate) snapshot: Option<ShardSnapshot>,
+    pub(crate) snapshot: Snapshots,
     /// Clients' commands on their way between the nodes of a durable server.
     pub(crate) passing: Passing,
     /// The RDB file: what is being saved or loaded.

@@ -10,6 +10,7 @@
 pub mod commands;
 pub mod config;
 mod connection;
+mod copies;
 pub mod core;
 pub mod durable;
 pub mod executor;
@@ -28,6 +29,7 @@ mod scripts;
 pub mod seam;
 mod sessions;
 mod sinks;
+mod sources;
 mod start;
 mod table;
 #[cfg(test)]

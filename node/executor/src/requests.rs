@@ -4,8 +4,10 @@
 
 use crate::core::control::{DeferredToken, LinkBytes};
 use crate::core::files::{Loaded, RdbIn};
-use crate::durable::exec::{AppliedBatch, Proposed, SnapshotStep};
+use crate::durable::exec::AppliedBatch;
+use crate::durable::exec::Proposed;
 use crate::durable::journal::{GroupCell, QuorumJournal};
+use crate::durable::snapshot::SnapshotStep;
 use crate::executor::Executor;
 use crate::following::{
     FileCount, LinkPlan, PausedPrimary, Stage, StreamAt, StreamFacts, StreamStart, Taken,
@@ -14,6 +16,8 @@ use crate::journal::JournalPos;
 use crate::migrate::command::{Dumped, Hindrance};
 use crate::migrate::exec::{Events, ExportStep, Flow, Lasts, PauseId};
 use crate::migrate::held::DropStep;
+use crate::migrate::held::begin_held_export;
+use crate::migrate::held::export_held_step;
 use crate::migrate::plain::Dropping;
 use crate::migrate::stream::KeyForm;
 use crate::passing::ShardView;
@@ -105,9 +109,9 @@ requests! { ex:
     // The link to a primary, and what comes by it.
 
     PlanLink(link: u64) -> Option<LinkPlan> { ex.plan_link(link) }
-    EndLink(link: u64) -> () { ex.on_link_down(link) }
-    NoteLink(link: u64, stage: Stage) -> bool { ex.note_link(link, stage) }
-    NoteKind(link: u64, is_redis: bool) -> () { ex.note_kind(link, is_redis) }
+    EndLink(link: u64) -> () { ex.following.on_link_down(&mut ex.core, link) }
+    NoteLink(link: u64, stage: Stage) -> bool { ex.following.note_link(&ex.core, link, stage) }
+    NoteKind(link: u64, is_redis: bool) -> () { ex.following.note_kind(link, is_redis) }
     NoteRefusal(link: u64) -> () { ex.on_refused(link) }
     ContinueStream(link: u64, id: Option<String>) -> bool { ex.continue_stream(link, id) }
     /// Also returns how many commands were executed, and the piece, whose memory can be used again.
@@ -150,7 +154,7 @@ requests! { ex:
     /// Whether a client's `SETSLOT` is wanted still. Once `count` followers have it, also how many keys
     /// the slot has, to which no writes come any more.
     LookForSetslot(upto: u64, count: usize, client: DeferredToken, slot: Option<u16>) -> (bool, Option<u64>) {
-        let have = ex.have_setslot(upto, client);
+        let have = ex.followers.have_setslot(&ex.core, upto, client);
         let all_have = have.is_some_and(|have| have >= count);
         let keys = || slot.map_or(0, |slot| ex.last_look(slot, client));
         (have.is_some(), all_have.then(keys))
@@ -166,10 +170,10 @@ requests! { ex:
     PauseSlots(pause: PauseId, slots: SlotRanges) -> u64 { ex.pause_slots(pause, &slots) }
     ResumeSlots(pause: PauseId) -> () { ex.resume_slots(pause) }
     ProposeSlots(term: Option<u64>, record: SlotRecord) -> Option<bool> {
-        ex.serves_in(term).then(|| ex.propose_slots(record))
+        ex.migrate.serves_in(term).then(|| ex.propose_slots(record))
     }
     ProposeStage(term: Option<u64>, record: SlotRecord) -> Option<Option<SlotError>> {
-        ex.serves_in(term).then(|| ex.propose_stage(record))
+        ex.migrate.serves_in(term).then(|| ex.propose_stage(record))
     }
     HandOffIfEmpty(job: JobId, record: SlotRecord, slots: SlotRanges) -> Result<(), String> {
         ex.propose_hand_off_if_empty(job, record, &slots)
@@ -192,7 +196,7 @@ requests! { ex:
         ex.on_message(ToExecutor::Reply { token, bytes: established });
         begun
     }
-    SendOnImport(job: JobId, message: LinkMessage) -> () { ex.send_on_import(job, message) }
+    SendOnImport(job: JobId, message: LinkMessage) -> () { ex.migrate.send_on_import(&mut ex.core, &mut ex.followers, job, message) }
     CloseImport(job: JobId) -> () { ex.close_import(job) }
     /// [`BeginImport`] without a log.
     BeginPlainImport(
@@ -226,10 +230,10 @@ requests! { ex:
         answer: Vec<u8>,
         sockets: usize,
     ) -> bool {
-        ex.migrate.sockets = sockets;
+        ex.migrate.set_sockets(sockets);
         ex.finish_migrate(token, db, &gone, &answer)
     }
-    NoteSockets(sockets: usize) -> () { ex.migrate.sockets = sockets; }
+    NoteSockets(sockets: usize) -> () { ex.migrate.set_sockets(sockets); }
 
     // Held slots.
 
@@ -238,9 +242,9 @@ requests! { ex:
         let mut sink = RdbSink::new(version);
         let made_by = crate::COMPATIBLE_VALKEY_VERSION.as_bytes();
         sink.writer.aux("valkey-ver", made_by);
-        ex.begin_held_export(&slots, sink)
+        begin_held_export(&mut ex.core, &slots, sink)
     }
-    StepHeldExport(id: SnapshotId) -> Option<(Vec<u8>, Option<bool>)> { ex.export_held_step(id) }
+    StepHeldExport(id: SnapshotId) -> Option<(Vec<u8>, Option<bool>)> { export_held_step(&mut ex.core, id) }
     AbortHeldExport(id: SnapshotId) -> () { ex.core.engine.snapshot_abort(id); }
 
     // The shard of a durable node.
@@ -314,7 +318,8 @@ requests! { ex:
         Some(ex.of_group(&group)?.step_shard_snapshot())
     }
     AbortShardSnapshot(group: GroupCell) -> Option<()> {
-        ex.of_group(&group)?.abort_shard_snapshot();
+        let ex = ex.of_group(&group)?;
+ex.snapshot.abort_shard_snapshot(&mut ex.core);
         Some(())
     }
 

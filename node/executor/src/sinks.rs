@@ -1,7 +1,7 @@
 //! The stream of effects, and what takes it.
 //!
 //! What a node executes is a stream of commands. So is what a replica gets from its primary, and
-//! sends on to its own replicas. Each piece goes to all [`Sink`]s at once ([`Executor::pour`]):
+//! sends on to its own replicas. Each piece goes to all [`Sink`]s at once (`Executor::pour`):
 //!
 //! | sink | takes |
 //! |---|---|
@@ -14,7 +14,6 @@ use crate::connection::Connections;
 use crate::connection::dirty::Dirty;
 use crate::core::host::Now;
 use crate::core::observer::stats::Stats;
-use crate::executor::Executor;
 use crate::journal::{Journal, JournalPos};
 use crate::table::Table;
 use holdfast_config::Settings;
@@ -81,36 +80,5 @@ impl Sink for Box<dyn Journal> {
             None => self.append(piece.stream),
             Some((unit, spans)) => self.append_unit(unit, piece.stream, spans.to_vec()),
         };
-    }
-}
-
-impl Executor {
-    /// Gives a piece of the stream to all sinks.
-    pub(crate) fn pour(&mut self, mut piece: Piece<'_>) {
-        self.each_sink(|sink, around| sink.take(&mut piece, around));
-    }
-
-    pub(crate) fn each_sink(&mut self, mut tell: impl FnMut(&mut dyn Sink, &mut Around<'_>)) {
-        let mut around = Around {
-            now: self.core.now,
-            settings: &self.core.settings,
-            // The log of a durable shard has the commands' own names, and no others.
-            table: match self.core.shard.gated {
-                true => self.core.own_table,
-                false => self.core.table,
-            },
-            stats: &mut self.core.stats,
-            conns: &mut self.core.conns,
-            dirty: &mut self.core.dirty,
-        };
-        let sinks: [&mut dyn Sink; 4] = [
-            &mut self.core.shard.journal,
-            &mut self.migrate,
-            &mut self.log,
-            &mut self.followers,
-        ];
-        for sink in sinks {
-            tell(sink, &mut around);
-        }
     }
 }

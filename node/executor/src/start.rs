@@ -53,7 +53,7 @@ impl Executor {
                 persist.configure(&core.config);
                 persist
             },
-            snapshot: None,
+            snapshot: Default::default(),
             log: AppendOnly::default(),
             followers,
             following: Following::default(),

@@ -62,11 +62,11 @@ fn role(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     let replica = crate::path::leadership::role_name(ex) == "slave";
     let primary = super::info::primary_endpoint(ex);
     let is_unled = ex.core.shard.journal.unled_s().is_some();
-    let mut online = crate::followers::shown::replicas(ex);
+    let mut online = crate::followers::shown::replicas(&ex.core, &ex.followers);
     online.retain(|replica| replica.state == "online");
     let upstream = ex.following.primary().map(|up| {
         let offset = match up.stage {
-            Stage::Connected => ex.stream_offset() as i64,
+            Stage::Connected => ex.following.stream_offset(&ex.core) as i64,
             _ => -1,
         };
         (up.host.clone(), up.port, up.stage.word(), offset)
@@ -109,7 +109,7 @@ fn role(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 /// acknowledged itself. A witness counts, since it keeps the log on its disk as well. Zero while the write is not committed,
 /// and without a quorum, where there are no copies.
 fn wait(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    if ex.is_copy() {
+    if ex.following.is_copy(&ex.core) {
         return ex.core.reply_error(id, "ERR WAIT cannot be used with replica instances. Please also note that if a replica is configured to be writable (which is not the default) writes to replicas are just local and are not propagated.");
     }
     let Some(wanted) = parse_i64(argv[1]) else {
@@ -157,7 +157,7 @@ fn waitaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         Ok(ms) => ms,
         Err(text) => return ex.core.reply_error(id, text),
     };
-    if ex.is_copy() {
+    if ex.following.is_copy(&ex.core) {
         return ex.core.reply_error(id, "ERR WAITAOF cannot be used with replica instances. Please also note that writes to replicas are just local and are not propagated.");
     }
     if local > 0 && !ex.core.shard.gated && ex.log.synced().is_none() {
@@ -191,7 +191,9 @@ fn wait_or_answer(
     }
     // As in Valkey nobody is asked while writes wait. Each question moves the end of the stream,
     // and a handover waits until a replica has that. Replicas say each second how far they are.
-    ex.followers.wants_acks |= ex.core.pause().is_none();
+    if ex.core.pause().is_none() {
+        ex.followers.ask_for_acks();
+    }
     // Rounded up: never early by what a millisecond hides.
     let now_ms = ex.core.now.mono_us.div_ceil(1000);
     let left_ms = timeout.saturating_sub(ex.core.conns[id].waited_ms());

@@ -76,7 +76,7 @@ fn client_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         Ok(f) => f,
         Err(text) => return ex.core.reply_error(id, &text),
     };
-    let primary = ex.shown_primary();
+    let primary = ex.following.shown_primary();
     let mut lines: Vec<(u64, String)> = ex
         .core
         .conns
@@ -138,7 +138,7 @@ fn client_kill(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     match Filter::parse(ex, &argv[2..]) {
         Ok(filter) => {
             let mut n = kill_all(ex, id, &filter, filter.skip_me.unwrap_or(true));
-            let primary = ex.shown_primary();
+            let primary = ex.following.shown_primary();
             let is_meant = primary.is_some_and(|primary| filter.selects(ex, &primary));
             n += i64::from(is_meant && ex.renew_link());
             write::int(ex.core.out(id), n);

@@ -3,6 +3,7 @@
 use super::rows::{ServerCommand, *};
 use crate::connection::ConnId;
 use crate::executor::Executor;
+use crate::migrate::exec::keeps_aside;
 use crate::routing::Open;
 use holdfast_engine::key_slot;
 use holdfast_ids::{SLOTS, SlotSet};
@@ -159,7 +160,7 @@ fn cluster_flushslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         let text = "TRYAGAIN The keys of this slot are on their way to another node";
         return ex.core.reply_error(id, text);
     }
-    if ex.keeps_aside(slot) {
+    if keeps_aside(&ex.core, slot) {
         let text = "ERR The keys of this slot are kept for its owner. See CLUSTER GETHELDSLOTS";
         return ex.core.reply_error(id, text);
     }

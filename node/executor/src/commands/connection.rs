@@ -194,7 +194,7 @@ fn quit(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 }
 
 fn reset(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    if ex.is_follower(id) {
+    if ex.followers.is_follower(id) {
         return ex
             .core
             .reply_error(id, "ERR can only reset normal client connections");

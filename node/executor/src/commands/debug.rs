@@ -134,8 +134,7 @@ fn debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         }
         [b"change-repl-id"] => {
             tracing::info!("Changing the replication ID because of DEBUG CHANGE-REPL-ID");
-            ex.followers.id = ex.core.random_id();
-            ex.followers.before = None;
+            ex.followers.renew_id(&mut ex.core);
             write::ok(ex.core.out(id));
         }
         [b"client-eviction"] => match ex.core.config.get("maxmemory-clients") {
@@ -254,7 +253,7 @@ fn of_dataset(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
         },
         [b"aof-flush-sleep", us] => {
             let us = holdfast_resp::parse_i64(us).unwrap_or(0).max(0) as u64;
-            ex.delay_log(Duration::from_micros(us));
+            ex.log.delay_log(Duration::from_micros(us));
             write::ok(ex.core.out(id));
         }
         [b"populate", count, rest @ ..] if rest.len() <= 2 => {
@@ -455,12 +454,12 @@ fn of_switches(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
             write::ok(ex.core.out(id));
         }
         [b"pause-after-fork", n] => {
-            ex.followers.pauses = *n != b"0";
+            ex.followers.set_pauses(*n != b"0");
             write::ok(ex.core.out(id));
         }
         [b"delay-rdb-client-free-seconds", seconds] => {
             let seconds = holdfast_resp::parse_i64(seconds).and_then(|n| u64::try_from(n).ok());
-            ex.followers.grace_s = seconds.unwrap_or(0);
+            ex.followers.set_grace(seconds.unwrap_or(0));
             write::ok(ex.core.out(id));
         }
         _ => {
@@ -577,11 +576,11 @@ fn reload(ex: &mut Executor, id: ConnId, options: &[&[u8]]) {
     if !ex.persist.is_enabled() {
         return ex.core.reply_error(id, super::persistence::KEPT_BY_LOG);
     }
-    ex.cancel_background_save();
+    ex.persist.cancel_background_save(&mut ex.core, &mut ex.log);
     if save && ex.save_now().is_err() {
         return ex.core.reply_error(id, "ERR");
     }
-    match ex.load_now(how) {
+    match ex.persist.load_now(&mut ex.core, &ex.following, how) {
         Ok(()) => {
             tracing::info!("DB reloaded by DEBUG RELOAD");
             write::ok(ex.core.out(id));

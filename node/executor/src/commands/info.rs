@@ -377,14 +377,14 @@ fn clients(ex: &Executor, out: &mut String) {
         "total_blocking_keys" = keys,
         "total_blocking_keys_on_nokey" = on_nokey,
         "paused_reason" = match pause {
-            None if ex.pauses_plainly() => "slot_migration_in_progress",
+            None if ex.migrate.pauses_plainly(&ex.core) => "slot_migration_in_progress",
             None => "none",
             _ if ex.shutdown_in_ms().is_some() => "shutdown_in_progress",
             _ if ex.following.makes_way() => "failover_in_progress",
             _ => "client_pause",
         },
         "paused_actions" = match pause {
-            None if !ex.pauses_plainly() => "none",
+            None if !ex.migrate.pauses_plainly(&ex.core) => "none",
             Some(p) if p.all => "all",
             _ => "write",
         },
@@ -479,7 +479,7 @@ fn memory(ex: &Executor, out: &mut String) {
         "mem_cluster_links" = m.links,
         "mem_cluster_slot_import" = 0,
         "mem_cluster_slot_export" = 0,
-        "mem_aof_buffer" = ex.bytes_for_log(),
+        "mem_aof_buffer" = ex.log.bytes_for_log(&ex.core),
         "mem_durability_log" = m.log,
         "mem_allocator" = "libc",
         "mem_overhead_db_hashtable_rehashing" = 0,
@@ -523,8 +523,8 @@ fn persistence(ex: &Executor, out: &mut String) {
         ),
         "current_save_keys_processed" = done,
         "current_save_keys_total" = total,
-        "rdb_changes_since_last_save" = ex.unsaved_changes(),
-        "rdb_bgsave_in_progress" = u8::from(saving.is_some() || ex.followers.transfer.is_some()),
+        "rdb_changes_since_last_save" = ex.persist.unsaved_changes(&ex.core),
+        "rdb_bgsave_in_progress" = u8::from(saving.is_some() || ex.followers.transfer().is_some()),
         "rdb_last_save_time" = p.last_save_s,
         "rdb_last_bgsave_status" = if p.last_ok { "ok" } else { "err" },
         "rdb_last_bgsave_time_sec" = seconds(p.last_took_s),
@@ -533,28 +533,28 @@ fn persistence(ex: &Executor, out: &mut String) {
         "rdb_last_cow_size" = p.last_early_bytes,
         "rdb_last_load_keys_expired" = p.keys_expired,
         "rdb_last_load_keys_loaded" = p.keys_loaded,
-        "aof_enabled" = u8::from(log.state != LogState::Off),
+        "aof_enabled" = u8::from(log.state() != LogState::Off),
         "aof_rewrite_in_progress" = u8::from(log.rewriting_since_s().is_some()),
-        "aof_rewrite_scheduled" = u8::from(log.is_scheduled),
-        "aof_last_rewrite_time_sec" = seconds(log.last_took_s),
+        "aof_rewrite_scheduled" = u8::from(log.is_scheduled()),
+        "aof_last_rewrite_time_sec" = seconds(log.last_took_s()),
         "aof_current_rewrite_time_sec" =
             seconds(log.rewriting_since_s().map(|at| now_s.saturating_sub(at))),
-        "aof_last_bgrewrite_status" = word(log.last_rewrite_ok != Some(false)),
-        "aof_rewrites" = log.rewrites,
-        "aof_rewrites_consecutive_failures" = log.failures,
-        "aof_last_write_status" = word(log.last_write_failed.is_none()),
+        "aof_last_bgrewrite_status" = word(log.last_rewrite_ok() != Some(false)),
+        "aof_rewrites" = log.rewrites(),
+        "aof_rewrites_consecutive_failures" = log.failures(),
+        "aof_last_write_status" = word(log.last_write_failed().is_none()),
         "aof_last_cow_size" = 0,
         "module_fork_in_progress" = 0,
         "module_fork_last_cow_size" = 0,
         "slot_migration_fork_in_progress" = 0,
     );
-    if log.state != LogState::Off {
+    if log.state() != LogState::Off {
         lines!(
             out,
-            "aof_current_size" = log.bytes,
-            "aof_base_size" = log.base_bytes,
-            "aof_pending_rewrite" = u8::from(log.is_scheduled),
-            "aof_buffer_length" = ex.bytes_for_log(),
+            "aof_current_size" = log.bytes(),
+            "aof_base_size" = log.base_bytes(),
+            "aof_pending_rewrite" = u8::from(log.is_scheduled()),
+            "aof_buffer_length" = ex.log.bytes_for_log(&ex.core),
             "aof_pending_bio_fsync" = 0,
             "aof_delayed_fsync" = 0,
         );
@@ -651,8 +651,8 @@ fn upstream(ex: &Executor, up: &Upstream, out: &mut String) {
         "master_link_status" = if is_up { "up" } else { "down" },
         "master_last_io_seconds_ago" = up.silent_s(ex.core.now),
         "master_sync_in_progress" = u8::from(up.stage == Stage::Sync),
-        "slave_read_repl_offset" = ex.executed_offset() + up.unexecuted() as u64,
-        "slave_repl_offset" = ex.shown_offset(),
+        "slave_read_repl_offset" = ex.following.executed_offset(&ex.core) + up.unexecuted() as u64,
+        "slave_repl_offset" = ex.followers.shown_offset(&ex.core, &ex.following),
         "replicas_repl_buffer_size" = up.ahead.bytes(),
         "replicas_repl_buffer_peak" = up.ahead.peak_bytes(),
     );
@@ -714,12 +714,15 @@ fn replication(ex: &Executor, out: &mut String) {
     // A Sentinel commands whoever is listed as `slave`. It would have a server outside of a durable
     // shard take writes when the shard has another leader, and copy the shard again when clients
     // have gone back to that server.
-    let replicas = crate::followers::shown::replicas(ex);
+    let replicas = crate::followers::shown::replicas(&ex.core, &ex.followers);
     let (outside, members): (Vec<&Listed>, Vec<&Listed>) =
         replicas.iter().partition(|replica| replica.is_outside);
     lines!(out, "connected_slaves" = members.len(),);
     if ex.core.settings.replicas_min > 0 {
-        lines!(out, "min_slaves_good_slaves" = ex.good_followers(),);
+        lines!(
+            out,
+            "min_slaves_good_slaves" = ex.followers.good_followers(&ex.core),
+        );
     }
     for (name, listed) in [("slave", members), ("follower", outside)] {
         for (n, replica) in listed.into_iter().enumerate() {
@@ -739,12 +742,12 @@ fn replication(ex: &Executor, out: &mut String) {
         }
     }
     let (first, len) = ex.followers.backlog().unwrap_or_default();
-    let before = ex.followers.before.as_ref();
+    let before = ex.followers.before();
     lines!(
         out,
         "replicas_waiting_psync" = ex.followers.expected(),
         "master_failover_state" = ex.following.failover_state(),
-        "master_replid" = ex.followers.id,
+        "master_replid" = ex.followers.id(),
         "master_replid2" = before.map_or("0000000000000000000000000000000000000000", |b| &b.id),
         "master_repl_offset" = ex.core.shard.journal.position(),
         "second_repl_offset" = before.map_or(-1, |b| b.offset as i64 + 1),

@@ -19,12 +19,12 @@ fn save(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
         return ex.core.reply_error(id, HOLDS_UP);
     }
     // As in Valkey, a file for replicas counts.
-    if ex.is_saving() || ex.followers.transfer.is_some() {
+    if ex.persist.is_saving() || ex.followers.transfer().is_some() {
         return ex
             .core
             .reply_error(id, "ERR Background save already in progress");
     }
-    if ex.awaits_file() {
+    if ex.following.awaits_file() {
         return ex.core.reply_error(id, LOADING);
     }
     match ex.save_now() {
@@ -46,10 +46,10 @@ fn bgsave(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if let Some(text) = ex.core.shard.journal.refusal(false) {
         return ex.core.reply_error(id, text);
     }
-    if ex.awaits_file() {
+    if ex.following.awaits_file() {
         return ex.core.reply_error(id, LOADING);
     }
-    if ex.is_saving() {
+    if ex.persist.is_saving() {
         ex.core
             .reply_error(id, "ERR Background save already in progress");
     } else if ex.core.is_executing_transaction() || may_wait && ex.log.rewriting().is_some() {
@@ -70,9 +70,9 @@ fn bgsave(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn cancel(ex: &mut Executor, id: ConnId) {
-    if ex.is_saving() {
+    if ex.persist.is_saving() {
         tracing::info!("Background saving will be aborted due to user request");
-        ex.cancel_background_save();
+        ex.persist.cancel_background_save(&mut ex.core, &mut ex.log);
         write::simple(ex.core.out(id), "Background saving cancelled");
     } else if ex.persist.unschedule() {
         tracing::info!("Scheduled background saving will be cancelled due to user request");
@@ -94,10 +94,11 @@ fn bgrewriteaof(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
             id,
             "ERR Background append only file rewriting already in progress",
         );
-    } else if ex.is_saving() || ex.core.is_executing_transaction() || !ex.settles_soon() {
-        ex.log.is_scheduled = true;
+    } else if ex.persist.is_saving() || ex.core.is_executing_transaction() || !ex.log.settles_soon()
+    {
+        ex.log.schedule();
         // It is asked for, and does not wait for what has failed before.
-        ex.log.failures = 0;
+        ex.log.forget_failures();
         tracing::info!("Background append only file rewriting scheduled.");
         write::simple(
             ex.core.out(id),

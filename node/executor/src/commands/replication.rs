@@ -3,6 +3,7 @@
 use super::rows::{ServerCommand, *};
 use crate::connection::ConnId;
 use crate::executor::Executor;
+use crate::following::logged::kept_without_slots;
 use crate::sessions::describe::client_for_log;
 use holdfast_ids::NodeId;
 use holdfast_resp::{parse_i64, write};
@@ -11,7 +12,7 @@ use holdfast_resp::{parse_i64, write};
 const ADDRESS_BYTES_MAX: usize = 255;
 
 fn sync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    if ex.is_follower(id) {
+    if ex.followers.is_follower(id) {
         return;
     }
     if let [_, stream, next, word] = argv
@@ -100,9 +101,9 @@ fn take_over(ex: &mut Executor, id: ConnId, stream: &[u8], next: i64) -> bool {
     } else if ex.core.settings.cluster_enabled {
         // The cluster says whom this node follows. It would go on calling it a replica.
         "ERR PSYNC FAILOVER not allowed in cluster mode. Use CLUSTER FAILOVER command instead."
-    } else if !name.eq_ignore_ascii_case(&ex.followers.id) {
+    } else if !name.eq_ignore_ascii_case(ex.followers.id()) {
         "ERR PSYNC FAILOVER replid must match my replid."
-    } else if ex.has_old_file_only(next) {
+    } else if ex.following.has_old_file_only(&ex.core, next) {
         // The primary would give up its data for those.
         "ERR PSYNC FAILOVER can't be sent to a replica that has started anew and lacks writes."
     } else {
@@ -196,9 +197,9 @@ fn failover(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     } else if is_forced && (timeout.is_none() || target.is_none()) {
         Some("ERR FAILOVER with force option requires both a timeout and target HOST and IP.")
     } else if let Some((host, port)) = &target {
-        match ex.follower_at(host, *port) {
+        match ex.followers.follower_at(&ex.core, host, *port) {
             None => Some("ERR FAILOVER target HOST and PORT is not a replica."),
-            Some(replica) if !ex.is_online(replica) => {
+            Some(replica) if !ex.followers.is_online(replica) => {
                 Some("ERR FAILOVER target replica is not online.")
             }
             Some(_) => None,
@@ -318,11 +319,11 @@ fn replconf(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                     return ex.core.reply_error(id, not_a_number);
                 };
                 let client = u64::try_from(number).unwrap_or(0);
-                if !ex.pair_with_file_channel(id, client) {
+                if !ex.followers.pair_with_file_channel(id, client) {
                     let text = format!("ERR Unrecognized RDB client id {number}");
                     return ex.core.reply_error(id, &text);
                 }
-                if ex.answers_behind_file(id, client) {
+                if ex.followers.answers_behind_file(id, client) {
                     return;
                 }
             }
@@ -364,8 +365,8 @@ fn replicaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
     let kept = match ends {
         true if is_forced => None,
-        true => ex.kept_from_leading(),
-        false => ex.kept_without_slots(),
+        true => ex.following.kept_from_leading(&ex.core),
+        false => kept_without_slots(&ex.core),
     };
     if let Some(text) = kept {
         return ex.core.reply_error(id, text);
@@ -378,7 +379,7 @@ fn replicaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         ex.core.note_written();
         return write::ok(ex.core.out(id));
     }
-    if ex.is_follower(id) {
+    if ex.followers.is_follower(id) {
         return ex
             .core
             .reply_error(id, "ERR Command is not valid when client is a replica.");

@@ -1,7 +1,8 @@
 //! The durable shard, as far as the executor has to do with it. What the entries of its log mean is in [`holdfast_shard`].
 //!
 //! - [`journal`]: the executor's journal under `durability quorum`.
-//! - [`exec`]: what the executor does for the log: apply, take office, propose slot records, snapshot steps.
+//! - [`exec`]: what comes of applied entries, and of proposals.
+//! - [`snapshot`]: snapshots, step by step.
 //! - [`modules`]: values that a member of an older version does not know.
 //! - [`status`]: which members are there, for `INFO`.
 //!
@@ -15,4 +16,5 @@ pub mod journal;
 pub mod modules;
 #[cfg(test)]
 pub(crate) mod played;
+pub mod snapshot;
 pub(crate) mod status;

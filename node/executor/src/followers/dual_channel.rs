@@ -12,7 +12,8 @@
 
 use super::{Follower, Followers, Stage};
 use crate::connection::{Close, ConnId};
-use crate::executor::Executor;
+use crate::core::Core;
+use crate::following::Following;
 use holdfast_resp::write;
 
 /// How long the stream is kept for a replica that has the whole file and does not ask for the rest.
@@ -41,22 +42,26 @@ impl Followers {
         let client = self.all.get(&id)?.file_client?;
         self.expected.contains_key(&client).then_some(client)
     }
-}
 
-impl Executor {
     /// The file of this file channel begins at this offset.
-    pub(super) fn begin_file_channel(&mut self, id: ConnId, at: u64) {
-        let db = self.streamed_db().unwrap_or(0);
-        let Some(c) = self.core.conns.get_mut(id) else {
+    pub(super) fn begin_file_channel(
+        &mut self,
+        core: &mut Core,
+        following: &Following,
+        id: ConnId,
+        at: u64,
+    ) {
+        let db = following.streamed_db().unwrap_or(0);
+        let Some(c) = core.conns.get_mut(id) else {
             return;
         };
         let (client, name) = (c.id, c.info.peer_name());
-        let line = format!("$ENDOFF:{at} {} {db} {client}\r\n", self.followers.id);
+        let line = format!("$ENDOFF:{at} {} {db} {client}\r\n", self.id);
         c.out.buf.extend_from_slice(line.as_bytes());
         tracing::info!(
             "Dual channel replication: Sending to replica {name} RDB end offset {at} and client-id {client}"
         );
-        let is_empty = self.followers.backlog().is_none_or(|(_, len)| len == 0);
+        let is_empty = self.backlog().is_none_or(|(_, len)| len == 0);
         let kept = match is_empty {
             true => "no repl-backlog to track",
             false => "tracking repl-backlog tail",
@@ -70,30 +75,30 @@ impl Executor {
             is_gone: false,
             gone_since_ms: None,
         };
-        self.followers.expected.insert(client, expected);
+        self.expected.insert(client, expected);
     }
 
     /// A follower's connection is gone, which may have been a file channel.
-    pub(super) fn end_file_channel(&mut self, id: ConnId, follower: &Follower) {
-        if !self.followers.expected.values().any(|it| it.conn == id) {
+    pub(super) fn end_file_channel(&mut self, core: &mut Core, id: ConnId, follower: &Follower) {
+        if !self.expected.values().any(|it| it.conn == id) {
             return;
         }
         // Without the whole file the replica begins anew.
         let has_file = matches!(follower.stage, Stage::Ending(_));
-        self.followers.expected.retain(|_, expected| {
+        self.expected.retain(|_, expected| {
             if expected.conn != id {
                 return true;
             }
             expected.is_gone = true;
             has_file
         });
-        if has_file && self.followers.pauses {
-            self.core.host.pause_process();
+        if has_file && self.pauses {
+            core.host.pause_process();
         }
-        for id in std::mem::take(&mut self.followers.unanswered) {
-            if let Some(c) = self.core.conns.get_mut(id) {
+        for id in std::mem::take(&mut self.unanswered) {
+            if let Some(c) = core.conns.get_mut(id) {
                 write::ok(&mut c.out.buf);
-                self.core.mark_dirty(id);
+                core.mark_dirty(id);
             }
         }
     }
@@ -101,9 +106,9 @@ impl Executor {
     /// `REPLCONF set-rdb-client-id`: this is the main connection of the replica whose file channel
     /// is that client. `false`: nobody is expected there.
     pub(crate) fn pair_with_file_channel(&mut self, id: ConnId, client: u64) -> bool {
-        let is_expected = self.followers.expected.contains_key(&client);
+        let is_expected = self.expected.contains_key(&client);
         if is_expected {
-            self.followers.handshake(id).file_client = Some(client);
+            self.handshake(id).file_client = Some(client);
         }
         is_expected
     }
@@ -111,36 +116,36 @@ impl Executor {
     /// Whether the answer to that waits until the file is sent (`DEBUG PAUSE-AFTER-FORK`): a server
     /// that forks would stop now, while its child sends the file.
     pub(crate) fn answers_behind_file(&mut self, id: ConnId, client: u64) -> bool {
-        let expected = self.followers.expected.get(&client);
-        let waits = self.followers.pauses && expected.is_some_and(|it| !it.is_gone);
+        let expected = self.expected.get(&client);
+        let waits = self.pauses && expected.is_some_and(|it| !it.is_gone);
         if waits {
-            self.followers.unanswered.push(id);
+            self.unanswered.push(id);
         }
         waits
     }
 
     /// Gives up those that are expected in vain, or for whom too much has to be kept.
-    pub(super) fn expected_cron(&mut self) {
-        if self.followers.expected.is_empty() {
+    pub(super) fn expected_cron(&mut self, core: &mut Core) {
+        if self.expected.is_empty() {
             return;
         }
-        let now_ms = self.core.now.mono_ms();
-        let limit = self.core.settings.output_replica.hard_bytes as u64;
-        let end = self.core.shard.journal.position().0;
+        let now_ms = core.now.mono_ms();
+        let limit = core.settings.output_replica.hard_bytes as u64;
+        let end = core.shard.journal.position().0;
         let mut doomed = Vec::new();
-        for (client, expected) in &mut self.followers.expected {
+        for (client, expected) in &mut self.expected {
             let gone_s = match expected.is_gone {
                 true => now_ms - *expected.gone_since_ms.get_or_insert(now_ms),
                 false => 0,
             } / 1000;
             // A server that forks would write nothing while its child sends the file.
-            let is_limited = limit > 0 && (expected.is_gone || !self.followers.pauses);
+            let is_limited = limit > 0 && (expected.is_gone || !self.pauses);
             if is_limited && end.saturating_sub(expected.from) > limit {
-                self.core.stats.output_limit_disconnections += 1;
+                core.stats.output_limit_disconnections += 1;
                 tracing::warn!(
                     "Client id={client} scheduled to be closed ASAP for overcoming of output buffer limits."
                 );
-            } else if gone_s > self.followers.grace_s {
+            } else if gone_s > self.grace_s {
                 tracing::info!(
                     "Dual channel replication: Replica main channel failed to establish PSYNC within the \
                      grace period ({gone_s} seconds). Freeing RDB client {client}."
@@ -151,9 +156,16 @@ impl Executor {
             doomed.push((*client, expected.conn));
         }
         for (client, conn) in doomed {
-            self.followers.expected.remove(&client);
-            self.core.close_client(conn, Close::Now);
+            self.expected.remove(&client);
+            core.close_client(conn, Close::Now);
         }
-        self.followers.trim(self.core.settings.backlog_bytes);
+        self.trim(core.settings.backlog_bytes);
+    }
+
+    /// The stream behind the primary's file is about to be asked for (`DEBUG PAUSE-AFTER-FORK`).
+    pub(crate) fn pause_before_stream(&self, core: &Core) {
+        if self.pauses {
+            core.host.pause_process();
+        }
     }
 }

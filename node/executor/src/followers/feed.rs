@@ -3,7 +3,7 @@
 
 use super::{Followers, Stage};
 use crate::connection::{Close, ConnId};
-use crate::executor::Executor;
+use crate::core::Core;
 
 /// A follower is given no more while so much waits to be written to it.
 const PENDING_BYTES_MAX: usize = 512 << 10;
@@ -20,25 +20,23 @@ impl Followers {
         let follower = self.all.get(&id);
         follower.is_some_and(|f| f.stage != Stage::Online || f.given.is_some())
     }
-}
 
-impl Executor {
     /// Gives the followers that lack a part of the stream what they have room for. Behind the
     /// turn's effects.
-    pub(crate) fn feed_behind(&mut self) {
-        self.followers.feeds_at_ms = None;
-        let Some(backlog) = &self.followers.backlog else {
+    pub(crate) fn feed_behind(&mut self, core: &mut Core) {
+        self.feeds_at_ms = None;
+        let Some(backlog) = &self.backlog else {
             return;
         };
-        let (start, end, now_ms) = (backlog.start(), backlog.end(), self.core.now.mono_ms());
+        let (start, end, now_ms) = (backlog.start(), backlog.end(), core.now.mono_ms());
         let mut has_given = false;
-        for (id, follower) in &mut self.followers.all {
+        for (id, follower) in &mut self.all {
             let from = match (follower.stage, follower.given) {
                 (Stage::Loading(from), _) | (Stage::Online, Some(from)) => from,
                 _ => continue,
             };
             // What one that is about to be closed was given may be another stream.
-            let c = self.core.conns.get_mut(*id);
+            let c = core.conns.get_mut(*id);
             let Some(c) = c.filter(|c| c.close == Close::Open) else {
                 continue;
             };
@@ -50,7 +48,7 @@ impl Executor {
             if upto < end {
                 // Whoever takes nothing now is looked at less often.
                 let due_ms = now_ms + if upto > from { 1 } else { FULL_MS };
-                let at_ms = &mut self.followers.feeds_at_ms;
+                let at_ms = &mut self.feeds_at_ms;
                 *at_ms = Some(at_ms.map_or(due_ms, |at| at.min(due_ms)));
             }
             let is_level = upto == end && c.out.pending_bytes() as u64 + end - from <= LEVEL_BYTES;
@@ -63,11 +61,11 @@ impl Executor {
             }
             backlog.copy(from, upto, &mut c.out.buf);
             has_given = true;
-            self.core.stats.streamed_out += upto - from;
-            self.core.dirty.add(c);
+            core.stats.streamed_out += upto - from;
+            core.dirty.add(c);
         }
         if has_given {
-            self.followers.trim(self.core.settings.backlog_bytes);
+            self.trim(core.settings.backlog_bytes);
         }
     }
 }

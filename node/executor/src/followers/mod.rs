@@ -1,7 +1,7 @@
 //! Followers of a node under `durability async`: connections that are sent an RDB file and then the effects, by Valkey's
 //! replication protocol.
 //!
-//! What they are sent is the bytes that [`Executor::flush_effects`] hands to the journal; their count is the
+//! What they are sent is the bytes that `Executor::flush_effects` hands to the journal; their count is the
 //! replication offset. The last ones are kept in a [`Backlog`], so that a follower that was away for a moment goes on
 //! where it was. Without followers and backlog no effects are encoded at all.
 //!
@@ -9,33 +9,27 @@
 //! what is committed, and begin anew with the next leader.
 
 mod backlog;
+mod cluster;
+mod cron;
 mod dual_channel;
 mod feed;
 pub(crate) mod shown;
-mod transfer;
+mod stream;
+mod sync;
+pub(crate) mod transfer;
 
 pub(crate) use transfer::Transfer;
 
-use crate::connection::{Close, ConnId, ReplyMode};
-use crate::core::Ending;
-use crate::executor::Executor;
+use crate::connection::ConnId;
+use crate::core::Core;
 use crate::following::StreamStart;
 use crate::journal::JournalPos;
-use crate::sessions::describe::client_for_log;
 use crate::sinks::{Around, Piece, Sink};
 use backlog::Backlog;
 use dual_channel::Expected;
 use holdfast_ids::NodeId;
-use holdfast_raft_log::planted::planted;
-use holdfast_resp::write;
+use shown::address;
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
-
-/// How often those that wait for a file hear of this node.
-const NUDGE_MS: u64 = 1000;
-/// For each so many bytes of data a file waits a second for others that need it, too. To send them
-/// takes several.
-const BYTES_A_SECOND: u64 = 512 << 20;
 
 /// How far a follower is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -177,36 +171,36 @@ pub struct Followers {
     /// Under `durability quorum`: effects that are not committed, and where each entry of them
     /// ends.
     uncommitted: VecDeque<(JournalPos, Vec<u8>)>,
-    pub(crate) id: String,
+    id: String,
     /// What it was called before, and up to which offset it was the same.
-    pub(crate) before: Option<StreamStart>,
+    before: Option<StreamStart>,
     /// The database that the stream had selected when this node was started, as long as it has no other history.
-    pub(crate) selected_before: Option<u16>,
-    pub(crate) transfer: Option<Transfer>,
+    selected_before: Option<u16>,
+    transfer: Option<Transfer>,
     /// Replicas that have yet to ask for what is behind their file, by the client that gets the
     /// file.
     expected: BTreeMap<u64, Expected>,
     /// For how many seconds more they are expected once they have it.
-    pub(crate) grace_s: u64,
+    grace_s: u64,
     /// When followers that lack a part of the stream are given more of it, by the monotonic clock.
-    pub(crate) feeds_at_ms: Option<u64>,
+    feeds_at_ms: Option<u64>,
     /// `DEBUG PAUSE-AFTER-FORK`: the process stops itself in each full synchronization on two
     /// connections.
-    pub(crate) pauses: bool,
+    pauses: bool,
     /// Connections that are answered behind that.
     unanswered: Vec<ConnId>,
     /// Under `durability quorum`, with `min-replicas-to-write`: how many replicas of the shard were
     /// near when it was looked last.
     near_members: usize,
     /// Somebody waits for acknowledgements (`WAIT`).
-    pub(crate) wants_acks: bool,
+    wants_acks: bool,
     pinged_at_ms: u64,
     /// When those that wait for a file last heard of this node.
     nudged_at_ms: u64,
     none_since_ms: u64,
-    pub(crate) full: u64,
-    pub(crate) partial: u64,
-    pub(crate) refused: u64,
+    full: u64,
+    partial: u64,
+    refused: u64,
 }
 
 impl Followers {
@@ -340,6 +334,131 @@ impl Followers {
         let b = self.backlog.as_ref()?;
         Some((b.start() + 1, b.len()))
     }
+
+    /// The turn's own work took so long.
+    pub(crate) fn learn(&mut self, cpu_us: u64) {
+        if let Some(transfer) = &mut self.transfer {
+            transfer.learn(cpu_us);
+        }
+    }
+
+    /// The stream's name.
+    pub(crate) fn id(&self) -> &str {
+        &self.id
+    }
+
+    pub(crate) fn before(&self) -> Option<&StreamStart> {
+        self.before.as_ref()
+    }
+
+    pub(crate) fn selected_before(&self) -> Option<u16> {
+        self.selected_before
+    }
+
+    /// The file that is being sent.
+    pub(crate) fn transfer(&self) -> Option<&Transfer> {
+        self.transfer.as_ref()
+    }
+
+    pub(crate) fn feeds_at_ms(&self) -> Option<u64> {
+        self.feeds_at_ms
+    }
+
+    /// Full synchronizations, for `INFO`.
+    pub(crate) fn full(&self) -> u64 {
+        self.full
+    }
+
+    /// Partial ones.
+    pub(crate) fn partial(&self) -> u64 {
+        self.partial
+    }
+
+    /// Partial ones that were refused.
+    pub(crate) fn refused(&self) -> u64 {
+        self.refused
+    }
+
+    /// Has followers asked for acknowledgements with the end of the turn.
+    pub(crate) fn ask_for_acks(&mut self) {
+        self.wants_acks = true;
+    }
+
+    /// `DEBUG PAUSE-AFTER-FORK`
+    pub(crate) fn set_pauses(&mut self, pauses: bool) {
+        self.pauses = pauses;
+    }
+
+    /// `DEBUG DELAY-RDB-CLIENT-FREE-SECONDS`
+    pub(crate) fn set_grace(&mut self, seconds: u64) {
+        self.grace_s = seconds;
+    }
+
+    /// Whether a connection follows.
+    pub(crate) fn is_follower(&self, id: ConnId) -> bool {
+        self.all
+            .get(&id)
+            .is_some_and(|f| f.stage != Stage::Handshake)
+    }
+
+    /// Whether a connection is sent the stream.
+    pub(crate) fn is_online(&self, id: ConnId) -> bool {
+        let follower = self.all.get(&id);
+        follower.is_some_and(|f| f.stage == Stage::Online)
+    }
+
+    /// Whether every replica has all of the stream. One that still gets its file, or loads it, has
+    /// not: what was written since the file was begun may be nowhere else. Nobody waits for those
+    /// of a durable shard, which begin anew with its next leader.
+    pub(crate) fn followers_are_level(&self, core: &Core) -> bool {
+        let end = core.shard.journal.position().0;
+        let has_all = |f: &Follower| f.stage == Stage::Online && f.acked >= end;
+        let mut replicas = self.iter().filter(|(_, f)| f.is_replica());
+        core.settings.quorum || self.expected.is_empty() && replicas.all(|(_, f)| has_all(f))
+    }
+
+    /// Whether one of those that get the stream has it up to there, or there are none.
+    pub(crate) fn is_on_follower(&self, upto: JournalPos) -> bool {
+        let online = self.all.values();
+        let online = online.filter(|f| f.stage == Stage::Online && !f.silent);
+        let furthest = online.map(|f| f.acked).max();
+        furthest.is_none_or(|acked| acked >= upto.0)
+    }
+
+    /// Whether fewer followers are near than `min-replicas-to-write` asks for.
+    pub(crate) fn lacks_followers(&self, core: &Core) -> bool {
+        self.good_followers(core) < core.settings.replicas_min
+    }
+
+    /// How many followers are near enough to count for `min-replicas-to-write`. In a durable shard
+    /// its data nodes count.
+    pub(crate) fn good_followers(&self, core: &Core) -> usize {
+        if core.settings.quorum {
+            return self.near_members;
+        }
+        let now_s = core.now.unix_us / 1_000_000;
+        let near = |f: &&Follower| {
+            f.stage == Stage::Online
+                && now_s.saturating_sub(f.acked_at_s) <= core.settings.replica_lag_max_s
+        };
+        self.all.values().filter(near).count()
+    }
+
+    /// A follower that can take over, if there is one at this address.
+    pub(crate) fn follower_at(&self, core: &Core, host: &str, port: u16) -> Option<ConnId> {
+        let here = |(id, f): &(ConnId, &crate::followers::Follower)| {
+            f.port == port && address(core, *id, f).eq_ignore_ascii_case(host)
+        };
+        self.iter().find(here).map(|(id, _)| id)
+    }
+
+    /// How many followers have the stream on their disks up to there.
+    pub(crate) fn count_synced(&self, upto: JournalPos) -> usize {
+        let others = self
+            .iter()
+            .filter(|(_, f)| f.synced >= upto.0 && f.says_synced);
+        others.count()
+    }
 }
 
 impl Sink for Followers {
@@ -362,568 +481,6 @@ impl Sink for Followers {
             if let Some((end, bytes)) = self.uncommitted.pop_front() {
                 self.feed(&bytes, end, around);
             }
-        }
-    }
-}
-
-impl Executor {
-    /// Whether a connection follows.
-    pub(crate) fn is_follower(&self, id: ConnId) -> bool {
-        self.followers
-            .all
-            .get(&id)
-            .is_some_and(|f| f.stage != Stage::Handshake)
-    }
-
-    /// Whether a connection is sent the stream.
-    pub(crate) fn is_online(&self, id: ConnId) -> bool {
-        let follower = self.followers.all.get(&id);
-        follower.is_some_and(|f| f.stage == Stage::Online)
-    }
-
-    /// `SYNC` and `PSYNC`: `asked` is the stream's name and the offset of the next byte, counted from 1.
-    pub(crate) fn follow(&mut self, id: ConnId, asked: Option<(&[u8], i64)>) {
-        self.flush_effects();
-        let now_s = self.core.now.unix_us / 1_000_000;
-        if let Some((name, offset)) = asked {
-            if self.goes_on(id, name, offset) {
-                return;
-            }
-            self.followers.refused += u64::from(!name.starts_with(b"?"));
-            if self.followers.handshake(id).takes_dual_channel {
-                tracing::info!(
-                    "Dual channel replication: The replica is capable of dual channel synchronization, and partial \
-                     sync isn't possible. Full sync will continue with dedicated RDB channel."
-                );
-                return write::simple(self.core.out(id), "DUALCHANNELSYNC");
-            }
-        }
-        self.followers.full += 1;
-        let follower = self.followers.begin(id);
-        follower.stage = Stage::Waiting;
-        follower.silent = asked.is_none();
-        follower.acked_at_s = now_s;
-        if self.followers.transfer.is_some() {
-            tracing::info!("Current BGSAVE has socket target. Waiting for next BGSAVE for SYNC");
-        }
-        // A backup of a durable shard needs no stream.
-        if !self.core.settings.quorum || !self.followers.handshake(id).rdb_only {
-            self.begin_stream();
-        }
-        if let Some(c) = self.core.conns.get_mut(id) {
-            c.reply = ReplyMode::Off;
-            c.follows = true;
-        }
-    }
-
-    /// Sends a follower what it has missed, if that is still there.
-    fn goes_on(&mut self, id: ConnId, name: &[u8], offset: i64) -> bool {
-        let wanted = u64::try_from(offset).ok().and_then(|n| n.checked_sub(1));
-        let (Some(from), Some(backlog)) = (wanted, &self.followers.backlog) else {
-            return false;
-        };
-        let was_called = |before: &StreamStart| {
-            let shared = from <= before.offset || planted("own_keys_kept");
-            name.eq_ignore_ascii_case(before.id.as_bytes()) && shared
-        };
-        let is_known = name.eq_ignore_ascii_case(self.followers.id.as_bytes())
-            || self.followers.before.as_ref().is_some_and(was_called);
-        let (first, last) = (backlog.start() + 1, backlog.end());
-        if !is_known {
-            tracing::info!(
-                "Partial resynchronization not accepted: the replica asked for '{}' from {offset}, \
-                 and there is '{}' from {first} to {last}",
-                String::from_utf8_lossy(name),
-                self.followers.id
-            );
-            return false;
-        }
-        if from < backlog.start() || from > backlog.end() {
-            let peer = self.core.conns.get(id).map(|c| c.info.peer_name());
-            tracing::info!(
-                "Unable to partial resync with replica {} for lack of backlog (Replica request was {}:{offset}, \
-                 and I can only reply with the range [{first}, {last}]).",
-                peer.unwrap_or_default(),
-                String::from_utf8_lossy(name)
-            );
-            return false;
-        }
-        let file_client = self.followers.expected_by(id);
-        let Some(c) = self.core.conns.get_mut(id) else {
-            return true;
-        };
-        let line = match self.followers.all.get(&id) {
-            Some(f) if f.takes_new_id => format!("+CONTINUE {}\r\n", self.followers.id),
-            _ => "+CONTINUE\r\n".into(),
-        };
-        c.out.buf.extend_from_slice(line.as_bytes());
-        let missing = backlog.end() - from;
-        tracing::info!(
-            "Partial resynchronization request accepted. Sending {missing} bytes of backlog starting from offset \
-             {offset}."
-        );
-        self.followers.partial += 1;
-        let now_s = self.core.now.unix_us / 1_000_000;
-        let follower = self.followers.begin(id);
-        follower.acked_at_s = now_s;
-        (follower.stage, follower.given) = match file_client {
-            Some(_) => (Stage::Loading(from), None),
-            None => (Stage::Online, Some(from)),
-        };
-        if let Some(client) = file_client {
-            // From now on the stream is kept for this connection.
-            self.followers.expected.remove(&client);
-        }
-        // Its line stands already.
-        self.suppress_replies(id);
-        true
-    }
-
-    /// What the connection's commands say from now on is not sent; what is in its buffer is.
-    fn suppress_replies(&mut self, id: ConnId) {
-        self.core.current.note_push();
-        if let Some(c) = self.core.conns.get_mut(id) {
-            c.reply = ReplyMode::Off;
-            c.follows = true;
-        }
-        self.core.mark_dirty(id);
-    }
-
-    /// Has effects encoded and kept from now on.
-    fn begin_stream(&mut self) {
-        if self.followers.backlog.is_some() {
-            return;
-        }
-        let is_plain = self.core.shard.journal.plain().is_some();
-        if !is_plain && self.core.shard.journal.serving().is_none() {
-            return;
-        }
-        // The stream begins behind them.
-        self.followers.uncommitted.clear();
-        self.followers.backlog = Some(Backlog::new(self.core.shard.journal.position().0));
-        self.followers.is_new = true;
-        self.encode_effects();
-        self.core.fx.reset_stream();
-        // A new stream needs a new name: whoever knew the old one knows nothing of this.
-        self.followers.id = self.core.random_id();
-        self.followers.before = None;
-        self.followers.pinged_at_ms = self.core.now.mono_ms();
-        tracing::info!(
-            "Replication backlog created, my new replication ID is '{}'",
-            self.followers.id
-        );
-    }
-
-    pub(crate) fn end_stream(&mut self) {
-        self.flush_effects();
-        self.followers.backlog = None;
-        self.followers.before = None;
-        self.encode_effects();
-    }
-
-    /// Has effects encoded while anybody wants them: also slots that are on their way. A replica's followers are
-    /// sent what it was sent itself. Only its append-only file gets what clients write there.
-    pub(crate) fn encode_effects(&mut self) {
-        let is_logged = self.log.wants_effects();
-        let wanted = match self.core.follows() {
-            true => is_logged && !self.core.settings.replica_read_only,
-            false => is_logged || self.followers.is_active() || self.migrates(),
-        };
-        if let Some(journal) = self.core.shard.journal.plain() {
-            journal.set_wants_effects(wanted);
-            self.core.fx.set_enabled(wanted);
-        }
-    }
-
-    fn set_position(&mut self, offset: u64) {
-        if let Some(journal) = self.core.shard.journal.plain() {
-            journal.set_position(JournalPos(offset));
-        }
-    }
-
-    /// This node's data are those of a stream of another primary.
-    pub(crate) fn adopt_stream(&mut self, start: StreamStart) {
-        self.set_position(start.offset);
-        self.followers.backlog = Some(Backlog::new(start.offset));
-        self.followers.is_new = false;
-        self.followers.id = start.id;
-        self.followers.before = None;
-        self.followers.none_since_ms = self.core.now.mono_ms();
-    }
-
-    /// The stream goes on under another name. Followers come back at once, and learn it.
-    pub(crate) fn rename_stream(&mut self, id: String) {
-        let offset = self.core.shard.journal.position().0;
-        let id = std::mem::replace(&mut self.followers.id, id);
-        let goes_on = self.followers.is_active();
-        self.followers.before = goes_on.then_some(StreamStart { id, offset });
-        self.followers.selected_before = None;
-        self.drop_followers();
-    }
-
-    /// What this node executes from now on is a history of its own. Whoever has what was before can go on with it.
-    pub(crate) fn begin_history(&mut self) {
-        let id = self.core.random_id();
-        if self.followers.is_active() {
-            let (offset, old) = (self.core.shard.journal.position().0 + 1, &self.followers.id);
-            tracing::info!(
-                "Setting secondary replication ID to {old}, valid up to offset: {offset}. New replication ID is {id}"
-            );
-        }
-        self.rename_stream(id);
-        self.followers.none_since_ms = self.core.now.mono_ms();
-    }
-
-    /// Closes the connections of all followers.
-    pub(crate) fn drop_followers(&mut self) {
-        self.give_up_transfer();
-        self.followers.expected.clear();
-        let all: Vec<ConnId> = self.followers.iter().map(|(id, _)| id).collect();
-        for id in all {
-            self.core.close_client(id, Close::Now);
-        }
-    }
-
-    /// Goes on with the stream that the file names from which this node has started.
-    pub(crate) fn go_on_with_history(&mut self) {
-        let Some((start, db)) = self.persist.take_history() else {
-            return;
-        };
-        self.select_streamed_db(db);
-        self.followers.selected_before = Some(db);
-        let id = match self.core.follows() {
-            true => start.id.clone(),
-            false => self.core.random_id(),
-        };
-        let before = (!self.core.follows()).then(|| start.clone());
-        self.adopt_stream(StreamStart { id, ..start });
-        self.followers.before = before;
-        self.encode_effects();
-    }
-
-    /// What the primary has sent, and was executed, goes on to this node's followers. Those of a durable shard read its log.
-    pub(crate) fn feed_on(&mut self, bytes: &[u8]) {
-        self.feed_on_as(bytes, bytes);
-    }
-
-    /// [`Executor::feed_on`] where the append-only file is to have something else in its place.
-    pub(crate) fn feed_on_as(&mut self, bytes: &[u8], logged: &[u8]) {
-        if !bytes.is_empty() && !self.core.settings.quorum {
-            self.pour(Piece {
-                file: logged,
-                ..Piece::new(bytes)
-            });
-        }
-    }
-
-    /// This node leads its durable shard no more. Whoever has followed it begins anew with the next
-    /// leader. Backups go on.
-    pub(crate) fn end_committed_stream(&mut self) {
-        if !self.core.settings.quorum {
-            return;
-        }
-        self.followers.uncommitted.clear();
-        self.followers.backlog = None;
-        let all = self.followers.iter().filter(|(_, f)| !f.rdb_only);
-        for id in all.map(|(id, _)| id).collect::<Vec<ConnId>>() {
-            if !self.followers.limit_to_file(id) {
-                self.core.close_client(id, Close::Now);
-            }
-        }
-    }
-
-    /// Puts something of ours into the stream, unless that is a primary's.
-    pub(crate) fn append_to_stream(&mut self, argv: &[&[u8]]) {
-        if !self.core.follows() {
-            self.core.fx.propagate_bare(argv);
-        }
-        self.flush_effects();
-    }
-
-    /// Whether nothing of ours may be put into the stream. Whoever is about to take over waits for
-    /// its end. And a leader that hands a durable shard over must execute nothing that is not logged
-    /// any more: it would have to build its memory anew. A primary that ends may have said who takes
-    /// its place, and nothing comes behind that.
-    pub(crate) fn is_stream_still(&self) -> bool {
-        self.following.is_taken_over()
-            || self.core.settings.quorum && self.core.shard.served.is_paused()
-            || self.core.ending() != Ending::Running
-    }
-
-    /// The part of a turn's end that is the followers'.
-    pub(crate) fn followers_turn(&mut self) {
-        if !self.is_stream_still()
-            && std::mem::take(&mut self.followers.wants_acks)
-            && self.followers.is_active()
-            && self.followers.len() > 0
-            && !self.core.follows()
-        {
-            self.append_to_stream(&[b"REPLCONF", b"GETACK", b"*"]);
-        }
-        if self.followers.transfer.is_none() && self.is_transfer_due() {
-            self.begin_transfer();
-        }
-        if self.followers.transfer.is_some() {
-            self.transfer_turn();
-        }
-    }
-
-    /// Whether followers wait for a file, and no more need be waited for that could share it.
-    fn is_transfer_due(&self) -> bool {
-        if self.awaits_base() && !self.is_copy() && !self.log.base_has_failed() {
-            // Clients' writes wait for the base. Each of its steps would give keys to this file as
-            // well, and the slowest follower would decide how long they wait.
-            return false;
-        }
-        let waiting = self.followers.all.values();
-        let waiting = waiting.filter(|f| f.stage == Stage::Waiting);
-        let Some(first_s) = waiting.clone().map(|f| f.acked_at_s).min() else {
-            return false;
-        };
-        // Whoever comes a moment later has to wait until this file is sent. When a primary is back,
-        // all of its replicas come within a second or two. Where there is little data, that is no
-        // reason to wait.
-        let most_s = self.core.config.size("repl-diskless-sync-delay") as u64;
-        let delay_s = match self.core.config.is_given("repl-diskless-sync-delay") {
-            true => most_s,
-            false => most_s.min(self.core.used_memory() / BYTES_A_SECOND),
-        };
-        let enough = self.core.config.size("repl-diskless-sync-max-replicas");
-        let now_s = self.core.now.unix_us / 1_000_000;
-        // If the clock was put back since, it would be long before it says that the time is over.
-        let was_put_back = now_s < first_s;
-        was_put_back || now_s - first_s >= delay_s || enough > 0 && waiting.count() >= enough
-    }
-
-    /// Sends the follower the stream from `from` on.
-    fn put_online(&mut self, id: ConnId, from: u64) {
-        let now_s = self.core.now.unix_us / 1_000_000;
-        if self.followers.all.get(&id).is_some_and(|f| f.rdb_only) {
-            return self.core.close_client(id, Close::AfterReplies);
-        }
-        let (Some(follower), Some(backlog)) =
-            (self.followers.all.get_mut(&id), &self.followers.backlog)
-        else {
-            return;
-        };
-        if from < backlog.start() || from > backlog.end() {
-            // It had asked for the file alone, and has changed its mind.
-            return self.core.close_client(id, Close::Now);
-        }
-        follower.stage = Stage::Online;
-        // Not now: the command under way may be its own, whose replies are not sent.
-        follower.given = Some(from);
-        follower.acked_at_s = now_s;
-        tracing::info!("Synchronization with replica succeeded");
-        if self.core.shard.journal.position().0 == 0 && !self.core.follows() {
-            // An offset of zero says that nothing was ever written.
-            self.append_to_stream(&[b"PING"]);
-        }
-    }
-
-    /// `REPLCONF ACK`.
-    pub(crate) fn on_follower_ack(&mut self, id: ConnId, offset: u64, synced: Option<u64>) {
-        let now_s = self.core.now.unix_us / 1_000_000;
-        let Some(follower) = self.followers.get_mut(id) else {
-            return;
-        };
-        follower.acked = follower.acked.max(offset);
-        if let Some(synced) = synced {
-            follower.synced = synced;
-            follower.says_synced = true;
-        }
-        follower.acked_at_s = now_s;
-        if let Stage::Ending(from) | Stage::Loading(from) = follower.stage {
-            self.put_online(id, from);
-        }
-        self.tell_acks();
-    }
-
-    /// Whether every replica has all of the stream. One that still gets its file, or loads it, has
-    /// not: what was written since the file was begun may be nowhere else. Nobody waits for those
-    /// of a durable shard, which begin anew with its next leader.
-    pub(crate) fn followers_are_level(&self) -> bool {
-        let end = self.core.shard.journal.position().0;
-        let has_all = |f: &Follower| f.stage == Stage::Online && f.acked >= end;
-        let mut replicas = self.followers.iter().filter(|(_, f)| f.is_replica());
-        self.core.settings.quorum
-            || self.followers.expected.is_empty() && replicas.all(|(_, f)| has_all(f))
-    }
-
-    /// Whether one of those that get the stream has it up to there, or there are none.
-    pub(crate) fn is_on_follower(&self, upto: JournalPos) -> bool {
-        let online = self.followers.all.values();
-        let online = online.filter(|f| f.stage == Stage::Online && !f.silent);
-        let furthest = online.map(|f| f.acked).max();
-        furthest.is_none_or(|acked| acked >= upto.0)
-    }
-
-    /// `WAIT` counts by the journal.
-    fn tell_acks(&mut self) {
-        let acks = self
-            .followers
-            .all
-            .values()
-            .filter(|f| f.stage == Stage::Online)
-            .map(|f| f.acked)
-            .collect();
-        if let Some(journal) = self.core.shard.journal.plain() {
-            journal.set_acks(acks);
-        }
-    }
-
-    /// A follower has sent a command that is answered. Its connection has no place for replies.
-    #[cold]
-    pub(crate) fn on_reply_to_follower(&mut self, id: ConnId, reply: &[u8]) {
-        let name = match self.core.conns.get(id).map(|c| c.last_command) {
-            None | Some(u16::MAX) => "<unknown>".to_owned(),
-            Some(n) => self.core.table.entry(n).full_name.clone(),
-        };
-        if let Some(error) = reply.strip_prefix(b"-") {
-            self.core.stats.unexpected_errors += 1;
-            tracing::error!(
-                "== CRITICAL == This primary is sending an error to its replica: '{}' after processing the command \
-                 '{name}'",
-                String::from_utf8_lossy(error).trim_end()
-            );
-        }
-        let client = client_for_log(&self.core, &self.access.users, id);
-        tracing::warn!("Replica generated a reply to command '{name}', disconnecting it: {client}");
-        self.core.close_client(id, Close::Now);
-    }
-
-    /// The connection is gone.
-    pub(crate) fn forget_follower(&mut self, id: ConnId) {
-        if let Some(gone) = self.followers.all.remove(&id) {
-            if gone.stage != Stage::Handshake
-                && !gone.rdb_only
-                && let Some(c) = self.core.conns.get(id)
-            {
-                tracing::info!("Connection with replica {} lost.", c.info.peer_name());
-            }
-            self.end_file_channel(id, &gone);
-            self.followers.trim(self.core.settings.backlog_bytes);
-            self.tell_acks();
-            if self.followers.len() == 0 {
-                self.followers.none_since_ms = self.core.now.mono_ms();
-            }
-        }
-    }
-
-    /// Whether fewer followers are near than `min-replicas-to-write` asks for.
-    pub(crate) fn lacks_followers(&self) -> bool {
-        self.good_followers() < self.core.settings.replicas_min
-    }
-
-    /// How many followers are near enough to count for `min-replicas-to-write`. In a durable shard
-    /// its data nodes count.
-    pub(crate) fn good_followers(&self) -> usize {
-        if self.core.settings.quorum {
-            return self.followers.near_members;
-        }
-        let now_s = self.core.now.unix_us / 1_000_000;
-        let near = |f: &&Follower| {
-            f.stage == Stage::Online
-                && now_s.saturating_sub(f.acked_at_s) <= self.core.settings.replica_lag_max_s
-        };
-        self.followers.all.values().filter(near).count()
-    }
-
-    /// On the primary of a durable shard: counts its replicas that are near. To ask the log with
-    /// each write would take too long.
-    pub(crate) fn count_near_members(&mut self) {
-        if !self.core.settings.quorum || self.core.settings.replicas_min == 0 {
-            return;
-        }
-        let limit = Duration::from_secs(self.core.settings.replica_lag_max_s);
-        let members = self.core.shard.journal.replicas().into_iter();
-        let near = members.filter(|member| member.acked.is_some() && member.silent <= limit);
-        self.followers.near_members = near.count();
-    }
-
-    /// An empty line each second says to those that wait long for a file that this node is there.
-    fn nudge_waiting(&mut self) {
-        let (now_ms, now_s) = (self.core.now.mono_ms(), self.core.now.unix_us / 1_000_000);
-        if now_ms.saturating_sub(self.followers.nudged_at_ms) < NUDGE_MS {
-            return;
-        }
-        self.followers.nudged_at_ms = now_ms;
-        for (id, follower) in &self.followers.all {
-            if follower.stage == Stage::Waiting
-                && now_s.saturating_sub(follower.acked_at_s) > 1
-                && let Some(c) = self.core.conns.get_mut(*id)
-            {
-                c.out.buf.push(b'\n');
-                self.core.dirty.add(c);
-            }
-        }
-    }
-
-    /// What is due some times a second.
-    pub(crate) fn followers_cron(&mut self) {
-        if !self.followers.is_active() {
-            return;
-        }
-        self.expected_cron();
-        self.nudge_waiting();
-        if let Some(backlog) = &mut self.followers.backlog {
-            backlog.free_some();
-        }
-        let now = self.core.now.mono_ms();
-        if self.followers.len() == 0 {
-            let ttl_ms = self.core.config.size("repl-backlog-ttl") as u64 * 1000;
-            // Others of the same primary may go on with this node later.
-            if ttl_ms > 0
-                && self.followers.expected.is_empty()
-                && !self.core.follows()
-                && now.saturating_sub(self.followers.none_since_ms) > ttl_ms
-            {
-                tracing::info!("Replication backlog freed without connected replicas.");
-                self.end_stream();
-                // Nobody counts what is written from now on. Whoever compares offsets must not
-                // believe that nothing is.
-                self.followers.id = self.core.random_id();
-            }
-            return;
-        }
-        let period_ms = self.core.config.size("repl-ping-replica-period") as u64 * 1000;
-        let is_due = now.saturating_sub(self.followers.pinged_at_ms) >= period_ms;
-        if is_due && !self.core.follows() && !self.is_stream_still() {
-            self.followers.pinged_at_ms = now;
-            self.append_to_stream(&[b"PING"]);
-        }
-        let now_s = self.core.now.unix_us / 1_000_000;
-        let timeout_s = self.core.config.size("repl-timeout") as u64;
-        let limit = self.core.settings.output_replica.hard_bytes as u64;
-        let end = self.core.shard.journal.position().0;
-        let mut doomed = Vec::new();
-        for (id, f) in &self.followers.all {
-            let mut silent_s = now_s.saturating_sub(f.acked_at_s);
-            if let Some(c) = self.core.conns.get(*id) {
-                // While it loads its file it sends empty lines.
-                silent_s = silent_s.min(now.saturating_sub(c.last_seen_ms) / 1000);
-            }
-            let late = f.is_to_answer() && silent_s > timeout_s;
-            // The stream is kept for it alone.
-            let behind = f
-                .kept_from()
-                .is_some_and(|from| limit > 0 && end.saturating_sub(from) > limit);
-            if late || behind {
-                doomed.push((*id, behind));
-            }
-        }
-        for (id, behind) in doomed {
-            // Only a durable shard limits what a snapshot holds for somebody who reads slowly.
-            if behind && self.core.settings.quorum && self.followers.limit_to_file(id) {
-                continue;
-            }
-            if behind {
-                self.core.stats.output_limit_disconnections += 1;
-                self.core.warn_output_limit(id);
-            } else {
-                tracing::warn!("Disconnecting timedout replica");
-            }
-            self.core.close_client(id, Close::Now);
         }
     }
 }

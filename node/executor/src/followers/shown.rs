@@ -1,14 +1,13 @@
 //! Replicas as `INFO` and `ROLE` show them.
 
-use super::Follower;
+use super::{Follower, Followers};
 use crate::connection::ConnId;
-use crate::executor::Executor;
+use crate::core::Core;
 
 /// Where a follower can be reached.
-pub(crate) fn address(ex: &Executor, id: ConnId, f: &Follower) -> String {
+pub(crate) fn address(core: &Core, id: ConnId, f: &Follower) -> String {
     f.address.clone().unwrap_or_else(|| {
-        ex.core
-            .conns
+        core.conns
             .get(id)
             .and_then(|c| c.info.peer)
             .map_or_else(|| "?".into(), |peer| peer.ip().to_string())
@@ -31,12 +30,12 @@ pub(crate) struct Listed {
 
 /// The replicas of this node: those that follow its stream, in the order in which they have begun
 /// to, or those of its shard.
-pub(crate) fn replicas(ex: &Executor) -> Vec<Listed> {
-    let now_s = ex.core.now.unix_us / 1_000_000;
-    let mut followers: Vec<_> = ex.followers.iter().collect();
+pub(crate) fn replicas(core: &Core, followers: &Followers) -> Vec<Listed> {
+    let now_s = core.now.unix_us / 1_000_000;
+    let mut followers: Vec<_> = followers.iter().collect();
     followers.sort_by_key(|(_, f)| f.number);
     let followers = followers.into_iter().map(|(id, f)| Listed {
-        host: address(ex, id, f),
+        host: address(core, id, f),
         port: f.port,
         state: f.state(),
         acked: f.acked,
@@ -45,17 +44,15 @@ pub(crate) fn replicas(ex: &Executor) -> Vec<Listed> {
             _ => 0,
         },
         channel: f.channel(),
-        is_outside: ex.core.settings.quorum,
+        is_outside: core.settings.quorum,
     });
-    let members = ex
-        .core
+    let members = core
         .shard
         .journal
         .replicas()
         .into_iter()
         .filter_map(|replica| {
-            let (host, port) = ex
-                .core
+            let (host, port) = core
                 .shard
                 .routing
                 .as_ref()?

@@ -1,10 +1,12 @@
 //! The file that a follower is sent first: made of a snapshot, packed on another thread, for all that wait for one of its kind.
 
-use super::Stage;
+use super::{Followers, Stage};
 use crate::connection::ConnId;
+use crate::core::Core;
 use crate::core::files::{Framing, SaveRequest};
-use crate::executor::Executor;
-use crate::persist::save::{Keys, Saving};
+use crate::following::Following;
+use crate::persist::Persistence;
+use crate::persist::save::{Keys, Saving, end_snapshot, keys_allowed_in};
 use holdfast_rdb::RdbVersion;
 
 /// While a follower has more than this still to be written, it gets no more.
@@ -38,11 +40,25 @@ impl Transfer {
     }
 }
 
-impl Executor {
-    /// Begins a file for the first follower that waits, and all others that take the same one.
-    pub(super) fn begin_transfer(&mut self) {
-        self.flush_effects();
-        let is_durable = self.core.settings.quorum;
+/// A file that is about to be begun.
+pub(crate) struct TransferPlan {
+    pub version: RdbVersion,
+    pub keys: Keys,
+    to: Vec<ConnId>,
+    marked: bool,
+    /// It goes over file channels.
+    dual: bool,
+    at: u64,
+}
+
+impl Followers {
+    /// The next file, if a follower waits for one.
+    pub(crate) fn plan_transfer(
+        &self,
+        core: &mut Core,
+        persist: &mut Persistence,
+    ) -> Option<(TransferPlan, SaveRequest)> {
+        let is_durable = core.settings.quorum;
         let kind = |f: &super::Follower| {
             let version = match (f.takes_eof_mark, f.version) {
                 // Redis does not say its version, nor does Valkey 7.2: it is taken for Redis 7.0.
@@ -58,70 +74,78 @@ impl Executor {
             };
             (f.takes_eof_mark, version, keys, f.is_file_channel)
         };
-        let waiting = self
-            .followers
-            .all
-            .iter()
-            .filter(|(_, f)| f.stage == Stage::Waiting);
+        let waiting = self.all.iter().filter(|(_, f)| f.stage == Stage::Waiting);
         let mut wanted = None;
         let to: Vec<ConnId> = waiting
             .filter(|(_, f)| *wanted.get_or_insert(kind(f)) == kind(f))
             .map(|(id, _)| *id)
             .collect();
-        let Some((marked, version, keys, dual)) = wanted else {
-            return;
-        };
+        let (marked, version, keys, dual) = wanted?;
         let mut mark = [0; 40];
-        mark.copy_from_slice(&self.core.random_id().as_bytes()[..40]);
+        mark.copy_from_slice(&core.random_id().as_bytes()[..40]);
         let framing = match marked {
             true => Framing::Mark(mark),
             false => Framing::Length,
         };
-        let temporary = self.temporary_rdb();
+        let temporary = persist.temporary_rdb(core);
         let request = SaveRequest {
             path: temporary.clone(),
             temporary,
-            checksum: self.core.config.yes("rdbchecksum"),
+            checksum: core.config.yes("rdbchecksum"),
             incremental_sync: false,
             as_commands: false,
             notes_time: false,
             send: Some(framing),
         };
-        let at = self.core.shard.journal.position().0;
-        let saving = match self.begin_snapshot(request, version, keys) {
-            Ok(saving) => saving,
-            Err(e) => {
-                tracing::warn!("BGSAVE for replication failed: {e}");
-                for id in to {
-                    self.core.close_client(id, crate::connection::Close::Now);
-                    self.forget_follower(id);
-                }
-                return;
-            }
+        let plan = TransferPlan {
+            version,
+            keys,
+            to,
+            marked,
+            dual,
+            at: core.shard.journal.position().0,
         };
-        if std::mem::take(&mut self.followers.is_new)
-            && let Some(backlog) = &mut self.followers.backlog
+        Some((plan, request))
+    }
+
+    /// The snapshot for a file has begun.
+    pub(crate) fn begin_transfer(
+        &mut self,
+        core: &mut Core,
+        following: &Following,
+        plan: TransferPlan,
+        saving: Saving,
+    ) {
+        let TransferPlan {
+            to,
+            marked,
+            dual,
+            at,
+            ..
+        } = plan;
+        if std::mem::take(&mut self.is_new)
+            && let Some(backlog) = &mut self.backlog
         {
             // This is the first place that anybody knows.
             backlog.trim(0, None);
         }
         // The follower has no database selected.
-        self.core.fx.reset_stream();
-        let line = format!("+FULLRESYNC {} {at}\r\n", self.followers.id);
+        core.fx.reset_stream();
+        let line = format!("+FULLRESYNC {} {at}\r\n", self.id);
         for id in &to {
-            let Some(f) = self.followers.all.get_mut(id) else {
+            let Some(f) = self.all.get_mut(id) else {
                 continue;
             };
             f.stage = Stage::Receiving(at);
             if !f.silent
-                && let Some(c) = self.core.conns.get_mut(*id)
+                && let Some(c) = core.conns.get_mut(*id)
             {
                 c.out.buf.extend_from_slice(line.as_bytes());
             }
             if dual {
-                self.begin_file_channel(*id, at);
+                self.begin_file_channel(core, following, *id, at);
             }
-            self.core.mark_dirty(*id);
+            core.mark_dirty(*id);
         }
         tracing::info!(
             "Starting BGSAVE for SYNC with target: {} using: {}",
@@ -132,49 +156,55 @@ impl Executor {
             "Background RDB transfer started by pid {}",
             std::process::id()
         );
-        self.followers.transfer = Some(Transfer {
+        self.transfer = Some(Transfer {
             saving,
             to,
             at,
             marked,
             outcome: None,
-            nudged_at_ms: self.core.now.mono_ms(),
-            flowed_at_ms: self.core.now.mono_ms(),
+            nudged_at_ms: core.now.mono_ms(),
+            flowed_at_ms: core.now.mono_ms(),
         });
     }
 
-    pub(super) fn transfer_turn(&mut self) {
-        let now = self.core.now.mono_ms();
-        let timeout_ms = self.core.config.size("repl-timeout") as u64 * 1000;
+    /// It cannot begin.
+    pub(crate) fn refuse_transfer(&mut self, core: &mut Core, plan: TransferPlan, e: &str) {
+        tracing::warn!("BGSAVE for replication failed: {e}");
+        for id in plan.to {
+            core.close_client(id, crate::connection::Close::Now);
+            self.forget_follower(core, id);
+        }
+    }
+
+    /// Goes on with the file. Returns whether a follower gets the stream from now on.
+    pub(crate) fn transfer_turn(&mut self, core: &mut Core, persist: &mut Persistence) -> bool {
+        let now = core.now.mono_ms();
+        let timeout_ms = core.config.size("repl-timeout") as u64 * 1000;
         let mut stuck = Vec::new();
-        let durable = self.core.shard.journal.durable();
-        let allowed = self.transfer_keys_allowed();
-        let Some(t) = &mut self.followers.transfer else {
-            return;
+        let durable = core.shard.journal.durable();
+        let allowed = keys_allowed_in(core, self.transfer.as_ref().map(Transfer::saving));
+        let Some(t) = &mut self.transfer else {
+            return false;
         };
-        let followers = &self.followers.all;
+        let followers = &self.all;
         t.to.retain(|id| followers.contains_key(id));
         if t.to.is_empty() {
             // Valkey's words for this, on one connection and on two.
             tracing::warn!(
                 "Background RDB transfer error: Diskless rdb transfer, last replica dropped, killing fork child."
             );
-            let gone = self.followers.transfer.take();
-            let is_own = self.persist.is_enabled() && !self.core.config.yes("repl-diskless-sync");
-            if is_own && self.persist.has_points() {
+            let gone = self.transfer.take();
+            let is_own = persist.is_enabled() && !core.config.yes("repl-diskless-sync");
+            if is_own && persist.has_points() {
                 // In Valkey this file is the server's own as well, and is finished.
-                self.persist.schedule();
+                persist.schedule();
             }
-            return self.end_snapshot(gone.map(|t| t.saving));
+            end_snapshot(core, gone.map(|t| t.saving));
+            return false;
         }
-        let now_us = self.core.now.mono_us;
-        t.saving.feed(
-            &mut self.core.engine,
-            allowed,
-            now_us,
-            durable,
-            &*self.core.host,
-        );
+        let now_us = core.now.mono_us;
+        t.saving
+            .feed(&mut core.engine, allowed, now_us, durable, &*core.host);
         if t.outcome.is_none() {
             t.outcome = t.saving.outcome();
         }
@@ -182,8 +212,7 @@ impl Executor {
         let mut progress = false;
         loop {
             let room = t.to.iter().all(|id| {
-                self.core
-                    .conns
+                core.conns
                     .get(*id)
                     .is_none_or(|c| c.out.pending_bytes() < PENDING_BYTES_MAX)
             });
@@ -191,7 +220,7 @@ impl Executor {
                 if now.saturating_sub(t.flowed_at_ms) > timeout_ms {
                     // It keeps the others from their file, and the snapshot in memory.
                     stuck.extend(t.to.iter().filter(|id| {
-                        let c = self.core.conns.get(**id);
+                        let c = core.conns.get(**id);
                         c.is_some_and(|c| c.out.pending_bytes() >= PENDING_BYTES_MAX)
                     }));
                 }
@@ -204,10 +233,10 @@ impl Executor {
             };
             progress = true;
             for id in &t.to {
-                if let Some(c) = self.core.conns.get_mut(*id) {
-                    self.core.stats.streamed_out += bytes.len() as u64;
+                if let Some(c) = core.conns.get_mut(*id) {
+                    core.stats.streamed_out += bytes.len() as u64;
                     c.out.buf.extend_from_slice(&bytes);
-                    self.core.dirty.add(c);
+                    core.dirty.add(c);
                 }
             }
         }
@@ -216,55 +245,58 @@ impl Executor {
             t.nudged_at_ms = now;
             if !t.saving.has_given_bytes() {
                 for id in &t.to {
-                    if let Some(c) = self.core.conns.get_mut(*id) {
+                    if let Some(c) = core.conns.get_mut(*id) {
                         c.out.buf.push(b'\n');
-                        self.core.dirty.add(c);
+                        core.dirty.add(c);
                     }
                 }
             }
         }
+        let mut is_online = false;
         if empty
             && let Some(outcome) = t.outcome.take()
-            && let Some(t) = self.followers.transfer.take()
+            && let Some(t) = self.transfer.take()
         {
-            self.end_transfer(t, outcome);
+            is_online = self.end_transfer(core, t, outcome);
         }
         for id in stuck {
-            let name = self.core.conns.get(id).map(|c| c.info.peer_name());
+            let name = core.conns.get(id).map(|c| c.info.peer_name());
             tracing::warn!(
                 "Disconnecting timedout replica (full sync): {}",
                 name.unwrap_or_default()
             );
-            self.core.close_client(id, crate::connection::Close::Now);
+            core.close_client(id, crate::connection::Close::Now);
         }
+        is_online
     }
 
     /// Gives up the file under way: whoever gets it has to ask again.
-    pub(crate) fn give_up_transfer(&mut self) {
-        self.fail_transfer("this node's data was replaced by its shard's");
+    pub(crate) fn give_up_transfer(&mut self, core: &mut Core) {
+        self.fail_transfer(core, "this node's data was replaced by its shard's");
     }
 
     /// All keys are gone. A file that is still to get many of them would keep them in memory, only
     /// for its replicas to delete them.
-    pub(crate) fn end_transfer_of_flushed(&mut self) {
-        self.give_up_unfinished_transfer("all keys were deleted meanwhile");
+    pub(crate) fn end_transfer_of_flushed(&mut self, core: &mut Core) {
+        self.give_up_unfinished_transfer(core, "all keys were deleted meanwhile");
     }
 
     /// Gives up the file under way if it has yet to get keys.
-    pub(crate) fn give_up_unfinished_transfer(&mut self, why: &str) {
-        let transfer = self.followers.transfer.as_ref();
+    pub(crate) fn give_up_unfinished_transfer(&mut self, core: &mut Core, why: &str) {
+        let transfer = self.transfer.as_ref();
         if transfer.is_some_and(|t| !t.saving.has_all_keys()) {
-            self.fail_transfer(why);
+            self.fail_transfer(core, why);
         }
     }
 
-    fn fail_transfer(&mut self, why: &str) {
-        if let Some(t) = self.followers.transfer.take() {
-            self.end_transfer(t, Err(why.into()));
+    fn fail_transfer(&mut self, core: &mut Core, why: &str) {
+        if let Some(t) = self.transfer.take() {
+            self.end_transfer(core, t, Err(why.into()));
         }
     }
 
-    fn end_transfer(&mut self, t: Transfer, outcome: Result<(), String>) {
+    /// Returns whether a follower gets the stream from now on.
+    fn end_transfer(&mut self, core: &mut Core, t: Transfer, outcome: Result<(), String>) -> bool {
         let Transfer {
             saving,
             to,
@@ -272,13 +304,13 @@ impl Executor {
             marked,
             ..
         } = t;
-        self.end_snapshot(Some(saving));
+        end_snapshot(core, Some(saving));
         if let Err(e) = outcome {
             tracing::warn!("SYNC failed. BGSAVE child returned an error: {e}");
             for id in to {
-                self.core.close_client(id, crate::connection::Close::Now);
+                core.close_client(id, crate::connection::Close::Now);
             }
-            return;
+            return false;
         }
         if marked {
             tracing::info!(
@@ -286,18 +318,20 @@ impl Executor {
                 to.len()
             );
         }
-        let now_s = self.core.now.unix_us / 1_000_000;
+        let mut is_online = false;
+        let now_s = core.now.unix_us / 1_000_000;
         for id in to {
             if !marked {
-                self.put_online(id, at);
-            } else if let Some(f) = self.followers.get_mut(id) {
+                is_online |= self.put_online(core, id, at);
+            } else if let Some(f) = self.get_mut(id) {
                 // It looks for the mark in the last bytes that it has: nothing may come behind them before it has seen it.
                 f.stage = Stage::Ending(at);
                 f.acked_at_s = now_s;
                 if f.rdb_only {
-                    self.put_online(id, at);
+                    is_online |= self.put_online(core, id, at);
                 }
             }
         }
+        is_online
     }
 }

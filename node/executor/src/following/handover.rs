@@ -1,12 +1,11 @@
 //! `FAILOVER`: a primary under `durability async` gives its office to one of its followers, and
 //! follows that from then on. Nothing is lost: writes wait until the follower has everything.
 
-use crate::connection::ConnId;
-use crate::core::Pause;
-use crate::executor::Executor;
+use super::Following;
+use crate::core::{Core, Pause};
 
 /// The follower that is to be the primary.
-type Target = (String, u16);
+pub(crate) type Target = (String, u16);
 
 /// A handover under way.
 #[derive(Debug)]
@@ -38,100 +37,70 @@ impl Handover {
         &mut self.pause
     }
 
-    fn name(&self) -> String {
+    /// Its target, for the log.
+    pub fn name(&self) -> String {
         match &self.target {
             Some((host, port)) => format!("{host}:{port}"),
             None => "any replica".into(),
         }
     }
+
+    /// Whether this node follows the target already.
+    pub fn is_under_way(&self) -> bool {
+        self.is_under_way
+    }
+
+    pub fn is_late(&self, now_ms: u64) -> bool {
+        self.until_ms.is_some_and(|at| at <= now_ms)
+    }
+
+    /// Whether it happens all the same when it is late.
+    pub fn is_forced(&self) -> bool {
+        self.is_forced
+    }
 }
 
-impl Executor {
-    /// Begins to hand over, to a certain follower or to any.
+impl Following {
+    /// Writes wait from now on. `pause`: what `CLIENT PAUSE` has asked for.
     pub(crate) fn begin_handover(
         &mut self,
+        core: &Core,
         target: Option<Target>,
         timeout_ms: Option<u64>,
         is_forced: bool,
+        pause: Option<Pause>,
     ) {
-        let now_ms = self.core.now.mono_ms();
+        let now_ms = core.now.mono_ms();
         let handover = Handover {
             target,
             until_ms: timeout_ms.map(|ms| now_ms.saturating_add(ms)),
             is_forced,
             is_under_way: false,
             is_lossy: false,
-            pause: self.core.pause(),
+            pause,
         };
         tracing::info!("FAILOVER requested to {}.", handover.name());
-        self.begin_pause(u64::MAX, false);
-        self.following.handover = Some(Box::new(handover));
-        self.followers.wants_acks = true;
-    }
-
-    /// Gives the handover up. `false`: there is none.
-    pub(crate) fn abort_handover(&mut self, reason: &str) -> bool {
-        let Some(handover) = &self.following.handover else {
-            return false;
-        };
-        tracing::info!("FAILOVER to {} aborted: {reason}", handover.name());
-        if handover.is_under_way {
-            self.replica_of_nobody();
-        }
-        self.end_handover();
-        true
+        self.handover = Some(Box::new(handover));
     }
 
     /// The target has accepted, or it is given up.
-    fn end_handover(&mut self) {
-        if let Some(handover) = self.following.handover.take() {
-            self.core.end_own_pause(handover.pause);
+    pub(crate) fn end_handover(&mut self, core: &mut Core) {
+        if let Some(handover) = self.handover.take() {
+            core.end_own_pause(handover.pause);
         }
     }
 
     /// Whether the target, whose stream is at offset `at`, lacks writes that it had when it was
     /// chosen.
-    pub(super) fn is_target_behind(&self, at: u64) -> bool {
-        let handover = self.following.handover.as_deref();
-        handover.is_some_and(|handover| !handover.is_lossy)
-            && at < self.core.shard.journal.position().0
+    pub(crate) fn is_target_behind(&self, core: &Core, at: u64) -> bool {
+        let handover = self.handover.as_deref();
+        handover.is_some_and(|handover| !handover.is_lossy) && at < core.shard.journal.position().0
     }
 
-    /// The target is a primary now.
-    pub(super) fn on_handed_over(&mut self) {
-        if self.following.handover.is_some() {
-            self.unblock_for_replica();
-            self.end_handover();
-        }
-    }
-
-    /// Looks whether the target has everything.
-    pub(crate) fn handover_cron(&mut self) {
-        let Some(handover) = self
-            .following
-            .handover
-            .as_deref()
-            .filter(|h| !h.is_under_way)
-        else {
-            return;
-        };
-        let (now_ms, is_forced) = (self.core.now.mono_ms(), handover.is_forced);
-        let is_late = handover.until_ms.is_some_and(|at| at <= now_ms);
-        if is_late && !is_forced {
-            self.abort_handover("Replica never caught up before timeout");
-            return;
-        }
-        // What this turn has written counts.
-        self.flush_effects();
-        let end = self.core.shard.journal.position().0;
-        // Whoever loads a file still has acknowledged nothing, which may be all that there is.
-        let online = self.followers.iter().filter(|(id, _)| self.is_online(*id));
-        let level = online.filter(|(_, f)| f.acked == end);
-        let level = level.map(|(id, f)| (crate::followers::shown::address(self, id, f), f.port));
-        let mut level = level.collect::<Vec<Target>>().into_iter();
-        let Some(handover) = self.following.handover.as_deref() else {
-            return;
-        };
+    /// Whom this node follows from now on, if any. `level`: the followers that have everything.
+    pub(crate) fn choose_target(&mut self, level: Vec<Target>, is_late: bool) -> Option<Target> {
+        let mut level = level.into_iter();
+        let handover = self.handover.as_deref()?;
         let target = match &handover.target {
             Some(target) if is_late => {
                 tracing::info!(
@@ -143,27 +112,16 @@ impl Executor {
             Some(target) => level.find(|known| known == target),
             None => level.next(),
         };
-        let Some((host, port)) = target else {
-            // They say how far they are every second. To ask would move the stream's end.
-            return;
-        };
+        // They say how far they are every second. To ask would move the stream's end.
+        let (host, port) = target?;
         if !is_late {
             tracing::info!("Failover target {host}:{port} is synced, failing over.");
         }
-        if let Some(handover) = &mut self.following.handover {
+        if let Some(handover) = &mut self.handover {
             handover.is_under_way = true;
             handover.is_lossy = is_late;
             handover.target = Some((host.clone(), port));
         }
-        self.replica_of(host, port);
-    }
-
-    /// A follower that can take over, if there is one at this address.
-    pub(crate) fn follower_at(&self, host: &str, port: u16) -> Option<ConnId> {
-        let here = |(id, f): &(ConnId, &crate::followers::Follower)| {
-            f.port == port
-                && crate::followers::shown::address(self, *id, f).eq_ignore_ascii_case(host)
-        };
-        self.followers.iter().find(here).map(|(id, _)| id)
+        Some((host, port))
     }
 }

@@ -1,64 +1,49 @@
-//! A primary's stream: its commands are executed here as they were there.
+//! What has come of a primary's stream, or of a file of commands, and how far it is executed.
+//! `sources/stream.rs` executes it.
 
-use super::cluster::owned;
-use super::{Stage, StreamAt};
-use crate::core::Ending;
-use crate::core::files::Databases;
-use crate::core::observer::{KeySlots, SlotTraffic};
-use crate::durable::{MIB, modules};
-use crate::executor::Executor;
-use crate::persist::log::unsynced_bytes;
-use crate::table::{Entry, Run};
+use super::{Following, Stage};
+use crate::core::Core;
+use crate::core::observer::KeySlots;
 use bytes::Bytes;
-use holdfast_engine::{Flags, Foreign, Group, Outcome};
-use holdfast_resp::{Limits, Parse, Proto, RequestParser, parse_i64};
-use smallvec::SmallVec;
+use holdfast_resp::RequestParser;
 
-/// Why a replica ends that is not to go on with other data than its primary's.
-const OTHER_DATA: &str = "This replica could not execute a command of its primary, and 'propagation-error-behavior' has it end then.";
-
-/// The primary was allowed to receive them.
-const LIMITS: Limits = Limits {
-    bulk_bytes_max: usize::MAX >> 1,
-    authenticated: true,
-};
-
-/// What has come of a stream, and was not executed yet.
+/// What has come of a stream, and was not executed yet. It is lent to the executor, which keeps
+/// its place in the open fields.
 #[derive(Debug, Default)]
-pub(super) struct Incoming {
+pub(crate) struct Incoming {
     /// The database that it has selected.
     pub db: u16,
-    parser: RequestParser,
+    pub parser: RequestParser,
     /// From the first command on that is not executed.
     rest: Vec<u8>,
     /// How far it has been looked at. What is before that is a transaction without its end.
-    seen: usize,
-    in_transaction: bool,
+    pub seen: usize,
+    pub in_transaction: bool,
     /// A transaction is being executed.
-    in_unit: bool,
+    pub in_unit: bool,
     /// Of the command or the transaction that comes next the append-only file gets what it has
     /// written. See [`Logged::Effects`].
-    by_effects: bool,
+    pub by_effects: bool,
     /// Bytes at the beginning of `rest` that are a script which has begun and was suspended.
-    replaying: usize,
+    pub replaying: usize,
     /// There is more to execute, but that has taken long already. Others have their turn first.
-    is_cut_short: bool,
-    is_asked: bool,
+    pub is_cut_short: bool,
+    pub is_asked: bool,
     /// It is a file's: notes are passed over, and nothing goes on to followers.
-    is_file: bool,
+    pub is_file: bool,
     /// The file is executed in turns. A script in it may be suspended.
-    takes_turns: bool,
+    pub takes_turns: bool,
     /// What a file may not hold.
-    refused: Option<String>,
+    pub refused: Option<String>,
     /// The last note of a file that so many bytes before it were not synced, and where it is.
-    unsynced: Option<(usize, u64)>,
+    pub unsynced: Option<(usize, u64)>,
     /// When the command under way began, by the observer's clock.
-    begun_ns: u64,
+    pub begun_ns: u64,
     /// Where the command or the transaction under way has its keys, if traffic of slots is counted.
-    keys: KeySlots,
-    reply: Vec<u8>,
+    pub keys: KeySlots,
+    pub reply: Vec<u8>,
     /// The command with which the primary has named its successor, if nothing has come behind it.
-    will: Vec<Bytes>,
+    pub will: Vec<Bytes>,
 }
 
 impl Incoming {
@@ -87,28 +72,43 @@ impl Incoming {
             ..Incoming::default()
         };
     }
+
+    /// Has `execute` go on with what is left and these bytes. That returns how much it has executed.
+    pub fn execute(
+        &mut self,
+        bytes: &[u8],
+        execute: impl FnOnce(&mut Incoming, &[u8]) -> Result<usize, Stop>,
+    ) -> Result<(), Stop> {
+        let mut rest = std::mem::take(&mut self.rest);
+        let data = match rest.is_empty() {
+            true => bytes,
+            false => {
+                rest.extend_from_slice(bytes);
+                &rest
+            }
+        };
+        let result = execute(self, data);
+        let done = result.as_ref().copied().unwrap_or(data.len());
+        self.rest = match rest.is_empty() {
+            true => bytes[done..].to_vec(),
+            false => {
+                rest.drain(..done);
+                rest
+            }
+        };
+        self.seen = self.seen.saturating_sub(done);
+        result.map(drop)
+    }
 }
 
 /// Why a stream cannot be executed any further.
-enum Stop {
+pub(crate) enum Stop {
     /// The bytes are no commands.
     Garbled(String),
     /// The next command calls a script that is not here.
     LacksScript,
     /// The next command, or its transaction, is one that the shard cannot take. What the log says.
     NotForShard(String),
-}
-
-/// What the append-only file gets of a command of the stream.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Logged {
-    /// The command, as it came.
-    Whole,
-    /// What it has written here. A start that read the command would do something else than it does
-    /// now, or would stop. Scripts are such, too.
-    Effects,
-    /// Nothing. It would be old then.
-    Nothing,
 }
 
 /// A file of commands, as far as it has been executed.
@@ -135,12 +135,12 @@ impl FileStream {
     }
 
     /// Whether a script of it is suspended.
-    pub(super) fn is_in_script(&self) -> bool {
+    pub fn is_in_script(&self) -> bool {
         self.stream.replaying > 0
     }
 
     /// The suspended script has ended. Returns its length, and the selected database.
-    pub(super) fn end_script(&mut self, result: Result<(), String>) -> (usize, u16) {
+    pub fn end_script(&mut self, result: Result<(), String>) -> (usize, u16) {
         let bytes = self.stream.take_replayed().len();
         self.executed += bytes as u64;
         self.goes_on = true;
@@ -169,6 +169,30 @@ impl FileStream {
     pub fn synced(&self) -> Option<u64> {
         self.synced
     }
+
+    /// Has `execute` go on with what is left and these bytes. That returns how much it has executed.
+    pub fn execute(
+        &mut self,
+        bytes: &[u8],
+        execute: impl FnOnce(&mut Incoming, &[u8]) -> Result<usize, Stop>,
+    ) -> Result<(), FileEnd> {
+        let mut rest = std::mem::take(&mut self.stream.rest);
+        rest.extend_from_slice(bytes);
+        self.stream.is_file = true;
+        let done = execute(&mut self.stream, &rest);
+        if let Some((at, bytes)) = self.stream.unsynced.take() {
+            self.synced = Some((self.executed + at as u64).saturating_sub(bytes));
+        }
+        if let Some(refused) = self.stream.refused.take() {
+            return Err(FileEnd::Refused(refused));
+        }
+        let done = done.map_err(|_| FileEnd::Garbled)?;
+        rest.drain(..done);
+        self.stream.seen -= done;
+        self.stream.rest = rest;
+        self.executed += done as u64;
+        Ok(())
+    }
 }
 
 /// Why a file of commands is of no use.
@@ -179,540 +203,61 @@ pub(crate) enum FileEnd {
     Refused(String),
 }
 
-/// Whether a command that is no data command changes something that copies have, too.
-fn changes(entry: &Entry) -> bool {
-    let changing = Flags::WRITE.and(Flags::MAY_REPLICATE);
-    entry.spec.flags.has_any(changing) && !entry.runs_scripts
-}
-
-/// Whether a command is for clients that listen now.
-fn is_message(entry: &Entry) -> bool {
-    matches!(&*entry.full_name, "publish" | "spublish")
-}
-
-/// Whether a command says how long a key is to live from now on. Redis before 7 sends such.
-fn counts_from_now(argv: &[&[u8]]) -> bool {
-    let [name, _, rest @ ..] = argv else {
-        return false;
-    };
-    let has = |words: &[&[u8]], wanted: &str| words.iter().any(|word| is(word, wanted));
-    match rest {
-        [_, options @ ..] if is(name, "set") => has(options, "ex") || has(options, "px"),
-        [ttl, _, options @ ..] if is(name, "restore") => *ttl != b"0" && !has(options, "absttl"),
-        _ => ["expire", "pexpire", "setex", "psetex"]
-            .iter()
-            .any(|it| is(name, it)),
-    }
-}
-
-pub(super) fn is(word: &[u8], name: &str) -> bool {
-    word.eq_ignore_ascii_case(name.as_bytes())
-}
-
-impl Executor {
-    /// How far the primary's stream has been executed. `None`: the link is to end.
-    pub fn stream_at(&mut self, link: u64) -> Option<StreamAt> {
-        self.linked(link)
-            .filter(|up| up.stage == Stage::Connected)?;
-        Some(self.place_in_stream(false))
-    }
-
-    /// Executes what has come from the primary, as far as it is whole. `None`: the link is to end. Where the shard's log is
-    /// behind, or clients have this node pause, it is kept for the next call, which may bring nothing.
-    pub fn apply_stream(&mut self, link: u64, bytes: &[u8]) -> Option<StreamAt> {
-        if !self.core.may_go_on() {
-            return None;
-        }
-        if self.core.follows() {
-            // What clients have written here comes first in the append-only file.
-            self.flush_effects();
-        }
-        let now_ms = self.core.now.mono_ms();
-        let up = self
-            .linked(link)
-            .filter(|up| up.stage == Stage::Connected)?;
-        up.heard_ms = now_ms;
-        let mut stream = std::mem::take(&mut up.stream);
-        self.core.stats.streamed_in += bytes.len() as u64;
-        self.note_heard();
-        let mut rest = std::mem::take(&mut stream.rest);
-        let data = match rest.is_empty() {
-            true => bytes,
-            false => {
-                rest.extend_from_slice(bytes);
-                &rest
-            }
-        };
-        let len = data.len();
-        let waits = self.scripts.is_paused()
-            || self.is_paused_by_clients()
-            || self.core.settings.quorum && !self.has_room_in_log();
-        let result = match waits {
-            true => Ok(0),
-            false => self.execute_stream(&mut stream, data),
-        };
-        let done = result.as_ref().copied().unwrap_or(len);
-        stream.rest = match rest.is_empty() {
-            true => bytes[done..].to_vec(),
-            false => {
-                rest.drain(..done);
-                rest
-            }
-        };
-        stream.seen = stream.seen.saturating_sub(done);
-        let is_asked_for = std::mem::take(&mut stream.is_asked);
-        let is_cut_short = std::mem::take(&mut stream.is_cut_short);
-        if let Some(up) = self.linked(link) {
-            up.stream = stream;
-        }
-        match result {
-            Ok(_) => {}
-            Err(Stop::Garbled(reason)) => {
-                self.core.stats.unexpected_errors += 1;
+impl Following {
+    /// The stream cannot be executed any further, and the link is to end.
+    pub(crate) fn note_stop(&mut self, core: &mut Core, link: u64, stop: Stop) {
+        match stop {
+            Stop::Garbled(reason) => {
+                core.stats.unexpected_errors += 1;
                 tracing::error!("What the primary sends is no stream of commands: {reason}");
-                let at = self.executed_offset();
+                let at = self.executed_offset(core);
                 if let Some(up) = self.linked(link) {
                     up.note_garbled(at);
                 }
-                return None;
             }
-            Err(Stop::LacksScript) => {
+            Stop::LacksScript => {
                 tracing::warn!("The primary calls a script that is not here: its file is needed");
                 if let Some(up) = self.linked(link) {
                     up.lacks_script = true;
                 }
-                return None;
             }
-            Err(Stop::NotForShard(reason)) => {
+            Stop::NotForShard(reason) => {
                 tracing::error!("{reason}");
-                return None;
             }
         }
-        self.log_progress();
-        let at = self.place_in_stream(is_asked_for);
-        Some(StreamAt {
-            is_held: at.is_held || is_cut_short,
-            ..at
-        })
     }
 
-    /// Returns how much has been executed.
-    fn execute_stream(&mut self, stream: &mut Incoming, data: &[u8]) -> Result<usize, Stop> {
-        // The primary may have selected it before this node was started, or got its copy. If it is
-        // missing here, its keys get into another one.
-        self.core.engine.make_database(stream.db);
-        stream.begun_ns = self.core.begin_streamed();
-        let since_ns = stream.begun_ns;
-        // A script that was cut off begins anew.
-        stream.replaying = 0;
-        let mut parser = std::mem::take(&mut stream.parser);
-        let (mut done, mut fed) = (0, 0);
-        // The memory of the keys before that has been asked for.
-        let mut fetched = 0;
-        // Once. A primary that is a replica itself may not have the script either.
+    /// Lends the stream of a link that has brought something, to be executed.
+    pub(crate) fn take_stream(&mut self, core: &Core, link: u64) -> Option<Incoming> {
+        let now_ms = core.now.mono_ms();
         let up = self
-            .following
-            .upstream
-            .as_deref()
-            .filter(|_| !stream.is_file);
-        let asks_for_file = up.is_some_and(|up| !up.has_renewed);
-        let names_redis = self.core.engine.config().names_redis;
-        if let Some(up) = up {
-            // Its commands are what clients have sent there. Those of another Holdfast say by themselves what they mean,
-            // but for what that has from a Redis.
-            self.core.engine.config_mut().names_redis |= up.is_redis;
-        }
-        let is_logged = !stream.is_file && self.log.wants_effects();
-        // Of clients that write on this replica.
-        let logs_own =
-            !stream.is_file && self.core.follows() && self.core.shard.journal.wants_effects();
-        let result = loop {
-            let at = stream.seen;
-            let Some(rest) = data.get(at..).filter(|rest| !rest.is_empty()) else {
-                break Ok(());
-            };
-            let end = match parser.parse(rest, &LIMITS) {
-                Ok(Parse::Incomplete { .. }) => break Ok(()),
-                Err(error) => break Err(Stop::Garbled(error.to_string())),
-                Ok(Parse::Empty { consumed }) => {
-                    // It only says that the primary is there, and is no part of the stream. Nobody
-                    // writes one into a file. A hole that a power failure has left looks like one.
-                    if stream.in_transaction || stream.is_file {
-                        let reason = "an empty line within a transaction or a file";
-                        break Err(Stop::Garbled(reason.into()));
-                    }
-                    self.feed_on(&data[fed..done]);
-                    stream.seen = at + consumed;
-                    (done, fed) = (stream.seen, stream.seen);
-                    continue;
-                }
-                Ok(Parse::Command { consumed }) => at + consumed,
-            };
-            if parser.is_inline() && stream.is_file && rest.first() == Some(&b'#') {
-                if let Some(bytes) = unsynced_bytes(parser.arg(rest, 0)) {
-                    stream.unsynced = Some((at, bytes));
-                }
-                stream.seen = end;
-                if !stream.in_transaction {
-                    done = end;
-                }
-                continue;
-            }
-            if parser.is_inline() {
-                break Err(Stop::Garbled("a command without its length".into()));
-            }
-            if end >= fetched && end < data.len() {
-                // Behind this command, since a part of it may have come long ago.
-                fetched = end + self.fetch_ahead(stream.db, &data[end..], &LIMITS);
-            }
-            let argv: SmallVec<[&[u8]; 8]> =
-                (0..parser.argc()).map(|i| parser.span(rest, i)).collect();
-            let name = argv.first().copied().unwrap_or_default();
-            if asks_for_file && self.lacks_script(&argv, stream.in_transaction) {
-                break Err(Stop::LacksScript);
-            }
-            if let Some(reason) = self.not_for_shard(stream, &argv) {
-                break Err(Stop::NotForShard(reason));
-            }
-            stream.seen = end;
-            let logged = match is_logged {
-                true => self.how_logged(&argv),
-                false => Logged::Whole,
-            };
-            stream.by_effects |= is(name, "eval")
-                || is(name, "evalsha")
-                || logged == Logged::Effects
-                || logged == Logged::Nothing && stream.in_transaction;
-            if stream.in_transaction && !is(name, "exec") {
-                continue;
-            }
-            if !stream.in_transaction && is(name, "multi") {
-                stream.in_transaction = true;
-                continue;
-            }
-            if logs_own {
-                // The command is logged as it comes.
-                self.core.fx.set_enabled(false);
-            }
-            let by_effects = std::mem::take(&mut stream.by_effects) && !stream.is_file;
-            if by_effects {
-                self.feed_on(&data[fed..done]);
-                fed = done;
-                self.begin_effects();
-            }
-            let begun_ns = stream.begun_ns;
-            match std::mem::take(&mut stream.in_transaction) {
-                true => self.execute_whole(stream, &data[done..end]),
-                false => self.execute_streamed(stream, &argv),
-            }
-            let used = SlotTraffic {
-                ns: stream.begun_ns.saturating_sub(begun_ns),
-                bytes_in: (end - done) as u64,
-                bytes_out: 0,
-            };
-            self.core
-                .observer
-                .charge(std::mem::take(&mut stream.keys), used);
-            if self.scripts.is_paused() {
-                (stream.seen, stream.replaying) = (done, end - done);
-                break Ok(());
-            }
-            if by_effects {
-                self.feed_effects_on(&data[done..end], stream.db);
-                fed = end;
-            } else if logged == Logged::Nothing {
-                self.feed_on(&data[fed..done]);
-                self.feed_on_as(&data[done..end], b"");
-                fed = end;
-            }
-            let serves = logs_own && self.core.tracking;
-            if serves {
-                // Clients may have waited for this. What they write now stands behind it.
-                self.feed_on(&data[fed..end]);
-                fed = end;
-                self.select_streamed_db(stream.db);
-                self.core.fx.set_enabled(true);
-            }
-            self.end_streamed(end - done, stream.db);
-            if serves {
-                self.flush_effects();
-            }
-            done = end;
-            if self.core.settings.quorum && !stream.is_file && done < data.len() {
-                // One piece may have commands for minutes, or make more than the log takes in
-                // flight. The office would end before the log has it, and the next leader would
-                // get the same piece.
-                let took_ns = stream.begun_ns.saturating_sub(since_ns);
-                stream.is_cut_short = took_ns >= self.scripts.slice_ns();
-                if stream.is_cut_short || !self.has_room_in_log() {
-                    break Ok(());
-                }
-            }
-        };
-        if !stream.is_file {
-            self.feed_on(&data[fed..done]);
-        }
-        if logs_own {
-            self.core
-                .fx
-                .set_enabled(self.core.shard.journal.wants_effects());
-        }
-        self.core.engine.config_mut().names_redis = names_redis;
-        stream.parser = parser;
-        result.map(|()| done)
+            .linked(link)
+            .filter(|up| up.stage == Stage::Connected)?;
+        up.heard_ms = now_ms;
+        let stream = std::mem::take(&mut up.stream);
+        self.note_heard();
+        Some(stream)
     }
 
-    /// Why a durable shard does not execute the next command: it lacks the database, or has a member
-    /// that does not know the type of the value. The link is tried again until that one is upgraded.
-    fn not_for_shard(&self, stream: &Incoming, argv: &[&[u8]]) -> Option<String> {
-        if !self.core.settings.quorum {
-            return None;
-        }
-        let entry = self.core.table.find_logged(argv)?;
-        if modules::brings_any(entry.spec, argv) && !self.core.shard.journal.logs_modules() {
-            return Some(modules::NOT_YET.into());
-        }
-        // A transaction may select another one first.
-        let is_selected = matches!(entry.run, Run::Data(_)) && !stream.in_transaction;
-        let selected = i64::from(stream.db);
-        let mut last = if is_selected { selected } else { 0 };
-        if let Some(find) = entry.spec.databases {
-            find(argv, &mut |_, db| last = last.max(db));
-        }
-        Databases::of(&self.core.settings).refusal(last)
-    }
-
-    /// What the append-only file gets of a command.
-    ///
-    /// What a cluster says of slots is not written. This server skips it in a file. A Valkey that
-    /// is started with it would take slots back that have gone to another node since.
-    fn how_logged(&self, argv: &[&[u8]]) -> Logged {
-        if counts_from_now(argv) {
-            return Logged::Effects;
-        }
-        match self.find_streamed(argv) {
-            Ok(entry) if is_message(entry) => Logged::Nothing,
-            // What it has done here depends on whose module the primary has.
-            Ok(entry) if entry.spec.group == Group::Module => Logged::Effects,
-            Ok(entry) => match &*entry.full_name {
-                "cluster|setslot" | "cluster|failover" => Logged::Nothing,
-                _ => Logged::Whole,
-            },
-            Err(_) => Logged::Effects,
+    /// Takes it back.
+    pub(crate) fn put_stream(&mut self, link: u64, stream: Incoming) {
+        if let Some(up) = self.linked(link) {
+            up.stream = stream;
         }
     }
 
-    /// Executes a transaction: nobody sees a part of it.
-    fn execute_whole(&mut self, stream: &mut Incoming, data: &[u8]) {
-        let mut parser = RequestParser::new();
-        let mut at = 0;
-        let is_logged = self.core.fx.enabled();
-        if is_logged {
-            self.core.fx.begin_unit();
-        }
-        stream.in_unit = true;
-        // It was parsed once already.
-        while let Some(rest) = data.get(at..)
-            && let Ok(Parse::Command { consumed }) = parser.parse(rest, &LIMITS)
-        {
-            at += consumed;
-            if parser.is_inline() {
-                // A note in a file.
-                continue;
-            }
-            let argv: SmallVec<[&[u8]; 8]> =
-                (0..parser.argc()).map(|i| parser.span(rest, i)).collect();
-            let name = argv.first().copied().unwrap_or_default();
-            match is(name, "multi") || is(name, "exec") {
-                true if stream.is_file => {}
-                true => self.feed_streamed(stream.db, &argv),
-                false => self.execute_streamed(stream, &argv),
-            }
-        }
-        stream.in_unit = false;
-        if is_logged {
-            self.core.fx.end_unit();
+    /// A script of the stream was cut off, since this node leads its shard no more.
+    pub(crate) fn cut_off(&mut self) {
+        if let Some(up) = self.upstream.as_deref_mut() {
+            // What the link has asked for meanwhile comes before the news of the office. The
+            // script would begin anew, and nobody would end it a second time.
+            up.stage = Stage::Connect;
         }
     }
 
-    /// A command or a transaction of so many bytes has been executed.
-    pub(super) fn end_streamed(&mut self, bytes: usize, db: u16) {
-        self.note_streamed(bytes, db);
-        self.note_background_writes();
-        if self.core.settings.quorum && self.core.fx.len() > MIB {
-            // What many commands have written does not become one huge entry.
-            self.flush_effects();
-        }
-    }
-
-    fn execute_streamed(&mut self, stream: &mut Incoming, argv: &[&[u8]]) {
-        stream.will.clear();
-        let name = argv.first().copied().unwrap_or_default();
-        let entry = match self.find_streamed(argv) {
-            Ok(entry) => entry,
-            Err(error) if stream.is_file => {
-                stream.refused.get_or_insert(error);
-                return;
-            }
-            Err(error) => return self.complain(argv, &error),
-        };
-        self.core.stats.commands += 1;
-        match entry.run {
-            Run::Data(command) => {
-                stream.reply.clear();
-                let own_words = match self.core.settings.quorum {
-                    true => self.core.table.own_words(entry.id, argv),
-                    false => None,
-                };
-                let foreign = Foreign {
-                    argv: own_words.as_deref().unwrap_or(argv),
-                    db: stream.db,
-                    proto: Proto::Resp2,
-                    now_ms: self.core.now.unix_ms(),
-                    rng: &mut self.core.rng,
-                    reply: &mut stream.reply,
-                    fx: &mut self.core.fx,
-                };
-                if self.core.engine.execute_foreign(command, foreign) == Outcome::Failed {
-                    let error = String::from_utf8_lossy(&stream.reply).into_owned();
-                    self.complain(argv, error.trim_start_matches('-').trim_end());
-                }
-                self.forget_flushed(command);
-            }
-            Run::Server(_) if is(name, "select") => {
-                let db = argv.get(1).and_then(|db| parse_i64(db));
-                match db.and_then(|db| u16::try_from(db).ok()) {
-                    Some(db) => {
-                        self.core.engine.make_database(db);
-                        stream.db = db;
-                    }
-                    None => self.complain(argv, "ERR DB index is out of range"),
-                }
-            }
-            Run::Server(_) if is(name, "ping") => {}
-            Run::Server(_) if &*entry.full_name == "cluster|setslot" => {
-                // What a file says of slots is old. The slots of a durable shard are its log's matter.
-                if !stream.is_file && !self.core.settings.quorum {
-                    self.hand_to_cluster(argv);
-                }
-            }
-            Run::Server(_) if &*entry.full_name == "cluster|failover" => {
-                if !stream.is_file && !self.core.settings.quorum {
-                    stream.will = owned(argv);
-                }
-            }
-            Run::Server(_) if &*entry.full_name == "cluster|syncslots" => {
-                if !self.core.settings.quorum {
-                    self.on_import_notice(argv);
-                }
-            }
-            Run::Server(_)
-                if &*entry.full_name == "cluster|flushslot"
-                    && !self.core.settings.cluster_enabled =>
-            {
-                if let Err(error) = self.flush_slot_like_primary(argv) {
-                    self.complain(argv, error);
-                }
-            }
-            Run::Server(_) if is(name, "replconf") => {
-                stream.is_asked |= argv.get(1).is_some_and(|word| is(word, "getack"));
-            }
-            Run::Server(_) if matches!(&*entry.full_name, "eval" | "evalsha") => {
-                let may_pause = (!stream.is_file || stream.takes_turns) && !stream.in_unit;
-                if let Err(error) = self.replay_script(stream.db, argv, may_pause) {
-                    if stream.is_file {
-                        stream.refused.get_or_insert(error);
-                    } else {
-                        self.complain(argv, &error);
-                    }
-                }
-            }
-            Run::Server(_) if &*entry.full_name == "script|load" => {
-                if let Some(Err(error)) = argv.get(2).map(|it| self.keep_streamed_script(it)) {
-                    self.complain(argv, &error);
-                }
-            }
-            Run::Server(_) if &*entry.full_name == "script|flush" => {
-                drop(self.scripts.forget_scripts());
-            }
-            // What changes nothing need not be done. Earlier versions have written messages into
-            // the append-only file. Whoever listens now would get them again.
-            Run::Server(_) if !changes(entry) || stream.is_file && is_message(entry) => {}
-            Run::Server(f) => {
-                if let Some(error) = self.run_for_nobody(stream.db, self.functions[f], argv) {
-                    self.complain(argv, &error);
-                }
-            }
-        }
-        stream.begun_ns = self.core.observe_streamed(entry, stream.begun_ns);
-        if !stream.is_file {
-            if self.core.observer.slots().is_some() {
-                stream.keys = stream.keys.and(entry, argv);
-            }
-            self.feed_streamed(stream.db, argv);
-        }
-    }
-
-    fn find_streamed(&self, argv: &[&[u8]]) -> Result<&'static Entry, String> {
-        let name = |at: usize| String::from_utf8_lossy(argv.get(at).copied().unwrap_or_default());
-        let Some(entry) = self.core.table.find_logged(argv) else {
-            return Err(format!("unknown command '{}'", name(0)));
-        };
-        if !entry.spec.arity_ok(argv.len()) || !entry.subs.is_empty() && argv.len() == 1 {
-            let name = &entry.full_name;
-            return Err(format!("wrong number of arguments for '{name}' command"));
-        }
-        if !entry.subs.is_empty() {
-            return Err(format!("unknown subcommand '{}'", name(1)));
-        }
-        // What a function has written is sent in its place.
-        if &*entry.full_name == "fcall" {
-            let name = &entry.full_name;
-            return Err(format!("the command '{name}', which only clients may send"));
-        }
-        Ok(entry)
-    }
-
-    /// Executes bytes of a file of commands.
-    ///
-    /// # Errors
-    /// See [`FileEnd`].
-    pub(crate) fn execute_file(
-        &mut self,
-        file: &mut FileStream,
-        bytes: &[u8],
-    ) -> Result<(), FileEnd> {
-        let mut rest = std::mem::take(&mut file.stream.rest);
-        rest.extend_from_slice(bytes);
-        file.stream.is_file = true;
-        let done = self.execute_stream(&mut file.stream, &rest);
-        if let Some((at, bytes)) = file.stream.unsynced.take() {
-            file.synced = Some((file.executed + at as u64).saturating_sub(bytes));
-        }
-        if let Some(refused) = file.stream.refused.take() {
-            return Err(FileEnd::Refused(refused));
-        }
-        let done = done.map_err(|_| FileEnd::Garbled)?;
-        rest.drain(..done);
-        file.stream.seen -= done;
-        file.stream.rest = rest;
-        file.executed += done as u64;
-        Ok(())
-    }
-
-    /// This node does not do what its primary did.
-    pub(super) fn complain(&mut self, argv: &[&[u8]], error: &str) {
-        self.core.stats.unexpected_errors += 1;
-        self.note_refused();
-        let name = String::from_utf8_lossy(argv.first().copied().unwrap_or_default());
-        tracing::error!(
-            "== CRITICAL == This replica is sending an error to its primary: '{error}' after processing the command \
-             '{}'",
-            name.to_ascii_lowercase()
-        );
-        if self.core.config.get("propagation-error-behavior") != "ignore" {
-            self.persist.fail(OTHER_DATA);
-            self.core.set_ending(Ending::Done);
-        }
+    /// Takes out the command whose script has ended. Also returns the selected database.
+    pub(crate) fn take_replayed(&mut self) -> Option<(Vec<u8>, u16)> {
+        let up = self.upstream.as_deref_mut()?;
+        Some((up.stream.take_replayed(), up.stream.db))
     }
 }

@@ -1,15 +1,12 @@
 //! `MIGRATE`: its arguments, and what happens to the keys here. The server carries them to the other side.
 
-use super::exec::PauseId;
-use crate::connection::State;
-use crate::connection::output::HeldKind;
+use super::exec::{ExecMigrations, PauseId};
+use crate::core::Core;
 use crate::core::control::DeferredToken;
-use crate::executor::Executor;
-use crate::journal::JournalPos;
+use crate::following::Following;
 use holdfast_engine::{Call, Engine, Mode, Outcome, key_slot};
-use holdfast_ids::{ShardRole, SlotRanges};
 use holdfast_resp::reply::Reply;
-use holdfast_resp::{Proto, parse_i64, reply, write};
+use holdfast_resp::{Proto, parse_i64, reply};
 use std::time::Duration;
 
 /// What the arguments ask for.
@@ -127,161 +124,72 @@ pub enum Hindrance {
     Moved,
 }
 
-impl Executor {
-    /// Executes a command of our own on the engine.
-    fn internal(&mut self, db: u16, mode: Mode, argv: &[&[u8]]) -> Option<Reply> {
-        let command = Engine::command(argv.first()?)?;
-        let mut out = Vec::new();
-        let mut call = Call {
-            argv,
-            db,
-            slot: None,
-            proto: Proto::Resp2,
-            now_ms: self.core.now.unix_ms(),
-            mode,
-            may_block: false,
-            rng: &mut self.core.rng,
-            reply: &mut out,
-            blobs: None,
-            fx: &mut self.core.fx,
-        };
-        match self.core.engine.execute(command, &mut call) {
-            Outcome::Done | Outcome::Failed => {}
-            Outcome::Block(_) => return None,
-        }
-        reply::parse(&out).ok()?.map(|(reply, _)| reply)
-    }
-
-    /// The keys that are here, with writes to their slots waiting from now on.
-    ///
-    /// # Errors
-    /// This node has lost its office since the command came: the pause would outlast the writes of
-    /// others. Or another node may lead by now: that one may have sent newer keys. Or writes have
-    /// begun to wait since. Another `MIGRATE` may be sending the keys: clients may have changed
-    /// them on the other side by the time that they came there once more. Or their slots have
-    /// moved.
-    pub fn collect_keys(
-        &mut self,
-        token: DeferredToken,
-        db: u16,
-        keys: &[Vec<u8>],
-    ) -> Result<Vec<Dumped>, Hindrance> {
-        if self.is_copy() || !self.core.shard.journal.lease_valid() {
-            return Err(Hindrance::NotLeading);
-        }
-        if self.are_paused_by_others(token, keys) || self.core.pause().is_some() {
-            return Err(Hindrance::Paused);
-        }
-        if self.have_moved(keys) {
-            return Err(Hindrance::Moved);
-        }
-        let mut out = Vec::new();
-        let mut slots = Vec::new();
-        for key in keys {
-            let Some(Reply::Bulk(payload)) = self.internal(db, Mode::Replica, &[b"DUMP", key])
-            else {
-                continue;
-            };
-            let ttl_ms = match self.internal(db, Mode::Replica, &[b"PTTL", key]) {
-                Some(Reply::Int(ttl)) if ttl >= 0 => ttl.max(1),
-                _ => 0,
-            };
-            let slot = key_slot(key);
-            if !slots.contains(&(slot, slot)) {
-                slots.push((slot, slot));
-            }
-            out.push(Dumped {
-                key: key.clone(),
-                ttl_ms,
-                payload,
-            });
-        }
-        if let Ok(slots) = SlotRanges::new(&slots) {
-            self.pause_slots(PauseId::Command(token), &slots);
-        }
-        Ok(out)
-    }
-
+impl ExecMigrations {
     /// Whether this node surely leads, so that collected keys may still be sent. `None`: it has lost
     /// its office since they were collected.
-    pub fn sends_keys(&self, token: DeferredToken) -> Option<bool> {
-        let is_in_office = self.is_paused_for(PauseId::Command(token)) && !self.is_copy();
-        is_in_office.then(|| self.core.shard.journal.lease_valid())
-    }
-
-    /// Deletes what the other side has, answers, and lets writes go on. `false`: nothing is deleted
-    /// yet, since clients have this node pause. Another one may be taking its place.
-    pub fn finish_migrate(
-        &mut self,
+    pub(crate) fn sends_keys(
+        &self,
+        core: &Core,
+        following: &Following,
         token: DeferredToken,
-        db: u16,
-        gone: &[Vec<u8>],
-        answer: &[u8],
-    ) -> bool {
-        let may_delete = !gone.is_empty() && self.sends_keys(token).is_some();
-        if may_delete && self.is_paused_by_clients() {
-            return false;
-        }
-        let mut answer = answer.to_vec();
-        if !gone.is_empty() {
-            if self.are_sealed(gone) {
-                answer.clear();
-                write::error(
-                    &mut answer,
-                    b"ERR The keys were sent, but not deleted here: their slots are moving to another node",
-                );
-            } else if self.following.is_taken_over() || self.is_paused_for(PauseId::HandOver) {
-                // The replica that takes over was told where the stream ends. Or the shard's log
-                // takes no more from this node.
-                answer.clear();
-                write::error(
-                    &mut answer,
-                    b"ERR The keys were sent, but not deleted here: a replica is taking over",
-                );
-            } else if !self.core.may_go_on() {
-                // The next start would find the keys.
-                answer.clear();
-                write::error(
-                    &mut answer,
-                    b"ERR The keys were sent, but not deleted here: this node is shutting down",
-                );
-            } else if self.is_paused_for(PauseId::Command(token)) && !self.is_copy() {
-                let mut argv: Vec<&[u8]> = vec![b"DEL"];
-                argv.extend(gone.iter().map(Vec::as_slice));
-                self.internal(db, Mode::Primary, &argv);
-                // Who finds them gone has to wait until they are gone for good.
-                self.note_background_writes();
-            } else {
-                answer.clear();
-                write::error(
-                    &mut answer,
-                    b"ERR The keys were sent, but this node lost its office before it deleted them",
-                );
-            }
-        }
-        let wrote = self.core.fx.len();
-        let needs = JournalPos(self.core.shard.journal.position().0 + wrote as u64);
-        if let Some(c) = self.core.conns.get_mut(token.conn)
-            && matches!(c.state, State::Deferred(seq) if seq == token.seq)
-        {
-            c.state = State::Ready;
-            if wrote > 0 {
-                c.last_write = needs;
-            }
-            // `NOKEY`, or that keys were copied, is what a read says.
-            let has_read =
-                answer.starts_with(b"+") && self.core.shard.leadership.role() != ShardRole::Replica;
-            let kind = match wrote > 0 {
-                true => HeldKind::Write,
-                false if has_read => HeldKind::Read,
-                false => HeldKind::Free,
-            };
-            self.core.append_answer(token.conn, &answer, (needs, kind));
-            self.resume(token.conn);
-        }
-        self.resume_slots(PauseId::Command(token));
-        true
+    ) -> Option<bool> {
+        let is_in_office = self.is_paused_for(PauseId::Command(token)) && !following.is_copy(core);
+        is_in_office.then(|| core.shard.journal.lease_valid())
     }
+}
+
+/// Executes a command of our own on the engine.
+pub(crate) fn execute_own(core: &mut Core, db: u16, mode: Mode, argv: &[&[u8]]) -> Option<Reply> {
+    let command = Engine::command(argv.first()?)?;
+    let mut out = Vec::new();
+    let mut call = Call {
+        argv,
+        db,
+        slot: None,
+        proto: Proto::Resp2,
+        now_ms: core.now.unix_ms(),
+        mode,
+        may_block: false,
+        rng: &mut core.rng,
+        reply: &mut out,
+        blobs: None,
+        fx: &mut core.fx,
+    };
+    match core.engine.execute(command, &mut call) {
+        Outcome::Done | Outcome::Failed => {}
+        Outcome::Block(_) => return None,
+    }
+    reply::parse(&out).ok()?.map(|(reply, _)| reply)
+}
+
+/// Those of the keys that are here, and their slots.
+pub(crate) fn dump_keys(
+    core: &mut Core,
+    db: u16,
+    keys: &[Vec<u8>],
+) -> (Vec<Dumped>, Vec<(u16, u16)>) {
+    let mut out = Vec::new();
+    let mut slots = Vec::new();
+    for key in keys {
+        let Some(Reply::Bulk(payload)) = execute_own(core, db, Mode::Replica, &[b"DUMP", key])
+        else {
+            continue;
+        };
+        let ttl_ms = match execute_own(core, db, Mode::Replica, &[b"PTTL", key]) {
+            Some(Reply::Int(ttl)) if ttl >= 0 => ttl.max(1),
+            _ => 0,
+        };
+        let slot = key_slot(key);
+        if !slots.contains(&(slot, slot)) {
+            slots.push((slot, slot));
+        }
+        out.push(Dumped {
+            key: key.clone(),
+            ttl_ms,
+            payload,
+        });
+    }
+    (out, slots)
 }
 
 #[cfg(test)]

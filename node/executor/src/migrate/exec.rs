@@ -1,18 +1,18 @@
-//! What the executor does for migrations. Its part of a job is small and passive: streams that it feeds at the end of
+//! The state of migrations on the executor. Its part of a job is small and passive: streams that it feeds at the end of
 //! each turn, links whose commands it executes, slots whose writes wait. What happens is told to the control thread
 //! in the order in which it happened.
 
 use super::imports::Import;
-use super::plain::PlainImports;
+use super::plain::{PlainImports, moves_plainly};
 use super::stream::{KeyForm, KeySink, Stream, tap_from};
-use crate::connection::{Close, ConnId, Connection, State};
+use crate::connection::{Close, ConnId, Connection};
+use crate::core::Core;
 use crate::core::control::DeferredToken;
-use crate::executor::Executor;
-use crate::persist::save::is_full;
+use crate::following::Following;
+use crate::persist::save::{is_full, keys_allowed_since};
 use crate::sinks::{Around, Piece, Sink};
 use holdfast_engine::{SlotFilter, SnapshotId, SnapshotProgress, key_slot};
 use holdfast_ids::{JobId, NodeId, SlotRanges, SlotSet};
-use holdfast_shard::apply::AppliedRecord;
 use holdfast_slot_migration::{
     Applied, ImportNotice, LinkMessage, ShardSlots, SlotError, SlotRecord,
 };
@@ -186,7 +186,7 @@ pub struct ExecMigrations {
     pub(super) imports: BTreeMap<ConnId, Import>,
     paused: BTreeMap<PauseId, SlotRanges>,
     /// Connections that `MIGRATE` keeps for the next time.
-    pub sockets: usize,
+    sockets: usize,
     /// Handed off, not yet known to be adopted: whoever asks for them waits for a while.
     leaving: BTreeMap<JobId, Leaving>,
     /// Handed off and adopted, while the bus may not know it yet. The newest last.
@@ -196,29 +196,7 @@ pub struct ExecMigrations {
     /// So many bytes of the effects that are not journaled yet are data of imports.
     pub(super) moved_bytes: usize,
     /// Under `durability async`: slots that come in.
-    pub(crate) plain: PlainImports,
-}
-
-/// Whether a slot may be served here no longer, not even to those who say `ASKING`.
-fn may_end_service(applied: &Applied) -> bool {
-    match applied {
-        Applied::HandedOff(..)
-        | Applied::PutAside(..)
-        | Applied::Unassigned(_)
-        | Applied::SlotMarked(_) => true,
-        Applied::Assigned(_)
-        | Applied::Exported(_)
-        | Applied::ExportAborted(..)
-        | Applied::StagingBegun(..)
-        | Applied::Staged(_)
-        | Applied::Adopted(..)
-        | Applied::StagingDropped(..)
-        | Applied::Claimed(_)
-        | Applied::ClaimDropped(..)
-        | Applied::AsideDropped(..)
-        | Applied::Forgotten(..)
-        | Applied::Rebuilt => false,
-    }
+    pub(super) plain: PlainImports,
 }
 
 const STAGING: &str = "TRYAGAIN Slots that are on their way to this shard would be emptied with it";
@@ -266,7 +244,7 @@ impl ExecMigrations {
         self.exports.values().map(|export| &*export.link)
     }
 
-    pub(super) fn tell(&self, event: ExecEvent) {
+    pub(crate) fn tell(&self, event: ExecEvent) {
         if let Some(events) = &self.events {
             events(event);
         }
@@ -295,6 +273,414 @@ impl ExecMigrations {
             .rev()
             .find(|(slots, _)| slots.contains(slot))
             .map(|(_, node)| *node)
+    }
+
+    /// Whether events go anywhere.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.events.is_some()
+    }
+
+    /// The term in which this node serves.
+    pub(crate) fn office(&self) -> Option<u64> {
+        self.office
+    }
+
+    /// Under `durability async`: slots that come in.
+    pub(crate) fn plain(&self) -> &PlainImports {
+        &self.plain
+    }
+
+    /// Connections that `MIGRATE` keeps for the next time.
+    pub(crate) fn sockets(&self) -> usize {
+        self.sockets
+    }
+
+    pub(crate) fn set_sockets(&mut self, sockets: usize) {
+        self.sockets = sockets;
+    }
+
+    /// A shard that ends moves no slots any more, nor does one whose keys another server changes.
+    pub(crate) fn serving_slots(
+        &self,
+        core: &Core,
+        following: &Following,
+    ) -> Option<(u64, ShardSlots)> {
+        if self.is_paused_for(PauseId::End) || following.has_primary() {
+            return None;
+        }
+        Some((
+            core.shard.journal.serving()?,
+            core.shard.journal.slots()?.clone(),
+        ))
+    }
+
+    /// This node serves in this term and with these slots from now on, or in none.
+    pub(crate) fn begin_office(&mut self, core: &Core, now: Option<(u64, ShardSlots)>) {
+        self.office = now.as_ref().map(|(office, _)| *office);
+        if let Some((_, slots)) = now {
+            let leaving = slots.handed_off().iter();
+            let leaving = leaving.map(|(job, h)| (*job, leaving_now(core, &h.slots)));
+            self.leaving = leaving.collect();
+            self.offices += 1;
+            let told = Some((self.offices, Box::new(slots)));
+            self.tell(ExecEvent::Office(told));
+        }
+    }
+
+    /// Whether what the control thread knows of the shard's slots is all that was decided. `office`
+    /// is the number of the one of which it has heard last.
+    ///
+    /// It may have yet to hear of a later one. Another node has led the shard in between then.
+    pub(crate) fn speaks_for(&self, core: &Core, office: Option<u64>) -> bool {
+        self.serves_in(office) && core.shard.journal.lease_valid()
+    }
+
+    /// Whether the office of which the control thread has heard last is the present one.
+    ///
+    /// It proposes nothing in another one. When it hears of that, it gives its jobs up, and goes on
+    /// with those that were in the log then. Nobody would end one that has begun in between. Its
+    /// slots could not move until another node leads.
+    pub(crate) fn serves_in(&self, office: Option<u64>) -> bool {
+        self.office.is_some() && office == Some(self.offices)
+    }
+
+    /// Ends all exports, imports and pauses.
+    pub(crate) fn drop_jobs(&mut self, core: &mut Core) {
+        let jobs: Vec<JobId> = self.exports.keys().copied().collect();
+        for job in jobs {
+            self.end_export(core, job);
+        }
+        let links: Vec<ConnId> = self.imports.keys().copied().collect();
+        self.imports.clear();
+        for conn in links {
+            core.close_client(conn, Close::Now);
+        }
+        // A shard that ends does so whatever becomes of this node's office meanwhile.
+        self.paused.retain(|id, _| *id == PauseId::End);
+        self.leaving.clear();
+        self.begun.clear();
+    }
+
+    /// A slot record was applied. Returns whether an export has ended with it.
+    pub(crate) fn note_record(
+        &mut self,
+        core: &mut Core,
+        record: &SlotRecord,
+        outcome: &Result<Applied, SlotError>,
+    ) -> bool {
+        if self.office.is_none() {
+            return false;
+        }
+        let mut has_ended = false;
+        match outcome {
+            Ok(Applied::Exported(job)) => {
+                self.begun.insert(*job);
+            }
+            Ok(Applied::ExportAborted(job, _)) => {
+                self.begun.remove(job);
+            }
+            Ok(Applied::HandedOff(job, handed_off)) => {
+                self.begun.remove(job);
+                has_ended = self.end_export(core, *job);
+                let leaving = leaving_now(core, &handed_off.slots);
+                self.leaving.insert(*job, leaving);
+                self.paused.remove(&PauseId::Job(*job));
+                self.note_pauses(core);
+            }
+            Ok(Applied::Forgotten(job, _)) => {
+                self.leaving.remove(job);
+            }
+            Ok(Applied::Adopted(_, slots) | Applied::Assigned(slots)) => {
+                self.gone
+                    .retain(|(gone, _)| gone.first_common(slots).is_none());
+                let back = |gone: &SlotRanges| gone.first_common(slots).is_some();
+                self.leaving.retain(|_, gone| !back(&gone.slots));
+            }
+            _ => {}
+        }
+        self.tell(ExecEvent::Record(record.clone()));
+        has_ended
+    }
+
+    /// Whether slots may move to or from this node.
+    pub(crate) fn may_move(&self, core: &Core) -> bool {
+        self.office.is_some() || moves_plainly(core)
+    }
+
+    /// Begins a job's snapshot and its tap. Returns the number of keys.
+    #[allow(clippy::too_many_arguments, reason = "the parts of a job")]
+    pub(crate) fn begin_export(
+        &mut self,
+        core: &mut Core,
+        job: JobId,
+        slots: &SlotRanges,
+        form: KeyForm,
+        link: Box<Connection>,
+        out: mpsc::UnboundedSender<Vec<u8>>,
+        flow: Arc<Flow>,
+    ) -> u64 {
+        let keys: usize = slots.iter().map(|slot| core.engine.slot_count(slot)).sum();
+        let stream = Stream::default();
+        let set = slots.to_set();
+        let filter = SlotFilter::Only(set.clone());
+        let sink = Box::new(KeySink::new(stream.clone(), form, flow.clone()));
+        let snapshot = Some(core.engine.snapshot_begin(filter, sink));
+        let export = Export {
+            link,
+            slots: set,
+            stream,
+            snapshot,
+            begun_us: core.now.mono_us,
+            commands_seen: core.stats.commands,
+            out,
+            flow,
+            ended: false,
+            flushed: false,
+        };
+        self.exports.insert(job, export);
+        self.tapped_db = core.fx.selected_db().unwrap_or(0);
+        keys as u64
+    }
+
+    /// One step of a job's snapshot. `None` if there is none, or it is given up.
+    pub(crate) fn export_step(&mut self, core: &mut Core, job: JobId) -> Option<ExportStep> {
+        let begun_us = self.exports.get(&job)?.begun_us;
+        let allowed = keys_allowed_since(core, begun_us);
+        // A step gives keys to all snapshots that have not got them.
+        let is_behind = is_full(&core.engine);
+        let export = self.exports.get_mut(&job)?;
+        let mut done = export.snapshot.is_none();
+        let waits = !done && (is_behind || export.stream.keys() >= allowed);
+        let step_keys = if allowed == u64::MAX { STEP_KEYS } else { 1 };
+        let is_busy = export.commands_seen != core.stats.commands;
+        export.commands_seen = core.stats.commands;
+        if let Some(id) = export.snapshot.filter(|_| !waits) {
+            let step_us = if is_busy { STEP_US_BUSY } else { STEP_US };
+            let until_us = core.host.thread_cpu_us() + step_us;
+            loop {
+                let before = export.stream.keys();
+                match core.engine.snapshot_step(id, step_keys) {
+                    SnapshotProgress::More => {}
+                    SnapshotProgress::Done => {
+                        core.engine.snapshot_finish(id);
+                        export.snapshot = None;
+                        done = true;
+                    }
+                    SnapshotProgress::Unknown => {
+                        self.give_up_exports(core, "the data were replaced by others");
+                        return None;
+                    }
+                }
+                // Steps without keys cost little, but not nothing: the executor has clients.
+                let has_keys = export.stream.keys() > before;
+                if done || step_keys == 1 || !has_keys {
+                    break;
+                }
+                let is_full = export.stream.gathered() >= STEP_BYTES;
+                if is_full || core.host.thread_cpu_us() >= until_us {
+                    break;
+                }
+            }
+        }
+        core.stats.slots_out += export.send();
+        Some(ExportStep {
+            keys: export.stream.keys(),
+            done,
+            waits,
+        })
+    }
+
+    pub(crate) fn has_export(&self, job: JobId) -> bool {
+        self.exports.contains_key(&job)
+    }
+
+    /// Ends a job's snapshot and tap. Returns whether there was one.
+    pub(crate) fn end_export(&mut self, core: &mut Core, job: JobId) -> bool {
+        let Some(export) = self.exports.remove(&job) else {
+            return false;
+        };
+        export.flow.ended.store(true, Ordering::Relaxed);
+        if let Some(id) = export.snapshot {
+            core.engine.snapshot_abort(id);
+        }
+        true
+    }
+
+    /// Gives up the snapshots that have yet to get keys. Returns whether there were any.
+    pub(crate) fn give_up_exports(&mut self, core: &mut Core, why: &'static str) -> bool {
+        let exports = self.exports.iter();
+        let unfinished = exports.filter(|(_, export)| export.snapshot.is_some());
+        let jobs: Vec<JobId> = unfinished.map(|(job, _)| *job).collect();
+        for &job in &jobs {
+            self.end_export(core, job);
+            self.tell(ExecEvent::ExportEnded(job, why));
+        }
+        !jobs.is_empty()
+    }
+
+    /// Whether slots are on their way to or from this node.
+    pub(crate) fn migrates(&self) -> bool {
+        !self.exports.is_empty() || !self.imports.is_empty()
+    }
+
+    /// Whether slots are on their way from this node: their targets are sent each turn's effects at
+    /// its end.
+    pub(crate) fn exports_slots(&self) -> bool {
+        !self.exports.is_empty()
+    }
+
+    /// Whether the effects that are not journaled yet are data of imports and nothing else.
+    pub(crate) fn has_only_moved_data(&self, core: &Core) -> bool {
+        self.moved_bytes > 0 && self.moved_bytes == core.fx.len()
+    }
+
+    pub(crate) fn add_pause(&mut self, id: PauseId, slots: &SlotRanges) {
+        self.paused.insert(id, slots.clone());
+    }
+
+    /// Nothing more belongs into a job's stream. Returns the position at which it ends.
+    pub(crate) fn seal(&mut self, core: &mut Core, job: JobId) -> u64 {
+        let Some(export) = self.exports.get_mut(&job) else {
+            return 0;
+        };
+        export.ended = true;
+        core.stats.slots_out += export.send();
+        export.stream.position()
+    }
+
+    /// Whether any of the keys is in a slot whose new owner has been sent all that it gets from here: what is done to the
+    /// key here is not done to it there.
+    pub(crate) fn are_sealed(&self, core: &Core, keys: &[Vec<u8>]) -> bool {
+        keys.iter().any(|key| {
+            let slot = key_slot(key);
+            let mut exports = self.exports.values().filter(|export| export.ended);
+            exports.any(|export| export.slots.contains(slot))
+                || self.leaving.values().any(|left| left.slots.contains(slot))
+                // It may have come back while another node led, or be on its way back by hand.
+                || self.gone_to(slot).is_some()
+                    && !core.shard.journal.slots().is_some_and(|slots| {
+                        slots.owns(slot) || slots.importing(slot).is_some()
+                    })
+        })
+    }
+
+    /// Whether writes to any of these keys wait, and not for this command alone.
+    pub(crate) fn are_paused_by_others(&self, token: DeferredToken, keys: &[Vec<u8>]) -> bool {
+        let pauses = |(id, slots): (&PauseId, &SlotRanges)| {
+            *id != PauseId::Command(token) && keys.iter().any(|key| slots.contains(key_slot(key)))
+        };
+        self.paused.iter().any(pauses)
+    }
+
+    /// Whether writes wait for this reason.
+    pub(crate) fn is_paused_for(&self, id: PauseId) -> bool {
+        self.paused.contains_key(&id)
+    }
+
+    /// Whether writes wait since a job is about to be decided.
+    pub(super) fn is_paused_for_jobs(&self) -> bool {
+        let mut reasons = self.paused.keys();
+        reasons.any(|id| matches!(id, PauseId::Job(_)))
+    }
+
+    /// Returns whether writes have waited for this reason.
+    pub(crate) fn remove_pause(&mut self, id: PauseId) -> bool {
+        self.paused.remove(&id).is_some()
+    }
+
+    pub(crate) fn note_pauses(&self, core: &mut Core) {
+        let mut all = SlotSet::new();
+        for slots in self.paused.values() {
+            all.insert_all(slots);
+        }
+        core.shard.served.pause(all);
+    }
+
+    /// Proposes a record that is about this shard alone. The effects so far are in the journal.
+    pub(crate) fn propose_slots(
+        &mut self,
+        core: &mut Core,
+        following: &Following,
+        record: SlotRecord,
+    ) -> bool {
+        // A shard that follows a primary takes no slots: staging deletes keys, and may do so again.
+        if self.is_paused_for(PauseId::End) || following.has_primary() {
+            return false;
+        }
+        let flushed = |job: &JobId| {
+            let mut imports = self.imports.values();
+            imports.any(|import| import.job == *job && import.flushed)
+        };
+        let record = match record {
+            // The control thread has not heard of it yet.
+            SlotRecord::Staged { job, .. } if flushed(&job) => SlotRecord::Abort { job },
+            record => record,
+        };
+        match record {
+            // Behind these nothing of the link's data may come; see the crate's rules.
+            SlotRecord::Abort { job } | SlotRecord::Staged { job, .. } => {
+                for import in self.imports.values_mut().filter(|i| i.job == job) {
+                    import.closed = true;
+                }
+            }
+            // The decision is for paused writes only, and for what the target has. A job of an
+            // earlier office is given up: once the control thread hears that the office is over, it
+            // lets the writes go on. Behind the decision they would be lost.
+            SlotRecord::HandOff { job } => {
+                let paused = self.is_paused_for(PauseId::Job(job));
+                if !paused
+                    || !self.begun.contains(&job)
+                    || self.exports.get(&job).is_some_and(|export| export.flushed)
+                {
+                    return false;
+                }
+            }
+            _ => {}
+        }
+        core.shard.journal.propose_slots(record)
+    }
+
+    /// Why databases cannot be emptied now, as the text of the error: that would take hidden keys, which may be the only
+    /// copies of acknowledged writes.
+    pub(crate) fn kept_from_flushes(&self, core: &Core) -> Option<&'static str> {
+        let aside = |slots: &ShardSlots| !slots.aside().is_empty();
+        if core.shard.served.is_outranked() || core.shard.journal.slots().is_some_and(aside) {
+            return Some(ASIDE);
+        }
+        let in_doubt = self.has_staging_in_doubt(core) || self.plain.has_complete();
+        in_doubt.then_some(STAGING)
+    }
+
+    /// Whether a staging is complete and its outcome not known.
+    fn has_staging_in_doubt(&self, core: &Core) -> bool {
+        let closed = |job: &JobId| self.imports.values().any(|i| i.job == *job && i.closed);
+        core.shard.journal.slots().is_some_and(|slots| {
+            let mut stagings = slots.stagings().iter();
+            stagings.any(|(job, staging)| staging.staged.is_some() || closed(job))
+        })
+    }
+
+    /// A handed-off job's target is ready. Returns whether its slots were leaving.
+    pub(crate) fn release(&mut self, job: JobId, target: NodeId) -> bool {
+        let Some(left) = self.leaving.remove(&job) else {
+            return false;
+        };
+        self.gone.push_back((left.slots, target));
+        if self.gone.len() > GONE_MAX {
+            self.gone.pop_front();
+        }
+
+        true
+    }
+
+    /// Whether all keys of this node are in these slots.
+    pub(crate) fn has_no_other_keys(&self, core: &Core, slots: &[u16]) -> bool {
+        let in_slots: u64 = slots.iter().map(|slot| core.keys_in_slot(*slot)).sum();
+        // Also those in databases that only a primary of this node had.
+        let databases = (0..=u16::MAX).take(core.engine.databases_len());
+        let all = databases.map(|db| core.engine.dbsize(db) as u64);
+        // Those that a migration brings are not counted.
+        !self.migrates() && self.plain.iter().next().is_none() && in_slots == all.sum::<u64>()
     }
 }
 
@@ -327,552 +713,65 @@ impl Sink for ExecMigrations {
     }
 }
 
-impl Executor {
-    /// A shard that ends moves no slots any more, nor does one whose keys another server changes.
-    fn serving_slots(&self) -> Option<(u64, ShardSlots)> {
-        if self.is_paused_for(PauseId::End) || self.following.has_primary() {
-            return None;
-        }
-        Some((
-            self.core.shard.journal.serving()?,
-            self.core.shard.journal.slots()?.clone(),
-        ))
+/// # Errors
+/// Why the shard must go on.
+pub(crate) fn may_end_shard(core: &Core, with_slots: bool) -> Result<(), Lasts> {
+    if !core.is_known_empty() {
+        return Err(Lasts::HasKeys);
     }
-
-    /// Ends the shard with this node, its last data node: no write is executed any more, and no slots come, until
-    /// [`PauseId::End`] is over. What is acknowledged now would be lost.
-    ///
-    /// # Errors
-    /// Why the shard must go on.
-    pub fn end_shard(&mut self, with_slots: bool) -> Result<(), Lasts> {
-        self.flush_effects();
-        if !self.core.is_known_empty() {
-            return Err(Lasts::HasKeys);
+    // What is being logged may be that the shard gets slots.
+    let records = core
+        .shard
+        .journal
+        .quorum()
+        .map(|it| it.replica().pending_records());
+    if records.is_some_and(|records| !records.is_empty()) {
+        return Err(Lasts::Moves);
+    }
+    if let Some(slots) = core.shard.journal.slots() {
+        if !with_slots && !slots.owned().is_empty() {
+            return Err(Lasts::HasSlots);
         }
-        // What is being logged may be that the shard gets slots.
-        let records = self.quorum().map(|it| it.replica().pending_records());
-        if records.is_some_and(|records| !records.is_empty()) {
+        // Whoever sends slots deletes them as soon as they are here.
+        let moves = [
+            slots.stagings().is_empty(),
+            slots.claims().is_empty(),
+            slots.exports().is_empty(),
+        ];
+        if moves.contains(&false) {
             return Err(Lasts::Moves);
         }
-        if let Some(slots) = self.core.shard.journal.slots() {
-            if !with_slots && !slots.owned().is_empty() {
-                return Err(Lasts::HasSlots);
-            }
-            // Whoever sends slots deletes them as soon as they are here.
-            let moves = [
-                slots.stagings().is_empty(),
-                slots.claims().is_empty(),
-                slots.exports().is_empty(),
-            ];
-            if moves.contains(&false) {
-                return Err(Lasts::Moves);
-            }
-            // Only this shard's log can tell another one that slots were handed to it.
-            let mut given = slots.handed_off().values().map(|job| &job.slots);
-            if let Some(slots) = given.find(|slots| !slots.is_empty()) {
-                return Err(Lasts::HandsOff(slots.clone()));
-            }
-        }
-        self.pause_slots(PauseId::End, &SlotRanges::all());
-        self.migrate_on_office();
-        Ok(())
-    }
-
-    /// The office may have changed. Told when it has.
-    pub fn migrate_on_office(&mut self) {
-        if self.migrate.events.is_none() {
-            return;
-        }
-        let now = self.serving_slots();
-        let office = now.as_ref().map(|(office, _)| *office);
-        if office == self.migrate.office {
-            return;
-        }
-        if self.migrate.office.is_some() {
-            self.drop_migrations();
-            self.migrate.tell(ExecEvent::Office(None));
-        }
-        self.migrate.office = office;
-        if let Some((_, slots)) = now {
-            let leaving = slots.handed_off().iter();
-            let leaving = leaving.map(|(job, h)| (*job, self.leaving(&h.slots)));
-            self.migrate.leaving = leaving.collect();
-            self.migrate.offices += 1;
-            let told = Some((self.migrate.offices, Box::new(slots)));
-            self.migrate.tell(ExecEvent::Office(told));
+        // Only this shard's log can tell another one that slots were handed to it.
+        let mut given = slots.handed_off().values().map(|job| &job.slots);
+        if let Some(slots) = given.find(|slots| !slots.is_empty()) {
+            return Err(Lasts::HandsOff(slots.clone()));
         }
     }
+    Ok(())
+}
 
-    /// Whether what the control thread knows of the shard's slots is all that was decided. `office`
-    /// is the number of the one of which it has heard last.
-    ///
-    /// It may have yet to hear of a later one. Another node has led the shard in between then.
-    pub fn speaks_for(&self, office: Option<u64>) -> bool {
-        self.serves_in(office) && self.core.shard.journal.lease_valid()
+fn leaving_now(core: &Core, slots: &SlotRanges) -> Leaving {
+    Leaving {
+        slots: slots.clone(),
+        since_ms: core.now.mono_ms(),
+        late: false,
     }
+}
 
-    /// Whether the office of which the control thread has heard last is the present one.
-    ///
-    /// It proposes nothing in another one. When it hears of that, it gives its jobs up, and goes on
-    /// with those that were in the log then. Nobody would end one that has begun in between. Its
-    /// slots could not move until another node leads.
-    pub fn serves_in(&self, office: Option<u64>) -> bool {
-        self.migrate.office.is_some() && office == Some(self.migrate.offices)
-    }
+/// Whether any of these keys is in a slot of another shard, and not on its way here by hand.
+pub(crate) fn have_moved(core: &Core, keys: &[Vec<u8>]) -> bool {
+    let Some(routing) = &core.shard.routing else {
+        return false;
+    };
+    let has_moved = |slot| match core.shard.journal.slots() {
+        Some(slots) => !slots.owns(slot) && slots.importing(slot).is_none(),
+        None => routing.is_elsewhere(slot) && !routing.importing.contains_key(&slot),
+    };
+    keys.iter().any(|key| has_moved(key_slot(key)))
+}
 
-    fn leaving(&self, slots: &SlotRanges) -> Leaving {
-        Leaving {
-            slots: slots.clone(),
-            since_ms: self.core.now.mono_ms(),
-            late: false,
-        }
-    }
-
-    /// Everything of an office that is over: its successor begins anew.
-    pub(crate) fn drop_migrations(&mut self) {
-        let jobs: Vec<JobId> = self.migrate.exports.keys().copied().collect();
-        for job in jobs {
-            self.end_export(job);
-        }
-        let links: Vec<ConnId> = self.migrate.imports.keys().copied().collect();
-        self.migrate.imports.clear();
-        for conn in links {
-            self.core.close_client(conn, Close::Now);
-        }
-        // A shard that ends does so whatever becomes of this node's office meanwhile.
-        self.migrate.paused.retain(|id, _| *id == PauseId::End);
-        self.migrate.leaving.clear();
-        self.migrate.begun.clear();
-        self.encode_effects();
-        self.show_pauses();
-    }
-
-    /// Slot records were applied, and [`Executor::served`] follows them already.
-    ///
-    /// Clients go on only when all records are noted. Otherwise one that waits for a slot of the
-    /// second record would be told that nobody serves it.
-    pub fn migrate_on_records(&mut self, records: &[AppliedRecord]) {
-        if records.is_empty() {
-            return;
-        }
-        for it in records {
-            self.note_record(&it.record, &it.outcome);
-        }
-        let mut applied = records.iter().filter_map(|it| it.outcome.as_ref().ok());
-        // On replicas, too: there `READONLY` clients wait.
-        if applied.any(may_end_service) {
-            self.rerun_blocked_elsewhere();
-        }
-        self.retry_parked();
-    }
-
-    fn note_record(&mut self, record: &SlotRecord, outcome: &Result<Applied, SlotError>) {
-        if let Ok(Applied::StagingBegun(_, staging)) = outcome {
-            self.break_watches_in(|slot| staging.slots.contains(slot));
-        }
-        if self.migrate.office.is_none() {
-            return;
-        }
-        match outcome {
-            Ok(Applied::Exported(job)) => {
-                self.migrate.begun.insert(*job);
-            }
-            Ok(Applied::ExportAborted(job, _)) => {
-                self.migrate.begun.remove(job);
-            }
-            Ok(Applied::HandedOff(job, handed_off)) => {
-                self.migrate.begun.remove(job);
-                self.end_export(*job);
-                let leaving = self.leaving(&handed_off.slots);
-                self.migrate.leaving.insert(*job, leaving);
-                self.migrate.paused.remove(&PauseId::Job(*job));
-                self.note_pauses();
-            }
-            Ok(Applied::Forgotten(job, _)) => {
-                self.migrate.leaving.remove(job);
-            }
-            Ok(Applied::Adopted(_, slots) | Applied::Assigned(slots)) => {
-                self.migrate
-                    .gone
-                    .retain(|(gone, _)| gone.first_common(slots).is_none());
-                let back = |gone: &SlotRanges| gone.first_common(slots).is_some();
-                self.migrate.leaving.retain(|_, gone| !back(&gone.slots));
-            }
-            _ => {}
-        }
-        self.migrate.tell(ExecEvent::Record(record.clone()));
-    }
-
-    /// Slots may be served here no longer. Whoever waits for keys of such a slot starts over. So
-    /// does who said `ASKING` for one that is not open any more.
-    pub(crate) fn rerun_blocked_elsewhere(&mut self) {
-        if self.core.shard.routing.is_none() || self.listeners.waiting.is_empty() {
-            return;
-        }
-        if let Some(served) = self.core.shard.served.with_coming() {
-            self.rerun_blocked(|slot| !served.contains(slot));
-        }
-    }
-
-    /// Clients that wait for keys of slots that are no longer served here start over: they are
-    /// sent on, or told why.
-    pub(crate) fn rerun_blocked(&mut self, is_gone: impl Fn(u16) -> bool) {
-        let waits = |keys: &[Box<[u8]>]| keys.iter().any(|key| is_gone(key_slot(key)));
-        let ids: Vec<ConnId> = self
-            .core
-            .conns
-            .iter()
-            .filter(|c| matches!(&c.state, State::Blocked(b) if waits(&b.keys)))
-            .map(|c| c.conn)
-            .collect();
-        for id in ids {
-            self.rerun_blocked_command(id);
-        }
-    }
-
-    /// Begins a job's snapshot and its tap, at this instant. The target reads keys in this form.
-    /// Returns the number of keys.
-    pub fn begin_export(
-        &mut self,
-        job: JobId,
-        slots: &SlotRanges,
-        form: KeyForm,
-        out: mpsc::UnboundedSender<Vec<u8>>,
-        flow: Arc<Flow>,
-    ) -> Option<u64> {
-        self.flush_effects();
-        if self.migrate.office.is_none() && !self.moves_plainly() {
-            return None;
-        }
-        let keys: usize = slots
-            .iter()
-            .map(|slot| self.core.engine.slot_count(slot))
-            .sum();
-        let stream = Stream::default();
-        let set = slots.to_set();
-        let filter = SlotFilter::Only(set.clone());
-        let sink = Box::new(KeySink::new(stream.clone(), form, flow.clone()));
-        let snapshot = Some(self.core.engine.snapshot_begin(filter, sink));
-        let export = Export {
-            link: self.shown_export(),
-            slots: set,
-            stream,
-            snapshot,
-            begun_us: self.core.now.mono_us,
-            commands_seen: self.core.stats.commands,
-            out,
-            flow,
-            ended: false,
-            flushed: false,
-        };
-        self.migrate.exports.insert(job, export);
-        self.encode_effects();
-        self.migrate.tapped_db = self.core.fx.selected_db().unwrap_or(0);
-        Some(keys as u64)
-    }
-
-    /// One step of a job's snapshot. `None` if there is none.
-    pub fn export_step(&mut self, job: JobId) -> Option<ExportStep> {
-        let begun_us = self.migrate.exports.get(&job)?.begun_us;
-        let allowed = self.keys_allowed_since(begun_us);
-        // A step gives keys to all snapshots that have not got them.
-        let is_behind = is_full(&self.core.engine);
-        let export = self.migrate.exports.get_mut(&job)?;
-        let mut done = export.snapshot.is_none();
-        let waits = !done && (is_behind || export.stream.keys() >= allowed);
-        let step_keys = if allowed == u64::MAX { STEP_KEYS } else { 1 };
-        let is_busy = export.commands_seen != self.core.stats.commands;
-        export.commands_seen = self.core.stats.commands;
-        if let Some(id) = export.snapshot.filter(|_| !waits) {
-            let step_us = if is_busy { STEP_US_BUSY } else { STEP_US };
-            let until_us = self.core.host.thread_cpu_us() + step_us;
-            loop {
-                let before = export.stream.keys();
-                match self.core.engine.snapshot_step(id, step_keys) {
-                    SnapshotProgress::More => {}
-                    SnapshotProgress::Done => {
-                        self.core.engine.snapshot_finish(id);
-                        export.snapshot = None;
-                        done = true;
-                    }
-                    SnapshotProgress::Unknown => {
-                        self.give_up_exports("the data were replaced by others");
-                        return None;
-                    }
-                }
-                // Steps without keys cost little, but not nothing: the executor has clients.
-                let has_keys = export.stream.keys() > before;
-                if done || step_keys == 1 || !has_keys {
-                    break;
-                }
-                let is_full = export.stream.gathered() >= STEP_BYTES;
-                if is_full || self.core.host.thread_cpu_us() >= until_us {
-                    break;
-                }
-            }
-        }
-        self.core.stats.slots_out += export.send();
-        Some(ExportStep {
-            keys: export.stream.keys(),
-            done,
-            waits,
-        })
-    }
-
-    /// Ends a job's snapshot and tap.
-    pub fn end_export(&mut self, job: JobId) {
-        if let Some(export) = self.migrate.exports.remove(&job) {
-            export.flow.ended.store(true, Ordering::Relaxed);
-            if let Some(id) = export.snapshot {
-                self.core.engine.snapshot_abort(id);
-            }
-            self.encode_effects();
-        }
-    }
-
-    /// Gives up the snapshots of all jobs that have yet to get keys.
-    pub(crate) fn give_up_exports(&mut self, why: &'static str) {
-        let exports = self.migrate.exports.iter();
-        let unfinished = exports.filter(|(_, export)| export.snapshot.is_some());
-        let jobs: Vec<JobId> = unfinished.map(|(job, _)| *job).collect();
-        for job in jobs {
-            self.end_export(job);
-            self.migrate.tell(ExecEvent::ExportEnded(job, why));
-        }
-    }
-
-    /// Whether slots are on their way to or from this node.
-    pub(crate) fn migrates(&self) -> bool {
-        !self.migrate.exports.is_empty() || !self.migrate.imports.is_empty()
-    }
-
-    /// Whether slots are on their way from this node: their targets are sent each turn's effects at
-    /// its end.
-    pub(crate) fn exports_slots(&self) -> bool {
-        !self.migrate.exports.is_empty()
-    }
-
-    /// Whether the effects that are not journaled yet are data of imports and nothing else.
-    pub(crate) fn has_only_moved_data(&self) -> bool {
-        self.migrate.moved_bytes > 0 && self.migrate.moved_bytes == self.core.fx.len()
-    }
-
-    /// Lets writes to the slots wait from now on. Returns the position at which a job's stream ends.
-    pub fn pause_slots(&mut self, id: PauseId, slots: &SlotRanges) -> u64 {
-        self.flush_effects();
-        self.migrate.paused.insert(id, slots.clone());
-        self.show_pauses();
-        let PauseId::Job(job) = id else { return 0 };
-        let Some(export) = self.migrate.exports.get_mut(&job) else {
-            return 0;
-        };
-        export.ended = true;
-        self.core.stats.slots_out += export.send();
-        export.stream.position()
-    }
-
-    /// Whether any of the keys is in a slot whose new owner has been sent all that it gets from here: what is done to the
-    /// key here is not done to it there.
-    pub(crate) fn are_sealed(&self, keys: &[Vec<u8>]) -> bool {
-        let it = &self.migrate;
-        keys.iter().any(|key| {
-            let slot = key_slot(key);
-            let mut exports = it.exports.values().filter(|export| export.ended);
-            exports.any(|export| export.slots.contains(slot))
-                || it.leaving.values().any(|left| left.slots.contains(slot))
-                // It may have come back while another node led, or be on its way back by hand.
-                || it.gone_to(slot).is_some()
-                    && !self.core.shard.journal.slots().is_some_and(|slots| {
-                        slots.owns(slot) || slots.importing(slot).is_some()
-                    })
-        })
-    }
-
-    /// Whether writes to any of these keys wait, and not for this command alone.
-    pub(super) fn are_paused_by_others(&self, token: DeferredToken, keys: &[Vec<u8>]) -> bool {
-        let pauses = |(id, slots): (&PauseId, &SlotRanges)| {
-            *id != PauseId::Command(token) && keys.iter().any(|key| slots.contains(key_slot(key)))
-        };
-        self.migrate.paused.iter().any(pauses)
-    }
-
-    /// Whether any of these keys is in a slot of another shard, and not on its way here by hand.
-    pub(super) fn have_moved(&self, keys: &[Vec<u8>]) -> bool {
-        let Some(routing) = &self.core.shard.routing else {
-            return false;
-        };
-        let has_moved = |slot| match self.core.shard.journal.slots() {
-            Some(slots) => !slots.owns(slot) && slots.importing(slot).is_none(),
-            None => routing.is_elsewhere(slot) && !routing.importing.contains_key(&slot),
-        };
-        keys.iter().any(|key| has_moved(key_slot(key)))
-    }
-
-    /// Whether writes wait for this reason.
-    pub(crate) fn is_paused_for(&self, id: PauseId) -> bool {
-        self.migrate.paused.contains_key(&id)
-    }
-
-    /// Whether writes wait since a job is about to be decided.
-    pub(super) fn is_paused_for_jobs(&self) -> bool {
-        let mut reasons = self.migrate.paused.keys();
-        reasons.any(|id| matches!(id, PauseId::Job(_)))
-    }
-
-    /// Lets the writes go on.
-    pub fn resume_slots(&mut self, id: PauseId) {
-        if self.migrate.paused.remove(&id).is_some() {
-            if id == PauseId::End {
-                self.migrate_on_office();
-            }
-            self.show_pauses();
-        }
-    }
-
-    fn show_pauses(&mut self) {
-        self.note_pauses();
-        self.retry_parked();
-    }
-
-    fn note_pauses(&mut self) {
-        let mut all = SlotSet::new();
-        for slots in self.migrate.paused.values() {
-            all.insert_all(slots);
-        }
-        self.core.shard.served.pause(all);
-    }
-
-    /// Proposes to stage slots, unless there are keys of one of them here: returns why not then.
-    /// Staging deletes such keys, and they may be the only copies.
-    pub fn propose_stage(&mut self, record: SlotRecord) -> Option<SlotError> {
-        let has_keys = |slot: &u16| self.core.engine.slot_count(*slot) > 0;
-        if let SlotRecord::Stage { slots, .. } = &record
-            && let Some(slot) = slots.iter().find(has_keys)
-        {
-            // The log may know why they are here. Then they are not listed as keys that can go.
-            let known = self
-                .core
-                .shard
-                .journal
-                .slots()
-                .map(|slots| slots.check(&record));
-            let known = known.and_then(Result::err);
-            return Some(known.unwrap_or(SlotError::HoldsKeys(slot)));
-        }
-        // If this node has lost its office, the job hears of that by itself.
-        self.propose_slots(record);
-        None
-    }
-
-    /// Proposes a record that is about this shard alone.
-    pub fn propose_slots(&mut self, record: SlotRecord) -> bool {
-        self.flush_effects();
-        // A shard that follows a primary takes no slots: staging deletes keys, and may do so again.
-        if self.is_paused_for(PauseId::End) || self.following.has_primary() {
-            return false;
-        }
-        let flushed = |job: &JobId| {
-            let mut imports = self.migrate.imports.values();
-            imports.any(|import| import.job == *job && import.flushed)
-        };
-        let record = match record {
-            // The control thread has not heard of it yet.
-            SlotRecord::Staged { job, .. } if flushed(&job) => SlotRecord::Abort { job },
-            record => record,
-        };
-        match record {
-            // Behind these nothing of the link's data may come; see the crate's rules.
-            SlotRecord::Abort { job } | SlotRecord::Staged { job, .. } => {
-                for import in self.migrate.imports.values_mut().filter(|i| i.job == job) {
-                    import.closed = true;
-                }
-            }
-            // The decision is for paused writes only, and for what the target has. A job of an
-            // earlier office is given up: once the control thread hears that the office is over, it
-            // lets the writes go on. Behind the decision they would be lost.
-            SlotRecord::HandOff { job } => {
-                let paused = self.is_paused_for(PauseId::Job(job));
-                if !paused
-                    || !self.migrate.begun.contains(&job)
-                    || self
-                        .migrate
-                        .exports
-                        .get(&job)
-                        .is_some_and(|export| export.flushed)
-                {
-                    return false;
-                }
-            }
-            _ => {}
-        }
-        self.core.shard.journal.propose_slots(record)
-    }
-
-    /// Why databases cannot be emptied now, as the text of the error: that would take hidden keys, which may be the only
-    /// copies of acknowledged writes.
-    pub(crate) fn kept_from_flushes(&self) -> Option<&'static str> {
-        let aside = |slots: &ShardSlots| !slots.aside().is_empty();
-        if self.core.shard.served.is_outranked()
-            || self.core.shard.journal.slots().is_some_and(aside)
-        {
-            return Some(ASIDE);
-        }
-        let in_doubt = self.has_staging_in_doubt() || self.migrate.plain.has_complete();
-        in_doubt.then_some(STAGING)
-    }
-
-    /// Whether the keys of a slot are not this shard's to delete: it is importing them, has put them aside, or is about to.
-    pub(crate) fn keeps_aside(&self, slot: u16) -> bool {
-        let is_hidden = |slots: &ShardSlots| slots.hidden().contains(slot);
-        self.core.shard.journal.slots().is_some_and(is_hidden)
-            || self.core.shard.served.may_be_outranked(slot)
-    }
-
-    /// Whether a staging is complete and its outcome not known.
-    fn has_staging_in_doubt(&self) -> bool {
-        let closed = |job: &JobId| {
-            self.migrate
-                .imports
-                .values()
-                .any(|i| i.job == *job && i.closed)
-        };
-        self.core.shard.journal.slots().is_some_and(|slots| {
-            let mut stagings = slots.stagings().iter();
-            stagings.any(|(job, staging)| staging.staged.is_some() || closed(job))
-        })
-    }
-
-    /// Proposes a hand-off in the older way, if no key is left.
-    pub fn propose_hand_off_if_empty(
-        &mut self,
-        job: JobId,
-        record: SlotRecord,
-        slots: &SlotRanges,
-    ) -> Result<(), String> {
-        if let Some(slot) = slots
-            .iter()
-            .find(|&slot| self.core.engine.slot_count(slot) > 0)
-        {
-            return Err(format!(
-                "Can't assign hashslot {slot} to a different node while I still hold keys for this hash slot."
-            ));
-        }
-        self.pause_slots(PauseId::Job(job), slots);
-        if self.propose_slots(record) {
-            return Ok(());
-        }
-        self.resume_slots(PauseId::Job(job));
-        Err("This node does not serve its shard".into())
-    }
-
-    /// A handed-off job's target is ready: whoever waited is sent there.
-    pub fn release_handed_off(&mut self, job: JobId, target: NodeId) {
-        if let Some(left) = self.migrate.leaving.remove(&job) {
-            self.migrate.gone.push_back((left.slots, target));
-            if self.migrate.gone.len() > GONE_MAX {
-                self.migrate.gone.pop_front();
-            }
-            self.retry_parked();
-        }
-    }
+/// Whether the keys of a slot are not this shard's to delete: it is importing them, has put them aside, or is about to.
+pub(crate) fn keeps_aside(core: &Core, slot: u16) -> bool {
+    let is_hidden = |slots: &ShardSlots| slots.hidden().contains(slot);
+    core.shard.journal.slots().is_some_and(is_hidden) || core.shard.served.may_be_outranked(slot)
 }

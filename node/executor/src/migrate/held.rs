@@ -1,18 +1,16 @@
 //! Keys that are here and hidden: of slots that were given to others, that are in doubt, or that
 //! this shard does not own for another reason.
 
-use crate::executor::Executor;
+use crate::core::Core;
+use crate::following::Following;
 use holdfast_engine::sha1::sha1;
 use holdfast_engine::{SlotFilter, SnapshotId, SnapshotProgress};
 use holdfast_ids::{JobId, ShardId, SlotRanges, SlotSet};
 use holdfast_rdb::RdbSink;
 use holdfast_shard::replica::RecordId;
-use holdfast_slot_migration::SlotRecord;
 
 /// Keys that one step of an export passes at most.
 const STEP_KEYS: usize = 256;
-/// Keys that one step of a deletion deletes at most. Clients wait meanwhile.
-const DROPPED_AT_ONCE: usize = 1000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 /// Why keys are hidden.
@@ -41,7 +39,7 @@ pub struct Held {
     pub keys: usize,
 }
 
-/// What a step of [`Executor::drop_foreign`] has come to.
+/// What a step of `Executor::drop_foreign` has come to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DropStep {
     /// Keys were deleted. That is committed once this record has an outcome.
@@ -59,123 +57,80 @@ pub enum DropStep {
     NotLeading,
 }
 
-impl Executor {
-    /// All hidden keys. `None` while memory is loaded or rebuilt: it may be empty then, and nobody
-    /// is to believe that there are none.
-    pub fn held_slots(&self) -> Option<Vec<Held>> {
-        if !self.core.shard.journal.is_whole() {
-            return None;
-        }
-        let Some(slots) = self.core.shard.journal.slots() else {
-            return Some(Vec::new());
-        };
-        let aside = slots.aside().iter();
-        let aside = aside.map(|(name, a)| (name, Reason::PutAside, &a.slots, a.owner));
-        let staged = slots.stagings().iter().filter(|(_, s)| s.staged.is_some());
-        let staged = staged.map(|(name, s)| {
-            let reason = match s.was_rebuilt() {
-                true => Reason::Rebuilt,
-                false => Reason::InDoubt,
-            };
-            (name, reason, &s.slots, s.source)
-        });
-        let claims = slots.claims().iter();
-        let claims = claims.map(|(name, c)| (name, Reason::InDoubt, &c.slots, c.source));
-        let foreign = self.foreign_slots().to_ranges();
-        let foreign_name = JobId(sha1(foreign.to_string().as_bytes()));
-        let foreign = Some((&foreign_name, Reason::Foreign, &foreign, slots.shard()));
-        let foreign = foreign.filter(|(_, _, slots, _)| !slots.is_empty());
-        let held = |(&name, reason, slots, shard): (&JobId, Reason, &SlotRanges, ShardId)| Held {
-            name,
-            reason,
-            slots: slots.clone(),
-            shard,
-            keys: slots
-                .iter()
-                .map(|slot| self.core.engine.slot_count(slot))
-                .sum(),
-        };
-        let all = aside.chain(staged).chain(claims).chain(foreign);
-        Some(all.map(held).collect())
+/// All hidden keys. `None` while memory is loaded or rebuilt: it may be empty then, and nobody
+/// is to believe that there are none.
+pub(crate) fn held_slots(core: &Core, following: &Following) -> Option<Vec<Held>> {
+    if !core.shard.journal.is_whole() {
+        return None;
     }
-
-    /// Slots of which there are keys here for no reason that the log gives.
-    fn foreign_slots(&self) -> SlotSet {
-        // A shard that follows a primary has the keys of that one's slots. Without a cluster no key
-        // is in a slot.
-        let is_copy = self.following.has_primary() || self.core.shard.journal.origin().is_some();
-        let slots = self.core.shard.journal.slots();
-        let slots = slots.filter(|_| self.core.settings.cluster_enabled && !is_copy);
-        let foreign = slots.map(|slots| slots.foreign()).unwrap_or_default();
-        let has_keys = |slot: &u16| self.core.engine.slot_count(*slot) > 0;
-        foreign.iter().filter(has_keys).collect()
-    }
-
-    /// Deletes some of the keys that are here for [`Reason::Foreign`], of these slots from `from`
-    /// on. The deletions go through the shard's log, like those of clients.
-    pub fn drop_foreign(&mut self, slots: &SlotRanges, from: u16) -> DropStep {
-        self.flush_effects();
-        if self.core.shard.journal.serving().is_none() || self.is_copy() {
-            return DropStep::NotLeading;
-        }
-        // A record that is on its way may make the slots this shard's, or open them.
-        let records = self.quorum().map(|it| it.replica().pending_records());
-        let is_changing = records.is_none_or(|records| !records.is_empty());
-        if is_changing
-            || self.core.shard.served.is_paused()
-            || self.core.shard.journal.refusal(true).is_some()
-        {
-            return DropStep::Later;
-        }
-        let foreign = self.foreign_slots();
-        let (mut gone, mut last) = (0, None);
-        let is_due = |slot: &u16| *slot >= from && foreign.contains(*slot);
-        for slot in slots.iter().filter(is_due) {
-            gone += self.delete_from_slot(slot, DROPPED_AT_ONCE - gone);
-            last = Some(slot);
-            if gone == DROPPED_AT_ONCE {
-                break;
-            }
-        }
-        let Some(slot) = last else {
-            return DropStep::Done;
+    let Some(slots) = core.shard.journal.slots() else {
+        return Some(Vec::new());
+    };
+    let aside = slots.aside().iter();
+    let aside = aside.map(|(name, a)| (name, Reason::PutAside, &a.slots, a.owner));
+    let staged = slots.stagings().iter().filter(|(_, s)| s.staged.is_some());
+    let staged = staged.map(|(name, s)| {
+        let reason = match s.was_rebuilt() {
+            true => Reason::Rebuilt,
+            false => Reason::InDoubt,
         };
-        self.note_background_writes();
-        let has_more = gone == DROPPED_AT_ONCE && self.core.engine.slot_count(slot) > 0;
-        let next = if has_more { slot } else { slot + 1 };
-        // The slot is not open, so this changes nothing. Its outcome says that what stands before
-        // it in the log is committed.
-        match self.propose_record(SlotRecord::SetStable { slot }) {
-            Some(record) => DropStep::Dropped { record, next },
-            None => DropStep::NotLeading,
-        }
-    }
+        (name, reason, &s.slots, s.source)
+    });
+    let claims = slots.claims().iter();
+    let claims = claims.map(|(name, c)| (name, Reason::InDoubt, &c.slots, c.source));
+    let foreign = foreign_slots(core, following).to_ranges();
+    let foreign_name = JobId(sha1(foreign.to_string().as_bytes()));
+    let foreign = Some((&foreign_name, Reason::Foreign, &foreign, slots.shard()));
+    let foreign = foreign.filter(|(_, _, slots, _)| !slots.is_empty());
+    let held = |(&name, reason, slots, shard): (&JobId, Reason, &SlotRanges, ShardId)| Held {
+        name,
+        reason,
+        slots: slots.clone(),
+        shard,
+        keys: slots.iter().map(|slot| core.engine.slot_count(slot)).sum(),
+    };
+    let all = aside.chain(staged).chain(claims).chain(foreign);
+    Some(all.map(held).collect())
 }
 
-impl Executor {
-    /// Begins an export of the keys of these slots. `None` while memory is loaded or rebuilt: the
-    /// file would lack keys that may have no other copy.
-    pub fn begin_held_export(&mut self, slots: &SlotRanges, sink: RdbSink) -> Option<SnapshotId> {
-        let slots = SlotFilter::Only(slots.to_set());
-        let is_whole = self.core.shard.journal.is_whole();
-        is_whole.then(|| self.core.engine.snapshot_begin(slots, Box::new(sink)))
-    }
+/// Slots of which there are keys here for no reason that the log gives.
+pub(crate) fn foreign_slots(core: &Core, following: &Following) -> SlotSet {
+    // A shard that follows a primary has the keys of that one's slots. Without a cluster no key
+    // is in a slot.
+    let is_copy = following.has_primary() || core.shard.journal.origin().is_some();
+    let slots = core.shard.journal.slots();
+    let slots = slots.filter(|_| core.settings.cluster_enabled && !is_copy);
+    let foreign = slots.map(|slots| slots.foreign()).unwrap_or_default();
+    let has_keys = |slot: &u16| core.engine.slot_count(*slot) > 0;
+    foreign.iter().filter(has_keys).collect()
+}
 
-    /// The next bytes of an export; with the last ones whether all keys are in it. `None` if it is gone.
-    pub fn export_held_step(&mut self, id: SnapshotId) -> Option<(Vec<u8>, Option<bool>)> {
-        let done = match self.core.engine.snapshot_step(id, STEP_KEYS) {
-            SnapshotProgress::More => false,
-            SnapshotProgress::Done => true,
-            SnapshotProgress::Unknown => return None,
-        };
-        if done {
-            let sink = self.core.engine.snapshot_finish(id)?.into_any();
-            let mut sink = sink.downcast::<RdbSink>().ok()?;
-            sink.writer.finish();
-            let complete = sink.writer.refused().is_none();
-            return Some((sink.writer.take(), Some(complete)));
-        }
-        let sink = self.core.engine.snapshot_sink(id)?.as_any_mut();
-        Some((sink.downcast_mut::<RdbSink>()?.writer.take(), None))
+/// Begins an export of the keys of these slots. `None` while memory is loaded or rebuilt: the
+/// file would lack keys that may have no other copy.
+pub(crate) fn begin_held_export(
+    core: &mut Core,
+    slots: &SlotRanges,
+    sink: RdbSink,
+) -> Option<SnapshotId> {
+    let slots = SlotFilter::Only(slots.to_set());
+    let is_whole = core.shard.journal.is_whole();
+    is_whole.then(|| core.engine.snapshot_begin(slots, Box::new(sink)))
+}
+
+/// The next bytes of an export; with the last ones whether all keys are in it. `None` if it is gone.
+pub(crate) fn export_held_step(core: &mut Core, id: SnapshotId) -> Option<(Vec<u8>, Option<bool>)> {
+    let done = match core.engine.snapshot_step(id, STEP_KEYS) {
+        SnapshotProgress::More => false,
+        SnapshotProgress::Done => true,
+        SnapshotProgress::Unknown => return None,
+    };
+    if done {
+        let sink = core.engine.snapshot_finish(id)?.into_any();
+        let mut sink = sink.downcast::<RdbSink>().ok()?;
+        sink.writer.finish();
+        let complete = sink.writer.refused().is_none();
+        return Some((sink.writer.take(), Some(complete)));
     }
+    let sink = core.engine.snapshot_sink(id)?.as_any_mut();
+    Some((sink.downcast_mut::<RdbSink>()?.writer.take(), None))
 }

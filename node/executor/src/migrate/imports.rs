@@ -1,14 +1,15 @@
 //! Links on which slots come in: what they send is executed, and how much of that is committed is
 //! told to the control thread.
 
-use super::exec::{ExecEvent, message};
+use super::exec::{ExecEvent, ExecMigrations, message};
+use super::plain::moves_plainly;
 use super::stream::{KeyForm, Target, command_len};
 use crate::connection::{Close, ConnId};
-use crate::executor::Executor;
+use crate::core::Core;
+use crate::followers::Followers;
 use crate::journal::JournalPos;
 use holdfast_engine::KEYS_EFFECT;
 use holdfast_ids::{JobId, ShardRole, SlotRanges, SlotSet};
-use holdfast_shard::entry::Level;
 use holdfast_slot_migration::LinkMessage;
 use std::collections::VecDeque;
 
@@ -85,14 +86,19 @@ impl Import {
     }
 }
 
-impl Executor {
-    /// A connection is a job's link from now on: what it sends is data. Not if this node has lost its office meanwhile, which
-    /// the control thread may not know yet.
-    pub fn begin_import(&mut self, conn: ConnId, job: JobId, slots: &SlotRanges) -> bool {
-        if self.migrate.office.is_none() && !self.moves_plainly() {
+impl ExecMigrations {
+    /// Makes a connection a job's link, if slots may come.
+    pub(crate) fn begin_import(
+        &mut self,
+        core: &mut Core,
+        conn: ConnId,
+        job: JobId,
+        slots: &SlotRanges,
+    ) -> bool {
+        if !self.may_move(core) {
             return false;
         }
-        let Some(c) = self.core.conns.get_mut(conn) else {
+        let Some(c) = core.conns.get_mut(conn) else {
             return false;
         };
         c.internal = true;
@@ -105,18 +111,17 @@ impl Executor {
             closed: false,
             flushed: false,
             asks_at: None,
-            told_ms: self.core.now.mono_ms(),
+            told_ms: core.now.mono_ms(),
             window: Window::new(),
             waits: false,
         };
-        self.migrate.imports.insert(conn, import);
-        self.encode_effects();
+        self.imports.insert(conn, import);
         true
     }
 
     /// Executes no more data of a job.
-    pub(super) fn end_import_data(&mut self, job: JobId) {
-        let imports = self.migrate.imports.values_mut();
+    pub(crate) fn end_import_data(&mut self, job: JobId) {
+        let imports = self.imports.values_mut();
         for import in imports.filter(|import| import.job == job) {
             import.closed = true;
         }
@@ -126,148 +131,163 @@ impl Executor {
     ///
     /// The source and its replicas delete the keys as soon as the slots are claimed here. Where no
     /// log has them, a replica is to have them before the source lets writes wait for that.
-    pub fn send_on_import(&mut self, job: JobId, message: LinkMessage) {
+    pub(crate) fn send_on_import(
+        &mut self,
+        core: &mut Core,
+        followers: &mut Followers,
+        job: JobId,
+        message: LinkMessage,
+    ) {
         let Some(conn) = self.import_conn(job) else {
             return;
         };
-        let upto = self.core.shard.journal.position();
+        let upto = core.shard.journal.position();
         if message == LinkMessage::RequestPause
-            && self.moves_plainly()
-            && !self.is_on_follower(upto)
-            && let Some(import) = self.migrate.imports.get_mut(&conn)
+            && moves_plainly(core)
+            && !followers.is_on_follower(upto)
+            && let Some(import) = self.imports.get_mut(&conn)
         {
-            import.asks_at = Some((upto, self.core.now.mono_ms() + REPLICA_WAIT_MS));
-            self.followers.wants_acks = true;
+            import.asks_at = Some((upto, core.now.mono_ms() + REPLICA_WAIT_MS));
+            followers.ask_for_acks();
             return;
         }
-        self.append_message(conn, message);
-    }
-
-    fn append_message(&mut self, conn: ConnId, message: LinkMessage) {
-        let mut bytes = Vec::new();
-        message.encode(&mut bytes);
-        self.core.append_free(conn, &bytes);
+        append_message(core, conn, message);
     }
 
     /// Sends what has waited for replicas.
-    fn ask_for_pauses(&mut self) {
-        let now_ms = self.core.now.mono_ms();
+    fn ask_for_pauses(&mut self, core: &mut Core, followers: &Followers) {
+        let now_ms = core.now.mono_ms();
         let may_ask = |import: &Import| {
             let asks_at = import.asks_at;
-            asks_at.is_some_and(|(upto, at)| at <= now_ms || self.is_on_follower(upto))
+            asks_at.is_some_and(|(upto, at)| at <= now_ms || followers.is_on_follower(upto))
         };
-        let imports = self.migrate.imports.iter();
+        let imports = self.imports.iter();
         let due = imports.filter(|(_, import)| may_ask(import));
         let due: Vec<ConnId> = due.map(|(conn, _)| *conn).collect();
         for conn in due {
-            if let Some(import) = self.migrate.imports.get_mut(&conn) {
+            if let Some(import) = self.imports.get_mut(&conn) {
                 import.asks_at = None;
             }
-            self.append_message(conn, LinkMessage::RequestPause);
+            append_message(core, conn, LinkMessage::RequestPause);
         }
     }
 
     fn import_conn(&self, job: JobId) -> Option<ConnId> {
-        self.migrate
-            .imports
+        self.imports
             .iter()
             .find(|(_, i)| i.job == job)
             .map(|(conn, _)| *conn)
     }
 
-    /// Closes a job's link, once what was said has left.
-    pub fn close_import(&mut self, job: JobId) {
-        if let Some(conn) = self.import_conn(job) {
-            self.migrate.imports.remove(&conn);
-            self.encode_effects();
-            self.core.close_client(conn, Close::AfterReplies);
-        }
+    /// Closes a job's link. Returns whether there was one.
+    pub(crate) fn close_import(&mut self, core: &mut Core, job: JobId) -> bool {
+        let Some(conn) = self.import_conn(job) else {
+            return false;
+        };
+        self.imports.remove(&conn);
+        core.close_client(conn, Close::AfterReplies);
+        true
     }
 
-    /// A connection has gone.
-    pub(crate) fn migrate_on_closed(&mut self, conn: ConnId) {
-        if let Some(import) = self.migrate.imports.remove(&conn) {
-            self.encode_effects();
-            self.migrate.tell(ExecEvent::LinkClosed(import.job));
-        }
+    /// A connection has gone. Returns whether it was a job's link.
+    pub(crate) fn forget_link(&mut self, conn: ConnId) -> bool {
+        let Some(import) = self.imports.remove(&conn) else {
+            return false;
+        };
+        self.tell(ExecEvent::LinkClosed(import.job));
+        true
     }
 
     /// Whether a job's link has to wait, since much of its data is not committed yet.
-    pub(crate) fn holds_import(&mut self, conn: ConnId) -> bool {
-        if !self.core.shard.gated {
+    pub(crate) fn holds_import(&mut self, core: &Core, conn: ConnId) -> bool {
+        if !core.shard.gated {
             return false;
         }
-        let import = self.migrate.imports.get_mut(&conn);
+        let import = self.imports.get_mut(&conn);
         import.is_some_and(|import| {
             import.waits = !import.closed && import.is_ahead();
             import.waits
         })
     }
 
-    /// A command on a job's link. Never answered.
-    pub(crate) fn import_command(&mut self, conn: ConnId, argv: &[&[u8]]) {
-        if self.core.shard.leadership.role() == ShardRole::Replica {
+    /// Takes a command on a job's link. Returns the job if the command is data to be executed.
+    pub(crate) fn data_of(
+        &mut self,
+        core: &mut Core,
+        conn: ConnId,
+        argv: &[&[u8]],
+    ) -> Option<JobId> {
+        if core.shard.leadership.role() == ShardRole::Replica {
             // It has waited until the office was over. Nobody would log it, and the link is about
             // to be closed.
-            return;
+            return None;
         }
-        let Some(import) = self.migrate.imports.get_mut(&conn) else {
-            return self.core.close_client(conn, Close::Now);
+        let Some(import) = self.imports.get_mut(&conn) else {
+            core.close_client(conn, Close::Now);
+            return None;
         };
         let job = import.job;
         if let Some(message) = message(argv) {
             let executed = import.executed;
             // Where a log decides, a proposal says so.
-            if matches!(message, LinkMessage::Paused(..))
-                && self.core.shard.journal.slots().is_none()
-            {
+            if matches!(message, LinkMessage::Paused(..)) && core.shard.journal.slots().is_none() {
                 import.closed = true;
-                self.migrate.plain.complete(job);
+                self.plain.complete(job);
             }
-            return self
-                .migrate
-                .tell(ExecEvent::Message(job, message, executed));
+            self.tell(ExecEvent::Message(job, message, executed));
+            return None;
         }
-        if import.closed {
-            return;
-        }
-        // Keys that are on their way are not evicted, and all members would run out of memory together.
-        let result = if self.following.makes_way() {
-            // Whoever takes over was told where the stream ends.
-            Err("A failover is under way".into())
-        } else if self.awaits_base() {
-            Err("The append-only file cannot be written".into())
-        } else if self.make_room() {
-            let before = self.core.fx.len();
-            let result = self.execute_import(conn, argv);
-            self.migrate.moved_bytes += self.core.fx.len() - before;
-            result
-        } else {
-            Err("Ran out of memory (OOM): this node has reached its 'maxmemory'".into())
-        };
-        let Some(import) = self.migrate.imports.get_mut(&conn) else {
+        (!import.closed).then_some(job)
+    }
+
+    /// Executes a command of a link's data. `told`: in which form the effects have many keys.
+    pub(crate) fn import_data(
+        &mut self,
+        core: &mut Core,
+        conn: ConnId,
+        argv: &[&[u8]],
+        told: Option<KeyForm>,
+    ) -> Result<(), String> {
+        let before = core.fx.len();
+        let result = self.execute_import(core, conn, argv, told);
+        self.moved_bytes += core.fx.len() - before;
+        result
+    }
+
+    /// A command of a link's data was executed, or has failed.
+    pub(crate) fn note_imported(
+        &mut self,
+        core: &mut Core,
+        conn: ConnId,
+        job: JobId,
+        argv: &[&[u8]],
+        result: Result<(), String>,
+    ) {
+        let Some(import) = self.imports.get_mut(&conn) else {
             return;
         };
         match result {
             Ok(()) => {
                 let len = command_len(argv);
                 import.executed += len;
-                self.core.stats.slots_in += len;
+                core.stats.slots_in += len;
             }
             Err(error) => {
                 import.closed = true;
                 tracing::warn!("A command of slot migration {job} failed: {error}");
-                self.migrate.tell(ExecEvent::DataError(job, error));
+                self.tell(ExecEvent::DataError(job, error));
             }
         }
     }
 
-    fn execute_import(&mut self, conn: ConnId, argv: &[&[u8]]) -> Result<(), String> {
-        let told = self.told_of_keys();
-        let (Some(import), Some(c)) = (
-            self.migrate.imports.get(&conn),
-            self.core.conns.get_mut(conn),
-        ) else {
+    fn execute_import(
+        &self,
+        core: &mut Core,
+        conn: ConnId,
+        argv: &[&[u8]],
+        told: Option<KeyForm>,
+    ) -> Result<(), String> {
+        let (Some(import), Some(c)) = (self.imports.get(&conn), core.conns.get_mut(conn)) else {
             return Err("the link is gone".into());
         };
         let name = argv.first().copied().unwrap_or_default();
@@ -275,7 +295,7 @@ impl Executor {
             let number = argv.get(1).and_then(|n| holdfast_resp::parse_i64(n));
             let db = number.and_then(|n| u16::try_from(n).ok());
             c.db = db
-                .filter(|&db| db < self.core.settings.databases)
+                .filter(|&db| db < core.settings.databases)
                 .ok_or("no such database")?;
             return Ok(());
         }
@@ -286,11 +306,11 @@ impl Executor {
             return Ok(());
         }
         let mut target = Target {
-            engine: &mut self.core.engine,
-            rng: &mut self.core.rng,
-            fx: &mut self.core.fx,
-            now_ms: self.core.now.unix_ms(),
-            takes_modules: self.core.shard.journal.logs_modules(),
+            engine: &mut core.engine,
+            rng: &mut core.rng,
+            fx: &mut core.fx,
+            now_ms: core.now.unix_ms(),
+            takes_modules: core.shard.journal.logs_modules(),
         };
         match argv {
             [name, chunk] if name.eq_ignore_ascii_case(KEYS_EFFECT) => {
@@ -300,32 +320,18 @@ impl Executor {
         }
     }
 
-    /// In which form others are told of many keys that are put in at once. `None`: nobody is told
-    /// anything.
-    fn told_of_keys(&self) -> Option<KeyForm> {
-        // Whoever follows this node without being a member of its shard may be a Valkey. And a shard
-        // may have older members.
-        let is_followed = self.followers.is_active();
-        if self.core.shard.journal.level() >= Some(Level::KEYS) && !is_followed {
-            return Some(KeyForm::Chunks);
-        }
-        let has_log = self.core.shard.journal.slots().is_some();
-        let is_read = has_log || is_followed || self.log.wants_effects();
-        is_read.then_some(KeyForm::Single)
-    }
-
     /// The turn's effects are journaled, or wait for those of the next one: notes how far each
     /// link's data is committed, and tells it.
-    pub(crate) fn migrate_end_turn(&mut self) {
-        if self.migrate.imports.is_empty() {
+    pub(crate) fn migrate_end_turn(&mut self, core: &mut Core, followers: &Followers) {
+        if self.imports.is_empty() {
             return;
         }
-        self.ask_for_pauses();
-        let position = JournalPos(self.core.shard.journal.position().0 + self.core.fx.len() as u64);
-        let (durable, now_ms) = (self.core.shard.journal.durable(), self.core.now.mono_ms());
+        self.ask_for_pauses(core, followers);
+        let position = JournalPos(core.shard.journal.position().0 + core.fx.len() as u64);
+        let (durable, now_ms) = (core.shard.journal.durable(), core.now.mono_ms());
         let mut told = Vec::new();
         let mut goes_on = false;
-        for (conn, import) in &mut self.migrate.imports {
+        for (conn, import) in &mut self.imports {
             let noted = import
                 .unconfirmed
                 .back()
@@ -343,7 +349,7 @@ impl Executor {
             let (executed, committed) = (import.executed, import.reported);
             import.window.learn(executed, committed, now_ms);
             // The job would end if nothing were heard of it for long.
-            let seen_ms = self.core.conns.get(*conn).map_or(0, |c| c.last_seen_ms);
+            let seen_ms = core.conns.get(*conn).map_or(0, |c| c.last_seen_ms);
             let is_coming = import.waits || seen_ms > import.told_ms;
             if import.waits && !import.is_ahead() {
                 // Tried again once. It may have to wait for something else now.
@@ -357,10 +363,16 @@ impl Executor {
             }
         }
         if goes_on {
-            self.core.retry_parked_later();
+            core.retry_parked_later();
         }
         for (job, executed) in told {
-            self.migrate.tell(ExecEvent::Executed(job, executed));
+            self.tell(ExecEvent::Executed(job, executed));
         }
     }
+}
+
+fn append_message(core: &mut Core, conn: ConnId, message: LinkMessage) {
+    let mut bytes = Vec::new();
+    message.encode(&mut bytes);
+    core.append_free(conn, &bytes);
 }

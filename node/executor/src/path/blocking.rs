@@ -123,7 +123,7 @@ impl Executor {
         };
         let writes = command.spec.flags.has(Flags::WRITE);
         if self.core.pause.is_some() && self.is_paused(id, entry, &argv)
-            || writes && (self.awaits_base() || self.core.are_leaving(&blocked.keys))
+            || writes && (self.log.awaits_base(&self.core) || self.core.are_leaving(&blocked.keys))
         {
             // What has come during a pause is taken when it is over.
             if let Some(argv) = self.listeners.waiting.take_command(&mut self.core, id) {
@@ -133,7 +133,8 @@ impl Executor {
         }
         self.core.settle_group();
         // A copy deletes no expired keys.
-        let keeps = self.is_copy() || !writes && self.keeps_still(command, &argv);
+        let keeps =
+            self.following.is_copy(&self.core) || !writes && self.keeps_still(command, &argv);
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };

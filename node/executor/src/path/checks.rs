@@ -142,14 +142,16 @@ impl Executor {
             return Some(OUT_OF_MEMORY);
         }
         if self.persist.restricts()
-            && let Some(text) = self.persistence_forbids(while_loading, &has)
+            && let Some(text) =
+                self.persist
+                    .persistence_forbids(&self.core, &self.log, while_loading, &has)
         {
             return Some(text);
         }
         let lacks_copies = self.core.settings.replicas_min > 0
-            && !self.is_copy()
+            && !self.following.is_copy(&self.core)
             && has(Flags::WRITE)
-            && self.lacks_followers();
+            && self.followers.lacks_followers(&self.core);
         lacks_copies.then_some(NO_REPLICAS)
     }
 }

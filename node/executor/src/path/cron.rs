@@ -42,7 +42,7 @@ impl Executor {
         if let Some(due) = self.persistence_deadline_ms() {
             at = at.min(due);
         }
-        if let Some(due) = self.followers.feeds_at_ms {
+        if let Some(due) = self.followers.feeds_at_ms() {
             at = at.min(due);
         }
         if self.core.control.is_congested() || self.memory.evicts_more() {
@@ -83,7 +83,7 @@ impl Executor {
             && self.core.shard.journal.in_flight() == 0
             && !self.following.has_primary()
             && !self.followers.is_active()
-            && !self.migrates()
+            && !self.migrate.migrates()
             // With each look at the clock so many are looked at.
             && self.core.conns.len() <= CLIENTS_AT_ONCE_MIN
             && self.core.conns.iter().all(is_content)
@@ -111,8 +111,8 @@ impl Executor {
             || self.persist.saving().is_some()
             || self.log.rewriting().is_some()
             || self.persist.loading().is_some()
-            || self.followers.transfer.is_some()
-            || self.snapshot.is_some()
+            || self.followers.transfer().is_some()
+            || self.snapshot.is_running()
             || self.upkeep.is_due(self.core.now.mono_ms())
     }
 
@@ -186,13 +186,20 @@ impl Executor {
         }
         self.followers_turn();
         self.shutdown_turn();
-        let is_shard_behind = self.is_shard_snapshot_behind();
-        let is_behind = self.is_saving_behind() || self.is_log_behind() || is_shard_behind;
+        let is_shard_behind = self
+            .snapshot
+            .is_shard_snapshot_behind(&mut self.core, &self.following);
+        let is_behind =
+            self.persist
+                .is_saving_behind(&mut self.core, &mut self.log, &self.following)
+                || self.log.is_log_behind(&self.core)
+                || is_shard_behind;
         self.upkeep.set_disk_behind(is_behind);
         if !self.gathers_effects() {
             self.flush_effects();
         }
-        self.migrate_end_turn();
+        self.migrate
+            .migrate_end_turn(&mut self.core, &self.followers);
         self.listeners.tell_changes(&mut self.core, None);
         self.listeners.caching.end_turn(&mut self.core);
         if self.core.shard.gated {
@@ -209,7 +216,7 @@ impl Executor {
         if !self.core.fx.is_empty() && !self.gathers_effects() {
             self.flush_effects();
         }
-        self.feed_behind();
+        self.followers.feed_behind(&mut self.core);
         self.listeners.caching.broadcast(&mut self.core);
         self.sync_log();
         self.show_stream();
@@ -225,13 +232,13 @@ impl Executor {
             self.retry_some();
         }
         self.flush_effects();
-        self.feed_behind();
+        self.followers.feed_behind(&mut self.core);
         self.sync_log();
         let now = self.core.now.mono_ms();
         if self.upkeep.is_due(now) {
             self.upkeep.plan_next(now, self.core.settings.hz);
             self.core.stats.sample(now);
-            self.look_at_log();
+            self.log.look_at_log(&self.core, &mut self.persist);
             if self.core.shard.gated {
                 self.expire_held();
             }
@@ -251,7 +258,7 @@ impl Executor {
             self.watch_election();
             self.watch_leader();
             self.listeners.caching.watch_contact(&mut self.core);
-            self.count_near_members();
+            self.followers.count_near_members(&self.core);
             self.redirect_displaced();
             self.core.shard.journal.tend();
             // It may be another one since somebody has said so.
@@ -300,7 +307,7 @@ impl Executor {
             || self.core.ending != Ending::Running
             || self.is_loading()
             || self.core.settings.import_mode
-            || self.may_be_copy()
+            || self.following.may_be_copy(&self.core)
             || self.scripts.is_paused()
             || self.core.keeps_expired_keys()
             // The shard may have gone on without this node. Others follow it for as long as it

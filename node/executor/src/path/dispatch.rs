@@ -55,10 +55,10 @@ impl Executor {
             return;
         };
         if c.internal {
-            let waits = self.awaits_base() && !self.log.base_has_failed();
+            let waits = self.log.awaits_base(&self.core) && !self.log.base_has_failed();
             // Another node is about to lead: what is executed now would not be logged.
-            let waits = waits || self.is_paused_for(PauseId::HandOver);
-            let waits = waits || self.holds_import(id);
+            let waits = waits || self.migrate.is_paused_for(PauseId::HandOver);
+            let waits = waits || self.migrate.holds_import(&self.core, id);
             if waits || self.scripts.is_paused() {
                 return self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
             }
@@ -281,9 +281,12 @@ impl Executor {
             return;
         }
         if self.scripts.is_paused() && !self.scripts.lets_pass(&self.core, entry) {
-            if self.load_forbids(flags.has(Flags::LOADING), |flag| flags.has(flag)) {
+            if self
+                .persist
+                .load_forbids(flags.has(Flags::LOADING), |flag| flags.has(flag))
+            {
                 // The script may be one of the file. In Valkey, too, the load is named first.
-                return match self.is_loading_briefly() {
+                return match self.persist.is_loading_briefly(&self.core) {
                     true => self.core.wait_for_load(id, argv),
                     false => self.reject(id, entry, LOADING),
                 };
@@ -318,8 +321,9 @@ impl Executor {
         let while_loading = flags.has(Flags::LOADING)
             && (!self.persist.restricts() || self.have_all_flag(id, entry, argv, Flags::LOADING));
         if self.persist.restricts()
-            && self.is_loading_briefly()
-            && (self.load_forbids(while_loading, has) || is_fixed_while_loading(entry, argv))
+            && self.persist.is_loading_briefly(&self.core)
+            && (self.persist.load_forbids(while_loading, has)
+                || is_fixed_while_loading(entry, argv))
         {
             return self.core.wait_for_load(id, argv);
         }
@@ -491,7 +495,7 @@ impl Executor {
         let keeps = !command.spec.flags.has(Flags::WRITE) && self.keeps_still(command, argv);
         // A replica that takes writes of its own executes them as a primary would.
         let writes = self.core.follows() && command.spec.flags.has(Flags::WRITE);
-        let mode = if self.is_copy() && !writes || keeps {
+        let mode = if self.following.is_copy(&self.core) && !writes || keeps {
             Mode::Replica
         } else if self.core.settings.import_mode {
             self.import_mode_of(id, command, argv)
@@ -572,7 +576,8 @@ impl Executor {
         }
         if writes && mode == Mode::Primary {
             let db = self.core.conns.get(id).map_or(0, |c| c.db);
-            self.note_own_write(db, command, argv);
+            self.following
+                .note_own_write(&mut self.core, db, command, argv);
         }
         if self.core.engine.lists_keys() {
             let client = self.core.client_behind(id);

@@ -36,13 +36,14 @@ impl Executor {
             return;
         }
         let before = self.core.holding.len();
-        self.hold_unsynced();
+        self.log.hold_unsynced(&mut self.core);
         let waiting = self.core.holding.len();
         self.release_held();
         let answered = waiting.saturating_sub(self.core.holding.len());
         // One client alone waits for nobody.
         let more_comes = waiting > before.max(1) || answered > 1;
-        self.commit_log(more_comes && !self.scripts.is_paused());
+        self.log
+            .commit_log(&self.core, more_comes && !self.scripts.is_paused());
     }
 
     /// How many clients of other nodes wait for a commit.
@@ -68,12 +69,12 @@ impl Executor {
                 _ => now_ms < self.gathering.due_ms(self.gather_ms()),
             }
             && effects < GATHERED_BYTES_MAX
-            && !self.exports_slots()
+            && !self.migrate.exports_slots()
             && self.core.ending == Ending::Running
     }
 
     pub(super) fn gather_ms(&self) -> u64 {
-        match self.has_only_moved_data() {
+        match self.migrate.has_only_moved_data(&self.core) {
             true => GATHER_MOVED_MS,
             false => GATHER_MS,
         }
@@ -97,7 +98,7 @@ impl Executor {
             assert_eq!(Engine::check_effects(&self.core.fx.outline()), Ok(()));
         }
         if self.core.settings.quorum && self.following.has_primary() {
-            self.note_origin();
+            self.following.note_origin(&mut self.core);
         }
         let mut fx = std::mem::take(&mut self.core.fx);
         let file = match self.log.wants_effects() {

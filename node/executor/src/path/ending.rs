@@ -64,7 +64,7 @@ impl Executor {
         }
         tracing::info!("Waiting for replicas before shutting down.");
         self.abort_handover("the server is shutting down");
-        self.followers.wants_acks = true;
+        self.followers.ask_for_acks();
         let pause = self.core.pause();
         // Not as one that clients have asked for, though another one of the server's own may be
         // under way.
@@ -89,7 +89,8 @@ impl Executor {
     /// Whether nobody has to be waited for. A replica that is to take over has to know which slots
     /// are this node's.
     fn may_end(&self, options: ShutdownOptions) -> bool {
-        self.followers_are_level() && !(options.failover && self.awaits_claim())
+        self.followers.followers_are_level(&self.core)
+            && !(options.failover && self.migrate.awaits_claim(&self.core))
     }
 
     /// Whether the process is about to end.
@@ -135,7 +136,7 @@ impl Executor {
     /// Says how far the replicas are that will be left alone.
     fn tell_of_replicas(&self) {
         let end = self.core.shard.journal.position().0;
-        let all = replicas(self);
+        let all = replicas(&self.core, &self.followers);
         let lagging = all.iter().filter(|replica| replica.acked != end);
         let mut behind = 0;
         for replica in lagging {
@@ -191,7 +192,7 @@ impl Executor {
 
     /// Writes what is to be on the disk. Whether that has succeeded, or does not matter.
     fn close_files(&mut self, options: ShutdownOptions) -> bool {
-        if self.log.state == LogState::Waiting && self.log.rewriting().is_some() {
+        if self.log.state() == LogState::Waiting && self.log.rewriting().is_some() {
             // The next start would look for a file that is not there yet.
             if !options.force {
                 tracing::warn!("Writing initial AOF, can't exit.");
@@ -200,11 +201,14 @@ impl Executor {
             tracing::warn!("Writing initial AOF. Exiting anyway.");
         }
         if self.persist.is_enabled() {
-            self.cancel_background_save();
+            self.persist
+                .cancel_background_save(&mut self.core, &mut self.log);
             let has_points = self.persist.has_points();
-            let wanted = options.save.unwrap_or(has_points && !self.lacks_data());
+            let wanted = options
+                .save
+                .unwrap_or(has_points && !self.followers.lacks_data(&self.core));
             // Memory has half of what is in a file, or less than a file that has just come.
-            if wanted && !self.is_loading() && !self.awaits_file() {
+            if wanted && !self.is_loading() && !self.following.awaits_file() {
                 tracing::info!("Saving the final RDB snapshot before exiting.");
                 if self.save_now().is_err() && !options.force {
                     tracing::warn!("Error trying to save the DB, can't exit.");
@@ -212,7 +216,7 @@ impl Executor {
                 }
             }
         }
-        if self.log.state == LogState::Waiting
+        if self.log.state() == LogState::Waiting
             && self.log.rewriting().is_none()
             && let Err(e) = self.write_first_base()
         {
@@ -314,7 +318,8 @@ mod tests {
         let mut t = Test::new(false);
         t.ex.persist.enable();
         assert!(!t.ex.close_files(ShutdownOptions::default()), "no disk");
-        t.ex.begin_loading(None, Purpose::Start);
+        t.ex.persist
+            .begin_loading(&t.ex.core, &t.ex.log, None, Purpose::Start);
         assert!(t.ex.close_files(ShutdownOptions::default()));
     }
 

@@ -36,7 +36,10 @@ impl Executor {
     /// to a file.
     pub(crate) fn bytes_for_others(&self) -> u64 {
         let snapshots = self.core.engine.snapshot_file_bytes() as u64;
-        self.bytes_for_replicas() + self.bytes_for_log() + bytes_for_quorum(&self.core) + snapshots
+        self.bytes_for_replicas()
+            + self.log.bytes_for_log(&self.core)
+            + bytes_for_quorum(&self.core)
+            + snapshots
     }
 
     /// Evicts keys while memory is above `maxmemory`. `false` if it is and stays above because nothing may go: what would need more
@@ -76,7 +79,7 @@ impl Executor {
             return false;
         }
         // Copies do as their primary does, and nothing changes during a pause or behind a script's back.
-        if self.may_be_copy()
+        if self.following.may_be_copy(&self.core)
             || self.is_loading()
             || self.core.pause().is_some()
             || self.core.shard.served.is_paused()

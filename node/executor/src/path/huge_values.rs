@@ -1,7 +1,6 @@
 //! Commands wait until snapshots have the huge values that they change. See [`crate::upkeep::huge_values`].
 
 use crate::connection::ConnId;
-use crate::durable::exec::ShardSnapshot;
 use crate::executor::Executor;
 use crate::persist::save::Saving;
 use crate::table::{Entry, Special};
@@ -60,7 +59,7 @@ impl Executor {
     fn has_room_for_huge_values(&self) -> bool {
         let savings = [self.persist.saving(), self.log.rewriting()];
         let savings = savings.into_iter().flatten().map(Saving::waiting_bytes);
-        let shard = self.snapshot.as_ref().map(ShardSnapshot::waiting_bytes);
+        let shard = self.snapshot.waiting_bytes();
         let mut waiting = savings.chain(shard);
         waiting.all(|bytes| bytes <= WAITING_BYTES_MAX)
     }

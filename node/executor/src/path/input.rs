@@ -72,7 +72,7 @@ impl Executor {
         self.listeners.watchers.unwatch(&mut self.core, id);
         self.listeners.caching.stop(&mut self.core, id);
         self.migrate_on_closed(id);
-        self.forget_follower(id);
+        self.followers.forget_follower(&mut self.core, id);
         self.core.stop_monitoring(id);
         self.core.set_readonly(id, false);
         self.passing.forget_client(&mut self.core, id);

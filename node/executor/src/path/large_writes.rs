@@ -84,7 +84,7 @@ impl Executor {
         };
         self.core.engine.offer(argv.iter().filter_map(shared));
         // Others want the effects as they are: targets of slots, and followers.
-        if !self.migrates() && !self.followers.is_active() {
+        if !self.migrate.migrates() && !self.followers.is_active() {
             let queue = self.core.conns.get(id).and_then(|c| c.multi.as_ref());
             let logged = |(word, from)| LoggedArgument::new(word, from);
             let bytes_min = self.large_writes.refer_bytes_min();

@@ -50,7 +50,7 @@ impl Executor {
             // Before their held replies become errors: the next primary may answer instead.
             self.end_guests();
             self.core.shard.leadership.on_lead_lost();
-            self.end_committed_stream();
+            self.followers.end_committed_stream(&mut self.core);
             self.core.abandon_commit();
             let lost = self.core.unserved().read_lost;
             self.core.holding.fail(&mut self.core.conns, |out| {
@@ -74,7 +74,7 @@ impl Executor {
             self.fail_held_writes();
             self.core.shard.leadership.on_lead();
             // Clients that have waited for a leader go on below.
-            self.count_near_members();
+            self.followers.count_near_members(&self.core);
         }
         self.show_role();
         self.core.update_tracking();
@@ -85,7 +85,7 @@ impl Executor {
     /// The shard's log has been read. Only now this node can hear who leads, so clients wait for
     /// that as from the begin of an election.
     pub fn end_log_read(&mut self) {
-        if let Some(journal) = self.quorum_mut() {
+        if let Some(journal) = self.core.shard.journal.quorum_mut() {
             journal.loaded();
         }
         self.core
@@ -165,7 +165,10 @@ impl Executor {
         }
         let durable = match self.core.shard.gated {
             true => self.core.shard.journal.durable(),
-            false => self.released_by_log().unwrap_or(JournalPos(u64::MAX)),
+            false => self
+                .log
+                .released_by_log(&self.core)
+                .unwrap_or(JournalPos(u64::MAX)),
         };
         let by_lease = !self.core.settings.reads_ask_quorum;
         let (conns, journal) = (&mut self.core.conns, &mut *self.core.shard.journal);
@@ -278,7 +281,7 @@ impl Executor {
 
     /// Has such commands looked at again with the next turn, if it is time to.
     pub(crate) fn end_wait_for_load(&mut self) {
-        if self.core.postponed.awaits_load() && !self.is_loading_briefly() {
+        if self.core.postponed.awaits_load() && !self.persist.is_loading_briefly(&self.core) {
             self.core.postponed.end_load();
         }
     }

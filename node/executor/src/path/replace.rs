@@ -45,9 +45,9 @@ impl Executor {
         self.core.observer.configure(&self.core.settings.observed);
         self.scripts
             .allow_insecure(self.core.config.yes("lua-enable-insecure-api"));
-        self.update_restrictions();
-        self.count_near_members();
-        self.set_link_timeout();
+        self.persist.update_restrictions(&self.core, &self.log);
+        self.followers.count_near_members(&self.core);
+        self.following.set_link_timeout(&self.core);
         *self.core.engine.config_mut() = self.core.engine_config();
         self.core.renew_codec();
         if self.core.settings.client_bytes_max > 0 {

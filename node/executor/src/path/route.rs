@@ -123,7 +123,8 @@ impl Executor {
 
     /// Whether this node, as a copy, takes no writes of clients.
     pub(crate) fn refuses_writes_as_copy(&self) -> bool {
-        self.is_copy() && (!self.core.follows() || self.core.settings.replica_read_only)
+        self.following.is_copy(&self.core)
+            && (!self.core.follows() || self.core.settings.replica_read_only)
     }
 
     fn send_elsewhere(
@@ -240,7 +241,7 @@ impl Executor {
             return Err(Elsewhere::Route(route));
         }
         if wanted.flushes
-            && let Some(text) = self.kept_from_flushes()
+            && let Some(text) = self.migrate.kept_from_flushes(&self.core)
         {
             return Err(Elsewhere::Refused(text));
         }

@@ -5,6 +5,7 @@ use crate::connection::output::FREE;
 use crate::connection::{Close, ConnId, Connection, State};
 use crate::core::Ending;
 use crate::core::host::Now;
+use crate::durable::exec::own_slots;
 use crate::executor::Executor;
 use crate::routing::Routing;
 use crate::scripts::running::on_script_reply;
@@ -41,7 +42,7 @@ impl Executor {
                 }
                 let role = role_name(self);
                 self.core.shard.routing = Some(table);
-                self.own_slots();
+                own_slots(&mut self.core);
                 if role_name(self) != role {
                     self.show_role();
                 }

@@ -18,12 +18,14 @@ pub use crate::core::files::{
     SyncPolicy,
 };
 
-use crate::executor::Executor;
+use crate::core::Core;
 use crate::following::StreamStart;
 use crate::texts::{LOADING, NOT_LOGGED, NOT_SAVED};
 use holdfast_config::Config;
 use holdfast_engine::{Command, Engine, Flags};
-use std::time::Duration;
+use load::Loading;
+use log::AppendOnly;
+use save::Saving;
 
 /// What clients are told of files that were saved or loaded.
 #[derive(Debug)]
@@ -160,7 +162,7 @@ impl Persistence {
         std::mem::take(&mut self.scheduled)
     }
 
-    /// Whether commands have to be judged by [`Executor::persistence_forbids`].
+    /// Whether commands have to be judged by `Persistence::persistence_forbids`.
     #[inline]
     pub(crate) fn restricts(&self) -> bool {
         self.restricts
@@ -213,23 +215,35 @@ impl Persistence {
             && !self.points.is_empty()
             && config.yes("stop-writes-on-bgsave-error")
     }
-}
 
-/// What is due by the clock may be a step of a save: so soon it is looked at again.
-pub(crate) const POLL: Duration = Duration::from_millis(1);
-
-/// `rdb-key-save-delay` and `key-load-delay`: microseconds behind each key, or, negative, one behind so many.
-pub(crate) fn delay_us(setting: i64, keys: u64) -> u64 {
-    match u64::try_from(setting) {
-        Ok(us) => us * keys,
-        Err(_) => keys / setting.unsigned_abs(),
+    /// The turn's own work took so long.
+    pub(crate) fn learn(&mut self, cpu_us: u64) {
+        if let Some(saving) = &mut self.saving {
+            saving.learn(cpu_us);
+        }
     }
-}
 
-impl Executor {
+    pub(crate) fn set_saving(&mut self, saving: Saving) {
+        self.saving = Some(saving);
+    }
+
+    /// Takes the save out, for a caller that waits for its end.
+    pub(crate) fn take_saving(&mut self) -> Option<Saving> {
+        self.saving.take()
+    }
+
+    /// Takes out what is being loaded: for its end, or while commands of a file are executed.
+    pub(crate) fn take_loading(&mut self) -> Option<Loading> {
+        self.loading.take()
+    }
+
+    pub(crate) fn put_loading(&mut self, loading: Loading) {
+        self.loading = Some(loading);
+    }
+
     /// Whether a command may not run because of a file that is being loaded.
     pub(crate) fn load_forbids(&self, while_loading: bool, has: impl Fn(Flags) -> bool) -> bool {
-        let loading = self.persist.loading.as_ref();
+        let loading = self.loading.as_ref();
         loading.is_some_and(|loading| match loading.is_beside() {
             true => has(Flags::NO_ASYNC_LOADING),
             false => !while_loading,
@@ -239,74 +253,37 @@ impl Executor {
     /// Why a command may not run now, if persistence forbids it.
     pub(crate) fn persistence_forbids(
         &self,
+        core: &Core,
+        log: &AppendOnly,
         while_loading: bool,
         has: impl Fn(Flags) -> bool,
     ) -> Option<&'static str> {
         if self.load_forbids(while_loading, &has) {
             return Some(LOADING);
         }
-        if self.log.last_write_failed.is_some() && has(Flags::WRITE) {
+        if log.last_write_failed().is_some() && has(Flags::WRITE) {
             return Some(NOT_LOGGED);
         }
-        (has(Flags::WRITE) && self.persist.refuses_writes(&self.core.config)).then_some(NOT_SAVED)
+        (has(Flags::WRITE) && self.refuses_writes(&core.config)).then_some(NOT_SAVED)
     }
 
-    /// To be called when something changed that [`Executor::persistence_forbids`] looks at.
-    pub(crate) fn update_restrictions(&mut self) {
-        self.persist.restricts = self.persist.loading.is_some()
-            || self.persist.refuses_writes(&self.core.config)
-            || self.log.last_write_failed.is_some();
+    /// To be called when something changed that `Persistence::persistence_forbids` looks at.
+    pub(crate) fn update_restrictions(&mut self, core: &Core, log: &AppendOnly) {
+        self.restricts = self.loading.is_some()
+            || self.refuses_writes(&core.config)
+            || log.last_write_failed().is_some();
     }
 
     /// Changes since the last save.
-    pub(crate) fn unsaved_changes(&self) -> u64 {
-        self.core
-            .fx
-            .dirty()
-            .saturating_sub(self.persist.saved_changes)
+    pub(crate) fn unsaved_changes(&self, core: &Core) -> u64 {
+        core.fx.dirty().saturating_sub(self.saved_changes)
     }
+}
 
-    /// When persistence has something to do without anything arriving, if it has.
-    pub(crate) fn persistence_deadline_ms(&self) -> Option<u64> {
-        let now = self.core.now.mono_ms();
-        if self.persist.loading.is_some() {
-            return Some(now);
-        }
-        let us = self.core.now.mono_us;
-        let saving = self.persist.saving.as_ref().map(|s| s.is_due(us));
-        let transfer = self.followers.transfer.as_ref().map(|t| t.is_due(us));
-        let rewrite = self.log.rewriting().map(|s| s.is_due(us));
-        let transfer = transfer.max(rewrite);
-        match (saving, transfer) {
-            (None, None) => None,
-            (Some(true), _) | (_, Some(true)) if !save::is_full(&self.core.engine) => Some(now),
-            _ => Some(now + POLL.as_millis() as u64),
-        }
-    }
-
-    /// What the executor did of its own at the end of a turn took so long, in microseconds of the clock and of the processor.
-    pub fn note_own_work(&mut self, took_us: u64, cpu_us: u64) {
-        self.core.stats.note_step(took_us, cpu_us);
-        if let Some(saving) = &mut self.persist.saving {
-            saving.learn(cpu_us);
-        }
-        if let Some(rewrite) = self.log.rewriting_mut() {
-            rewrite.learn(cpu_us);
-        }
-        if let Some(transfer) = &mut self.followers.transfer {
-            transfer.learn(cpu_us);
-        }
-    }
-
-    /// The part of a turn's end that is persistence's.
-    pub(crate) fn persistence_turn(&mut self) {
-        if self.persist.loading.is_some() {
-            self.load_step();
-        }
-        self.end_wait_for_load();
-        if self.persist.saving.is_some() {
-            self.save_turn();
-        }
-        self.rewrite_turn();
+/// `rdb-key-save-delay` and `key-load-delay`: microseconds behind each key, or, negative, one behind so many.
+pub(crate) fn delay_us(setting: i64, keys: u64) -> u64 {
+    match u64::try_from(setting) {
+        Ok(us) => us * keys,
+        Err(_) => keys / setting.unsigned_abs(),
     }
 }

@@ -1,18 +1,17 @@
 //! Writing the RDB file: `SAVE`, `BGSAVE`, `save` points.
 
-use super::delay_us;
-use super::log::LOG_END_FIELD;
+use super::Persistence;
+use super::log::AppendOnly;
 use super::pace::Pace;
 use super::pressure::{PENDING_BYTES_MAX, Pressure};
+use crate::core::Core;
 use crate::core::files::{RdbOut, SaveRequest};
 use crate::core::host::Host;
-use crate::durable::exec::ShardSnapshot;
-use crate::executor::Executor;
-use crate::following::SCRIPT_FIELD;
+use crate::following::Following;
 use crate::journal::JournalPos;
 use holdfast_engine::{Engine, SlotFilter, SnapshotId, SnapshotProgress};
 use holdfast_ids::SLOTS;
-use holdfast_rdb::{Draft, RdbSink, RdbVersion, RdbWriter};
+use holdfast_rdb::{Draft, RdbSink, RdbWriter};
 use std::collections::VecDeque;
 use std::path::PathBuf;
 
@@ -156,7 +155,7 @@ impl Saving {
     }
 
     /// Has all that steps have given to this snapshot written, however long that takes.
-    fn catch_up(&mut self, engine: &mut Engine) {
+    pub(crate) fn catch_up(&mut self, engine: &mut Engine) {
         self.cut_draft(engine);
         for draft in self.waiting.drain(..) {
             self.out.give(draft);
@@ -233,261 +232,161 @@ impl Saving {
     pub(crate) fn running_s(&self, now_s: u64) -> u64 {
         now_s.saturating_sub(self.started_s)
     }
-}
 
-impl Executor {
-    fn now_s(&self) -> u64 {
-        self.core.now.unix_us / 1_000_000
+    /// Whether its snapshot has yet to give keys.
+    pub(crate) fn awaits_keys(&self) -> bool {
+        self.stage == Stage::Snapshot
     }
 
+    /// Takes a step, and waits until the writer has what it gave. Returns the number of keys.
+    pub(crate) fn step_now(&mut self, engine: &mut Engine, keys: usize) -> u64 {
+        let before = self.keys_done;
+        save_step(engine, self, keys);
+        self.catch_up(engine);
+        self.keys_done - before
+    }
+
+    /// Waits for the end of the file. Returns the count of changes that it has.
+    pub(crate) fn finish_now(&mut self) -> Result<u64, String> {
+        self.out.finish();
+        self.out.wait().map(|()| self.changes)
+    }
+
+    /// How often the disk has taken a draft.
+    pub(crate) fn taken(&self) -> u64 {
+        self.pressure.taken()
+    }
+}
+
+impl Persistence {
+    /// Counts a save, and describes its file.
     /// `temporary`: the file's name until it is whole.
-    fn begin_save(&mut self, temporary: PathBuf) -> Result<(), String> {
-        if self.awaits_file() {
-            return Err(crate::texts::LOADING.into());
-        }
-        self.persist.figures.saves += 1;
-        self.persist.last_try_s = self.now_s();
-        let path = self.core.config.path(self.core.config.get("dbfilename"));
-        let request = SaveRequest {
+    pub(crate) fn request_save(&mut self, core: &Core, temporary: PathBuf) -> SaveRequest {
+        self.figures.saves += 1;
+        self.last_try_s = now_s(core);
+        let path = core.config.path(core.config.get("dbfilename"));
+        SaveRequest {
             temporary,
             path,
             as_commands: false,
             notes_time: false,
             send: None,
-            checksum: self.core.config.yes("rdbchecksum"),
-            incremental_sync: self.core.config.yes("rdb-save-incremental-fsync"),
-        };
-        let saving = self.begin_snapshot(request, RdbVersion::V80, Keys::Own)?;
-        self.persist.saving = Some(saving);
-        Ok(())
+            checksum: core.config.yes("rdbchecksum"),
+            incremental_sync: core.config.yes("rdb-save-incremental-fsync"),
+        }
     }
 
     /// A name for a file until it is whole, another each time.
-    pub(crate) fn temporary_name(&mut self) -> String {
-        self.persist.files += 1;
-        format!("temp-{}-{}.rdb", std::process::id(), self.persist.files)
+    pub(super) fn temporary_name(&mut self) -> String {
+        self.files += 1;
+        format!("temp-{}-{}.rdb", std::process::id(), self.files)
     }
 
     /// Where an RDB file is until it is whole.
-    pub(crate) fn temporary_rdb(&mut self) -> PathBuf {
+    pub(crate) fn temporary_rdb(&mut self, core: &Core) -> PathBuf {
         let name = self.temporary_name();
-        self.core.config.path(&name)
+        core.config.path(&name)
     }
 
-    /// Begins a snapshot of everything, on its way to a file or to followers.
-    ///
-    /// # Errors
-    /// The host cannot take it.
-    pub(crate) fn begin_snapshot(
+    /// Begins the snapshot for a file whose head is in `writer`.
+    pub(crate) fn begin_saving(
         &mut self,
-        request: SaveRequest,
-        version: RdbVersion,
+        core: &mut Core,
+        out: Box<dyn RdbOut>,
+        writer: RdbWriter,
         keys: Keys,
-    ) -> Result<Saving, String> {
-        if let Some(text) = self.core.shard.journal.refusal(false) {
-            // Memory is being loaded: the file would be empty, and take the place of a good one.
-            return Err(text.into());
-        }
-        if self.following.primary().is_some_and(|up| up.is_partial()) {
-            // The log is taking a primary's file, and the journal may not know yet.
-            return Err(crate::texts::LOADING.into());
-        }
-        self.flush_effects();
-        let for_followers = request.send.is_some();
-        let out = self
-            .core
-            .host
-            .create_rdb(request)
-            .map_err(|e| e.to_string())?;
-        let writer = self.begin_rdb(version, keys == Keys::None, for_followers);
-        let keys_total = self.all_keys();
+    ) -> Saving {
+        let keys_total = all_keys(core);
         let seen_bytes = writer.pending_bytes();
-        let slots = match self.core.shard.journal.slots() {
+        let slots = match core.shard.journal.slots() {
             _ if keys == Keys::None => SlotFilter::Only(Default::default()),
             // Keys that are on their way to this shard, or were put aside, are not its own.
-            Some(slots) if self.core.settings.cluster_enabled && keys == Keys::Left => {
+            Some(slots) if core.settings.cluster_enabled && keys == Keys::Left => {
                 let hidden = slots.hidden();
                 let is_shown = |slot: &u16| !hidden.contains(*slot);
                 SlotFilter::Only((0..SLOTS).filter(is_shown).collect())
             }
-            Some(slots) if self.core.settings.cluster_enabled => {
-                SlotFilter::Only(slots.owned().clone())
-            }
+            Some(slots) if core.settings.cluster_enabled => SlotFilter::Only(slots.owned().clone()),
             _ => SlotFilter::All,
         };
         let mut sink = RdbSink::of(writer);
-        sink.access = Some((self.core.engine.config().eviction, self.core.now.unix_ms()));
-        let id = self.core.engine.snapshot_begin(slots, Box::new(sink));
-        self.persist.figures.snapshots += 1;
-        Ok(Saving {
+        sink.access = Some((core.engine.config().eviction, core.now.unix_ms()));
+        let id = core.engine.snapshot_begin(slots, Box::new(sink));
+        self.figures.snapshots += 1;
+        Saving {
             id,
             out,
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             pressure: Pressure::new(),
-            pace: Pace::new(self.core.now.mono_us),
+            pace: Pace::new(core.now.mono_us),
             stage: Stage::Snapshot,
-            needs: self.core.shard.journal.position(),
-            changes: self.core.fx.dirty(),
-            started_s: self.now_s(),
-            started_us: self.core.now.mono_us,
+            needs: core.shard.journal.position(),
+            changes: core.fx.dirty(),
+            started_s: now_s(core),
+            started_us: core.now.mono_us,
             keys_total,
             keys_done: 0,
             seen_bytes,
             early_bytes: 0,
             given_bytes: false,
             refused: None,
-        })
-    }
-
-    fn all_keys(&self) -> u64 {
-        (0..self.core.settings.databases)
-            .map(|db| self.core.engine.dbsize(db) as u64)
-            .sum()
-    }
-
-    /// A file with what stands before its keys.
-    fn begin_rdb(
-        &mut self,
-        version: RdbVersion,
-        without_keys: bool,
-        for_followers: bool,
-    ) -> RdbWriter {
-        let compress = self.core.config.yes("rdbcompression");
-        let mut writer = RdbWriter::with_compression(version, compress);
-        let mut number = |name: &str, n: u64| writer.aux(name, n.to_string().as_bytes());
-        number("redis-bits", u64::from(usize::BITS));
-        number("ctime", self.core.now.unix_us / 1_000_000);
-        number("used-mem", self.core.host.memory().0);
-        number("aof-base", 0);
-        writer.aux("valkey-ver", crate::COMPATIBLE_VALKEY_VERSION.as_bytes());
-        if let Some(end) = self.log_end().filter(|_| !for_followers) {
-            writer.aux(LOG_END_FIELD, &end);
-        }
-        if self.followers.is_active() {
-            // A primary selects it again.
-            self.core.fx.reset_stream();
-            let db = self.streamed_db().unwrap_or(0);
-            writer.aux("repl-stream-db", db.to_string().as_bytes());
-            writer.aux("repl-id", self.followers.id.as_bytes());
-            let at = self.core.shard.journal.position().to_string();
-            writer.aux("repl-offset", at.as_bytes());
-            for body in self
-                .scripts
-                .streamed_bodies()
-                .filter(|_| self.core.follows())
-            {
-                writer.aux(SCRIPT_FIELD, body);
-            }
-        }
-        if for_followers && let Some(text) = self.open_slots_text() {
-            writer.aux("cluster-slot-states", text.as_bytes());
-        }
-        for (kind, text) in self.core.engine.catalog.iter() {
-            writer.definition(kind, text);
-        }
-        if without_keys {
-            return writer;
-        }
-        for (job, slots) in self.migrate.plain.iter() {
-            writer.slot_import(&job.to_string(), slots.ranges());
-        }
-        self.write_sizes(&mut writer);
-        writer
-    }
-
-    /// Tells the reader of a file how many keys will come.
-    pub(crate) fn write_sizes(&self, writer: &mut RdbWriter) {
-        for db in 0..self.core.settings.databases {
-            let keys = self.core.engine.dbsize(db) as u64;
-            if keys > 0 {
-                writer.select_db(u32::from(db));
-                writer.resize_db(keys, self.core.engine.expiries_len(db) as u64);
-            }
         }
     }
 
     /// Goes on with the save: some steps, and what is there is handed over.
-    pub(super) fn save_turn(&mut self) {
-        let (allowed, durable) = (self.keys_allowed(), self.core.shard.journal.durable());
-        let now_us = self.core.now.mono_us;
-        let Some(saving) = &mut self.persist.saving else {
+    pub(crate) fn save_turn(&mut self, core: &mut Core, log: &mut AppendOnly) {
+        let (allowed, durable) = (self.keys_allowed(core), core.shard.journal.durable());
+        let now_us = core.now.mono_us;
+        let Some(saving) = &mut self.saving else {
             return;
         };
         if saving.stage == Stage::GivenUp {
             if saving.outcome().is_some() {
                 // The disk goes on.
-                self.cancel_background_save();
-                self.persist.scheduled = true;
+                self.cancel_background_save(core, log);
+                self.scheduled = true;
             }
             return;
         }
-        saving.feed(
-            &mut self.core.engine,
-            allowed,
-            now_us,
-            durable,
-            &*self.core.host,
-        );
+        saving.feed(&mut core.engine, allowed, now_us, durable, &*core.host);
         if let Some(outcome) = saving.outcome() {
-            self.end_background_save(outcome);
+            self.end_background_save(core, log, outcome);
         }
     }
 
     /// How many keys may have been given by now, with `rdb-key-save-delay` (for tests).
-    fn keys_allowed(&self) -> u64 {
-        self.keys_allowed_in(self.persist.saving.as_ref())
-    }
-
-    /// The same for a rewrite of the append-only file.
-    pub(super) fn rewrite_keys_allowed(&self) -> u64 {
-        self.keys_allowed_in(self.log.rewriting())
-    }
-
-    /// The same for a file that is for followers.
-    pub(crate) fn transfer_keys_allowed(&self) -> u64 {
-        self.keys_allowed_in(self.followers.transfer.as_ref().map(|t| t.saving()))
-    }
-
-    fn keys_allowed_in(&self, saving: Option<&Saving>) -> u64 {
-        saving.map_or(0, |saving| self.keys_allowed_since(saving.started_us))
-    }
-
-    /// The same for any snapshot that began then, by the monotonic clock.
-    pub(crate) fn keys_allowed_since(&self, started_us: u64) -> u64 {
-        let delay = self.core.config.int("rdb-key-save-delay");
-        if delay == 0 {
-            return u64::MAX;
-        }
-        let passed = self.core.now.mono_us.saturating_sub(started_us);
-        match u64::try_from(delay) {
-            Ok(us) => passed / us,
-            Err(_) => passed.saturating_mul(delay.unsigned_abs()),
-        }
+    fn keys_allowed(&self, core: &Core) -> u64 {
+        keys_allowed_in(core, self.saving.as_ref())
     }
 
     /// Whether so much waits for the disk that clients have to.
-    pub(crate) fn is_saving_behind(&mut self) -> bool {
+    pub(crate) fn is_saving_behind(
+        &mut self,
+        core: &mut Core,
+        log: &mut AppendOnly,
+        following: &Following,
+    ) -> bool {
         // A slow follower is closed when its limit is reached; only the disk makes others wait.
-        let is_copy = self.is_copy();
-        self.give_up_stuck_save(is_copy);
-        let savings = [self.persist.saving.as_mut(), self.log.rewriting_mut()];
-        let engine = &mut self.core.engine;
+        let is_copy = following.is_copy(core);
+        self.give_up_stuck_save(core, is_copy);
+        let savings = [self.saving.as_mut(), log.rewriting_mut()];
+        let engine = &mut core.engine;
         let mut savings = savings.into_iter().flatten();
         savings.any(|saving| saving.is_behind(engine, is_copy))
     }
 
     /// Has clients go on without a save if the disk hangs. Nothing else may need it. The next save
     /// begins when the disk goes on.
-    fn give_up_stuck_save(&mut self, is_copy: bool) {
-        let now_ms = self.core.now.mono_ms();
-        let Some(saving) = &mut self.persist.saving else {
+    fn give_up_stuck_save(&mut self, core: &mut Core, is_copy: bool) {
+        let now_ms = core.now.mono_ms();
+        let Some(saving) = &mut self.saving else {
             return;
         };
-        let waits = saving.is_behind(&mut self.core.engine, is_copy);
+        let waits = saving.is_behind(&mut core.engine, is_copy);
         if saving.pressure.is_stuck(waits, now_ms) {
             tracing::warn!("Background saving is given up: the disk hangs, and clients wait");
-            self.core.engine.snapshot_abort(saving.id);
+            core.engine.snapshot_abort(saving.id);
             saving.waiting.clear();
             saving.waiting_bytes = 0;
             saving.out.give_up();
@@ -495,115 +394,58 @@ impl Executor {
         }
     }
 
-    /// How much the disk has taken of the files that are being written.
-    pub(crate) fn drafts_taken(&self) -> u64 {
-        let savings = [self.persist.saving.as_ref(), self.log.rewriting()];
-        let savings = savings.into_iter().flatten();
-        let taken: u64 = savings.map(|saving| saving.pressure.taken()).sum();
-        taken + self.snapshot.as_ref().map_or(0, ShardSnapshot::taken)
-    }
-
-    /// Writes the file while everything else waits.
-    ///
-    /// # Errors
-    /// What went wrong; it has been logged.
-    pub(crate) fn save_now(&mut self) -> Result<(), String> {
-        // As in Valkey. There is never more than one such file.
-        let temporary = format!("temp-{}.rdb", std::process::id());
-        let began = self.begin_save(self.core.config.path(&temporary));
-        let saving = self.persist.saving.take();
-        let result = began.and_then(|()| match saving {
-            Some(saving) => self.run_save(saving),
-            None => Err("no save".into()),
-        });
-        match &result {
+    /// A save for which everything has waited is over. `result` has its count of changes.
+    pub(crate) fn note_save(
+        &mut self,
+        core: &Core,
+        log: &mut AppendOnly,
+        result: &Result<u64, String>,
+    ) {
+        match result {
             Ok(changes) => {
                 tracing::info!("DB saved on disk");
-                self.persist.saved_changes = *changes;
-                self.persist.figures.last_save_s = self.now_s();
-                self.persist.figures.last_ok = true;
-                self.note_saved();
+                self.saved_changes = *changes;
+                self.figures.last_save_s = now_s(core);
+                self.figures.last_ok = true;
+                log.note_saved(core, self);
             }
             Err(e) => tracing::warn!("Error saving DB on disk: {e}"),
         }
-        self.update_restrictions();
-        result.map(drop)
+        self.update_restrictions(core, log);
     }
 
-    /// Writes a file to its end while everything else waits. Returns the count of changes that it has.
-    ///
-    /// # Errors
-    /// What went wrong.
-    pub(super) fn run_save(&mut self, mut saving: Saving) -> Result<u64, String> {
-        let delay = self.core.config.int("rdb-key-save-delay");
-        while saving.stage == Stage::Snapshot {
-            let before = saving.keys_done;
-            let keys = if delay == 0 { 1024 } else { 1 };
-            save_step(&mut self.core.engine, &mut saving, keys);
-            saving.catch_up(&mut self.core.engine);
-            if let Some(rewriting) = self.log.rewriting_mut() {
-                rewriting.catch_up(&mut self.core.engine);
-            }
-            if is_full(&self.core.engine) {
-                // Each step gives keys to all snapshots that have not got them. Nothing is sent
-                // meanwhile: all data would be in memory a second time.
-                self.give_up_sent("all data had to be saved at once");
-            }
-            if delay != 0 {
-                let us = delay_us(delay, saving.keys_done - before);
-                self.core.host.sleep(std::time::Duration::from_micros(us));
-            }
-        }
-        saving.out.finish();
-        let result = saving.out.wait().map(|()| saving.changes);
-        if result.is_err() {
-            self.end_snapshot(Some(saving));
-        }
-        result
-    }
-
-    /// Gives up the snapshots that are sent to other servers and have yet to get keys.
-    fn give_up_sent(&mut self, why: &'static str) {
-        self.give_up_unfinished_transfer(why);
-        self.give_up_exports(why);
-    }
-
-    /// Gives up all snapshots that another one can wait for no longer. It would give them keys
-    /// faster than these are taken.
-    pub(crate) fn give_up_slower_snapshots(&mut self, why: &'static str) {
-        let saving = self.persist.saving.as_ref();
+    /// Gives up the background save if it has yet to get keys.
+    pub(crate) fn give_up_unfinished_save(
+        &mut self,
+        core: &mut Core,
+        log: &mut AppendOnly,
+        why: &str,
+    ) {
+        let saving = self.saving.as_ref();
         if saving.is_some_and(|saving| saving.stage == Stage::Snapshot) {
             tracing::warn!("Background saving is given up: {why}");
-            self.cancel_background_save();
-            self.persist.figures.last_ok = false;
-        }
-        self.give_up_sent(why);
-    }
-
-    /// Gives a snapshot up, if it is not done.
-    pub(crate) fn end_snapshot(&mut self, saving: Option<Saving>) {
-        if let Some(saving) = saving {
-            self.core.engine.snapshot_abort(saving.id);
+            self.cancel_background_save(core, log);
+            self.figures.last_ok = false;
         }
     }
 
-    /// Begins a save in the background.
-    ///
-    /// # Errors
-    /// It cannot begin; that has been logged and counts as a failed save.
-    pub(crate) fn begin_background_save(&mut self) -> Result<(), ()> {
-        self.persist.scheduled = false;
-        let temporary = self.temporary_rdb();
-        match self.begin_save(temporary) {
+    /// A background save has begun, or has failed to.
+    pub(crate) fn note_save_begun(
+        &mut self,
+        core: &Core,
+        log: &mut AppendOnly,
+        begun: Result<(), String>,
+    ) -> Result<(), ()> {
+        match begun {
             Ok(()) => {
-                self.set_sync_policy();
+                log.set_sync_policy(core, self);
                 tracing::info!("Background saving started by pid {}", std::process::id());
                 Ok(())
             }
             Err(e) => {
                 tracing::warn!("Can't save in background: {e}");
-                self.persist.figures.last_ok = false;
-                self.update_restrictions();
+                self.figures.last_ok = false;
+                self.update_restrictions(core, log);
                 Err(())
             }
         }
@@ -611,102 +453,141 @@ impl Executor {
 
     /// Whether a background save is running.
     pub(crate) fn is_saving(&self) -> bool {
-        self.persist.saving.is_some()
+        self.saving.is_some()
     }
 
-    /// The memory is replaced by another state: what was being written of it is given up.
-    pub(crate) fn give_up_snapshots(&mut self) {
+    /// Gives up the background save, since the data are replaced.
+    pub(crate) fn give_up_replaced_save(&mut self, core: &mut Core, log: &mut AppendOnly) {
         if self.is_saving() {
             tracing::warn!("Background saving ends: this node's data was replaced by its shard's");
-            self.cancel_background_save();
-            self.persist.figures.last_ok = false;
+            self.cancel_background_save(core, log);
+            self.figures.last_ok = false;
         }
-        self.give_up_transfer();
     }
 
     /// Gives up the running save. Its file is removed.
-    pub(crate) fn cancel_background_save(&mut self) {
-        if let Some(saving) = self.persist.saving.take() {
-            self.persist.figures.last_took_s = Some(saving.running_s(self.now_s()));
-            self.persist.figures.last_early_bytes = saving.early_bytes;
-            self.core.engine.snapshot_abort(saving.id);
-            self.set_sync_policy();
+    pub(crate) fn cancel_background_save(&mut self, core: &mut Core, log: &mut AppendOnly) {
+        if let Some(saving) = self.saving.take() {
+            self.figures.last_took_s = Some(saving.running_s(now_s(core)));
+            self.figures.last_early_bytes = saving.early_bytes;
+            core.engine.snapshot_abort(saving.id);
+            log.set_sync_policy(core, self);
         }
     }
 
-    fn end_background_save(&mut self, outcome: Result<(), String>) {
-        let Some(saving) = self.persist.saving.take() else {
+    fn end_background_save(
+        &mut self,
+        core: &mut Core,
+        log: &mut AppendOnly,
+        outcome: Result<(), String>,
+    ) {
+        let Some(saving) = self.saving.take() else {
             return;
         };
         // Done already, unless it failed before its end.
-        self.core.engine.snapshot_abort(saving.id);
-        let now_s = self.now_s();
-        self.persist.figures.last_took_s = Some(saving.running_s(now_s));
-        self.persist.figures.last_early_bytes = saving.early_bytes;
+        core.engine.snapshot_abort(saving.id);
+        let now_s = now_s(core);
+        self.figures.last_took_s = Some(saving.running_s(now_s));
+        self.figures.last_early_bytes = saving.early_bytes;
         match outcome {
             Ok(()) => {
                 tracing::info!("Background saving terminated with success");
-                self.persist.saved_changes = saving.changes;
-                self.persist.figures.last_save_s = now_s;
-                self.persist.figures.last_ok = true;
-                self.note_saved();
+                self.saved_changes = saving.changes;
+                self.figures.last_save_s = now_s;
+                self.figures.last_ok = true;
+                log.note_saved(core, self);
             }
             Err(e) => {
                 tracing::warn!("Background saving error: {e}");
-                self.persist.figures.last_ok = false;
+                self.figures.last_ok = false;
             }
         }
-        self.set_sync_policy();
-        self.update_restrictions();
+        log.set_sync_policy(core, self);
+        self.update_restrictions(core, log);
     }
 
-    /// Whether this replica has given its data up for those of its primary, which have not come.
-    /// Should they never come, the RDB file is all that is left.
-    pub(crate) fn lacks_data(&self) -> bool {
-        self.core.follows() && !self.followers.is_active() && self.core.engine.is_empty()
-    }
-
-    /// Begins what is due: a scheduled save, or one by a `save` point.
-    pub(crate) fn persistence_cron(&mut self) {
-        let is_wanted = self.persist.enabled || self.persist.scheduled;
-        let is_busy = self.is_saving() || self.log.rewriting().is_some();
-        if !is_wanted || is_busy || self.persist.loading.is_some() || self.awaits_file() {
-            return;
+    /// Whether a scheduled save is due, or one by a `save` point.
+    /// `lacks_data`: the file is all that is left of the data.
+    pub(crate) fn is_save_due(
+        &self,
+        core: &Core,
+        log: &AppendOnly,
+        following: &Following,
+        lacks_data: bool,
+    ) -> bool {
+        let is_wanted = self.enabled || self.scheduled;
+        let is_busy = self.is_saving() || log.rewriting().is_some();
+        if !is_wanted || is_busy || self.loading.is_some() || following.awaits_file() {
+            return false;
         }
-        let now_s = self.now_s();
-        let changes = self.unsaved_changes();
-        let p = &self.persist;
-        let may_retry = p.figures.last_ok || now_s.saturating_sub(p.last_try_s) > RETRY_S;
-        if p.scheduled && may_retry {
-            // A failure has been noted.
-            let _ = self.begin_background_save();
-            return;
+        let now_s = now_s(core);
+        let changes = self.unsaved_changes(core);
+        let may_retry = self.figures.last_ok || now_s.saturating_sub(self.last_try_s) > RETRY_S;
+        if self.scheduled && may_retry {
+            return true;
         }
-        if self.lacks_data() {
-            return;
+        if lacks_data {
+            return false;
         }
-        let due = p.points.iter().find(|(seconds, least)| {
-            changes >= *least && now_s.saturating_sub(p.figures.last_save_s) > *seconds && may_retry
+        let due = self.points.iter().find(|(seconds, least)| {
+            changes >= *least
+                && now_s.saturating_sub(self.figures.last_save_s) > *seconds
+                && may_retry
         });
         if let Some((seconds, least)) = due {
             tracing::info!("{least} changes in {seconds} seconds. Saving...");
-            // A failure has been noted.
-            let _ = self.begin_background_save();
         }
+        due.is_some()
     }
 
-    /// `FLUSHALL` was executed: a save of what was there before is worth nothing now. With save points the empty file is written
-    /// at once, so that a crash brings nothing back.
-    pub(crate) fn persistence_on_flushall(&mut self) {
-        if !self.persist.enabled {
-            return;
+    /// The data are those of the files.
+    pub(crate) fn note_unchanged(&mut self, core: &Core) {
+        self.saved_changes = core.fx.dirty();
+    }
+}
+
+fn now_s(core: &Core) -> u64 {
+    core.now.unix_us / 1_000_000
+}
+
+fn all_keys(core: &Core) -> u64 {
+    (0..core.settings.databases)
+        .map(|db| core.engine.dbsize(db) as u64)
+        .sum()
+}
+
+/// Tells the reader of a file how many keys will come.
+pub(crate) fn write_sizes(core: &Core, writer: &mut RdbWriter) {
+    for db in 0..core.settings.databases {
+        let keys = core.engine.dbsize(db) as u64;
+        if keys > 0 {
+            writer.select_db(u32::from(db));
+            writer.resize_db(keys, core.engine.expiries_len(db) as u64);
         }
-        self.end_transfer_of_flushed();
-        self.cancel_background_save();
-        if !self.persist.points.is_empty() {
-            // A failure has been logged; then a save in the background has to do it.
-            self.persist.scheduled = self.save_now().is_err();
-        }
+    }
+}
+
+pub(crate) fn keys_allowed_in(core: &Core, saving: Option<&Saving>) -> u64 {
+    saving.map_or(0, |saving| keys_allowed_since(core, saving.started_us))
+}
+
+/// The same for any snapshot that began then, by the monotonic clock.
+pub(crate) fn keys_allowed_since(core: &Core, started_us: u64) -> u64 {
+    let delay = core.config.int("rdb-key-save-delay");
+    if delay == 0 {
+        return u64::MAX;
+    }
+    let passed = core.now.mono_us.saturating_sub(started_us);
+    match u64::try_from(delay) {
+        Ok(us) => passed / us,
+        Err(_) => passed.saturating_mul(delay.unsigned_abs()),
+    }
+}
+
+/// Gives a snapshot up, if it is not done.
+pub(crate) fn end_snapshot(core: &mut Core, saving: Option<Saving>) {
+    if let Some(saving) = saving {
+        core.engine.snapshot_abort(saving.id);
     }
 }
 

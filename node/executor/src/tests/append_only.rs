@@ -238,7 +238,8 @@ fn a_start_publishes_no_old_message() {
 fn nothing_is_reloaded_while_a_file_is_loaded() {
     let (mut t, files, _) = node(&[("enable-debug-command", "yes")]);
     t.ex.persist.enable();
-    t.ex.begin_loading(None, Purpose::Start);
+    t.ex.persist
+        .begin_loading(&t.ex.core, &t.ex.log, None, Purpose::Start);
     let id = t.connect();
     t.send(id, "DEBUG RELOAD\nDEBUG LOADAOF\n");
     let loading = "-LOADING Valkey is loading the dataset in memory\n";
@@ -383,7 +384,7 @@ fn a_rewrite_is_not_followed_by_another_one_at_once() {
     t.send(id, "SET k v\n");
     files.completes.store(true, Ordering::Relaxed);
     (0..10).for_each(|_| t.pass(1000));
-    assert_eq!(t.ex.log.rewrites, 1);
+    assert_eq!(t.ex.log.rewrites(), 1);
 }
 
 /// The next start looks for the data there, and nowhere else.
@@ -393,7 +394,7 @@ fn a_first_base_that_was_put_off_is_written_at_the_end() {
     t.ex.persist.enable();
     let id = t.connect();
     t.send(id, "SET k v\nBGSAVE\nCONFIG SET appendonly yes\n");
-    assert!(t.ex.is_saving() && t.ex.log.rewriting().is_none());
+    assert!(t.ex.persist.is_saving() && t.ex.log.rewriting().is_none());
     t.ex.begin_shutdown(ShutdownOptions::default(), None);
     assert_eq!(t.ex.core.ending(), Ending::Done);
     let manifest = files.get(&dir.join("appendonly.aof.manifest"));
@@ -419,11 +420,11 @@ fn a_scheduled_save_waits_for_a_rewrite() {
          +Background saving scheduled\n"
     );
     t.pass(1000);
-    assert!(!t.ex.is_saving());
+    assert!(!t.ex.persist.is_saving());
     // That ends the rewrite.
     t.ex.stop_log();
     t.pass(1000);
-    assert!(t.ex.is_saving());
+    assert!(t.ex.persist.is_saving());
 }
 
 /// A disk that is full would be so most of the time, and the executor busy with nothing else.
@@ -458,7 +459,9 @@ fn rewrites_that_cannot_begin_leave_few_files() {
         let id = t.connect();
         files.is_stuck.store(true, Ordering::Relaxed);
         // `BGREWRITEAOF` has come during a save.
-        t.ex.log.is_scheduled = is_asked_for;
+        if is_asked_for {
+            t.ex.log.schedule();
+        }
         t.send(id, "SET k v\n");
         (0..100).for_each(|_| t.pass(100));
         let manifest = files.get(&dir.join("appendonly.aof.manifest"));
@@ -480,7 +483,7 @@ fn rewrites_for_which_there_is_no_room_are_put_off() {
     t.send(id, "SET k v\n");
     files.is_full.store(true, Ordering::Relaxed);
     (0..100).for_each(|_| t.pass(100));
-    assert_eq!(t.ex.log.failures, 3);
+    assert_eq!(t.ex.log.failures(), 3);
 }
 
 /// Everybody would wait until the disk has all that was logged before.
@@ -493,7 +496,7 @@ fn a_rewrite_begins_when_little_is_left_to_be_synced() {
         given: 0,
         disk: disk.clone(),
     }));
-    t.ex.log.state = LogState::On;
+    t.ex.log.set_state(LogState::On);
     let id = t.connect();
     t.send(id, "SET k v\n");
     // It has grown.
@@ -602,15 +605,18 @@ fn a_replica_has_what_is_on_its_disk() {
     for (policy, known) in [("always", 100), ("everysec", end)] {
         let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", policy)]);
         t.ex.replica_of("primary".into(), 6379);
-        t.ex.adopt_stream(StreamStart {
-            id: "s".repeat(40),
-            offset: 100,
-        });
+        t.ex.followers.adopt_stream(
+            &mut t.ex.core,
+            StreamStart {
+                id: "s".repeat(40),
+                offset: 100,
+            },
+        );
         assert_eq!(t.ex.begin_persistence(), Ok(()));
         let facts = Arc::<StreamFacts>::default();
         t.ex.show_stream_in(facts.clone());
         let link = t.ex.following.last_link();
-        t.ex.note_link(link, Stage::Connected);
+        t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
         files.is_stuck.store(true, Ordering::Relaxed);
         let at = t.ex.apply_stream(link, set).expect("the link is wanted");
         t.pass(1);
@@ -629,13 +635,16 @@ fn a_replica_has_what_is_on_its_disk() {
 fn a_replicas_file_has_what_clients_write_there() {
     let (mut t, files, dir) = node(&[("appendonly", "yes")]);
     t.ex.replica_of("primary".into(), 6379);
-    t.ex.adopt_stream(StreamStart {
-        id: "s".repeat(40),
-        offset: 100,
-    });
+    t.ex.followers.adopt_stream(
+        &mut t.ex.core,
+        StreamStart {
+            id: "s".repeat(40),
+            offset: 100,
+        },
+    );
     assert_eq!(t.ex.begin_persistence(), Ok(()));
     let link = t.ex.following.last_link();
-    t.ex.note_link(link, Stage::Connected);
+    t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
     let (client, waiting) = (t.connect(), t.connect());
     t.send(client, "CONFIG SET replica-read-only no\n");
     t.send(waiting, "BLPOP list 0\n");
@@ -685,14 +694,17 @@ fn no_file_says_whose_a_slot_was() {
         if is_replica {
             t.ex.replica_of("primary".into(), 6379);
         }
-        t.ex.adopt_stream(StreamStart {
-            id: "s".repeat(40),
-            offset: 100,
-        });
+        t.ex.followers.adopt_stream(
+            &mut t.ex.core,
+            StreamStart {
+                id: "s".repeat(40),
+                offset: 100,
+            },
+        );
         assert_eq!(t.ex.begin_persistence(), Ok(()));
         if is_replica {
             let link = t.ex.following.last_link();
-            t.ex.note_link(link, Stage::Connected);
+            t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
             assert!(t.ex.apply_stream(link, &command).is_some());
         } else {
             t.ex.send_setslot(&words.map(Bytes::from));
@@ -714,15 +726,18 @@ fn no_file_has_messages() {
         if is_replica {
             t.ex.replica_of("primary".into(), 6379);
         }
-        t.ex.adopt_stream(StreamStart {
-            id: "s".repeat(40),
-            offset: 100,
-        });
+        t.ex.followers.adopt_stream(
+            &mut t.ex.core,
+            StreamStart {
+                id: "s".repeat(40),
+                offset: 100,
+            },
+        );
         assert_eq!(t.ex.begin_persistence(), Ok(()));
         let lines = "PUBLISH c m\nMULTI\nSET k v\nPUBLISH c m\nEXEC\n";
         if is_replica {
             let link = t.ex.following.last_link();
-            t.ex.note_link(link, Stage::Connected);
+            t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
             let mut stream = Vec::new();
             for line in lines.lines() {
                 let words: Vec<&str> = line.split(' ').collect();
@@ -747,10 +762,13 @@ fn no_file_has_messages() {
 #[test]
 fn files_and_replicas_get_what_a_script_writes_for_them() {
     let (mut t, files, _) = node(&[("appendonly", "yes")]);
-    t.ex.adopt_stream(StreamStart {
-        id: "s".repeat(40),
-        offset: 100,
-    });
+    t.ex.followers.adopt_stream(
+        &mut t.ex.core,
+        StreamStart {
+            id: "s".repeat(40),
+            offset: 100,
+        },
+    );
     assert_eq!(t.ex.begin_persistence(), Ok(()));
     let (replica, client) = (t.connect(), t.connect());
     t.ex.followers.handshake(replica).stage = followers::Stage::Online;
@@ -911,7 +929,7 @@ fn a_replica_takes_no_more_than_its_disk() {
     t.ex.replica_of("primary".into(), 6379);
     assert_eq!(t.ex.begin_persistence(), Ok(()));
     let link = t.ex.following.last_link();
-    t.ex.note_link(link, Stage::Connected);
+    t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
     files.is_stuck.store(true, Ordering::Relaxed);
     let at = t.ex.apply_stream(link, long_write().as_bytes());
     assert!(at.is_some_and(|at| at.is_held));
@@ -932,13 +950,13 @@ fn a_replica_takes_no_more_than_its_disk_has_room_for() {
     let (mut t, ..) = node(&[]);
     t.ex.replica_of("primary".into(), 6379);
     let link = t.ex.following.last_link();
-    t.ex.note_link(link, Stage::Connected);
+    t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
     let disk = Arc::<Disk>::default();
     t.ex.begin_logging(Box::new(Behind {
         given: 0,
         disk: disk.clone(),
     }));
-    t.ex.log.state = LogState::On;
+    t.ex.log.set_state(LogState::On);
     let at = t.ex.apply_stream(link, long_write().as_bytes());
     assert!(at.is_some_and(|at| at.is_held));
     disk.synced.store(u64::MAX, Ordering::Relaxed);
@@ -953,7 +971,7 @@ fn no_key_is_evicted_for_what_waits_for_a_full_disk() {
         given: 0,
         disk: Arc::default(),
     }));
-    t.ex.log.state = LogState::On;
+    t.ex.log.set_state(LogState::On);
     let id = t.connect();
     t.send(id, "SET k v\n");
     t.ex.pour(Piece::of_file(&vec![b'x'; 8 << 20]));
@@ -976,18 +994,18 @@ fn nothing_is_saved_until_a_primarys_file_is_loaded() {
     t.ex.replica_of("primary".into(), 6379);
     let link = t.ex.following.last_link();
     t.pass(5000);
-    assert!(t.ex.is_saving());
+    assert!(t.ex.persist.is_saving());
     assert!(!t.ex.make_way_for_sync(link + 1), "it is another link's");
     assert!(t.ex.make_way_for_sync(link));
     t.pass(5000);
-    assert!(!t.ex.is_saving());
+    assert!(!t.ex.persist.is_saving());
     t.send(id, "BGSAVE\nSAVE\n");
     let loading = "-LOADING Valkey is loading the dataset in memory\n";
     assert_eq!(t.read(id), format!("+OK\n{loading}{loading}"));
     // The file cannot be loaded.
-    t.ex.on_link_down(link);
+    t.ex.following.on_link_down(&mut t.ex.core, link);
     t.pass(5000);
-    assert!(t.ex.is_saving());
+    assert!(t.ex.persist.is_saving());
 }
 
 /// The system would keep for half a minute what the operator wants on the disk each second.
@@ -1012,7 +1030,7 @@ fn a_write_counts_as_logged_once_it_is_synced() {
         given: 0,
         disk: disk.clone(),
     }));
-    t.ex.log.state = LogState::On;
+    t.ex.log.set_state(LogState::On);
     let client = t.connect();
     t.send(client, "SET k v\nWAITAOF 1 0 0\n");
     t.pass(10);

@@ -115,7 +115,7 @@ fn replicas_are_listed_in_the_order_in_which_they_have_begun() {
     t.send(main, &format!("REPLCONF set-rdb-client-id {client}\n"));
     assert_eq!(t.read(main), "+OK\n");
     t.send(main, &format!("PSYNC {stream} 1\n"));
-    let listed = replicas(&t.ex);
+    let listed = replicas(&t.ex.core, &t.ex.followers);
     let listed: Vec<_> = listed.iter().map(|it| (it.state, it.channel)).collect();
     let wanted = [
         ("wait_bgsave", "rdb-channel"),
@@ -141,7 +141,7 @@ fn the_stream_is_kept_until_the_main_connection_asks_for_it() {
     assert!(sent.starts_with(&format!("+CONTINUE {stream}\n")), "{sent}");
     assert!(sent.contains("early"), "{sent}");
     assert_eq!(t.ex.followers.expected(), 0);
-    let listed = &replicas(&t.ex)[0];
+    let listed = &replicas(&t.ex.core, &t.ex.followers)[0];
     assert_eq!(
         (listed.state, listed.channel),
         ("bg_transfer", "main-channel")
@@ -149,7 +149,7 @@ fn the_stream_is_kept_until_the_main_connection_asks_for_it() {
     t.send(writer, "SET late 1\n");
     assert!(t.read(main).contains("late"));
     t.send(main, "REPLCONF ACK 0\n");
-    let listed = &replicas(&t.ex)[0];
+    let listed = &replicas(&t.ex.core, &t.ex.followers)[0];
     assert_eq!((listed.state, listed.channel), ("online", "replica"));
     t.send(writer, "SET last 1\n");
     assert_eq!(t.read(main).matches("last").count(), 1);
@@ -236,9 +236,9 @@ fn keys_that_are_deleted_are_not_sent_to_the_end() {
     let (follower, writer) = (t.connect(), t.connect());
     t.send(writer, "MSET a 1 b 2\n");
     t.send(follower, "SYNC\n");
-    assert!(t.ex.followers.transfer.is_some());
+    assert!(t.ex.followers.transfer().is_some());
     t.send(writer, "FLUSHALL\n");
-    assert!(t.ex.followers.transfer.is_none());
+    assert!(t.ex.followers.transfer().is_none());
     assert!(t.ex.core.conns[follower].close == Close::Now);
 }
 
@@ -259,7 +259,7 @@ fn a_backup_goes_on_although_the_stream_ends_or_grows_too_long() {
         t.send(writer, "SET k v\n");
         t.commit_all();
         t.send(backup, "SYNC\n");
-        assert!(t.ex.followers.transfer.is_some() && t.ex.followers.is_active());
+        assert!(t.ex.followers.transfer().is_some() && t.ex.followers.is_active());
         t.send(writer, &format!("SET long {}\n", "x".repeat(20_000)));
         t.commit_all();
         if stream_ends {

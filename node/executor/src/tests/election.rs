@@ -2,6 +2,7 @@
 
 use super::Test;
 use crate::core::control::{ToControl, control_queue};
+use crate::durable::exec::own_slots;
 use crate::durable::journal::QuorumJournal;
 use crate::routing::{Endpoint, Routing};
 use crate::seam::ToExecutor;
@@ -325,7 +326,7 @@ fn a_reader_is_also_sent_on_when_a_snapshot_lacks_the_slot() {
     let journal = QuorumJournal::new(replica(slots), Default::default());
     t.ex.set_journal(Box::new(journal));
     t.ex.core.shard.routing = Some(table_of_replica());
-    t.ex.own_slots();
+    own_slots(&mut t.ex.core);
     t.ex.core.note_leader(false, Some(id(2)));
     t.ex.on_role(ShardRole::Replica, 2);
     t.send(reader, "READONLY\nXREAD BLOCK 0 STREAMS x $\n");

@@ -127,8 +127,8 @@ fn a_replica_counts_what_its_primary_sends() {
     file.expect("the link is wanted").add(1000);
     let received = |t: &mut Test| figure(t, client, "total_net_repl_input_bytes");
     assert_eq!(received(&mut t), "1000");
-    t.ex.adopt_stream(start());
-    t.ex.note_link(link, Stage::Connected);
+    t.ex.followers.adopt_stream(&mut t.ex.core, start());
+    t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
     let mut stream = Vec::new();
     write::command(&mut stream, &["SET", "k", "v"]);
     assert!(t.ex.apply_stream(link, &stream).is_some());
@@ -142,7 +142,7 @@ fn a_replica_counts_what_its_primary_sends() {
 fn a_primary_counts_what_its_replicas_are_sent() {
     let mut t = Test::new(false);
     let (replica, client) = (t.connect(), t.connect());
-    t.ex.adopt_stream(start());
+    t.ex.followers.adopt_stream(&mut t.ex.core, start());
     t.ex.encode_effects();
     t.ex.followers.handshake(replica).stage = followers::Stage::Online;
     t.send(client, "SET k v\n");
@@ -185,7 +185,7 @@ fn a_replica_shows_its_primary_among_the_clients() {
     let link = t.ex.following.last_link();
     assert!(t.ex.plan_link(link).is_some());
     assert_eq!(list(&mut t, "TYPE primary"), "$0\n\n");
-    t.ex.note_link(link, Stage::Connected);
+    t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
     let line = list(&mut t, "TYPE primary");
     for part in [" addr=10.0.0.1:6379 ", " flags=M ", " user=(superuser) "] {
         assert!(line.contains(part), "{line}");

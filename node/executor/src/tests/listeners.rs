@@ -69,7 +69,8 @@ const CAUSES: [Cause; 10] = [
         || {
             let mut t = plain();
             t.ex.replica_of("primary".into(), 6379);
-            t.ex.note_link(t.ex.following.last_link(), Stage::Connected);
+            t.ex.following
+                .note_link(&t.ex.core, t.ex.following.last_link(), Stage::Connected);
             t
         },
         |t| {
@@ -123,7 +124,12 @@ const CAUSES: [Cause; 10] = [
             };
             keys.push_str(&head, b"1");
             let file = [Loaded::Accepted, Loaded::Keys(keys), Loaded::End];
-            t.ex.begin_loading(Some(Box::new(File(file.into()))), Purpose::Start);
+            t.ex.persist.begin_loading(
+                &t.ex.core,
+                &t.ex.log,
+                Some(Box::new(File(file.into()))),
+                Purpose::Start,
+            );
             (0..10).for_each(|_| t.pass(1));
             assert!(t.ex.core.key_exists(0, b"k"));
         },

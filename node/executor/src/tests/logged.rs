@@ -319,7 +319,7 @@ fn a_script_that_is_cut_off_with_the_office_does_not_count() {
     // Nor does it begin anew before the executor hears of the office.
     assert_eq!(t.ex.apply_stream(LINK, b""), None);
     assert!(!t.ex.scripts.is_paused());
-    assert_eq!(t.ex.executed_offset(), begun.executed);
+    assert_eq!(t.ex.following.executed_offset(&t.ex.core), begun.executed);
 }
 
 /// The other members know no names of `rename-command`. They would stop at the entry.
@@ -424,9 +424,9 @@ fn a_shard_with_keys_of_slots_that_it_lacks_does_not_lead_unless_that_is_meant()
         ask(&mut t, "REPLICAOF primary 6379\n");
         take(&mut t, Loaded::Accepted);
         take(&mut t, Loaded::End);
-        assert_eq!(t.ex.kept_from_leading(), None);
+        assert_eq!(t.ex.following.kept_from_leading(&t.ex.core), None);
         assert!(t.ex.apply_stream(LINK, INCR).is_some());
-        let kept = t.ex.kept_from_leading();
+        let kept = t.ex.following.kept_from_leading(&t.ex.core);
         assert_eq!(kept.is_some(), is_kept, "{kept:?}");
         assert_eq!(ask(&mut t, "REPLICAOF NO-ONE FORCE\n"), "", "not committed");
         assert!(!t.ex.following.has_primary());
@@ -473,27 +473,30 @@ fn a_shard_with_data_of_another_history_does_not_lead_unless_that_is_meant() {
     ask(&mut t, "REPLICAOF wrong 6379\n");
     take(&mut t, Loaded::Accepted);
     take(&mut t, Loaded::End);
-    assert_eq!(t.ex.kept_from_leading(), None);
+    assert_eq!(t.ex.following.kept_from_leading(&t.ex.core), None);
     ask(&mut t, "REPLICAOF primary 6379\n");
     let link = LINK + 1;
     let refused = ask(&mut t, "REPLICAOF NO ONE\n");
     assert!(refused.contains("REPLICAOF NO-ONE FORCE"), "{refused}");
     assert!(t.ex.continue_stream(link, None));
-    assert_eq!(t.ex.kept_from_leading(), None);
+    assert_eq!(t.ex.following.kept_from_leading(&t.ex.core), None);
 
     // It may be lost for good.
-    t.ex.on_link_down(link);
-    assert_eq!(t.ex.kept_from_leading(), None);
+    t.ex.following.on_link_down(&mut t.ex.core, link);
+    assert_eq!(t.ex.following.kept_from_leading(&t.ex.core), None);
     // It was only started again, and has begun another history.
-    assert!(t.ex.note_link(link, LinkStage::Handshake));
-    assert!(t.ex.kept_from_leading().is_some());
+    assert!(
+        t.ex.following
+            .note_link(&t.ex.core, link, LinkStage::Handshake)
+    );
+    assert!(t.ex.following.kept_from_leading(&t.ex.core).is_some());
     let start = StreamStart {
         id: "x".repeat(40),
         offset: 7,
     };
     assert!(t.ex.begin_sync(link, None, &start).is_some());
-    t.ex.on_link_down(link);
-    assert!(t.ex.kept_from_leading().is_some());
+    t.ex.following.on_link_down(&mut t.ex.core, link);
+    assert!(t.ex.following.kept_from_leading(&t.ex.core).is_some());
     assert_eq!(ask(&mut t, "REPLICAOF NO-ONE FORCE\n"), "", "not committed");
     assert!(!t.ex.following.has_primary());
 }
@@ -509,13 +512,15 @@ fn the_next_leader_knows_that_the_data_are_of_another_history() {
         let up = t.ex.following.primary();
         up.expect("it follows").origin()
     };
-    assert_eq!(next_leader(logged(&t)).ex.kept_from_leading(), None);
+    let ex = next_leader(logged(&t)).ex;
+    assert_eq!(ex.following.kept_from_leading(&ex.core), None);
     ask(&mut t, "REPLICAOF primary 6379\n");
     let mut next = next_leader(logged(&t));
     let refused = ask(&mut next, "REPLICAOF NO ONE\n");
     assert!(refused.contains("REPLICAOF NO-ONE FORCE"), "{refused}");
     assert!(next.ex.continue_stream(LINK, None));
-    assert_eq!(next_leader(logged(&next)).ex.kept_from_leading(), None);
+    let ex = next_leader(logged(&next)).ex;
+    assert_eq!(ex.following.kept_from_leading(&ex.core), None);
 }
 
 /// The old server would copy the shard next, and lose what could not be executed here.
@@ -557,8 +562,12 @@ fn a_shard_stops_where_its_primary_uses_a_database_that_it_lacks() {
         // The second part comes again with the next connection.
         for stream in [[&known[..], &lacking].concat(), lacking] {
             assert_eq!(t.ex.apply_stream(LINK, &stream), None, "{lines:?}");
-            assert_eq!(t.ex.executed_offset(), reached, "{lines:?}");
-            t.ex.on_link_down(LINK);
+            assert_eq!(
+                t.ex.following.executed_offset(&t.ex.core),
+                reached,
+                "{lines:?}"
+            );
+            t.ex.following.on_link_down(&mut t.ex.core, LINK);
             assert!(t.ex.continue_stream(LINK, None));
         }
     }
@@ -800,7 +809,8 @@ fn nothing_is_logged_for_followers_while_a_shard_is_handed_over() {
     let mut t = leader(Level::NEWEST);
     let conn = t.connect();
     let (id, offset) = ("s".repeat(40), t.ex.core.shard.journal.position().0);
-    t.ex.adopt_stream(StreamStart { id, offset });
+    t.ex.followers
+        .adopt_stream(&mut t.ex.core, StreamStart { id, offset });
     let now_s = t.ex.core.now.unix_us / 1_000_000;
     let follower = t.ex.followers.handshake(conn);
     (follower.stage, follower.acked_at_s) = (Stage::Online, now_s);

@@ -8,6 +8,8 @@ use crate::durable::journal::QuorumJournal;
 use crate::executor::Executor;
 use crate::followers::Stage;
 use crate::migrate::exec::{ExecEvent, Lasts, PauseId};
+use crate::migrate::held::begin_held_export;
+use crate::migrate::held::export_held_step;
 use crate::migrate::held::{DropStep, Reason};
 use crate::migrate::stream::KeyForm;
 use crate::routing::{Endpoint, Routing};
@@ -169,17 +171,17 @@ fn what_was_known_in_an_earlier_office_is_no_answer() {
     let after = told(&mut t);
     assert!(t.ex.speaks_for(after) && !t.ex.speaks_for(before));
     // Nor does it propose anything.
-    assert!(t.ex.serves_in(after) && !t.ex.serves_in(before));
+    assert!(t.ex.migrate.serves_in(after) && !t.ex.migrate.serves_in(before));
     // After a hand-over that comes to nothing it serves again in the same term.
     let slots = t.journal().slots.take();
     assert_eq!(told(&mut t), None);
     t.journal().slots = slots;
     let again = told(&mut t);
-    assert!(t.ex.serves_in(again) && !t.ex.serves_in(after));
+    assert!(t.ex.migrate.serves_in(again) && !t.ex.migrate.serves_in(after));
     t.lease.store(false, Ordering::Relaxed);
     assert!(!t.ex.speaks_for(again), "another node may lead by now");
     t.take_office(None);
-    assert!(!t.ex.serves_in(None), "it has none");
+    assert!(!t.ex.migrate.serves_in(None), "it has none");
 }
 
 /// The shard was rebuilt without it, and others that were lost as well follow it. It knows no job
@@ -543,7 +545,7 @@ fn a_job_of_an_earlier_office_is_not_handed_off() {
         let hand_off = SlotRecord::HandOff { job };
         let proposed = t.ex.propose_hand_off_if_empty(job, hand_off, &slots);
         assert_eq!(proposed.is_err(), is_over, "{proposed:?}");
-        assert_eq!(t.ex.is_paused_for(PauseId::Job(job)), !is_over);
+        assert_eq!(t.ex.migrate.is_paused_for(PauseId::Job(job)), !is_over);
     }
 }
 
@@ -728,17 +730,17 @@ fn held_keys_are_neither_listed_nor_exported_while_memory_is_rebuilt() {
     assert!(t.ex.core.execute_quietly(0, &[b"SET", b"c", b"v"]));
     let slots = SlotRanges::single(key_slot(b"c"));
     let sink = || RdbSink::new(RdbVersion::V11);
-    let id = t.ex.begin_held_export(&slots, sink());
+    let id = begin_held_export(&mut t.ex.core, &slots, sink());
     let id = id.expect("all is in memory");
 
     let empty = t.ex.core.empty_engine(Box::new(DumpCodec::default()));
     drop(t.ex.drop_state(empty));
     assert!(t.ex.held_slots().is_none());
-    assert!(t.ex.begin_held_export(&slots, sink()).is_none());
+    assert!(begin_held_export(&mut t.ex.core, &slots, sink()).is_none());
     // Another snapshot may have begun by now.
     let all = SlotFilter::All;
     t.ex.core.engine.snapshot_begin(all, Box::new(sink()));
-    assert!(t.ex.export_held_step(id).is_none());
+    assert!(export_held_step(&mut t.ex.core, id).is_none());
 }
 
 /// Clients would wait for as long as that takes.

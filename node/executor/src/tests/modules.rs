@@ -128,7 +128,10 @@ fn a_primary_is_followed_up_to_its_first_document() {
         let applied = t.ex.apply_stream(LINK, &[&set[..], &json_set].concat());
         assert_eq!(applied.is_some(), takes);
         let known = set.len() + if takes { json_set.len() } else { 0 };
-        assert_eq!(t.ex.executed_offset(), 100 + known as u64);
+        assert_eq!(
+            t.ex.following.executed_offset(&t.ex.core),
+            100 + known as u64
+        );
         assert_eq!(t.ex.core.key_exists(0, b"d"), takes);
     }
 }

@@ -137,7 +137,13 @@ fn nobody_uses_what_are_not_surely_the_shards_data() {
         t.ex.set_journal(Box::new(build(journal)));
         let (term, first_index) = (1, 0);
         t.ex.take_office(Office::Leader(OfficeId { term, first_index }));
-        change(t.ex.quorum_mut().expect("a durable shard"));
+        change(
+            t.ex.core
+                .shard
+                .journal
+                .quorum_mut()
+                .expect("a durable shard"),
+        );
         for line in [
             "GET k",
             "SET k v",

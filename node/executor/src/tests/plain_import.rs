@@ -156,7 +156,7 @@ fn keys_go_from_all_databases() {
     let left = [foo, bar].map(|slot| t.ex.core.engine.slot_count(slot));
     assert_eq!(left, [0, 1]);
     // A crash would bring it back.
-    assert_eq!(t.ex.unsaved_changes(), 1);
+    assert_eq!(t.ex.persist.unsaved_changes(&t.ex.core), 1);
 }
 
 /// Its own replicas have them still. They delete them as soon as the slot is claimed here.
@@ -165,13 +165,21 @@ fn the_source_is_to_pause_once_a_replica_has_the_keys() {
     for waits_long in [false, true] {
         let (mut t, link, _) = importing();
         let replica = t.connect();
-        t.ex.adopt_stream(StreamStart {
-            id: "s".repeat(40),
-            offset: 100,
-        });
+        t.ex.followers.adopt_stream(
+            &mut t.ex.core,
+            StreamStart {
+                id: "s".repeat(40),
+                offset: 100,
+            },
+        );
         t.ex.followers.handshake(replica).stage = followers::Stage::Online;
         t.ex.on_follower_ack(replica, 0, None);
-        t.ex.send_on_import(JOB, LinkMessage::RequestPause);
+        t.ex.migrate.send_on_import(
+            &mut t.ex.core,
+            &mut t.ex.followers,
+            JOB,
+            LinkMessage::RequestPause,
+        );
         t.pass(1000);
         assert_eq!(t.read(link), "");
         match waits_long {
@@ -184,7 +192,12 @@ fn the_source_is_to_pause_once_a_replica_has_the_keys() {
     }
     // Nobody has to be waited for.
     let (mut t, link, _) = importing();
-    t.ex.send_on_import(JOB, LinkMessage::RequestPause);
+    t.ex.migrate.send_on_import(
+        &mut t.ex.core,
+        &mut t.ex.followers,
+        JOB,
+        LinkMessage::RequestPause,
+    );
     t.pass(1);
     assert!(t.read(link).contains("REQUEST-PAUSE"));
 }
@@ -340,7 +353,7 @@ fn notices_hide_slots() {
         slot,
         slot,
     ];
-    t.ex.on_import_notice(&begun);
+    t.ex.migrate.on_import_notice(&mut t.ex.core, &begun);
     t.send(client, "DBSIZE\n");
     assert_eq!(t.read(client), ":0\n");
     let ended: [&[u8]; 7] = [
@@ -352,7 +365,7 @@ fn notices_hide_slots() {
         b"NAME",
         job,
     ];
-    t.ex.on_import_notice(&ended);
+    t.ex.migrate.on_import_notice(&mut t.ex.core, &ended);
     t.send(client, "DBSIZE\n");
     assert_eq!(t.read(client), ":1\n");
 }

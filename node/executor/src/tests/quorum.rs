@@ -321,7 +321,7 @@ fn a_member_that_loads_its_data_tells_the_cluster_that_it_has_none() {
     let body = Body::Effects(set[..].into());
     apply(&mut t, Entry::new(0, body).encode(Level::FIRST).ok());
     assert_eq!(facts.offset(), 0);
-    t.ex.quorum_mut().unwrap().loaded();
+    t.ex.core.shard.journal.quorum_mut().unwrap().loaded();
     t.pass(1);
     assert!(facts.offset() > 1);
 }

@@ -182,7 +182,7 @@ fn a_replica_that_lacks_a_script_asks_for_the_file_once() {
         None
     );
     assert_eq!(ask(&mut t, "GET k\n"), "$1\n1\n", "no half transaction");
-    t.ex.on_link_down(LINK);
+    t.ex.following.on_link_down(&mut t.ex.core, LINK);
     let plan = t.ex.plan_link(LINK).expect("the link is wanted");
     assert_eq!((&plan.stream[..], plan.next), ("?", -1));
 
@@ -205,7 +205,8 @@ fn scripts_of_a_file_are_kept_for_the_stream_behind_it() {
         }
         let script = Loaded::Aux(SCRIPT_FIELD.into(), COUNT.into());
         let file = File([Loaded::Accepted, script, Loaded::End].into());
-        t.ex.begin_loading(Some(Box::new(file)), Purpose::Start);
+        t.ex.persist
+            .begin_loading(&t.ex.core, &t.ex.log, Some(Box::new(file)), Purpose::Start);
         while t.ex.is_loading() {
             t.pass(1);
         }
@@ -298,7 +299,7 @@ fn a_document_becomes_what_the_module_of_the_primary_makes_of_it() {
         let mut t = replica();
         let log = Log::default();
         t.ex.begin_logging(Box::new(log.clone()));
-        t.ex.note_kind(LINK, is_redis);
+        t.ex.following.note_kind(LINK, is_redis);
         let stream = commands(&[
             &["JSON.SET", "d", "$", r#"{"n":0}"#],
             &["JSON.SET", "d", "$.n", "1e3"],
@@ -327,7 +328,12 @@ fn the_append_only_file_has_the_database_that_the_stream_had_selected_before() {
         aux("repl-offset", "100"),
         Loaded::End,
     ];
-    t.ex.begin_loading(Some(Box::new(File(file.into()))), Purpose::Start);
+    t.ex.persist.begin_loading(
+        &t.ex.core,
+        &t.ex.log,
+        Some(Box::new(File(file.into()))),
+        Purpose::Start,
+    );
     while t.ex.is_loading() {
         t.pass(1);
     }
@@ -349,7 +355,7 @@ fn the_append_only_file_has_the_database_that_the_stream_had_selected_before() {
 #[test]
 fn a_stream_goes_on_in_a_database_of_which_the_file_has_no_keys() {
     let mut t = replica_with(&[("databases", "2")]);
-    t.ex.select_streamed_db(3);
+    t.ex.following.select_streamed_db(3);
     let stream = commands(&[&["SET", "k", "v"]]);
     assert!(t.ex.apply_stream(LINK, &stream).is_some());
     assert_eq!([1, 3].map(|db| t.ex.core.engine.dbsize(db)), [0, 1]);

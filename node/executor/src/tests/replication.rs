@@ -43,7 +43,7 @@ fn adopt_stream(t: &mut Test) -> String {
         id: id.clone(),
         offset: 100,
     };
-    t.ex.adopt_stream(start);
+    t.ex.followers.adopt_stream(&mut t.ex.core, start);
     id
 }
 
@@ -59,7 +59,12 @@ pub(crate) fn start_with(t: &mut Test, keys: LoadBatch) -> String {
         Loaded::Keys(keys),
         Loaded::End,
     ];
-    t.ex.begin_loading(Some(Box::new(File(file.into()))), Purpose::Start);
+    t.ex.persist.begin_loading(
+        &t.ex.core,
+        &t.ex.log,
+        Some(Box::new(File(file.into()))),
+        Purpose::Start,
+    );
     stream
 }
 
@@ -69,7 +74,8 @@ fn takes_over(has_stream: bool) -> bool {
     t.ex.replica_of("primary".into(), 6379);
     let stream = adopt_stream(&mut t);
     if has_stream {
-        t.ex.note_link(t.ex.following.last_link(), Stage::Connected);
+        t.ex.following
+            .note_link(&t.ex.core, t.ex.following.last_link(), Stage::Connected);
     }
     let primary = t.connect();
     t.send(primary, &format!("PSYNC {stream} 201 FAILOVER\n"));
@@ -90,7 +96,8 @@ fn only_the_cluster_ends_that_its_node_follows() {
     let mut t = Test::with(false, &[("cluster-enabled", "yes")]);
     t.ex.follow_in_cluster("primary".into(), 6379, false);
     let stream = adopt_stream(&mut t);
-    t.ex.note_link(t.ex.following.last_link(), Stage::Connected);
+    t.ex.following
+        .note_link(&t.ex.core, t.ex.following.last_link(), Stage::Connected);
     let primary = t.connect();
     t.send(primary, &format!("PSYNC {stream} 101 FAILOVER\n"));
     let reply = t.read(primary);
@@ -114,7 +121,7 @@ fn a_primarys_last_will_counts_only_if_it_ends_there() {
         t.ex.follow_in_cluster("primary".into(), 6379, false);
         adopt_stream(&mut t);
         let link = t.ex.following.last_link();
-        t.ex.note_link(link, Stage::Connected);
+        t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
         for bytes in [&will[..], behind] {
             assert!(t.ex.apply_stream(link, bytes).is_some());
         }
@@ -126,7 +133,7 @@ fn a_primarys_last_will_counts_only_if_it_ends_there() {
             })
         };
         assert!(!is_told(), "it is there still");
-        t.ex.on_link_down(link);
+        t.ex.following.on_link_down(&mut t.ex.core, link);
         assert_eq!(is_told(), counts);
     }
 }
@@ -379,7 +386,10 @@ fn a_replica_counts_nothing_of_another_history() {
         let mut t = Test::new(false);
         adopt_stream(&mut t);
         t.ex.replica_of("primary".into(), 6379);
-        assert_eq!(t.ex.shown_offset(), 100);
+        assert_eq!(
+            t.ex.followers.shown_offset(&t.ex.core, &t.ex.following),
+            100
+        );
         let start = StreamStart {
             id: name.repeat(40),
             offset: 200,
@@ -388,11 +398,15 @@ fn a_replica_counts_nothing_of_another_history() {
             t.ex.begin_sync(t.ex.following.last_link(), None, &start)
                 .is_some()
         );
-        t.ex.on_link_down(t.ex.following.last_link());
-        assert_eq!(t.ex.shown_offset(), counted);
+        t.ex.following
+            .on_link_down(&mut t.ex.core, t.ex.following.last_link());
+        assert_eq!(
+            t.ex.followers.shown_offset(&t.ex.core, &t.ex.following),
+            counted
+        );
         // The file is loaded in place of what was there, and breaks off.
         t.ex.empty_for_sync();
-        assert_eq!(t.ex.shown_offset(), 0);
+        assert_eq!(t.ex.followers.shown_offset(&t.ex.core, &t.ex.following), 0);
     }
 }
 
@@ -431,7 +445,7 @@ fn a_stream_goes_on_only_behind_the_data_that_were_asked_for() {
         let load = SyncLoad::new(start, true, Box::new(|_, _| {}));
         let file = File([Loaded::Accepted, Loaded::End].into());
         t.ex.load_sync(link, Box::new(file), load);
-        t.ex.on_link_down(link);
+        t.ex.following.on_link_down(&mut t.ex.core, link);
         let plan = t.ex.plan_link(link).expect("the link is wanted");
         assert_eq!((&plan.stream, plan.next), (&stream, 101));
         while is_loaded && t.ex.is_loading() {
@@ -442,7 +456,7 @@ fn a_stream_goes_on_only_behind_the_data_that_were_asked_for() {
         while t.ex.is_loading() {
             t.pass(1);
         }
-        assert_eq!(t.ex.followers.id == stream, !is_loaded);
+        assert_eq!(t.ex.followers.id() == stream, !is_loaded);
     }
 }
 
@@ -460,9 +474,9 @@ fn a_stream_that_stays_garbled_is_given_up_for_the_file() {
         ([&incr[..], b"?\r\n"].concat(), (&stream[..], end)),
         (b"?\r\n".to_vec(), ("?", -1)),
     ] {
-        t.ex.note_link(link, Stage::Connected);
+        t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
         assert!(t.ex.apply_stream(link, &sent).is_none());
-        t.ex.on_link_down(link);
+        t.ex.following.on_link_down(&mut t.ex.core, link);
         let plan = t.ex.plan_link(link).expect("the link is wanted");
         assert_eq!((&plan.stream[..], plan.next), asked);
     }
@@ -484,7 +498,7 @@ fn a_replica_ends_instead_of_having_other_data_if_it_may_not() {
         t.ex.replica_of("primary".into(), 6379);
         adopt_stream(&mut t);
         let link = t.ex.following.last_link();
-        t.ex.note_link(link, Stage::Connected);
+        t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
         let mut sent = Vec::new();
         write::command(&mut sent, &["SET", "k", "text"]);
         write::command(&mut sent, &["INCR", "k"]);
@@ -500,7 +514,7 @@ fn a_replica_that_ends_takes_nothing_more() {
     t.ex.replica_of("primary".into(), 6379);
     adopt_stream(&mut t);
     let link = t.ex.following.last_link();
-    t.ex.note_link(link, Stage::Connected);
+    t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
     let mut incr = Vec::new();
     write::command(&mut incr, &["INCR", "n"]);
     assert!(t.ex.apply_stream(link, &incr).is_some());
@@ -546,14 +560,17 @@ fn the_cluster_hears_of_data_at_the_beginning_of_a_stream() {
     let shown = || (facts.offset(), facts.has_data(), facts.can_take_over());
     assert_eq!(shown(), (0, false, false));
     let link = t.ex.following.last_link();
-    t.ex.adopt_stream(StreamStart {
-        id: "s".repeat(40),
-        offset: 0,
-    });
-    t.ex.note_link(link, Stage::Connected);
+    t.ex.followers.adopt_stream(
+        &mut t.ex.core,
+        StreamStart {
+            id: "s".repeat(40),
+            offset: 0,
+        },
+    );
+    t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
     t.pass(1);
     assert_eq!(shown(), (0, true, true));
-    t.ex.on_link_down(link);
+    t.ex.following.on_link_down(&mut t.ex.core, link);
     t.pass(1);
     assert_eq!(shown(), (0, true, false));
     t.ex.empty_for_sync();
@@ -567,7 +584,7 @@ fn a_stream_ends_when_nobody_counts_it_any_more() {
     let mut t = Test::with(false, &[("repl-backlog-ttl", "1")]);
     let stream = adopt_stream(&mut t);
     t.pass(2000);
-    assert_ne!(t.ex.followers.id, stream);
+    assert_ne!(t.ex.followers.id(), stream);
 }
 
 /// They go on where it has stopped, and have the hash still. What the primary makes of that key
@@ -725,7 +742,7 @@ fn replicas_without_a_cluster_empty_a_slot_like_their_primary() {
     t.ex.replica_of("primary".into(), 6379);
     adopt_stream(&mut t);
     let link = t.ex.following.last_link();
-    t.ex.note_link(link, Stage::Connected);
+    t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
     let slot = key_slot(b"a").to_string();
     let mut stream = Vec::new();
     for line in [
@@ -850,7 +867,7 @@ fn the_primarys_stream_waits_while_clients_do() {
     t.ex.replica_of("primary".into(), 6379);
     adopt_stream(&mut t);
     let link = t.ex.following.last_link();
-    t.ex.note_link(link, Stage::Connected);
+    t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
     let client = t.connect();
     t.send(client, "CLIENT PAUSE 100 WRITE\n");
     let mut set = Vec::new();
@@ -869,7 +886,7 @@ fn monitors_see_what_the_primary_sends() {
     t.ex.replica_of("primary".into(), 6379);
     adopt_stream(&mut t);
     let link = t.ex.following.last_link();
-    t.ex.note_link(link, Stage::Connected);
+    t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
     let monitor = t.connect();
     let mut stream = Vec::new();
     for line in [
@@ -903,7 +920,7 @@ fn a_stream_that_begins_anew_has_another_name() {
     let mut t = Test::new(false);
     let (replica, client) = (t.connect(), t.connect());
     t.send(replica, "PSYNC ? -1\n");
-    let first = t.ex.followers.id.clone();
+    let first = t.ex.followers.id().to_owned();
     t.send(client, "SET a 1\n");
     let next = t.ex.core.shard.journal.position().0 + 1;
     t.ex.on_closed(replica);
@@ -911,7 +928,7 @@ fn a_stream_that_begins_anew_has_another_name() {
     t.send(client, "SET b 1\n");
     let other = t.connect();
     t.send(other, "PSYNC ? -1\n");
-    assert_ne!(t.ex.followers.id, first);
+    assert_ne!(t.ex.followers.id(), first);
     let back = t.connect();
     t.send(back, &format!("PSYNC {first} {next}\n"));
     assert!(!t.read(back).contains("+CONTINUE"));

@@ -3,8 +3,8 @@
 use super::Test;
 use crate::core::files::{RdbOut, SaveRequest};
 use crate::core::host::Host;
-use crate::durable::exec::SnapshotStep;
 use crate::durable::journal::QuorumJournal;
+use crate::durable::snapshot::SnapshotStep;
 use crate::following::Stage;
 use crate::journal::JournalPos;
 use crate::migrate::exec::Flow;
@@ -132,10 +132,10 @@ fn a_replica_gets_its_file_although_the_clock_was_put_back() {
     let id = t.connect();
     t.send(id, "PSYNC ? -1\n");
     t.pass(0);
-    assert!(t.ex.followers.transfer.is_none());
+    assert!(t.ex.followers.transfer().is_none());
     t.ex.core.now.unix_us -= 900_000_000;
     t.ex.followers_turn();
-    assert!(t.ex.followers.transfer.is_some());
+    assert!(t.ex.followers.transfer().is_some());
 }
 
 /// A node that leads a durable shard.
@@ -325,7 +325,7 @@ fn no_other_snapshot_gathers_keys_while_all_are_saved_at_once() {
         let id = t.connect();
         t.send(id, command);
         t.pass(5000);
-        let (transfer, rewriting) = (&t.ex.followers.transfer, t.ex.log.rewriting());
+        let (transfer, rewriting) = (t.ex.followers.transfer(), t.ex.log.rewriting());
         assert!(transfer.is_some() || rewriting.is_some());
         // As at the end of the process.
         assert!(t.ex.save_now().is_ok());
@@ -340,9 +340,9 @@ fn a_replica_keeps_its_file_while_little_is_saved_at_once() {
     let id = t.connect();
     t.send(id, "PSYNC ? -1\n");
     t.pass(5000);
-    assert!(t.ex.followers.transfer.is_some());
+    assert!(t.ex.followers.transfer().is_some());
     assert!(t.ex.save_now().is_ok());
-    assert!(t.ex.followers.transfer.is_some());
+    assert!(t.ex.followers.transfer().is_some());
 }
 
 /// The next start would go on behind what the snapshot covers, without the entry.
@@ -368,7 +368,7 @@ fn no_snapshot_covers_an_entry_that_could_not_be_applied() {
         let done = t.ex.apply_committed([entry].into());
         t.ex.end_turn();
         let begun = t.ex.begin_shard_snapshot();
-        t.ex.abort_shard_snapshot();
+        t.ex.snapshot.abort_shard_snapshot(&mut t.ex.core);
         assert_eq!(begun.is_none(), done.fault.is_some(), "entry {index}");
         assert_eq!(done.fault.is_some(), index == 2);
     }
@@ -521,7 +521,7 @@ fn clients_do_not_wait_for_a_save_whose_disk_hangs() {
     t.pass(2000);
     assert!(t.ex.takes_input() && !is_full(&t.ex.core.engine));
     // No other one begins before its writer has ended.
-    assert!(t.ex.is_saving());
+    assert!(t.ex.persist.is_saving());
 }
 
 /// No snapshot goes on while a script is set aside. The disk would stay behind, and other nodes
@@ -555,7 +555,7 @@ fn clients_of_a_replica_do_not_wait_for_its_disk() {
     t.send(id, "BGSAVE\n");
     t.ex.replica_of("primary".into(), 6379);
     let link = t.ex.following.last_link();
-    t.ex.note_link(link, Stage::Connected);
+    t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
     for n in 0..80 {
         let mut set = Vec::new();
         write::command(&mut set, &["SET", &format!("k{n}"), "v"]);

@@ -1,9 +1,10 @@
 //! The log's view of the shard's state: it lives in the executor, and this hands entries and snapshots over.
 
-use super::exec::{SnapshotStep, payload_bytes};
+use super::exec::payload_bytes;
 use super::journal::GroupCell;
 use super::load::{self, OPEN_RETRY};
 use super::news::News;
+use super::snapshot::SnapshotStep;
 use crate::executor::Executor;
 use crate::requests::{
     AbortShardSnapshot, ApplyAfterScript, ApplyEntries, Applying, Ask, BeginShardSnapshot,

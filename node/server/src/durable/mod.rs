@@ -10,4 +10,4 @@ pub mod load;
 pub mod news;
 pub mod waiters;
 
-pub use holdfast_executor::durable::{exec, journal};
+pub use holdfast_executor::durable::{exec, journal, snapshot};

@@ -8,7 +8,7 @@
 
 use super::file::write_commands;
 use crate::config::Config;
-use crate::durable::exec::SnapshotStep;
+use crate::durable::snapshot::SnapshotStep;
 use crate::durable::journal::{GroupCell, QuorumJournal};
 use crate::durable::load::load;
 use crate::executor::{Executor, Host, Now};

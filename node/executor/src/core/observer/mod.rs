@@ -547,12 +547,16 @@ mod tests {
         assert_eq!(charged(&mut t), []);
 
         t.ex.replica_of("primary".into(), 6379);
-        t.ex.adopt_stream(StreamStart {
-            id: "s".repeat(40),
-            offset: 100,
-        });
+        t.ex.followers.adopt_stream(
+            &mut t.ex.core,
+            StreamStart {
+                id: "s".repeat(40),
+                offset: 100,
+            },
+        );
         let link = t.ex.following.last_link();
-        t.ex.note_link(link, following::Stage::Connected);
+        t.ex.following
+            .note_link(&t.ex.core, link, following::Stage::Connected);
         for (stream, ns) in [(&set, 100), (&transaction, 200)] {
             // It may come in pieces.
             let (begin, end) = stream.split_at(stream.len() / 2);

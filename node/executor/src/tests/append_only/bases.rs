@@ -84,14 +84,17 @@ fn a_replica_without_a_base_counts_for_elections() {
     let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);
     assert_eq!(t.ex.begin_persistence(), Ok(()));
     t.ex.replica_of("primary".into(), 6379);
-    t.ex.adopt_stream(StreamStart {
-        id: "s".repeat(40),
-        offset: 100,
-    });
+    t.ex.followers.adopt_stream(
+        &mut t.ex.core,
+        StreamStart {
+            id: "s".repeat(40),
+            offset: 100,
+        },
+    );
     let facts = Arc::<StreamFacts>::default();
     t.ex.show_stream_in(facts.clone());
     let link = t.ex.following.last_link();
-    t.ex.note_link(link, Stage::Connected);
+    t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
     t.ex.stop_log();
     t.ex.resume_log();
     t.pass(1);
@@ -125,10 +128,10 @@ fn a_first_base_does_not_wait_for_saves_that_fail() {
     t.ex.persist.enable();
     let id = t.connect();
     t.send(id, "SET k v\nBGSAVE\nCONFIG SET appendonly yes\n");
-    assert!(t.ex.is_saving() && t.ex.log.rewriting().is_none());
+    assert!(t.ex.persist.is_saving() && t.ex.log.rewriting().is_none());
     files.is_stuck.store(true, Ordering::Relaxed);
     t.pass(6000);
-    assert!(!t.ex.is_saving());
+    assert!(!t.ex.persist.is_saving());
     files.is_stuck.store(false, Ordering::Relaxed);
     t.pass(1000);
     assert!(t.ex.log.rewriting().is_some());
@@ -180,6 +183,6 @@ fn nobody_waits_for_a_first_base() {
     t.ex.persist.enable();
     let id = t.connect();
     t.send(id, "CONFIG SET appendonly yes\nSET k v\n");
-    assert_eq!(t.ex.log.state, LogState::Waiting);
+    assert_eq!(t.ex.log.state(), LogState::Waiting);
     assert_eq!(t.read(id), "+OK\n+OK\n");
 }

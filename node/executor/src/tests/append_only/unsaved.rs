@@ -29,7 +29,7 @@ fn a_primarys_data_are_saved_unless_its_file_stays() {
         }
         t.pass(5000);
         let stays = is_kept && files.get(&path).is_ok();
-        assert_eq!(t.ex.is_saving(), !stays, "{is_kept}, {appendonly}");
+        assert_eq!(t.ex.persist.is_saving(), !stays, "{is_kept}, {appendonly}");
     }
 }
 
@@ -44,7 +44,7 @@ fn what_a_start_has_read_of_the_append_only_file_is_saved() {
     let id = t.connect();
     t.send(id, "CONFIG SET save \"1 1\"\n");
     t.pass(5000);
-    assert!(t.ex.is_saving());
+    assert!(t.ex.persist.is_saving());
 }
 
 /// Its primary is lost while it sends its data. The RDB file may be the last that has any.
@@ -72,7 +72,7 @@ fn nobody_saves_that_there_are_no_data_any_more() {
         t.pass(1);
     }
     t.pass(5000);
-    assert!(!t.ex.is_saving());
+    assert!(!t.ex.persist.is_saving());
     t.ex.begin_shutdown(ShutdownOptions::default(), None);
     assert_ne!(t.ex.core.ending(), Ending::Running);
     assert_eq!(files.get(&path).expect("a file"), b"k");
@@ -107,7 +107,7 @@ fn no_file_of_a_shard_is_complete_before_all_in_it_is_committed() {
             t.commit_all();
         }
         (0..10).for_each(|_| t.pass(10));
-        assert_eq!(t.ex.is_saving(), !is_committed);
+        assert_eq!(t.ex.persist.is_saving(), !is_committed);
     }
 }
 

@@ -1,0 +1,121 @@
+//! What followers need of other parts: the end of the turn's effects, and a snapshot.
+
+use crate::connection::{Close, ConnId};
+use crate::executor::Executor;
+use crate::sessions::describe::client_for_log;
+
+impl Executor {
+    /// `SYNC` and `PSYNC`: `asked` is the stream's name and the offset of the next byte, counted from 1.
+    pub(crate) fn follow(&mut self, id: ConnId, asked: Option<(&[u8], i64)>) {
+        self.flush_effects();
+        if self.followers.follow(&mut self.core, id, asked) {
+            self.encode_effects();
+        }
+    }
+
+    /// Goes on with the stream that the file names from which this node has started.
+    pub(crate) fn go_on_with_history(&mut self) {
+        let Some((start, db)) = self.persist.take_history() else {
+            return;
+        };
+        self.following.select_streamed_db(db);
+        self.followers.go_on_from(&mut self.core, start, db);
+        self.encode_effects();
+    }
+
+    /// The part of a turn's end that is the followers'.
+    pub(crate) fn followers_turn(&mut self) {
+        if self.followers.take_ack_request(&self.core, &self.following) {
+            self.append_to_stream(&[b"REPLCONF", b"GETACK", b"*"]);
+        }
+        if self.followers.transfer().is_none()
+            && self
+                .followers
+                .is_transfer_due(&self.core, &self.log, &self.following)
+        {
+            self.begin_transfer();
+        }
+        if self.followers.transfer().is_some()
+            && self
+                .followers
+                .transfer_turn(&mut self.core, &mut self.persist)
+        {
+            self.leave_offset_zero();
+        }
+    }
+
+    /// A follower gets the stream from now on.
+    fn leave_offset_zero(&mut self) {
+        if self.core.shard.journal.position().0 == 0 && !self.core.follows() {
+            // An offset of zero says that nothing was ever written.
+            self.append_to_stream(&[b"PING"]);
+        }
+    }
+
+    /// `REPLCONF ACK`.
+    pub(crate) fn on_follower_ack(&mut self, id: ConnId, offset: u64, synced: Option<u64>) {
+        if self.followers.note_ack(&mut self.core, id, offset, synced) {
+            self.leave_offset_zero();
+        }
+    }
+
+    /// A follower has sent a command that is answered. Its connection has no place for replies.
+    #[cold]
+    pub(crate) fn on_reply_to_follower(&mut self, id: ConnId, reply: &[u8]) {
+        let name = match self.core.conns.get(id).map(|c| c.last_command) {
+            None | Some(u16::MAX) => "<unknown>".to_owned(),
+            Some(n) => self.core.table.entry(n).full_name.clone(),
+        };
+        if let Some(error) = reply.strip_prefix(b"-") {
+            self.core.stats.unexpected_errors += 1;
+            tracing::error!(
+                "== CRITICAL == This primary is sending an error to its replica: '{}' after processing the command \
+                 '{name}'",
+                String::from_utf8_lossy(error).trim_end()
+            );
+        }
+        let client = client_for_log(&self.core, &self.access.users, id);
+        tracing::warn!("Replica generated a reply to command '{name}', disconnecting it: {client}");
+        self.core.close_client(id, Close::Now);
+    }
+
+    /// What is due some times a second.
+    pub(crate) fn followers_cron(&mut self) {
+        if !self.followers.is_active() {
+            return;
+        }
+        self.followers.tend(&mut self.core);
+        if self.followers.len() == 0 {
+            if self.followers.is_backlog_unused(&self.core) {
+                tracing::info!("Replication backlog freed without connected replicas.");
+                self.end_stream();
+                // Nobody counts what is written from now on. Whoever compares offsets must not
+                // believe that nothing is.
+                self.followers.renew_id(&mut self.core);
+            }
+            return;
+        }
+        if self.followers.take_ping(&self.core, &self.following) {
+            self.append_to_stream(&[b"PING"]);
+        }
+        self.followers.drop_late(&mut self.core);
+    }
+
+    /// Begins a file for the first follower that waits, and all others that take the same one.
+    fn begin_transfer(&mut self) {
+        self.flush_effects();
+        let Some((plan, request)) = self
+            .followers
+            .plan_transfer(&mut self.core, &mut self.persist)
+        else {
+            return;
+        };
+        match self.begin_snapshot(request, plan.version, plan.keys) {
+            Ok(saving) => {
+                self.followers
+                    .begin_transfer(&mut self.core, &self.following, plan, saving)
+            }
+            Err(e) => self.followers.refuse_transfer(&mut self.core, plan, &e),
+        }
+    }
+}

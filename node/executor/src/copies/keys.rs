@@ -1,0 +1,176 @@
+//! Keys that leave by hand: `MIGRATE`, and the deletion of keys of other shards' slots.
+
+use crate::connection::State;
+use crate::connection::output::HeldKind;
+use crate::core::control::DeferredToken;
+use crate::executor::Executor;
+use crate::journal::JournalPos;
+use crate::migrate::command::{Dumped, Hindrance, dump_keys, execute_own};
+use crate::migrate::exec::{PauseId, have_moved};
+use crate::migrate::held::{DropStep, foreign_slots};
+use holdfast_engine::Mode;
+use holdfast_ids::{ShardRole, SlotRanges};
+use holdfast_resp::write;
+use holdfast_slot_migration::SlotRecord;
+
+/// Keys that one step of a deletion deletes at most. Clients wait meanwhile.
+const DROPPED_AT_ONCE: usize = 1000;
+
+impl Executor {
+    /// The keys that are here, with writes to their slots waiting from now on.
+    ///
+    /// # Errors
+    /// This node has lost its office since the command came: the pause would outlast the writes of
+    /// others. Or another node may lead by now: that one may have sent newer keys. Or writes have
+    /// begun to wait since. Another `MIGRATE` may be sending the keys: clients may have changed
+    /// them on the other side by the time that they came there once more. Or their slots have
+    /// moved.
+    pub fn collect_keys(
+        &mut self,
+        token: DeferredToken,
+        db: u16,
+        keys: &[Vec<u8>],
+    ) -> Result<Vec<Dumped>, Hindrance> {
+        if self.following.is_copy(&self.core) || !self.core.shard.journal.lease_valid() {
+            return Err(Hindrance::NotLeading);
+        }
+        if self.migrate.are_paused_by_others(token, keys) || self.core.pause().is_some() {
+            return Err(Hindrance::Paused);
+        }
+        if have_moved(&self.core, keys) {
+            return Err(Hindrance::Moved);
+        }
+        let (out, slots) = dump_keys(&mut self.core, db, keys);
+        if let Ok(slots) = SlotRanges::new(&slots) {
+            self.pause_slots(PauseId::Command(token), &slots);
+        }
+        Ok(out)
+    }
+
+    /// Deletes what the other side has, answers, and lets writes go on. `false`: nothing is deleted
+    /// yet, since clients have this node pause. Another one may be taking its place.
+    pub fn finish_migrate(
+        &mut self,
+        token: DeferredToken,
+        db: u16,
+        gone: &[Vec<u8>],
+        answer: &[u8],
+    ) -> bool {
+        let may_delete = !gone.is_empty()
+            && self
+                .migrate
+                .sends_keys(&self.core, &self.following, token)
+                .is_some();
+        if may_delete && self.is_paused_by_clients() {
+            return false;
+        }
+        let mut answer = answer.to_vec();
+        if !gone.is_empty() {
+            if self.migrate.are_sealed(&self.core, gone) {
+                answer.clear();
+                write::error(
+                    &mut answer,
+                    b"ERR The keys were sent, but not deleted here: their slots are moving to another node",
+                );
+            } else if self.following.is_taken_over()
+                || self.migrate.is_paused_for(PauseId::HandOver)
+            {
+                // The replica that takes over was told where the stream ends. Or the shard's log
+                // takes no more from this node.
+                answer.clear();
+                write::error(
+                    &mut answer,
+                    b"ERR The keys were sent, but not deleted here: a replica is taking over",
+                );
+            } else if !self.core.may_go_on() {
+                // The next start would find the keys.
+                answer.clear();
+                write::error(
+                    &mut answer,
+                    b"ERR The keys were sent, but not deleted here: this node is shutting down",
+                );
+            } else if self.migrate.is_paused_for(PauseId::Command(token))
+                && !self.following.is_copy(&self.core)
+            {
+                let mut argv: Vec<&[u8]> = vec![b"DEL"];
+                argv.extend(gone.iter().map(Vec::as_slice));
+                execute_own(&mut self.core, db, Mode::Primary, &argv);
+                // Who finds them gone has to wait until they are gone for good.
+                self.note_background_writes();
+            } else {
+                answer.clear();
+                write::error(
+                    &mut answer,
+                    b"ERR The keys were sent, but this node lost its office before it deleted them",
+                );
+            }
+        }
+        let wrote = self.core.fx.len();
+        let needs = JournalPos(self.core.shard.journal.position().0 + wrote as u64);
+        if let Some(c) = self.core.conns.get_mut(token.conn)
+            && matches!(c.state, State::Deferred(seq) if seq == token.seq)
+        {
+            c.state = State::Ready;
+            if wrote > 0 {
+                c.last_write = needs;
+            }
+            // `NOKEY`, or that keys were copied, is what a read says.
+            let has_read =
+                answer.starts_with(b"+") && self.core.shard.leadership.role() != ShardRole::Replica;
+            let kind = match wrote > 0 {
+                true => HeldKind::Write,
+                false if has_read => HeldKind::Read,
+                false => HeldKind::Free,
+            };
+            self.core.append_answer(token.conn, &answer, (needs, kind));
+            self.resume(token.conn);
+        }
+        self.resume_slots(PauseId::Command(token));
+        true
+    }
+
+    /// Deletes some of the keys that are here for [`Reason::Foreign`], of these slots from `from`
+    /// on. The deletions go through the shard's log, like those of clients.
+    pub fn drop_foreign(&mut self, slots: &SlotRanges, from: u16) -> DropStep {
+        self.flush_effects();
+        if self.core.shard.journal.serving().is_none() || self.following.is_copy(&self.core) {
+            return DropStep::NotLeading;
+        }
+        // A record that is on its way may make the slots this shard's, or open them.
+        let records = self
+            .core
+            .shard
+            .journal
+            .quorum()
+            .map(|it| it.replica().pending_records());
+        let is_changing = records.is_none_or(|records| !records.is_empty());
+        if is_changing
+            || self.core.shard.served.is_paused()
+            || self.core.shard.journal.refusal(true).is_some()
+        {
+            return DropStep::Later;
+        }
+        let foreign = foreign_slots(&self.core, &self.following);
+        let (mut gone, mut last) = (0, None);
+        let is_due = |slot: &u16| *slot >= from && foreign.contains(*slot);
+        for slot in slots.iter().filter(is_due) {
+            gone += self.delete_from_slot(slot, DROPPED_AT_ONCE - gone);
+            last = Some(slot);
+            if gone == DROPPED_AT_ONCE {
+                break;
+            }
+        }
+        let Some(slot) = last else {
+            return DropStep::Done;
+        };
+        self.note_background_writes();
+        let has_more = gone == DROPPED_AT_ONCE && self.core.engine.slot_count(slot) > 0;
+        let next = if has_more { slot } else { slot + 1 };
+        // The slot is not open, so this changes nothing. Its outcome says that what stands before
+        // it in the log is committed.
+        match self.propose_record(SlotRecord::SetStable { slot }) {
+            Some(record) => DropStep::Dropped { record, next },
+            None => DropStep::NotLeading,
+        }
+    }
+}

@@ -1,0 +1,286 @@
+//! Snapshots in the form of an RDB file: what stands before their keys, and which of them is given
+//! up for another.
+
+use crate::durable::snapshot::{LOG_TOO_LONG, SnapshotStep};
+use crate::executor::Executor;
+use crate::following::SCRIPT_FIELD;
+use crate::following::cluster::open_slots_text;
+use crate::persist::log::LOG_END_FIELD;
+use crate::persist::save::{Keys, Saving, end_snapshot, is_full, write_sizes};
+use crate::persist::{SaveRequest, delay_us};
+use holdfast_rdb::{RdbVersion, RdbWriter};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// What is due by the clock may be a step of a save: so soon it is looked at again.
+pub(crate) const POLL: Duration = Duration::from_millis(1);
+
+impl Executor {
+    /// Begins a snapshot of everything, as of now. `None` if nothing was ever applied, or one is under way.
+    pub fn begin_shard_snapshot(&mut self) -> Option<()> {
+        self.flush_turn();
+        self.snapshot.begin(&mut self.core)
+    }
+
+    /// Takes the running snapshot one step further, once what the last one gave is on its disk.
+    pub fn step_shard_snapshot(&mut self) -> SnapshotStep {
+        // If its own disk is the slow one, no other snapshot is given up for that.
+        let may_step = self.snapshot.may_step(&mut self.core);
+        if may_step
+            && is_full(&self.core.engine)
+            && self.snapshot.is_shard_snapshot_late(&self.core)
+        {
+            self.give_up_slower_snapshots(LOG_TOO_LONG);
+        }
+        self.snapshot.step(&mut self.core, may_step)
+    }
+
+    /// When persistence has something to do without anything arriving, if it has.
+    pub(crate) fn persistence_deadline_ms(&self) -> Option<u64> {
+        let now = self.core.now.mono_ms();
+        if self.persist.is_loading() {
+            return Some(now);
+        }
+        let us = self.core.now.mono_us;
+        let saving = self.persist.saving().map(|s| s.is_due(us));
+        let transfer = self.followers.transfer().map(|t| t.is_due(us));
+        let rewrite = self.log.rewriting().map(|s| s.is_due(us));
+        let transfer = transfer.max(rewrite);
+        match (saving, transfer) {
+            (None, None) => None,
+            (Some(true), _) | (_, Some(true)) if !is_full(&self.core.engine) => Some(now),
+            _ => Some(now + POLL.as_millis() as u64),
+        }
+    }
+
+    /// What the executor did of its own at the end of a turn took so long, in microseconds of the clock and of the processor.
+    pub fn note_own_work(&mut self, took_us: u64, cpu_us: u64) {
+        self.core.stats.note_step(took_us, cpu_us);
+        self.persist.learn(cpu_us);
+        self.log.learn(cpu_us);
+        self.followers.learn(cpu_us);
+    }
+
+    /// The part of a turn's end that is persistence's.
+    pub(crate) fn persistence_turn(&mut self) {
+        if self.persist.is_loading() {
+            self.load_step();
+        }
+        self.end_wait_for_load();
+        if self.persist.is_saving() {
+            self.persist.save_turn(&mut self.core, &mut self.log);
+        }
+        if self.log.rewrite_turn(&mut self.core, &mut self.persist) {
+            self.encode_effects();
+        }
+    }
+
+    /// `temporary`: the file's name until it is whole.
+    fn begin_save(&mut self, temporary: PathBuf) -> Result<(), String> {
+        if self.following.awaits_file() {
+            return Err(crate::texts::LOADING.into());
+        }
+        let request = self.persist.request_save(&self.core, temporary);
+        let saving = self.begin_snapshot(request, RdbVersion::V80, Keys::Own)?;
+        self.persist.set_saving(saving);
+        Ok(())
+    }
+
+    /// Begins a snapshot of everything, on its way to a file or to followers.
+    ///
+    /// # Errors
+    /// The host cannot take it.
+    pub(super) fn begin_snapshot(
+        &mut self,
+        request: SaveRequest,
+        version: RdbVersion,
+        keys: Keys,
+    ) -> Result<Saving, String> {
+        if let Some(text) = self.core.shard.journal.refusal(false) {
+            // Memory is being loaded: the file would be empty, and take the place of a good one.
+            return Err(text.into());
+        }
+        if self.following.primary().is_some_and(|up| up.is_partial()) {
+            // The log is taking a primary's file, and the journal may not know yet.
+            return Err(crate::texts::LOADING.into());
+        }
+        self.flush_effects();
+        let for_followers = request.send.is_some();
+        let out = self
+            .core
+            .host
+            .create_rdb(request)
+            .map_err(|e| e.to_string())?;
+        let writer = self.begin_rdb(version, keys == Keys::None, for_followers);
+        Ok(self.persist.begin_saving(&mut self.core, out, writer, keys))
+    }
+
+    /// A file with what stands before its keys.
+    fn begin_rdb(
+        &mut self,
+        version: RdbVersion,
+        without_keys: bool,
+        for_followers: bool,
+    ) -> RdbWriter {
+        let compress = self.core.config.yes("rdbcompression");
+        let mut writer = RdbWriter::with_compression(version, compress);
+        let mut number = |name: &str, n: u64| writer.aux(name, n.to_string().as_bytes());
+        number("redis-bits", u64::from(usize::BITS));
+        number("ctime", self.core.now.unix_us / 1_000_000);
+        number("used-mem", self.core.host.memory().0);
+        number("aof-base", 0);
+        writer.aux("valkey-ver", crate::COMPATIBLE_VALKEY_VERSION.as_bytes());
+        if let Some(end) = self.log.log_end().filter(|_| !for_followers) {
+            writer.aux(LOG_END_FIELD, &end);
+        }
+        if self.followers.is_active() {
+            // A primary selects it again.
+            self.core.fx.reset_stream();
+            let db = self.following.streamed_db().unwrap_or(0);
+            writer.aux("repl-stream-db", db.to_string().as_bytes());
+            writer.aux("repl-id", self.followers.id().as_bytes());
+            let at = self.core.shard.journal.position().to_string();
+            writer.aux("repl-offset", at.as_bytes());
+            for body in self
+                .scripts
+                .streamed_bodies()
+                .filter(|_| self.core.follows())
+            {
+                writer.aux(SCRIPT_FIELD, body);
+            }
+        }
+        if for_followers && let Some(text) = open_slots_text(&self.core) {
+            writer.aux("cluster-slot-states", text.as_bytes());
+        }
+        for (kind, text) in self.core.engine.catalog.iter() {
+            writer.definition(kind, text);
+        }
+        if without_keys {
+            return writer;
+        }
+        for (job, slots) in self.migrate.plain().iter() {
+            writer.slot_import(&job.to_string(), slots.ranges());
+        }
+        write_sizes(&self.core, &mut writer);
+        writer
+    }
+
+    /// How much the disk has taken of the files that are being written.
+    pub(super) fn drafts_taken(&self) -> u64 {
+        let savings = [self.persist.saving(), self.log.rewriting()];
+        let savings = savings.into_iter().flatten();
+        let taken: u64 = savings.map(|saving| saving.taken()).sum();
+        taken + self.snapshot.taken()
+    }
+
+    /// Writes the file while everything else waits.
+    ///
+    /// # Errors
+    /// What went wrong; it has been logged.
+    pub(crate) fn save_now(&mut self) -> Result<(), String> {
+        // As in Valkey. There is never more than one such file.
+        let temporary = format!("temp-{}.rdb", std::process::id());
+        let began = self.begin_save(self.core.config.path(&temporary));
+        let saving = self.persist.take_saving();
+        let result = began.and_then(|()| match saving {
+            Some(saving) => self.run_save(saving),
+            None => Err("no save".into()),
+        });
+        self.persist.note_save(&self.core, &mut self.log, &result);
+        result.map(drop)
+    }
+
+    /// Writes a file to its end while everything else waits. Returns the count of changes that it has.
+    ///
+    /// # Errors
+    /// What went wrong.
+    pub(super) fn run_save(&mut self, mut saving: Saving) -> Result<u64, String> {
+        let delay = self.core.config.int("rdb-key-save-delay");
+        while saving.awaits_keys() {
+            let keys = if delay == 0 { 1024 } else { 1 };
+            let given = saving.step_now(&mut self.core.engine, keys);
+            if let Some(rewriting) = self.log.rewriting_mut() {
+                rewriting.catch_up(&mut self.core.engine);
+            }
+            if is_full(&self.core.engine) {
+                // Each step gives keys to all snapshots that have not got them. Nothing is sent
+                // meanwhile: all data would be in memory a second time.
+                self.give_up_sent("all data had to be saved at once");
+            }
+            if delay != 0 {
+                let us = delay_us(delay, given);
+                self.core.host.sleep(std::time::Duration::from_micros(us));
+            }
+        }
+        let result = saving.finish_now();
+        if result.is_err() {
+            end_snapshot(&mut self.core, Some(saving));
+        }
+        result
+    }
+
+    /// Gives up the snapshots that are sent to other servers and have yet to get keys.
+    fn give_up_sent(&mut self, why: &'static str) {
+        self.followers
+            .give_up_unfinished_transfer(&mut self.core, why);
+        self.give_up_exports(why);
+    }
+
+    /// Gives up all snapshots that another one can wait for no longer. It would give them keys
+    /// faster than these are taken.
+    fn give_up_slower_snapshots(&mut self, why: &'static str) {
+        self.persist
+            .give_up_unfinished_save(&mut self.core, &mut self.log, why);
+        self.give_up_sent(why);
+    }
+
+    /// Begins a save in the background.
+    ///
+    /// # Errors
+    /// It cannot begin; that has been logged and counts as a failed save.
+    pub(crate) fn begin_background_save(&mut self) -> Result<(), ()> {
+        self.persist.unschedule();
+        let temporary = self.persist.temporary_rdb(&self.core);
+        let begun = self.begin_save(temporary);
+        self.persist
+            .note_save_begun(&self.core, &mut self.log, begun)
+    }
+
+    /// The memory is replaced by another state: what was being written of it is given up.
+    pub(crate) fn give_up_snapshots(&mut self) {
+        self.persist
+            .give_up_replaced_save(&mut self.core, &mut self.log);
+        self.followers.give_up_transfer(&mut self.core);
+    }
+
+    /// Begins what is due: a scheduled save, or one by a `save` point.
+    pub(crate) fn persistence_cron(&mut self) {
+        let lacks_data = self.followers.lacks_data(&self.core);
+        if self
+            .persist
+            .is_save_due(&self.core, &self.log, &self.following, lacks_data)
+        {
+            // A failure has been noted.
+            let _ = self.begin_background_save();
+        }
+    }
+
+    /// `FLUSHALL` was executed: a save of what was there before is worth nothing now. With save points the empty file is written
+    /// at once, so that a crash brings nothing back.
+    pub(crate) fn persistence_on_flushall(&mut self) {
+        if !self.persist.is_enabled() {
+            return;
+        }
+        self.followers.end_transfer_of_flushed(&mut self.core);
+        self.persist
+            .cancel_background_save(&mut self.core, &mut self.log);
+        if self.persist.has_points() {
+            // A failure has been logged; then a save in the background has to do it.
+            let has_failed = self.save_now().is_err();
+            self.persist.unschedule();
+            if has_failed {
+                self.persist.schedule();
+            }
+        }
+    }
+}

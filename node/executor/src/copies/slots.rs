@@ -1,0 +1,390 @@
+//! Slots that move: exports, pauses and proposals, and the clients that wait for them.
+
+use crate::connection::{ConnId, State};
+use crate::durable::exec::Proposed;
+use crate::durable::journal::QuorumJournal;
+use crate::executor::Executor;
+use crate::migrate::exec::{ExecEvent, ExportStep, Flow, Lasts, PauseId, may_end_shard};
+use crate::migrate::stream::KeyForm;
+use holdfast_engine::key_slot;
+use holdfast_ids::{JobId, NodeId, SETTLED, ShardRole, SlotRanges, SlotSet};
+use holdfast_raft_log::Office;
+use holdfast_raft_log::planted::planted;
+use holdfast_shard::apply::AppliedRecord;
+use holdfast_shard::entry::Level;
+use holdfast_shard::replica::RecordId;
+use holdfast_slot_migration::{Applied, SlotError, SlotRecord};
+use std::sync::Arc;
+use tokio::sync::mpsc;
+
+/// Whether a slot may be served here no longer, not even to those who say `ASKING`.
+fn may_end_service(applied: &Applied) -> bool {
+    match applied {
+        Applied::HandedOff(..)
+        | Applied::PutAside(..)
+        | Applied::Unassigned(_)
+        | Applied::SlotMarked(_) => true,
+        Applied::Assigned(_)
+        | Applied::Exported(_)
+        | Applied::ExportAborted(..)
+        | Applied::StagingBegun(..)
+        | Applied::Staged(_)
+        | Applied::Adopted(..)
+        | Applied::StagingDropped(..)
+        | Applied::Claimed(_)
+        | Applied::ClaimDropped(..)
+        | Applied::AsideDropped(..)
+        | Applied::Forgotten(..)
+        | Applied::Rebuilt => false,
+    }
+}
+
+impl Executor {
+    /// Proposes a slot record, behind everything executed so far. `None` if this node does not
+    /// serve its shard, or is about to end it. Slots that came then would go with the log.
+    pub fn propose_record(&mut self, record: SlotRecord) -> Option<RecordId> {
+        self.flush_turn();
+        if self.migrate.is_paused_for(PauseId::End) {
+            return None;
+        }
+        self.core.shard.journal.quorum_mut()?.propose_record(record)
+    }
+
+    /// The same for a record that an operator wants.
+    ///
+    /// # Errors
+    /// Why it cannot be, as a text.
+    pub(crate) fn propose_by_command(&mut self, record: SlotRecord) -> Result<Proposed, String> {
+        if let Some(why) = self.kept_from_slots(&record) {
+            return Err(why);
+        }
+        let replica = self.core.shard.journal.quorum().map(QuorumJournal::replica);
+        if let Some(slot) = replica.and_then(|replica| replica.waits_for_epochs(&record)) {
+            return Err(format!(
+                "slot {slot} was handed to another shard. It can be taken back when all nodes of this shard \
+                 run a newer version"
+            ));
+        }
+        if let Some(id) = self.propose_record(record) {
+            return Ok(Proposed::As(id));
+        }
+        let office = self
+            .core
+            .shard
+            .journal
+            .quorum()
+            .map(|journal| journal.replica().office());
+        Ok(match office {
+            Some(Office::Follower { leader: None, .. }) => Proposed::Unled,
+            _ => Proposed::NotLeading,
+        })
+    }
+
+    /// Raises the epochs of slots that the shard had when it came into its cluster. To be tried again
+    /// later, as long as there are such slots.
+    ///
+    /// The record would take slots back that the shard has given away just before. So it is proposed at
+    /// the moment in which the slots are looked at, and only if no other record is on its way.
+    pub(crate) fn settle_slots(&mut self) {
+        let Some(replica) = self.core.shard.journal.quorum().map(QuorumJournal::replica) else {
+            return;
+        };
+        let is_ready = replica.level() >= Level::UNITS && replica.pending_records().is_empty();
+        let slots = replica.slots().unsettled();
+        if is_ready && !slots.is_empty() {
+            let taken = SETTLED;
+            self.propose_record(SlotRecord::Assign { slots, taken });
+        }
+    }
+
+    /// Under `durability async`: slots that the bus gave to another node. Their keys go.
+    ///
+    /// Not if this node has a primary by now. That one's stream says which keys go. It may go on
+    /// behind the data that are here, and would not bring any of them again.
+    pub fn lose_slots(&mut self, slots: SlotSet) {
+        if self.core.shard.leadership.role() == ShardRole::Replica
+            || self.persist.loses_later(&slots)
+            || planted("lost_keys_kept")
+        {
+            return;
+        }
+        if self.following.loses_when_taken_over(&slots) {
+            return;
+        }
+        let routing = self.core.shard.routing.clone();
+        let is_ours = |slot: u16| {
+            let routing = routing.as_deref();
+            routing.is_some_and(|it| it.owner(slot).is_some_and(|owner| owner.node == it.me))
+        };
+        // Of keys that a migration brings its outcome decides. Others may have come back by now.
+        let slots: SlotSet = slots
+            .iter()
+            .filter(|slot| !self.migrate.plain().contains(*slot) && !is_ours(*slot))
+            .collect();
+        let dirty: Vec<u16> = slots
+            .iter()
+            .filter(|slot| self.core.keys_in_slot(*slot) > 0)
+            .collect();
+        if slots.is_empty() {
+            return;
+        }
+        self.delete_slots(&slots, &dirty);
+        // Clients may also have kept that a key is not there. These are nobody's changes: clients
+        // with NOLOOP are told, too.
+        self.core.engine.note_lost_slots(&slots);
+        self.listeners.tell_changes(&mut self.core, None);
+    }
+
+    /// `dirty`: those that have keys.
+    fn delete_slots(&mut self, slots: &SlotSet, dirty: &[u16]) {
+        if dirty.is_empty() {
+            return;
+        }
+        let me = self.core.shard.routing.as_ref().map(|routing| routing.me);
+        let is_all = self.migrate.has_no_other_keys(&self.core, dirty);
+        for slot in dirty {
+            let me = me.map_or_else(String::new, |me| me.to_string());
+            tracing::info!("Deleting keys in dirty slot {slot} on node {me}");
+            if self.core.fx.enabled() && !is_all {
+                // Followers and the append-only file learn of each deletion.
+                self.delete_slot(*slot);
+            }
+        }
+        if is_all {
+            // The same in one word. Another shard may have taken this primary's place, and clients
+            // would wait for as long as millions of deletions take.
+            self.core.execute_quietly(0, &[b"FLUSHALL"]);
+        }
+        // The others go without a command. The RDB file has them still.
+        let left: u64 = dirty.iter().map(|slot| self.core.keys_in_slot(*slot)).sum();
+        self.core.fx.add_dirty(left);
+        self.core.engine.flush_slots(slots);
+    }
+
+    /// Ends the shard with this node, its last data node: no write is executed any more, and no slots come, until
+    /// [`PauseId::End`] is over. What is acknowledged now would be lost.
+    ///
+    /// # Errors
+    /// Why the shard must go on.
+    pub fn end_shard(&mut self, with_slots: bool) -> Result<(), Lasts> {
+        self.flush_effects();
+        may_end_shard(&self.core, with_slots)?;
+        self.pause_slots(PauseId::End, &SlotRanges::all());
+        self.migrate_on_office();
+        Ok(())
+    }
+
+    /// The office may have changed. Told when it has.
+    pub fn migrate_on_office(&mut self) {
+        if !self.migrate.is_connected() {
+            return;
+        }
+        let now = self.migrate.serving_slots(&self.core, &self.following);
+        let office = now.as_ref().map(|(office, _)| *office);
+        if office == self.migrate.office() {
+            return;
+        }
+        if self.migrate.office().is_some() {
+            self.drop_migrations();
+            self.migrate.tell(ExecEvent::Office(None));
+        }
+        self.migrate.begin_office(&self.core, now);
+    }
+
+    /// Everything of an office that is over: its successor begins anew.
+    pub(crate) fn drop_migrations(&mut self) {
+        self.migrate.drop_jobs(&mut self.core);
+        self.encode_effects();
+        self.show_pauses();
+    }
+
+    /// Slot records were applied, and [`Executor::served`] follows them already.
+    ///
+    /// Clients go on only when all records are noted. Otherwise one that waits for a slot of the
+    /// second record would be told that nobody serves it.
+    pub fn migrate_on_records(&mut self, records: &[AppliedRecord]) {
+        if records.is_empty() {
+            return;
+        }
+        for it in records {
+            self.note_record(&it.record, &it.outcome);
+        }
+        let mut applied = records.iter().filter_map(|it| it.outcome.as_ref().ok());
+        // On replicas, too: there `READONLY` clients wait.
+        if applied.any(may_end_service) {
+            self.rerun_blocked_elsewhere();
+        }
+        self.retry_parked();
+    }
+
+    pub(crate) fn note_record(
+        &mut self,
+        record: &SlotRecord,
+        outcome: &Result<Applied, SlotError>,
+    ) {
+        if let Ok(Applied::StagingBegun(_, staging)) = outcome {
+            self.break_watches_in(|slot| staging.slots.contains(slot));
+        }
+        if self.migrate.note_record(&mut self.core, record, outcome) {
+            self.encode_effects();
+        }
+    }
+
+    /// Slots may be served here no longer. Whoever waits for keys of such a slot starts over. So
+    /// does who said `ASKING` for one that is not open any more.
+    pub(crate) fn rerun_blocked_elsewhere(&mut self) {
+        if self.core.shard.routing.is_none() || self.listeners.waiting.is_empty() {
+            return;
+        }
+        if let Some(served) = self.core.shard.served.with_coming() {
+            self.rerun_blocked(|slot| !served.contains(slot));
+        }
+    }
+
+    /// Clients that wait for keys of slots that are no longer served here start over: they are
+    /// sent on, or told why.
+    pub(crate) fn rerun_blocked(&mut self, is_gone: impl Fn(u16) -> bool) {
+        let waits = |keys: &[Box<[u8]>]| keys.iter().any(|key| is_gone(key_slot(key)));
+        let ids: Vec<ConnId> = self
+            .core
+            .conns
+            .iter()
+            .filter(|c| matches!(&c.state, State::Blocked(b) if waits(&b.keys)))
+            .map(|c| c.conn)
+            .collect();
+        for id in ids {
+            self.rerun_blocked_command(id);
+        }
+    }
+
+    /// Begins a job's snapshot and its tap, at this instant. The target reads keys in this form.
+    /// Returns the number of keys.
+    pub fn begin_export(
+        &mut self,
+        job: JobId,
+        slots: &SlotRanges,
+        form: KeyForm,
+        out: mpsc::UnboundedSender<Vec<u8>>,
+        flow: Arc<Flow>,
+    ) -> Option<u64> {
+        self.flush_effects();
+        if !self.migrate.may_move(&self.core) {
+            return None;
+        }
+        let link = self.shown_export();
+        let keys = self
+            .migrate
+            .begin_export(&mut self.core, job, slots, form, link, out, flow);
+        self.encode_effects();
+        Some(keys)
+    }
+
+    /// One step of a job's snapshot. `None` if there is none.
+    pub fn export_step(&mut self, job: JobId) -> Option<ExportStep> {
+        if !self.migrate.has_export(job) {
+            return None;
+        }
+        let step = self.migrate.export_step(&mut self.core, job);
+        if step.is_none() {
+            self.encode_effects();
+        }
+        step
+    }
+
+    /// Ends a job's snapshot and tap.
+    pub fn end_export(&mut self, job: JobId) {
+        if self.migrate.end_export(&mut self.core, job) {
+            self.encode_effects();
+        }
+    }
+
+    /// Gives up the snapshots of all jobs that have yet to get keys.
+    pub(crate) fn give_up_exports(&mut self, why: &'static str) {
+        if self.migrate.give_up_exports(&mut self.core, why) {
+            self.encode_effects();
+        }
+    }
+
+    /// Lets writes to the slots wait from now on. Returns the position at which a job's stream ends.
+    pub fn pause_slots(&mut self, id: PauseId, slots: &SlotRanges) -> u64 {
+        self.flush_effects();
+        self.migrate.add_pause(id, slots);
+        self.show_pauses();
+        let PauseId::Job(job) = id else { return 0 };
+        self.migrate.seal(&mut self.core, job)
+    }
+
+    /// Lets the writes go on.
+    pub fn resume_slots(&mut self, id: PauseId) {
+        if self.migrate.remove_pause(id) {
+            if id == PauseId::End {
+                self.migrate_on_office();
+            }
+            self.show_pauses();
+        }
+    }
+
+    fn show_pauses(&mut self) {
+        self.migrate.note_pauses(&mut self.core);
+        self.retry_parked();
+    }
+
+    /// Proposes to stage slots, unless there are keys of one of them here: returns why not then.
+    /// Staging deletes such keys, and they may be the only copies.
+    pub fn propose_stage(&mut self, record: SlotRecord) -> Option<SlotError> {
+        let has_keys = |slot: &u16| self.core.engine.slot_count(*slot) > 0;
+        if let SlotRecord::Stage { slots, .. } = &record
+            && let Some(slot) = slots.iter().find(has_keys)
+        {
+            // The log may know why they are here. Then they are not listed as keys that can go.
+            let known = self
+                .core
+                .shard
+                .journal
+                .slots()
+                .map(|slots| slots.check(&record));
+            let known = known.and_then(Result::err);
+            return Some(known.unwrap_or(SlotError::HoldsKeys(slot)));
+        }
+        // If this node has lost its office, the job hears of that by itself.
+        self.propose_slots(record);
+        None
+    }
+
+    /// Proposes a record that is about this shard alone.
+    pub fn propose_slots(&mut self, record: SlotRecord) -> bool {
+        self.flush_effects();
+        self.migrate
+            .propose_slots(&mut self.core, &self.following, record)
+    }
+
+    /// Proposes a hand-off in the older way, if no key is left.
+    pub fn propose_hand_off_if_empty(
+        &mut self,
+        job: JobId,
+        record: SlotRecord,
+        slots: &SlotRanges,
+    ) -> Result<(), String> {
+        if let Some(slot) = slots
+            .iter()
+            .find(|&slot| self.core.engine.slot_count(slot) > 0)
+        {
+            return Err(format!(
+                "Can't assign hashslot {slot} to a different node while I still hold keys for this hash slot."
+            ));
+        }
+        self.pause_slots(PauseId::Job(job), slots);
+        if self.propose_slots(record) {
+            return Ok(());
+        }
+        self.resume_slots(PauseId::Job(job));
+        Err("This node does not serve its shard".into())
+    }
+
+    /// A handed-off job's target is ready: whoever waited is sent there.
+    pub fn release_handed_off(&mut self, job: JobId, target: NodeId) {
+        if self.migrate.release(job, target) {
+            self.retry_parked();
+        }
+    }
+}

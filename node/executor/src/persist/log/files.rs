@@ -1,0 +1,215 @@
+//! The files that make up the append-only file: opening them, and keeping the manifest true.
+
+use super::{AppendOnly, LogState, Manifest, Part, Saved};
+use crate::core::Core;
+use crate::core::files::LogOut;
+use crate::persist::Persistence;
+use std::io;
+use std::path::{Path, PathBuf};
+
+impl AppendOnly {
+    /// Writes the manifest, unless that changes nothing: a node can start on a full disk.
+    pub(super) fn write_manifest(&mut self, core: &Core, manifest: Manifest) -> io::Result<()> {
+        if manifest == self.manifest {
+            return Ok(());
+        }
+        let (path, text) = (manifest_path(core), manifest.text());
+        let known = &self.manifest;
+        for part in manifest.parts().filter(|part| !known.names(&part.name)) {
+            core.host.permit_as(&log_path(core, &part.name), &path);
+        }
+        let written = core.host.replace_file(&path, &text);
+        // If only its directory could not be synced, it is there all the same.
+        if written.is_ok() || core.host.read_file(&path).is_ok_and(|there| there == text) {
+            self.manifest = manifest;
+        }
+        written
+    }
+
+    /// Gives files their names, and has the manifest name them. If that fails they go.
+    pub(super) fn put_files(
+        &mut self,
+        core: &Core,
+        files: &[(PathBuf, Vec<u8>)],
+        manifest: Manifest,
+    ) -> io::Result<()> {
+        let rename = |(from, name): &(PathBuf, Vec<u8>)| {
+            let to = log_path(core, name);
+            core.host.rename_file(from, &to)
+        };
+        let renamed = files.iter().try_for_each(rename);
+        let put = renamed.and_then(|()| self.write_manifest(core, manifest));
+        if put.is_err() {
+            for (from, name) in files {
+                // It has its new name, unless that is what has failed.
+                let _ = core.host.remove_file(from);
+                self.drop_unnamed(core, name);
+            }
+        }
+        put
+    }
+
+    /// Removes a file, unless a start would read it. It may be what fills the disk.
+    pub(super) fn drop_unnamed(&self, core: &Core, name: &[u8]) {
+        if !self.manifest.names(name) {
+            // It may be gone already.
+            let _ = core.host.remove_file(&log_path(core, name));
+        }
+    }
+
+    /// Opens the last file of a manifest, or a new one, and writes the manifest.
+    /// Also returns the length of that file.
+    pub(crate) fn open_last(
+        &mut self,
+        core: &Core,
+        persist: &Persistence,
+        mut manifest: Manifest,
+    ) -> Result<(Box<dyn LogOut>, u64), String> {
+        let file = core.config.get("appendfilename").to_owned();
+        let is_new = manifest.incr.is_empty();
+        let name = match manifest.incr.last() {
+            Some(last) => last.name.clone(),
+            None => manifest.new_incr(&file),
+        };
+        let (path, shown) = (
+            log_path(core, &name),
+            String::from_utf8_lossy(&name).into_owned(),
+        );
+        if is_new {
+            // A crash may have left one that no manifest names.
+            let emptied = core.host.replace_file(&path, b"");
+            emptied.map_err(|e| format!("Can't create the append-only file {shown}: {e}"))?;
+        }
+        let out = core
+            .host
+            .open_log_out(&path, self.sync_policy(core, persist));
+        let out = out.map_err(|e| format!("Can't open the append-only file {shown}: {e}"))?;
+        let written = self.write_manifest(core, manifest);
+        written.map_err(|e| format!("Can't write the AOF manifest: {e}"))?;
+        match is_new {
+            true => tracing::info!("Creating AOF incr file {shown} on server start"),
+            false => tracing::info!("Opening AOF incr file {shown} on server start"),
+        }
+        let bytes = core.host.file_head(&path).map_or(0, |(bytes, _)| bytes);
+        Ok((out, bytes))
+    }
+
+    /// Makes the directory, and returns the manifest to begin with.
+    pub(crate) fn first_manifest(&self, core: &Core) -> Result<Manifest, String> {
+        let dir = log_dir(core);
+        core.host.make_dir(&dir).map_err(|e| {
+            format!(
+                "Can't open or create append-only dir {}: {e}",
+                dir.display()
+            )
+        })?;
+        let mut manifest = self.manifest.clone();
+        manifest.saved = Saved::No;
+        Ok(manifest)
+    }
+
+    /// Effects are logged behind so many bytes of the last file.
+    pub(crate) fn note_opened(&mut self, core: &Core, bytes: u64) {
+        self.out_bytes += bytes;
+        (self.state, self.has_led) = (LogState::On, true);
+        // A crash may have left old files.
+        self.drop_old_logs(core);
+    }
+
+    /// Notes how long the files are.
+    pub(super) fn measure_log(&mut self, core: &Core) {
+        let length = |part: &Part| core.host.file_head(&log_path(core, &part.name));
+        let length = |part: &Part| length(part).map_or(0, |(bytes, _)| bytes);
+        let base = self.manifest.base.as_ref().map_or(0, length);
+        let all = self.manifest.parts().map(length).sum();
+        (self.base_bytes, self.bytes) = (base, all);
+    }
+
+    /// Removes files that nobody needs. Until they are gone the manifest knows them: behind a crash
+    /// nobody else would.
+    pub(crate) fn drop_old_logs(&mut self, core: &Core) {
+        if core.config.yes("aof-disable-auto-gc") || self.manifest.history.is_empty() {
+            return;
+        }
+        let mut manifest = self.manifest.clone();
+        for part in std::mem::take(&mut manifest.history) {
+            let name = String::from_utf8_lossy(&part.name).into_owned();
+            tracing::info!("Removing the history file {name} in the background");
+            self.drop_unnamed(core, &part.name);
+        }
+        if let Err(e) = self.write_manifest(core, manifest) {
+            tracing::warn!("The AOF manifest still names files that are gone: {e}");
+        }
+    }
+
+    /// Makes this file the base. Returns where effects go, and the name of the base.
+    pub(crate) fn adopt_base(
+        &mut self,
+        core: &Core,
+        persist: &Persistence,
+        from: &Path,
+    ) -> io::Result<(Box<dyn LogOut>, Vec<u8>)> {
+        let file = core.config.get("appendfilename").to_owned();
+        let dir = log_dir(core);
+        core.host.make_dir(&dir)?;
+        let mut manifest = self.manifest.clone();
+        let base = manifest.new_base(&file, true);
+        manifest.settle(0);
+        let incr = manifest.new_incr(&file);
+        let to = log_path(core, &base);
+        core.host.rename_file(from, &to)?;
+        let path = log_path(core, &incr);
+        // The manifest comes last. No start would succeed if it named a base that has gone back.
+        let opened = core
+            .host
+            .replace_file(&path, b"")
+            .and_then(|()| {
+                core.host
+                    .open_log_out(&path, self.sync_policy(core, persist))
+            })
+            .and_then(|out| self.write_manifest(core, manifest).map(|()| out));
+        let out = match opened {
+            Ok(out) => out,
+            Err(e) => {
+                if !self.manifest.names(&base) {
+                    // Where it was it is of use.
+                    let _ = core.host.rename_file(&to, from);
+                }
+                return Err(e);
+            }
+        };
+        Ok((out, base))
+    }
+
+    /// Effects are logged behind that base.
+    pub(crate) fn note_adopted(&mut self, core: &Core, base: &[u8]) {
+        (self.state, self.has_led) = (LogState::On, true);
+        self.measure_log(core);
+        self.drop_old_logs(core);
+        tracing::info!(
+            "Reused RDB file from primary sync as AOF base file: {}",
+            String::from_utf8_lossy(base)
+        );
+    }
+}
+
+/// Where it was begun, and where the next start looks for it. `CONFIG SET dir` is for
+/// RDB files. If a rewrite went there, a start would find the older files, or none.
+pub(crate) fn log_dir(core: &Core) -> PathBuf {
+    core.config.log_path(core.config.get("appenddirname"))
+}
+
+pub(crate) fn log_path(core: &Core, name: &[u8]) -> PathBuf {
+    use std::os::unix::ffi::OsStrExt;
+    log_dir(core).join(std::ffi::OsStr::from_bytes(name))
+}
+
+pub(super) fn manifest_path(core: &Core) -> PathBuf {
+    let name = format!("{}.manifest", core.config.get("appendfilename"));
+    log_path(core, name.as_bytes())
+}
+
+pub(super) fn temporary_incr(core: &Core) -> PathBuf {
+    let name = format!("temp-{}.incr", core.config.get("appendfilename"));
+    log_path(core, name.as_bytes())
+}

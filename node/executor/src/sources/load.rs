@@ -1,0 +1,335 @@
+//! Loads RDB files and the append-only file, a step in each turn.
+
+use crate::connection::ConnId;
+use crate::core::Ending;
+use crate::core::control::DeferredToken;
+use crate::core::files::RdbIn;
+use crate::executor::Executor;
+use crate::following::cluster::take_open_slots;
+use crate::persist::load::{Loading, Purpose, Step, SyncEnd, SyncLoad, load_request};
+use crate::persist::log::load::{Failure, NOT_RELOADED, next_log_part, on_preamble_read};
+use crate::persist::log::{LogLoad, LogState, Next};
+use crate::seam::ToExecutor;
+use holdfast_engine::LoadBatch;
+use holdfast_resp::write;
+
+/// Batches of keys put in by one turn: some 100 µs.
+const BATCHES_A_TURN: usize = 2;
+
+impl Executor {
+    /// Switches persistence on, and begins to load the file if there is one. Before the first turn.
+    ///
+    /// # Errors
+    /// There is a file, and it cannot be opened.
+    pub fn begin_persistence(&mut self) -> Result<(), String> {
+        self.persist.enable();
+        self.persist.note_start(self.core.now.unix_us / 1_000_000);
+        if self.core.config.has_append_only_file() {
+            // Its data are newer than those of an RDB file, even if there are none.
+            return match self.log.begin_first_load(&self.core, &mut self.persist)? {
+                true => Ok(()),
+                false => self.open_log(),
+            };
+        }
+        self.log.look_for_manifest(&self.core)?;
+        let request = load_request(&self.core);
+        match self.core.host.open_rdb(request) {
+            Ok(input) => {
+                self.persist
+                    .begin_loading(&self.core, &self.log, Some(input), Purpose::Start);
+                Ok(())
+            }
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
+                self.log.warn_of_unread_log(&self.core);
+                Ok(())
+            }
+            Err(e) => Err(format!(
+                "Fatal error: can't open the RDB file for reading: {e}"
+            )),
+        }
+    }
+
+    /// Gives up a primary's file that is being loaded, if there is one.
+    pub(super) fn give_up_sync(&mut self) {
+        let Some(mut load) = self.persist.take_sync_load(&self.core, &self.log) else {
+            return;
+        };
+        if load.replaces() {
+            self.empty_data();
+        }
+        let beside = load.take_engine();
+        load.tell(SyncEnd::GivenUp, beside);
+    }
+
+    /// [`Executor::give_up_sync`], for a reason that the log has not heard yet.
+    pub(crate) fn fail_sync(&mut self) {
+        if let Some(load) = self.persist.loading().and_then(Loading::sync_load) {
+            load.warn_of_failure();
+            self.give_up_sync();
+        }
+    }
+
+    pub(crate) fn load_step(&mut self) {
+        self.persist.exchange_engines(&mut self.core);
+        let ended = self.load_log_step();
+        self.persist.exchange_engines(&mut self.core);
+        if let Some(well) = ended {
+            self.end_loading(well);
+        }
+    }
+
+    /// [`Executor::load_some`], over all files.
+    fn load_log_step(&mut self) -> Option<bool> {
+        if self.persist.loading()?.reads_rdb() {
+            let well = self.load_some()?;
+            let is_log = self.persist.loading()?.is_log();
+            if !well || !is_log {
+                return Some(well);
+            }
+        }
+        let mut loading = self.persist.take_loading()?;
+        let result = loading.step_log(|load, input| match input.take() {
+            Some(input) => on_preamble_read(&self.core, load, input.progress().0).map(|_| false),
+            None => self.load_log_some(load, input),
+        });
+        let Some(result) = result else {
+            return Some(false);
+        };
+        self.persist.put_loading(loading);
+        match result {
+            Ok(false) => None,
+            Ok(true) => Some(true),
+            Err(e) => {
+                tracing::error!("{e}");
+                Some(false)
+            }
+        }
+    }
+
+    /// Executes some commands, or goes on with the next file. Returns whether there is none.
+    fn load_log_some(
+        &mut self,
+        load: &mut LogLoad,
+        input: &mut Option<Box<dyn RdbIn>>,
+    ) -> Result<bool, String> {
+        if load.has_commands() {
+            self.load_commands(load)?;
+            return Ok(false);
+        }
+        match next_log_part(&self.core, load)? {
+            Next::Rdb(file) => *input = Some(file),
+            Next::Commands => {}
+            Next::End => return Ok(true),
+        }
+        Ok(false)
+    }
+
+    /// Takes some of what has been read. Returns whether it was right once that was all.
+    fn load_some(&mut self) -> Option<bool> {
+        for _ in 0..BATCHES_A_TURN {
+            match self.persist.read_step(&mut self.core, &mut self.log) {
+                Step::More => {}
+                Step::Waits => return None,
+                Step::Ended(well) => return Some(well),
+                Step::Replaces { flushes } => {
+                    if flushes {
+                        self.empty_for_sync();
+                    }
+                    self.migrate.forget_imports(&mut self.core);
+                }
+                Step::Import(job, ranges) => {
+                    self.migrate
+                        .on_import_in_file(&mut self.core, &job, &ranges)
+                }
+                Step::Script(body) => self.keep_script_of_file(&body),
+                Step::Keys(batch) => {
+                    self.go_on_with_history();
+                    self.tell_expired(&batch);
+                    if let Err(e) =
+                        self.persist
+                            .put_read_keys(&mut self.core, &self.following, batch)
+                    {
+                        tracing::error!("{e}");
+                        return Some(false);
+                    }
+                }
+            }
+        }
+        None
+    }
+
+    fn end_loading(&mut self, well: bool) {
+        let Some(loading) = self.persist.take_loading() else {
+            return;
+        };
+        let (purpose, lost, started_us) = loading.end();
+        if let Purpose::Sync(load) = purpose {
+            self.persist.update_restrictions(&self.core, &self.log);
+            return self.end_sync(*load, well);
+        }
+        if let Purpose::Log(load) = &purpose
+            && let Some(asked) = load.asked()
+        {
+            return self.end_reload(asked, well);
+        }
+        if !well {
+            self.log.drop_first_base(&self.core);
+            self.persist
+                .fail("Fatal error loading the DB, check server logs. Exiting.");
+            self.core.set_ending(Ending::Done);
+            return;
+        }
+        self.persist.log_loaded();
+        self.core.warn_of_unseen_database();
+        if matches!(purpose, Purpose::Log(_))
+            && let Err(e) = self.open_log()
+        {
+            tracing::error!("{e}");
+            self.persist
+                .fail("Fatal error opening the append-only file. Exiting.");
+            return self.core.set_ending(Ending::Done);
+        }
+        self.log.on_first_base_loaded();
+        let us = self.core.now.mono_us.saturating_sub(started_us);
+        tracing::info!("DB loaded from disk: {:.3} seconds", us as f64 / 1e6);
+        self.core.host.on_ready(&self.core.config);
+        self.persist.update_restrictions(&self.core, &self.log);
+        self.go_on_with_history();
+        self.lose_slots(lost);
+    }
+
+    fn end_sync(&mut self, mut load: SyncLoad, well: bool) {
+        let beside = load.take_engine();
+        if !well {
+            load.warn_of_failure();
+            if load.replaces() {
+                tracing::info!("PRIMARY <-> REPLICA sync: Discarding the half-loaded data");
+                self.empty_data();
+            }
+            return load.tell(SyncEnd::Failed, beside);
+        }
+        self.persist.log_loaded();
+        let old = beside.map(|engine| {
+            tracing::info!("PRIMARY <-> REPLICA sync: Swapping active DB with loaded DB");
+            let old = self.replace_engine(engine);
+            self.migrate.hide_imports_again(&mut self.core);
+            old
+        });
+        take_open_slots(&mut self.core, load.open_slots());
+        self.on_synced(load.start.clone(), load.db(), load.kept.as_deref());
+        self.core.warn_of_unseen_database();
+        load.tell(SyncEnd::Loaded, old);
+    }
+
+    /// Followers that go on where this node has stopped still have the keys that are left out now,
+    /// and the fields of hashes.
+    fn tell_expired(&mut self, batch: &LoadBatch) {
+        if self.following.may_be_copy(&self.core) || !self.followers.is_active() {
+            return;
+        }
+        let now_ms = self.core.now.unix_ms();
+        for (db, key) in batch.expired(now_ms) {
+            self.core.fx.propagate(db as u16, &[b"DEL", key]);
+        }
+        for (db, key, fields) in batch.expired_fields(now_ms) {
+            // With its last field a hash goes.
+            let mut argv: Vec<&[u8]> = vec![b"HDEL", key];
+            argv.extend(fields.iter().map(|field| &**field));
+            self.core.fx.propagate(db as u16, &argv);
+        }
+        self.flush_effects();
+    }
+
+    /// Executes a piece of a file of commands.
+    fn load_commands(&mut self, load: &mut LogLoad) -> Result<(), Failure> {
+        if let Some(piece) = self.log.next_commands(&mut self.core, load)?
+            && let Some(stream) = load.commands()
+            && let Err(e) = self.execute_file(stream, &piece)
+        {
+            return Err(load.failure(e));
+        }
+        Ok(())
+    }
+
+    /// Loads the files as they are on the disk (`DEBUG LOADAOF`). Returns whether that has
+    /// succeeded. `None`: the client waits, and will be told.
+    pub(crate) fn reload_log(&mut self, id: ConnId) -> Option<bool> {
+        let is_own = self.core.is_alone() && !self.followers.is_active();
+        if !is_own || self.log.state() != LogState::On || self.core.is_executing_transaction() {
+            // Nobody may see a part of it.
+            return Some(self.load_log_now().is_ok());
+        }
+        // What is in the files is not to be logged once more.
+        self.stop_log();
+        self.empty_data();
+        let begun = self.log.begin_log_load(&self.core, &mut self.persist, true);
+        let begun = begun.inspect_err(|e| tracing::error!("{e}"));
+        if begun == Ok(true) {
+            let asked = self.core.await_answer(id);
+            if let Some(load) = self.persist.log_being_loaded() {
+                load.set_asked(asked);
+            }
+            return None;
+        }
+        self.go_on_logging();
+        Some(begun.is_ok())
+    }
+
+    fn end_reload(&mut self, asked: DeferredToken, well: bool) {
+        self.persist.update_restrictions(&self.core, &self.log);
+        self.go_on_logging();
+        let mut bytes = Vec::new();
+        match well {
+            true => write::ok(&mut bytes),
+            false => write::error(&mut bytes, NOT_RELOADED.as_bytes()),
+        }
+        self.on_message(ToExecutor::Reply {
+            token: asked,
+            bytes,
+        });
+    }
+
+    /// What is executed from now on is logged behind what was there.
+    fn go_on_logging(&mut self) {
+        self.persist.note_unchanged(&self.core);
+        if let Err(e) = self.open_log() {
+            tracing::error!("{e}");
+            // It is tried again with a base of its own.
+            self.resume_log();
+        }
+    }
+
+    /// The same, while everything else waits.
+    ///
+    /// # Errors
+    /// What is wrong with them, which has been logged.
+    pub(crate) fn load_log_now(&mut self) -> Result<(), ()> {
+        self.flush_effects();
+        self.log.drain();
+        // What is in the files is not to be logged once more.
+        self.core.fx.set_enabled(false);
+        let loaded = self.load_files_now();
+        self.encode_effects();
+        loaded
+    }
+
+    fn load_files_now(&mut self) -> Result<(), ()> {
+        self.empty_data();
+        let began = self
+            .log
+            .begin_log_load(&self.core, &mut self.persist, false);
+        let began = began.map_err(|e| tracing::error!("{e}"))?;
+        while began && self.persist.is_loading() {
+            match self.load_log_step() {
+                None => {}
+                Some(true) => break,
+                Some(false) => {
+                    self.persist.drop_loading(&self.core, &self.log);
+                    return Err(());
+                }
+            }
+        }
+        self.persist.drop_loading(&self.core, &self.log);
+        Ok(())
+    }
+}

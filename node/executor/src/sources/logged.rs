@@ -1,0 +1,336 @@
+//! The leader of a durable shard follows a primary: see `following/logged.rs`.
+
+use crate::connection::ConnId;
+use crate::core::files::Loaded;
+use crate::executor::Executor;
+use crate::following::logged::{
+    PausedPrimary, Taken, end_long_key, has_room_in_log, is_moving_clients, log_long_key,
+};
+use crate::following::{SCRIPT_FIELD, StreamAt, StreamStart, Upstream};
+use crate::journal::JournalPos;
+use crate::migrate::exec::PauseId;
+use crate::persist::load::{SyncEnd, put_definition};
+use crate::routing::NOT_LEADING;
+use holdfast_engine::catalog::Kind;
+use holdfast_ids::SlotRanges;
+use holdfast_raft_log::Clock;
+use holdfast_shard::origin::Origin;
+use holdfast_shard::replica::RecordId;
+use holdfast_slot_migration::{ShardSlots, SlotRecord};
+
+impl Executor {
+    /// Why `REPLICAOF` is not taken under `durability quorum`, as the text of the error. `host`:
+    /// whom the shard would follow; `None` for `REPLICAOF NO ONE`.
+    pub(crate) fn kept_from_following(&mut self, host: Option<&str>) -> Option<&'static str> {
+        let kept_from_flushes = self.migrate.kept_from_flushes(&self.core);
+        self.following
+            .kept_from_following(&self.core, host, kept_from_flushes)
+    }
+
+    /// Whether that reason does not count: writes wait, and `holdfast migrate` has compared the keys
+    /// with those of the server that is to be followed.
+    pub(crate) fn gives_keys_up(&mut self, id: ConnId, reason: &str) -> bool {
+        is_moving_clients(&self.core, id, reason) && self.is_paused_by_clients()
+    }
+
+    /// `REPLICAOF host port`. What the shard has of an earlier primary may be of use with this one.
+    /// `is_stranger`: nobody knows yet whether it is.
+    pub(super) fn follow_by_log(&mut self, host: String, port: u16, is_stranger: bool) {
+        self.following.drop_long_keys(&mut self.core);
+        self.flush_effects();
+        let reached = self.following.take_reached();
+        self.link_to(Origin {
+            host,
+            port,
+            reached,
+            is_stranger,
+        });
+        self.unblock_for_replica();
+        self.log_origin();
+        self.migrate_on_office();
+    }
+
+    /// `REPLICAOF NO ONE`: the shard goes on with what it has. Returns whether it followed a primary.
+    pub(super) fn lead_by_log(&mut self) -> bool {
+        self.following.drop_long_keys(&mut self.core);
+        // What has been executed of the stream is logged with its place.
+        self.flush_effects();
+        let Some(is_partial) = self.following.stop_following(&mut self.core) else {
+            return false;
+        };
+        if is_partial {
+            self.empty_logged_data();
+        }
+        self.core.shard.journal.note_origin(None);
+        self.log_origin();
+        self.following.show_upstream(&mut self.core);
+        self.show_role();
+        self.migrate_on_office();
+        self.retry_parked();
+        true
+    }
+
+    /// `CLUSTER REPLICATE` of a primary without a log, on the leader of a shard that has nothing
+    /// yet. Returns the position up to which the log has to be durable for that.
+    ///
+    /// # Errors
+    /// Why it cannot be, as the text of the error.
+    pub fn replicate_by_log(
+        &mut self,
+        host: String,
+        port: u16,
+    ) -> Result<JournalPos, &'static str> {
+        if let Some(text) = self.kept_from_following(Some(&host)) {
+            return Err(text);
+        }
+        let owns_slots = |slots: &ShardSlots| !slots.owned().is_empty();
+        let is_used = self.core.shard.journal.slots().is_some_and(owns_slots)
+            || !self.following.has_primary() && !self.core.is_known_empty();
+        if is_used {
+            return Err("ERR To set a master the node must be empty and without assigned slots.");
+        }
+        if self.following.followed(&self.core).as_ref() != Some(&(host.clone(), port)) {
+            tracing::info!("This shard follows the primary at {host}:{port}");
+            self.replica_of(host, port);
+        }
+        Ok(self.core.shard.journal.position())
+    }
+
+    /// Why no command gives the shard slots, or takes them, while it follows a primary or ends, as
+    /// a text.
+    ///
+    /// With a primary, slots that come may be that one's. It deletes their keys once it hears who
+    /// has them. The deletions come with its stream, and the shard would lose the keys as well. Of
+    /// slots that go, clients would not find the keys once the shard follows nobody.
+    pub fn kept_from_slots(&self, record: &SlotRecord) -> Option<String> {
+        if self.migrate.is_paused_for(PauseId::End) {
+            return Some("This node is leaving its shard. Try again later".into());
+        }
+        self.following.kept_from_slots(&self.core, record)
+    }
+
+    /// The primary that the shard follows has been replaced by another node of its own shard, which
+    /// has the same data.
+    pub fn follow_successor(&mut self, from: &(String, u16), to: (String, u16)) {
+        if self.following.followed(&self.core).as_ref() == Some(from) {
+            let (host, port) = to;
+            tracing::info!("The primary at {}:{} leads no more", from.0, from.1);
+            tracing::info!("This shard follows the primary at {host}:{port}");
+            // It has the same data as the one before.
+            let is_stranger = self.following.primary().is_some_and(Upstream::is_stranger);
+            self.follow_by_log(host, port, is_stranger);
+        }
+    }
+
+    /// Whether the shard could take the place of the primary that it follows, whose stream ends
+    /// there. If not, this node has yet to execute that stream, or to hear of other changes of the
+    /// slots.
+    ///
+    /// # Errors
+    /// Why it never could, as a text.
+    pub fn may_succeed_primary(&mut self, end: &StreamStart) -> Result<bool, String> {
+        self.flush_effects();
+        self.following.has_reached(&self.core, end)
+    }
+
+    /// The same as long as that one's clients wait, and nobody else takes its place.
+    ///
+    /// # Errors
+    /// As there.
+    pub(crate) fn may_succeed_paused(&mut self, old: &PausedPrimary) -> Result<bool, String> {
+        if self
+            .following
+            .followed(&self.core)
+            .is_some_and(|followed| followed != old.place)
+        {
+            return Err("Another node has taken the primary's place. Try again".into());
+        }
+        // It may have been busy for long, or cut off from the others.
+        let is_paused = Clock::here().now() < old.until;
+        Ok(is_paused
+            && self.core.shard.journal.lease_valid()
+            && self.may_succeed_primary(&old.end)?)
+    }
+
+    /// The shard takes the place of the primary that it follows, which takes no writes any more.
+    /// One entry says both: the slots are the shard's, and it follows nobody. If the entry is lost
+    /// with this node, the next leader goes on following. `None`: it has to wait, see
+    /// [`Executor::may_succeed_primary`].
+    ///
+    /// # Errors
+    /// Why it cannot be, as a text.
+    pub fn succeed_primary(
+        &mut self,
+        end: &StreamStart,
+        slots: &SlotRanges,
+        taken: u64,
+    ) -> Result<Option<RecordId>, String> {
+        if !self.may_succeed_primary(end)? {
+            return Ok(None);
+        }
+        let slots = slots.clone();
+        let record = SlotRecord::Assign { slots, taken };
+        let checked = self
+            .core
+            .shard
+            .journal
+            .slots()
+            .map(|slots| slots.check(&record));
+        if let Some(Err(error)) = checked {
+            return Err(error.to_string());
+        }
+        self.following.drop_primary(&mut self.core);
+        self.core.shard.journal.note_origin(None);
+        let Some(proposed) = self.propose_record(record) else {
+            self.follow_as_logged();
+            return Err(NOT_LEADING.into());
+        };
+        self.following.show_upstream(&mut self.core);
+        self.show_role();
+        self.migrate_on_office();
+        Ok(Some(proposed))
+    }
+
+    /// This node leads its shard from now on, or does no longer. The leader follows whom the log says, from where
+    /// the committed data end. One that was removed speaks for no shard, and follows nobody.
+    pub(crate) fn follow_as_logged(&mut self) {
+        if !self.core.settings.quorum {
+            return;
+        }
+        let leads = self.core.shard.journal.serving().is_some();
+        let origin = self.core.shard.journal.origin().filter(|_| leads).cloned();
+        if let Some(origin) = origin {
+            self.link_to(origin);
+        } else if self.following.drop_primary(&mut self.core) {
+            self.following.show_upstream(&mut self.core);
+        }
+    }
+
+    fn link_to(&mut self, origin: Origin) {
+        // As whoever asks from now on: see `SYNC`.
+        self.followers.end_committed_stream(&mut self.core);
+        self.following.set_origin(&mut self.core, origin);
+        self.show_role();
+        self.begin_link();
+    }
+
+    /// Has the log say whom the shard follows, and how far it is, although no data change. Effects carry that, and this one is
+    /// passed over by whoever applies it.
+    fn log_origin(&mut self) {
+        self.core.fx.propagate_bare(&[b"PING"]);
+        self.note_background_writes();
+        self.flush_effects();
+    }
+
+    /// The same for the link.
+    pub(super) fn place_in_stream(&mut self, is_asked_for: bool) -> StreamAt {
+        let offset = self.log.kept_offset(&self.core, &self.following);
+        StreamAt {
+            offset,
+            executed: self.following.executed_offset(&self.core),
+            synced: match self.core.settings.quorum {
+                // What is committed is on the disks of a majority.
+                true => Some(offset),
+                false => self.log.synced().map(|synced| synced.0),
+            },
+            is_asked_for,
+            is_held: self.scripts.is_paused()
+                || self.is_paused_by_clients()
+                || match self.core.settings.quorum {
+                    true => !has_room_in_log(&self.core),
+                    false => self.log.holds_stream(&self.core),
+                },
+        }
+    }
+
+    /// Takes a piece of the primary's file into the log. The stream goes on at `start` behind the file.
+    pub fn log_file_piece(&mut self, link: u64, piece: Loaded, start: &StreamStart) -> Taken {
+        if self.following.link(link).is_none() {
+            return Taken::End(SyncEnd::GivenUp);
+        }
+        if !self.log_long_keys() || !has_room_in_log(&self.core) {
+            return Taken::Later(piece);
+        }
+        if !self.following.note_piece(&self.core, link) {
+            return Taken::End(SyncEnd::GivenUp);
+        }
+        match piece {
+            Loaded::Accepted => {
+                tracing::info!("PRIMARY <-> REPLICA sync: Flushing old data");
+                self.following.begin_logged_file();
+                self.empty_logged_data();
+            }
+            Loaded::Aux(name, value) if name == b"repl-stream-db" => {
+                let db = std::str::from_utf8(&value).ok();
+                self.following
+                    .select_streamed_db(db.and_then(|n| n.parse().ok()).unwrap_or(0));
+            }
+            Loaded::Aux(name, body) if name == SCRIPT_FIELD.as_bytes() => {
+                self.keep_script_of_file(&body);
+            }
+            Loaded::Definition(kind, text) => {
+                if put_definition(&mut self.core, kind, &text).is_err() {
+                    return Taken::End(SyncEnd::Failed);
+                }
+                self.core.fx.propagate(0, &kind.load(&text));
+            }
+            Loaded::Keys(mut batch) => {
+                if let Err(error) = self.following.log_keys(&mut self.core, &mut batch) {
+                    tracing::error!("The primary's file cannot be loaded: {error}");
+                    return Taken::End(SyncEnd::Failed);
+                }
+                return Taken::Piece(Some(batch));
+            }
+            Loaded::Failed(failure) => {
+                failure.log();
+                return Taken::End(SyncEnd::Failed);
+            }
+            Loaded::End => {
+                self.following.end_logged_file(start);
+                // All keys are others now, and none of them is committed for sure.
+                self.core.engine.note_replaced();
+                self.core.fx.note_flush_all();
+                // Readers may wait for streams that have come with the file.
+                self.listeners
+                    .waiting
+                    .signal_exchanged(&mut self.core, &[None]);
+                self.log_origin();
+                self.following.note_logged_place(&self.core, link);
+                tracing::info!("PRIMARY <-> REPLICA sync: Finished with success");
+                return Taken::End(SyncEnd::Loaded);
+            }
+            // Slots on their way are the primary's matter.
+            Loaded::Aux(..)
+            | Loaded::Expect { .. }
+            | Loaded::EmptyKey(_)
+            | Loaded::SlotImport(..) => {}
+        }
+        Taken::Piece(None)
+    }
+
+    /// All keys and definitions of the shard go.
+    fn empty_logged_data(&mut self) {
+        self.core.execute_quietly(0, &[b"FLUSHALL"]);
+        self.core.engine.catalog.clear_all();
+        self.scripts.forget_functions();
+        for kind in Kind::ALL {
+            self.core.fx.propagate(0, &kind.flush());
+        }
+        self.note_background_writes();
+    }
+
+    /// Has the log take the long keys, as far as there is room. Whether that was all.
+    fn log_long_keys(&mut self) -> bool {
+        while let Some(mut key) = self.following.pop_long_key() {
+            let Some(unit) = log_long_key(&mut self.core, &mut key) else {
+                self.following.put_back_long_key(key);
+                return false;
+            };
+            // The entry is to have this effect alone.
+            self.flush_effects();
+            let spans = end_long_key(&mut self.core, &key);
+            self.pour_effects(Some((unit, &spans[..])));
+        }
+        true
+    }
+}

@@ -1,0 +1,338 @@
+//! Applies the committed entries of the shard's log, and follows its elections. Runs between turns,
+//! as the control thread asks.
+
+use crate::durable::exec::{AppliedBatch, own_slots};
+use crate::durable::journal::{GroupCell, QuorumJournal};
+use crate::executor::Executor;
+use crate::gate::Gate;
+use crate::migrate::exec::PauseId;
+use holdfast_engine::{ApplyState, Engine, EngineConfig};
+use holdfast_ids::ShardRole;
+use holdfast_raft_log::{Committed, Office};
+use holdfast_shard::apply;
+use holdfast_shard::apply::Effect;
+use holdfast_shard::replica::Replica;
+use holdfast_slot_migration::Applied;
+use std::collections::VecDeque;
+
+impl Executor {
+    pub(crate) fn replica(&mut self) -> Option<&mut Replica> {
+        self.core
+            .shard
+            .journal
+            .quorum_mut()
+            .map(QuorumJournal::replica_mut)
+    }
+
+    /// This executor, if that is so.
+    pub(crate) fn of_group(&mut self, group: &GroupCell) -> Option<&mut Executor> {
+        self.is_of_group(group).then_some(self)
+    }
+
+    /// The shard has gone on without this node: nothing is answered from its memory, nor will what others wait for come.
+    pub fn banish(&mut self) {
+        let Some(journal) = self.core.shard.journal.quorum_mut() else {
+            return;
+        };
+        journal.banish();
+        // It may lead others that were removed with it. They hear of that once it logs nothing:
+        // neither what a primary sends, nor a `PING` for those who follow from outside.
+        self.follow_as_logged();
+        self.followers.end_committed_stream(&mut self.core);
+        self.show_role();
+        self.migrate_on_office();
+        // Nor will it hear what others change.
+        self.listeners.caching.invalidate_replaced(&mut self.core);
+        if let Some(text) = self.core.shard.journal.refusal(false) {
+            self.listeners
+                .waiting
+                .unblock_all(&mut self.core, format!("-{text}\r\n").as_bytes());
+        }
+    }
+
+    /// Applies committed entries in order, also beside a script that runs for long, if they change nothing in memory.
+    ///
+    /// # Errors
+    /// They do: here they are again, for later.
+    pub fn apply_beside_script(
+        &mut self,
+        entries: VecDeque<Committed>,
+    ) -> Result<AppliedBatch, VecDeque<Committed>> {
+        let replica = self.replica();
+        if !replica.is_some_and(|replica| replica.are_own_effects(&entries)) {
+            if self.scripts.is_paused() {
+                return Err(entries);
+            }
+            // They may end the office in which the turn so far was executed.
+            self.flush_effects();
+        }
+        Ok(self.apply_committed(entries))
+    }
+
+    /// Another office is news: a script that was begun in the old one is not to go on.
+    pub fn end_script_of_other_office(&mut self, office: Office) {
+        let is_other = self.replica().is_some_and(|r| *r.office() != office);
+        if is_other && self.core.leads() {
+            self.scripts.kill_paused();
+        }
+    }
+
+    /// This node was elected. While a script runs that a client of the replica has sent, nothing is
+    /// applied, and the node does not serve. So the script ends. It has written nothing. Returns
+    /// whether the node serves in `office`: it may not have heard of that yet.
+    pub fn end_script_of_replica(&mut self, office: Office) -> bool {
+        let serves = self.core.leads();
+        if !serves {
+            self.scripts.kill_paused();
+        }
+        serves && self.replica().is_some_and(|r| *r.office() == office)
+    }
+
+    /// Applies committed entries in order.
+    pub fn apply_committed(&mut self, mut entries: VecDeque<Committed>) -> AppliedBatch {
+        let mut batch = AppliedBatch::default();
+        let now_ms = self.core.now.unix_ms();
+        let (mut durable, mut parts) = (None, Vec::new());
+        while let Some(entry) = entries.front() {
+            if self
+                .replica()
+                .is_some_and(|replica| replica.is_succeeded_by(entry))
+            {
+                // The news of it is on its way. Nothing may be executed under the old leadership: who waits for a key
+                // that this entry brings would take it here, in vain, and all memory with it would have to be rebuilt.
+                let (leader, term) = (None, entry.term);
+                self.take_office(Office::Follower { leader, term });
+            }
+            let waits = !self.listeners.waiting.is_empty();
+            let Some(journal) = self.core.shard.journal.quorum_mut() else {
+                break;
+            };
+            let mut state = ApplyState::default();
+            state.fx.set_wanted_events(self.core.fx.wanted_events());
+            state.fx.set_track_ready(waits);
+            let replica = journal.replica_mut();
+            match apply::apply(&mut self.core.engine, replica, entry, now_ms, &mut state) {
+                Ok(Effect::Nothing) => {}
+                Ok(Effect::Mine(upto)) => durable = Some(upto),
+                Ok(Effect::MyPart(unit, len)) => parts.push((unit, len)),
+                Ok(Effect::Record(record)) => {
+                    self.snapshot.note_record(&record);
+                    batch.records.push(*record);
+                }
+                Ok(Effect::Rebuild) => {
+                    journal.distrust();
+                    batch.rest = entries;
+                    break;
+                }
+                Err(fault) => {
+                    // The entry counts as applied, and half of it may be in memory. The process
+                    // ends, but not at once: no snapshot may say until then that it has the entry.
+                    journal.distrust();
+                    batch.fault = Some(fault);
+                    break;
+                }
+            }
+            entries.pop_front();
+            self.snapshot.settle_snapshot(&self.core);
+            self.listeners.channels.deliver_applied(
+                &mut self.core,
+                &mut self.passing,
+                &state.fx.take_events(),
+            );
+            self.listeners.tell_changes(&mut self.core, None);
+            for (db, key) in state.fx.take_ready().iter() {
+                self.core.fx.signal_ready(db, key);
+            }
+        }
+        if batch.records.iter().any(|record| record.outcome.is_ok()) {
+            own_slots(&mut self.core);
+        }
+        for applied in &batch.records {
+            let outcome = applied.outcome.as_ref().ok();
+            // Servers that follow the shard have only keys that are not hidden.
+            let shows_or_hides =
+                matches!(outcome, Some(Applied::Adopted(..) | Applied::PutAside(..)));
+            if shows_or_hides || outcome.and_then(apply::emptied).is_some() {
+                // No effect tells servers that follow the shard which keys have come or gone.
+                self.followers.end_committed_stream(&mut self.core);
+            }
+        }
+        // Last: what follows may execute commands, which must see what the records have changed.
+        self.migrate_on_records(&batch.records);
+        if let Some(upto) = durable {
+            self.on_durable(upto);
+        }
+        if batch.rest.is_empty() && batch.fault.is_none() {
+            if !parts.is_empty() {
+                self.on_parts_logged(&parts);
+            }
+            self.serve_ready();
+        }
+        batch
+    }
+
+    /// Takes the news of an election. Returns whether the memory must be rebuilt before this node can serve.
+    pub fn take_office(&mut self, office: Office) -> bool {
+        let Some(journal) = self.core.shard.journal.quorum_mut() else {
+            return false;
+        };
+        let before = *journal.replica().office();
+        let rebuild = journal.on_office(office);
+        let is_new = *journal.replica().office() != before;
+        if rebuild {
+            journal.distrust();
+        }
+        // What was pending and harmless has been given up: a snapshot that has waited for it is complete with what was applied.
+        self.snapshot.settle_snapshot(&self.core);
+        if is_new {
+            self.restart_large_writes();
+            self.following.restart_long_keys();
+            self.core.abandon_round();
+        }
+        self.show_office();
+        if is_new {
+            self.retry_parked();
+        }
+        rebuild
+    }
+
+    fn show_office(&mut self) {
+        self.core.shard.journal.tend();
+        let Some(replica) = self.replica() else {
+            return;
+        };
+        let (role, term) = match (replica.serving(), replica.office()) {
+            (Some(office), _) => (ShardRole::Primary, office.term),
+            (None, Office::Leader(office)) => (ShardRole::Replica, office.term),
+            (None, Office::Follower { term, .. }) => (ShardRole::Replica, *term),
+        };
+        let leader = self
+            .core
+            .shard
+            .journal
+            .quorum()
+            .and_then(|journal| journal.leader());
+        self.core.note_leader(role == ShardRole::Primary, leader);
+        self.on_role(role, term);
+        self.migrate_on_office();
+    }
+
+    /// Makes this node a member of a shard of which it holds nothing yet. The old engine is dropped here: it is empty,
+    /// or the process has just started.
+    pub fn enter_shard(&mut self, mut journal: QuorumJournal, engine: Engine) {
+        // The news that the old shard's office is over may not have come. Clients go on below, when
+        // their replies fail, and must not write in it.
+        self.take_office(Office::Follower {
+            leader: None,
+            term: 0,
+        });
+        if let Some(before) = self.replica() {
+            // Outcomes of the old shard's records may be kept still.
+            journal.replica_mut().continue_names(before);
+        }
+        self.fail_held_writes();
+        self.restart_large_writes();
+        // Positions are counted anew.
+        self.core.restart_positions();
+        self.core.shard.gate = Gate::default();
+        self.give_up_snapshots();
+        self.snapshot.forget();
+        self.replace_engine_as_configured(engine);
+        self.set_journal(Box::new(journal));
+        self.show_slots();
+        self.show_office();
+        self.resume_slots(PauseId::End);
+    }
+
+    /// Has this node hash keys as all nodes do that know this secret. So a `SCAN` can go on at the
+    /// next primary. Nothing changes if there are keys already, or if `hash-seed` is set.
+    pub fn hash_with(&mut self, secret: &[u8]) {
+        if !self.core.config.get("hash-seed").is_empty() || self.core.engine.entry_bytes() > 0 {
+            return;
+        }
+        let [a, b, factors @ ..] = holdfast_config::hash_numbers(secret);
+        holdfast_engine::hash_with_secret(factors);
+        let config = EngineConfig {
+            hash_seed: [a, b],
+            shares_cursors: true,
+            ..self.core.engine_config()
+        };
+        let codec = crate::core::engine::dump_codec(&self.core.config, config.limits);
+        self.replace_engine(Engine::new(config, Box::new(codec)));
+    }
+
+    /// Routing follows what the log has decided about slots.
+    fn show_slots(&mut self) {
+        own_slots(&mut self.core);
+        self.rerun_blocked_elsewhere();
+        self.retry_parked();
+    }
+
+    /// [`Executor::replace_engine`] with one that was made as configured at the process's start.
+    fn replace_engine_as_configured(&mut self, engine: Engine) -> Engine {
+        let settings = self.core.engine.config().clone();
+        let old = self.replace_engine(engine);
+        *self.core.engine.config_mut() = settings;
+        self.core.renew_codec();
+        old
+    }
+
+    /// Gives up memory that is not to be trusted, before what replaces it is loaded: there may not be room for both. Nothing is
+    /// answered from it. Returns it, to be dropped elsewhere.
+    pub fn drop_state(&mut self, empty: Engine) -> Engine {
+        if let Some(journal) = self.core.shard.journal.quorum_mut() {
+            journal.distrust();
+        }
+        self.give_up_snapshots();
+        self.snapshot.forget();
+        self.fail_held_writes();
+        let old = self.replace_engine_as_configured(empty);
+        self.core.engine.catalog = old.catalog.clone();
+        old
+    }
+
+    /// Replaces the state of this node, after a rebuild or by a snapshot. Returns the old engine, to be dropped
+    /// elsewhere: that takes long when it is large.
+    pub fn install_state(&mut self, engine: Engine, mut replica: Replica) -> Option<Engine> {
+        let office = *self.core.shard.journal.quorum()?.replica().office();
+        if self.core.leads() {
+            // A later leader's snapshot may come before the news of its office. Clients go on
+            // below, and must not write in the old one: no log would take that.
+            self.take_office(Office::Follower {
+                leader: None,
+                term: 0,
+            });
+        }
+        self.give_up_snapshots();
+        let journal = self.core.shard.journal.quorum()?;
+        // What was held on the old state's positions is lost: no committed history contains it.
+        let (group, loading) = (journal.group_cell(), journal.is_loading());
+        let banished = journal.is_banished();
+        replica.replace(journal.replica());
+        self.fail_held_writes();
+        self.restart_large_writes();
+        self.core.shard.gate.clear();
+        self.snapshot.forget();
+        let mut journal = QuorumJournal::new(replica, group).loading(loading);
+        let rebuild = journal.on_office(office);
+        debug_assert!(!rebuild, "a replica without proposals has nothing to lose");
+        if banished {
+            journal.banish();
+        }
+        self.set_journal(Box::new(journal));
+        let old = self.replace_engine_as_configured(engine);
+        self.show_slots();
+        self.show_office();
+        // Those who wait for keys may find them in the new state.
+        self.listeners
+            .waiting
+            .signal_exchanged(&mut self.core, &[None]);
+        self.serve_ready();
+        Some(old)
+    }
+
+    /// The effects of the turn so far become an entry, so that what follows comes behind them.
+    pub fn flush_turn(&mut self) {
+        self.flush_effects();
+    }
+}

@@ -1,0 +1,586 @@
+//! Executes a primary's stream, or a file of commands.
+
+use crate::core::Ending;
+use crate::core::files::Databases;
+use crate::core::observer::SlotTraffic;
+use crate::durable::{MIB, modules};
+use crate::executor::Executor;
+use crate::following::cluster::{hand_to_cluster, owned};
+use crate::following::logged::has_room_in_log;
+use crate::following::stream::{FileEnd, FileStream, Incoming, Stop};
+use crate::following::{Stage, StreamAt};
+use crate::persist::log::unsynced_bytes;
+use crate::table::{Entry, Run};
+use holdfast_engine::{Flags, Foreign, Group, Outcome};
+use holdfast_resp::{Limits, Parse, Proto, RequestParser, parse_i64};
+use smallvec::SmallVec;
+
+/// Why a replica ends that is not to go on with other data than its primary's.
+const OTHER_DATA: &str = "This replica could not execute a command of its primary, and 'propagation-error-behavior' has it end then.";
+
+/// The primary was allowed to receive them.
+const LIMITS: Limits = Limits {
+    bulk_bytes_max: usize::MAX >> 1,
+    authenticated: true,
+};
+
+/// What the append-only file gets of a command of the stream.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Logged {
+    /// The command, as it came.
+    Whole,
+    /// What it has written here. A start that read the command would do something else than it does
+    /// now, or would stop. Scripts are such, too.
+    Effects,
+    /// Nothing. It would be old then.
+    Nothing,
+}
+
+/// Whether a command that is no data command changes something that copies have, too.
+fn changes(entry: &Entry) -> bool {
+    let changing = Flags::WRITE.and(Flags::MAY_REPLICATE);
+    entry.spec.flags.has_any(changing) && !entry.runs_scripts
+}
+
+/// Whether a command is for clients that listen now.
+fn is_message(entry: &Entry) -> bool {
+    matches!(&*entry.full_name, "publish" | "spublish")
+}
+
+/// Whether a command says how long a key is to live from now on. Redis before 7 sends such.
+fn counts_from_now(argv: &[&[u8]]) -> bool {
+    let [name, _, rest @ ..] = argv else {
+        return false;
+    };
+    let has = |words: &[&[u8]], wanted: &str| words.iter().any(|word| is(word, wanted));
+    match rest {
+        [_, options @ ..] if is(name, "set") => has(options, "ex") || has(options, "px"),
+        [ttl, _, options @ ..] if is(name, "restore") => *ttl != b"0" && !has(options, "absttl"),
+        _ => ["expire", "pexpire", "setex", "psetex"]
+            .iter()
+            .any(|it| is(name, it)),
+    }
+}
+
+pub(super) fn is(word: &[u8], name: &str) -> bool {
+    word.eq_ignore_ascii_case(name.as_bytes())
+}
+
+/// One pass over the bytes of a stream that are here.
+struct Pass<'a> {
+    data: &'a [u8],
+    /// So much is executed,
+    done: usize,
+    /// and so much has gone on to the sinks.
+    fed: usize,
+    /// The memory of the keys before this has been prefetched.
+    fetched: usize,
+    /// When it began, by the observer's clock.
+    since_ns: u64,
+    /// The primary is asked for its file if it calls a script that is not here.
+    asks_for_file: bool,
+    /// The stream goes to the append-only file.
+    is_logged: bool,
+    /// That also gets what clients write on this replica.
+    logs_own: bool,
+}
+
+impl<'a> Pass<'a> {
+    /// What is executed and has not gone on to the sinks yet.
+    fn take_unfed(&mut self) -> &'a [u8] {
+        &self.data[std::mem::replace(&mut self.fed, self.done)..self.done]
+    }
+}
+
+impl Executor {
+    /// How far the primary's stream has been executed. `None`: the link is to end.
+    pub fn stream_at(&mut self, link: u64) -> Option<StreamAt> {
+        self.following
+            .link(link)
+            .filter(|up| up.stage == Stage::Connected)?;
+        Some(self.place_in_stream(false))
+    }
+
+    /// Executes what has come from the primary, as far as it is whole. `None`: the link is to end. Where the shard's log is
+    /// behind, or clients have this node pause, it is kept for the next call, which may bring nothing.
+    pub fn apply_stream(&mut self, link: u64, bytes: &[u8]) -> Option<StreamAt> {
+        if !self.core.may_go_on() {
+            return None;
+        }
+        if self.core.follows() {
+            // What clients have written here comes first in the append-only file.
+            self.flush_effects();
+        }
+        let mut stream = self.following.take_stream(&self.core, link)?;
+        self.core.stats.streamed_in += bytes.len() as u64;
+        let waits = self.scripts.is_paused()
+            || self.is_paused_by_clients()
+            || self.core.settings.quorum && !has_room_in_log(&self.core);
+        let result = stream.execute(bytes, |stream, data| match waits {
+            true => Ok(0),
+            false => self.execute_stream(stream, data),
+        });
+        let is_asked_for = std::mem::take(&mut stream.is_asked);
+        let is_cut_short = std::mem::take(&mut stream.is_cut_short);
+        self.following.put_stream(link, stream);
+        if let Err(stop) = result {
+            self.following.note_stop(&mut self.core, link, stop);
+            return None;
+        }
+        self.following.log_progress(&mut self.core);
+        let at = self.place_in_stream(is_asked_for);
+        Some(StreamAt {
+            is_held: at.is_held || is_cut_short,
+            ..at
+        })
+    }
+
+    /// Returns how much has been executed.
+    fn execute_stream(&mut self, stream: &mut Incoming, data: &[u8]) -> Result<usize, Stop> {
+        // The primary may have selected it before this node was started, or got its copy. If it is
+        // missing here, its keys get into another one.
+        self.core.engine.make_database(stream.db);
+        stream.begun_ns = self.core.begin_streamed();
+
+        // A script that was cut off begins anew.
+        stream.replaying = 0;
+        let mut parser = std::mem::take(&mut stream.parser);
+
+        // Once. A primary that is a replica itself may not have the script either.
+        let up = self.following.primary().filter(|_| !stream.is_file);
+        let asks_for_file = up.is_some_and(|up| !up.has_renewed());
+        let names_redis = self.core.engine.config().names_redis;
+        if let Some(up) = up {
+            // Its commands are what clients have sent there. Those of another Holdfast say by themselves what they mean,
+            // but for what that has from a Redis.
+            self.core.engine.config_mut().names_redis |= up.is_redis();
+        }
+        let mut pass = Pass {
+            data,
+            done: 0,
+            fed: 0,
+            fetched: 0,
+            since_ns: stream.begun_ns,
+            asks_for_file,
+            is_logged: !stream.is_file && self.log.wants_effects(),
+            logs_own: !stream.is_file
+                && self.core.follows()
+                && self.core.shard.journal.wants_effects(),
+        };
+        let result = self.execute_commands(stream, &mut parser, &mut pass);
+        if !stream.is_file {
+            self.feed_on(pass.take_unfed());
+        }
+        if pass.logs_own {
+            self.core
+                .fx
+                .set_enabled(self.core.shard.journal.wants_effects());
+        }
+        self.core.engine.config_mut().names_redis = names_redis;
+        stream.parser = parser;
+        result.map(|()| pass.done)
+    }
+
+    /// Executes commands and transactions for as long as they are whole.
+    fn execute_commands(
+        &mut self,
+        stream: &mut Incoming,
+        parser: &mut RequestParser,
+        pass: &mut Pass<'_>,
+    ) -> Result<(), Stop> {
+        let data = pass.data;
+        while let Some(end) = self.parse_next(stream, parser, pass)? {
+            if end >= pass.fetched && end < data.len() {
+                // Behind this command, since a part of it may have come long ago.
+                pass.fetched = end + self.fetch_ahead(stream.db, &data[end..], &LIMITS);
+            }
+            let rest = &data[stream.seen..];
+            let argv: SmallVec<[&[u8]; 8]> =
+                (0..parser.argc()).map(|i| parser.span(rest, i)).collect();
+            let name = argv.first().copied().unwrap_or_default();
+            if pass.asks_for_file && self.lacks_script(&argv, stream.in_transaction) {
+                return Err(Stop::LacksScript);
+            }
+            if let Some(reason) = self.not_for_shard(stream, &argv) {
+                return Err(Stop::NotForShard(reason));
+            }
+            stream.seen = end;
+            let logged = match pass.is_logged {
+                true => self.how_logged(&argv),
+                false => Logged::Whole,
+            };
+            stream.by_effects |= is(name, "eval")
+                || is(name, "evalsha")
+                || logged == Logged::Effects
+                || logged == Logged::Nothing && stream.in_transaction;
+            if stream.in_transaction && !is(name, "exec") {
+                continue;
+            }
+            if !stream.in_transaction && is(name, "multi") {
+                stream.in_transaction = true;
+                continue;
+            }
+            if !self.execute_unit(stream, pass, &argv, logged) || self.has_to_yield(stream, pass) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Parses the next command, behind empty lines and a file's notes. It begins at `stream.seen`.
+    /// Returns where it ends, if it is whole.
+    fn parse_next(
+        &mut self,
+        stream: &mut Incoming,
+        parser: &mut RequestParser,
+        pass: &mut Pass<'_>,
+    ) -> Result<Option<usize>, Stop> {
+        loop {
+            let at = stream.seen;
+            let Some(rest) = pass.data.get(at..).filter(|rest| !rest.is_empty()) else {
+                return Ok(None);
+            };
+            let end = match parser.parse(rest, &LIMITS) {
+                Ok(Parse::Incomplete { .. }) => return Ok(None),
+                Err(error) => return Err(Stop::Garbled(error.to_string())),
+                Ok(Parse::Empty { consumed }) => {
+                    // It only says that the primary is there, and is no part of the stream. Nobody
+                    // writes one into a file. A hole that a power failure has left looks like one.
+                    if stream.in_transaction || stream.is_file {
+                        let reason = "an empty line within a transaction or a file";
+                        return Err(Stop::Garbled(reason.into()));
+                    }
+                    self.feed_on(pass.take_unfed());
+                    stream.seen = at + consumed;
+                    (pass.done, pass.fed) = (stream.seen, stream.seen);
+                    continue;
+                }
+                Ok(Parse::Command { consumed }) => at + consumed,
+            };
+            if !parser.is_inline() {
+                return Ok(Some(end));
+            }
+            if !stream.is_file || rest.first() != Some(&b'#') {
+                return Err(Stop::Garbled("a command without its length".into()));
+            }
+            if let Some(bytes) = unsynced_bytes(parser.arg(rest, 0)) {
+                stream.unsynced = Some((at, bytes));
+            }
+            stream.seen = end;
+            if !stream.in_transaction {
+                pass.done = end;
+            }
+        }
+    }
+
+    /// Executes the command that ends at `stream.seen`, or the transaction that it ends.
+    /// `false`: it is a script, and was suspended.
+    fn execute_unit(
+        &mut self,
+        stream: &mut Incoming,
+        pass: &mut Pass<'_>,
+        argv: &[&[u8]],
+        logged: Logged,
+    ) -> bool {
+        let (end, unit) = (stream.seen, &pass.data[pass.done..stream.seen]);
+        if pass.logs_own {
+            // The command is logged as it comes.
+            self.core.fx.set_enabled(false);
+        }
+        let by_effects = std::mem::take(&mut stream.by_effects) && !stream.is_file;
+        if by_effects {
+            self.feed_on(pass.take_unfed());
+            self.begin_effects();
+        }
+        let begun_ns = stream.begun_ns;
+        match std::mem::take(&mut stream.in_transaction) {
+            true => self.execute_whole(stream, unit),
+            false => self.execute_streamed(stream, argv),
+        }
+        let used = SlotTraffic {
+            ns: stream.begun_ns.saturating_sub(begun_ns),
+            bytes_in: unit.len() as u64,
+            bytes_out: 0,
+        };
+        self.core
+            .observer
+            .charge(std::mem::take(&mut stream.keys), used);
+        if self.scripts.is_paused() {
+            (stream.seen, stream.replaying) = (pass.done, unit.len());
+            return false;
+        }
+        if by_effects {
+            self.feed_effects_on(unit, stream.db);
+            pass.fed = end;
+        } else if logged == Logged::Nothing {
+            self.feed_on(pass.take_unfed());
+            self.feed_on_as(unit, b"");
+            pass.fed = end;
+        }
+        pass.done = end;
+        let serves = pass.logs_own && self.core.tracking;
+        if serves {
+            // Clients may have waited for this. What they write now stands behind it.
+            self.feed_on(pass.take_unfed());
+            self.following.select_streamed_db(stream.db);
+            self.core.fx.set_enabled(true);
+        }
+        self.end_streamed(unit.len(), stream.db);
+        if serves {
+            self.flush_effects();
+        }
+        true
+    }
+
+    /// Whether the leader of a durable shard leaves the rest for a later turn.
+    ///
+    /// One piece may have commands for minutes, or make more than the log takes in flight.
+    /// Leadership would end before the log has it, and the next leader would get the same piece.
+    fn has_to_yield(&self, stream: &mut Incoming, pass: &Pass<'_>) -> bool {
+        if !self.core.settings.quorum || stream.is_file || pass.done >= pass.data.len() {
+            return false;
+        }
+        let took_ns = stream.begun_ns.saturating_sub(pass.since_ns);
+        stream.is_cut_short = took_ns >= self.scripts.slice_ns();
+        stream.is_cut_short || !has_room_in_log(&self.core)
+    }
+
+    /// Why a durable shard does not execute the next command: it lacks the database, or has a member
+    /// that does not know the type of the value. The link is tried again until that one is upgraded.
+    fn not_for_shard(&self, stream: &Incoming, argv: &[&[u8]]) -> Option<String> {
+        if !self.core.settings.quorum {
+            return None;
+        }
+        let entry = self.core.table.find_logged(argv)?;
+        if modules::brings_any(entry.spec, argv) && !self.core.shard.journal.logs_modules() {
+            return Some(modules::NOT_YET.into());
+        }
+        // A transaction may select another one first.
+        let is_selected = matches!(entry.run, Run::Data(_)) && !stream.in_transaction;
+        let selected = i64::from(stream.db);
+        let mut last = if is_selected { selected } else { 0 };
+        if let Some(find) = entry.spec.databases {
+            find(argv, &mut |_, db| last = last.max(db));
+        }
+        Databases::of(&self.core.settings).refusal(last)
+    }
+
+    /// What the append-only file gets of a command.
+    ///
+    /// What a cluster says of slots is not written. This server skips it in a file. A Valkey that
+    /// is started with it would take slots back that have gone to another node since.
+    fn how_logged(&self, argv: &[&[u8]]) -> Logged {
+        if counts_from_now(argv) {
+            return Logged::Effects;
+        }
+        match self.find_streamed(argv) {
+            Ok(entry) if is_message(entry) => Logged::Nothing,
+            // What it has done here depends on whose module the primary has.
+            Ok(entry) if entry.spec.group == Group::Module => Logged::Effects,
+            Ok(entry) => match &*entry.full_name {
+                "cluster|setslot" | "cluster|failover" => Logged::Nothing,
+                _ => Logged::Whole,
+            },
+            Err(_) => Logged::Effects,
+        }
+    }
+
+    /// Executes a transaction: nobody sees a part of it.
+    fn execute_whole(&mut self, stream: &mut Incoming, data: &[u8]) {
+        let mut parser = RequestParser::new();
+        let mut at = 0;
+        let is_logged = self.core.fx.enabled();
+        if is_logged {
+            self.core.fx.begin_unit();
+        }
+        stream.in_unit = true;
+        // It was parsed once already.
+        while let Some(rest) = data.get(at..)
+            && let Ok(Parse::Command { consumed }) = parser.parse(rest, &LIMITS)
+        {
+            at += consumed;
+            if parser.is_inline() {
+                // A note in a file.
+                continue;
+            }
+            let argv: SmallVec<[&[u8]; 8]> =
+                (0..parser.argc()).map(|i| parser.span(rest, i)).collect();
+            let name = argv.first().copied().unwrap_or_default();
+            match is(name, "multi") || is(name, "exec") {
+                true if stream.is_file => {}
+                true => self.feed_streamed(stream.db, &argv),
+                false => self.execute_streamed(stream, &argv),
+            }
+        }
+        stream.in_unit = false;
+        if is_logged {
+            self.core.fx.end_unit();
+        }
+    }
+
+    /// A command or a transaction of so many bytes has been executed.
+    pub(super) fn end_streamed(&mut self, bytes: usize, db: u16) {
+        self.following.note_streamed(bytes, db);
+        self.note_background_writes();
+        if self.core.settings.quorum && self.core.fx.len() > MIB {
+            // What many commands have written does not become one huge entry.
+            self.flush_effects();
+        }
+    }
+
+    fn execute_streamed(&mut self, stream: &mut Incoming, argv: &[&[u8]]) {
+        stream.will.clear();
+        let name = argv.first().copied().unwrap_or_default();
+        let entry = match self.find_streamed(argv) {
+            Ok(entry) => entry,
+            Err(error) if stream.is_file => {
+                stream.refused.get_or_insert(error);
+                return;
+            }
+            Err(error) => return self.complain(argv, &error),
+        };
+        self.core.stats.commands += 1;
+        match entry.run {
+            Run::Data(command) => {
+                stream.reply.clear();
+                let own_words = match self.core.settings.quorum {
+                    true => self.core.table.own_words(entry.id, argv),
+                    false => None,
+                };
+                let foreign = Foreign {
+                    argv: own_words.as_deref().unwrap_or(argv),
+                    db: stream.db,
+                    proto: Proto::Resp2,
+                    now_ms: self.core.now.unix_ms(),
+                    rng: &mut self.core.rng,
+                    reply: &mut stream.reply,
+                    fx: &mut self.core.fx,
+                };
+                if self.core.engine.execute_foreign(command, foreign) == Outcome::Failed {
+                    let error = String::from_utf8_lossy(&stream.reply).into_owned();
+                    self.complain(argv, error.trim_start_matches('-').trim_end());
+                }
+                self.following.forget_flushed(command);
+            }
+            Run::Server(_) if is(name, "select") => {
+                let db = argv.get(1).and_then(|db| parse_i64(db));
+                match db.and_then(|db| u16::try_from(db).ok()) {
+                    Some(db) => {
+                        self.core.engine.make_database(db);
+                        stream.db = db;
+                    }
+                    None => self.complain(argv, "ERR DB index is out of range"),
+                }
+            }
+            Run::Server(_) if is(name, "ping") => {}
+            Run::Server(_) if &*entry.full_name == "cluster|setslot" => {
+                // What a file says of slots is old. The slots of a durable shard are its log's matter.
+                if !stream.is_file && !self.core.settings.quorum {
+                    hand_to_cluster(&mut self.core, argv);
+                }
+            }
+            Run::Server(_) if &*entry.full_name == "cluster|failover" => {
+                if !stream.is_file && !self.core.settings.quorum {
+                    stream.will = owned(argv);
+                }
+            }
+            Run::Server(_) if &*entry.full_name == "cluster|syncslots" => {
+                if !self.core.settings.quorum {
+                    self.migrate.on_import_notice(&mut self.core, argv);
+                }
+            }
+            Run::Server(_)
+                if &*entry.full_name == "cluster|flushslot"
+                    && !self.core.settings.cluster_enabled =>
+            {
+                if let Err(error) = self.flush_slot_like_primary(argv) {
+                    self.complain(argv, error);
+                }
+            }
+            Run::Server(_) if is(name, "replconf") => {
+                stream.is_asked |= argv.get(1).is_some_and(|word| is(word, "getack"));
+            }
+            Run::Server(_) if matches!(&*entry.full_name, "eval" | "evalsha") => {
+                let may_pause = (!stream.is_file || stream.takes_turns) && !stream.in_unit;
+                if let Err(error) = self.replay_script(stream.db, argv, may_pause) {
+                    if stream.is_file {
+                        stream.refused.get_or_insert(error);
+                    } else {
+                        self.complain(argv, &error);
+                    }
+                }
+            }
+            Run::Server(_) if &*entry.full_name == "script|load" => {
+                if let Some(Err(error)) = argv.get(2).map(|it| self.keep_streamed_script(it)) {
+                    self.complain(argv, &error);
+                }
+            }
+            Run::Server(_) if &*entry.full_name == "script|flush" => {
+                drop(self.scripts.forget_scripts());
+            }
+            // What changes nothing need not be done. Earlier versions have written messages into
+            // the append-only file. Whoever listens now would get them again.
+            Run::Server(_) if !changes(entry) || stream.is_file && is_message(entry) => {}
+            Run::Server(f) => {
+                if let Some(error) = self.run_for_nobody(stream.db, self.functions[f], argv) {
+                    self.complain(argv, &error);
+                }
+            }
+        }
+        stream.begun_ns = self.core.observe_streamed(entry, stream.begun_ns);
+        if !stream.is_file {
+            if self.core.observer.slots().is_some() {
+                stream.keys = stream.keys.and(entry, argv);
+            }
+            self.feed_streamed(stream.db, argv);
+        }
+    }
+
+    fn find_streamed(&self, argv: &[&[u8]]) -> Result<&'static Entry, String> {
+        let name = |at: usize| String::from_utf8_lossy(argv.get(at).copied().unwrap_or_default());
+        let Some(entry) = self.core.table.find_logged(argv) else {
+            return Err(format!("unknown command '{}'", name(0)));
+        };
+        if !entry.spec.arity_ok(argv.len()) || !entry.subs.is_empty() && argv.len() == 1 {
+            let name = &entry.full_name;
+            return Err(format!("wrong number of arguments for '{name}' command"));
+        }
+        if !entry.subs.is_empty() {
+            return Err(format!("unknown subcommand '{}'", name(1)));
+        }
+        // What a function has written is sent in its place.
+        if &*entry.full_name == "fcall" {
+            let name = &entry.full_name;
+            return Err(format!("the command '{name}', which only clients may send"));
+        }
+        Ok(entry)
+    }
+
+    /// Executes bytes of a file of commands.
+    ///
+    /// # Errors
+    /// See [`FileEnd`].
+    pub(crate) fn execute_file(
+        &mut self,
+        file: &mut FileStream,
+        bytes: &[u8],
+    ) -> Result<(), FileEnd> {
+        file.execute(bytes, |stream, data| self.execute_stream(stream, data))
+    }
+
+    /// This node does not do what its primary did.
+    pub(super) fn complain(&mut self, argv: &[&[u8]], error: &str) {
+        self.core.stats.unexpected_errors += 1;
+        self.following.note_refused();
+        let name = String::from_utf8_lossy(argv.first().copied().unwrap_or_default());
+        tracing::error!(
+            "== CRITICAL == This replica is sending an error to its primary: '{error}' after processing the command \
+             '{}'",
+            name.to_ascii_lowercase()
+        );
+        if self.core.config.get("propagation-error-behavior") != "ignore" {
+            self.persist.fail(OTHER_DATA);
+            self.core.set_ending(Ending::Done);
+        }
+    }
+}
