@@ -9,7 +9,8 @@ use crate::migrate::directory::Directory;
 use crate::migrate::held::{self, HeldContext};
 use crate::migrate::peer::Credentials;
 use crate::migrate::plain::PlainMigration;
-use crate::seam::{DeferredToken, ExecutorHandle, ToControl, ToExecutor};
+use crate::seam::{ClientInfo, DeferredToken, ExecutorHandle, ToControl, ToExecutor};
+use bytes::Bytes;
 use holdfast_raft_log::spawn;
 use std::sync::Arc;
 
@@ -105,56 +106,7 @@ impl Control {
                 token,
                 argv,
                 client,
-            } => match self.settings.quorum {
-                _ if Migration::is_ours(&argv) => match (&self.migration, &self.plain) {
-                    (Some(migration), _) => {
-                        let now = host.node.now();
-                        self.directory.set(Directory::of(&host.node.bus, now));
-                        migration.command(token, argv, client.proto);
-                    }
-                    (None, Some(plain)) => {
-                        let directory = Directory::of(&host.node.bus, host.node.now());
-                        plain.command(token, argv, client.proto, directory);
-                    }
-                    (None, None) => {
-                        let bytes = b"-ERR A witness holds no slots\r\n".to_vec();
-                        reply(&self.executor, token, bytes);
-                    }
-                },
-                true if held::is_ours(&argv) && !self.settings.witness => {
-                    let now = host.node.now();
-                    let bus = &mut host.node.bus;
-                    let taken = match held::takes_slots(&argv) {
-                        true => bus.draw_slot_epoch(),
-                        false => 0,
-                    };
-                    let cx = HeldContext {
-                        executor: self.executor.clone(),
-                        waiters: self.news.waiters.clone(),
-                        directory: Arc::new(Directory::of(bus, now)),
-                        others: bus.other_nodes(now),
-                        awaited: bus.awaited(now),
-                        disk: self.disk.clone(),
-                        dir: self.config.dir(),
-                        taken,
-                    };
-                    let executor = self.executor.clone();
-                    spawn(async move {
-                        let bytes = held::run(cx, argv, client.proto).await;
-                        reply(&executor, token, bytes);
-                    });
-                }
-                true => host.on_command(token, argv, client, &mut self.shard),
-                false => {
-                    let plain = self.plain.as_ref();
-                    if let Some(plain) = plain.filter(|_| PlainMigration::is_debug(&argv)) {
-                        let directory = Directory::of(&host.node.bus, host.node.now());
-                        plain.command(token, argv, client.proto, directory);
-                    } else {
-                        host.on_command(token, argv, client, &mut AsyncShard);
-                    }
-                }
-            },
+            } => self.on_cluster_command(token, argv, client),
             ToControl::Publish {
                 channel,
                 message,
@@ -163,38 +115,7 @@ impl Control {
             } => {
                 host.node.bus.publish(sharded, &channel, &message);
             }
-            ToControl::Config(_) => {
-                host.on_config(&self.config);
-                if let Some(links) = &self.links {
-                    links.on_config(&self.config);
-                }
-                if let Some(passing) = &self.passing {
-                    passing.on_config(&self.config);
-                }
-                self.silence_limit
-                    .set(host.node.bus.config().node_timeout_ms);
-                let settings = &mut self.settings;
-                settings.migration_limits = settings::migration_limits(&self.config);
-                settings.migration_log_max = settings::migration_log_max(&self.config);
-                settings.credentials = Credentials {
-                    tls: settings.credentials.tls.clone(),
-                    ..settings::credentials(&self.config)
-                };
-                if let Some(migration) = &self.migration {
-                    migration.configure(
-                        settings.migration_limits,
-                        settings.migration_log_max,
-                        settings.credentials.clone(),
-                    );
-                }
-                if let Some(plain) = &self.plain {
-                    plain.configure(
-                        settings.migration_limits,
-                        settings.migration_log_max,
-                        settings.credentials.clone(),
-                    );
-                }
-            }
+            ToControl::Config(_) => self.configure_cluster(),
             ToControl::ResetStats => host.node.bus.reset_stats(),
             ToControl::OfPrimary(argv) => host.on_command_of_primary(&argv),
             ToControl::OpenSlots {
@@ -208,6 +129,100 @@ impl Control {
             | ToControl::Together(_) => {}
         }
         Ok(())
+    }
+
+    /// Passes a command to the part of a cluster node that answers it.
+    fn on_cluster_command(&mut self, token: DeferredToken, argv: Vec<Bytes>, client: ClientInfo) {
+        let Some(host) = &mut self.host else {
+            return;
+        };
+        match self.settings.quorum {
+            _ if Migration::is_ours(&argv) => match (&self.migration, &self.plain) {
+                (Some(migration), _) => {
+                    let now = host.node.now();
+                    self.directory.set(Directory::of(&host.node.bus, now));
+                    migration.command(token, argv, client.proto);
+                }
+                (None, Some(plain)) => {
+                    let directory = Directory::of(&host.node.bus, host.node.now());
+                    plain.command(token, argv, client.proto, directory);
+                }
+                (None, None) => {
+                    let bytes = b"-ERR A witness holds no slots\r\n".to_vec();
+                    reply(&self.executor, token, bytes);
+                }
+            },
+            true if held::is_ours(&argv) && !self.settings.witness => {
+                let now = host.node.now();
+                let bus = &mut host.node.bus;
+                let taken = match held::takes_slots(&argv) {
+                    true => bus.draw_slot_epoch(),
+                    false => 0,
+                };
+                let cx = HeldContext {
+                    executor: self.executor.clone(),
+                    waiters: self.news.waiters.clone(),
+                    directory: Arc::new(Directory::of(bus, now)),
+                    others: bus.other_nodes(now),
+                    awaited: bus.awaited(now),
+                    disk: self.disk.clone(),
+                    dir: self.config.dir(),
+                    taken,
+                };
+                let executor = self.executor.clone();
+                spawn(async move {
+                    let bytes = held::run(cx, argv, client.proto).await;
+                    reply(&executor, token, bytes);
+                });
+            }
+            true => host.on_command(token, argv, client, &mut self.shard),
+            false => {
+                let plain = self.plain.as_ref();
+                if let Some(plain) = plain.filter(|_| PlainMigration::is_debug(&argv)) {
+                    let directory = Directory::of(&host.node.bus, host.node.now());
+                    plain.command(token, argv, client.proto, directory);
+                } else {
+                    host.on_command(token, argv, client, &mut AsyncShard);
+                }
+            }
+        }
+    }
+
+    /// Passes a changed configuration on to the parts of a cluster node.
+    fn configure_cluster(&mut self) {
+        let Some(host) = &mut self.host else {
+            return;
+        };
+        host.on_config(&self.config);
+        if let Some(links) = &self.links {
+            links.on_config(&self.config);
+        }
+        if let Some(passing) = &self.passing {
+            passing.on_config(&self.config);
+        }
+        self.silence_limit
+            .set(host.node.bus.config().node_timeout_ms);
+        let settings = &mut self.settings;
+        settings.migration_limits = settings::migration_limits(&self.config);
+        settings.migration_log_max = settings::migration_log_max(&self.config);
+        settings.credentials = Credentials {
+            tls: settings.credentials.tls.clone(),
+            ..settings::credentials(&self.config)
+        };
+        if let Some(migration) = &self.migration {
+            migration.configure(
+                settings.migration_limits,
+                settings.migration_log_max,
+                settings.credentials.clone(),
+            );
+        }
+        if let Some(plain) = &self.plain {
+            plain.configure(
+                settings.migration_limits,
+                settings.migration_log_max,
+                settings.credentials.clone(),
+            );
+        }
     }
 }
 

@@ -141,6 +141,22 @@ pub fn run<'a>(
                 },
             )
         }
+        ArrLen | StrLen | ObjLen | ObjKeys | Type | Resp | Debug => {
+            inspect(command, context, document.as_ref(), name)
+        }
+        ArrPop | Get | Merge | Set => unreachable!("these were done before"),
+    }
+}
+
+/// The commands that describe the values at a path.
+fn inspect<'a>(
+    command: Command,
+    context: &Context,
+    document: Option<&Document>,
+    name: &[u8],
+) -> Result<Outcome<'a>, Fault> {
+    use Command::*;
+    match command {
         ArrLen => {
             let Some(present) = document else {
                 return missing(name);
@@ -228,7 +244,7 @@ pub fn run<'a>(
                 Some(present) => read(present, name, memory, memory),
             }
         }
-        ArrPop | Get | Merge | Set => unreachable!("these were done before"),
+        _ => unreachable!("{command:?} describes nothing"),
     }
 }
 
