@@ -8,9 +8,9 @@
 
 use super::file::write_commands;
 use crate::config::Config;
-use crate::durable::snapshot::SnapshotStep;
 use crate::durable::journal::{GroupCell, QuorumJournal};
 use crate::durable::load::load;
+use crate::durable::snapshot::SnapshotStep;
 use crate::executor::{Executor, Host, Now};
 use crate::seam::ControlOut;
 use common::Node;
@@ -78,17 +78,17 @@ fn a_member_that_starts_knows_which_keys_are_used() {
         ("noeviction", idle(100), idle(0)),
     ] {
         let mut world = World::new(0);
-        let set = world.member.config.force("maxmemory-policy", policy);
+        let set = world.member.core.config.force("maxmemory-policy", policy);
         set.expect("there is such a policy");
         let eviction = Eviction::named(policy).expect("there is such a policy");
-        world.member.engine.config_mut().eviction = eviction;
+        world.member.core.engine.config_mut().eviction = eviction;
         world.execute(&["SET", "k", "v"].map(|word| word.as_bytes().to_vec()));
-        let now_ms = world.member.now.unix_ms();
-        world.member.engine.set_access(0, b"k", noted, now_ms);
+        let now_ms = world.member.core.now.unix_ms();
+        world.member.core.engine.set_access(0, b"k", noted, now_ms);
         while world.starts == 0 {
             world.go_on_with_snapshot();
         }
-        let note = world.member.engine.access_note(0, b"k", now_ms);
+        let note = world.member.core.engine.access_note(0, b"k", now_ms);
         assert_eq!(note, Some(known), "{policy}");
     }
 }
@@ -265,9 +265,12 @@ impl World {
         let info = SnapshotInfo::of_file(path, file.len() as u64, last);
         let disk = MemDisk::new();
         disk.set_content(&info.path, file);
-        let empty = self.member.empty_engine(Box::new(DumpCodec::default()));
+        let empty = self
+            .member
+            .core
+            .empty_engine(Box::new(DumpCodec::default()));
         let runtime = tokio::runtime::Builder::new_current_thread().build();
-        let now_ms = self.member.now.unix_ms();
+        let now_ms = self.member.core.now.unix_ms();
         let loading = load(&disk, &info, ME, SHARD, Level::NEWEST, empty, now_ms);
         let loaded = runtime.expect("a runtime").block_on(loading);
         let (engine, replica) = loaded.expect("a snapshot that can be read");
@@ -281,17 +284,17 @@ impl World {
         self.node.mode = Mode::Import;
         let expected = data(&mut self.node);
         for ((db, key), (ours, _)) in &expected {
-            let theirs = held(&self.member.engine, *db, key);
+            let theirs = held(&self.member.core.engine, *db, key);
             let key = key.escape_ascii();
             assert!(
                 *ours == theirs,
                 "{key} of database {db} is {ours:?}, and at the member {theirs:?}"
             );
         }
-        let is_same = self.member.engine.digest() == self.node.engine.digest();
+        let is_same = self.member.core.engine.digest() == self.node.core.engine.digest();
         assert!(is_same, "the member has other keys");
 
-        let file = file_of(&mut self.node.engine, RdbVersion::V80);
+        let file = file_of(&mut self.node.core.engine, RdbVersion::V80);
         let file = file.expect("this version has a form for all values");
         let mut copy = loaded(&file);
         assert_equal("a file", &expected, &data(&mut copy));
@@ -306,7 +309,7 @@ impl World {
         for form in [KeyForm::Single, KeyForm::Chunks] {
             let stream = Stream::default();
             let sink = KeySink::new(stream.clone(), form, Arc::default());
-            drop(filled(&mut self.node.engine, sink));
+            drop(filled(&mut self.node.core.engine, sink));
             let mut moved = applied(&stream.take());
             let form = format!("a migration ({form:?})");
             assert_equal(&form, &expected, &data(&mut moved));
@@ -346,14 +349,14 @@ fn member() -> Executor {
     let member = Executor::new(config, codec(), control, Box::new(NoHost), now);
     let mut member = member.expect("a sound configuration");
     let replica = Replica::new(ME, ShardSlots::new(SHARD));
-    let engine = member.empty_engine(codec());
+    let engine = member.core.empty_engine(codec());
     member.enter_shard(QuorumJournal::new(replica, GroupCell::default()), engine);
     member
 }
 
 fn node(config: EngineConfig) -> Node {
     let mut node = Node::with(config);
-    node.engine.set_codec(Box::new(DumpCodec::default()));
+    node.core.engine.set_codec(Box::new(DumpCodec::default()));
     node
 }
 
@@ -376,7 +379,7 @@ type Data = BTreeMap<(u16, Vec<u8>), (Held, String)>;
 
 fn data(node: &mut Node) -> Data {
     let mut data = Data::new();
-    for db in 0..node.engine.databases_len() as u16 {
+    for db in 0..node.core.engine.databases_len() as u16 {
         node.db = db;
         let Reply::Array(keys) = reply_of(node, &[b"KEYS", b"*"]) else {
             panic!("KEYS has failed");
@@ -384,7 +387,7 @@ fn data(node: &mut Node) -> Data {
         for key in keys.iter().filter_map(Reply::as_bytes) {
             let text = node.raw(&[b"XINFO", b"STREAM", key, b"FULL", b"COUNT", b"0"]);
             let text = String::from_utf8_lossy(&text).into_owned();
-            let known = (held(&node.engine, db, key), text);
+            let known = (held(&node.core.engine, db, key), text);
             data.insert((db, key.to_vec()), known);
         }
     }
@@ -423,7 +426,7 @@ fn file_of(engine: &mut Engine, version: RdbVersion) -> Result<Vec<u8>, (u32, Ve
 /// A node that has read a file.
 fn loaded(file: &[u8]) -> Node {
     let mut node = empty();
-    let mut batch = LoadBatch::new(node.engine.placer());
+    let mut batch = LoadBatch::new(node.core.engine.placer());
     let size = BatchSize {
         keys: 50,
         bytes: 10_000,
@@ -440,7 +443,10 @@ fn loaded(file: &[u8]) -> Node {
         .expect("a file that can be read")
     {
         assert!(!matches!(event, Event::EmptyKey(_)), "{event:?}");
-        node.engine.load(&mut batch, how).expect("each key once");
+        node.core
+            .engine
+            .load(&mut batch, how)
+            .expect("each key once");
     }
     reader.end_of_input().expect("a whole file");
     node
@@ -449,7 +455,10 @@ fn loaded(file: &[u8]) -> Node {
 /// A node that has applied commands.
 fn applied(commands: &[u8]) -> Node {
     let mut node = empty();
-    let applied = node.engine.apply(commands, &mut node.apply, node.now_ms);
+    let applied = node
+        .core
+        .engine
+        .apply(commands, &mut node.apply, node.now_ms);
     assert_eq!(applied, Ok(()));
     node
 }
@@ -467,7 +476,7 @@ fn as_commands(file: &[u8]) -> Vec<u8> {
 fn check_older_files(mut node: Node) {
     for version in [RdbVersion::V11, RdbVersion::V10] {
         let file = loop {
-            match file_of(&mut node.engine, version) {
+            match file_of(&mut node.core.engine, version) {
                 Ok(file) => break file,
                 // It has fields that expire.
                 Err((db, key)) => {
