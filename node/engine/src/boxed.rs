@@ -13,6 +13,7 @@ use std::borrow::Cow;
 use std::fmt::Debug;
 use std::sync::OnceLock;
 
+pub use crate::boxed_value::{BoxedValue, SaveItems};
 use crate::call::Call;
 use crate::engine::Engine;
 use crate::spec::Command;
@@ -47,23 +48,6 @@ pub trait BoxedType: Content + Clone + Debug + Send + Sync + 'static {
 
     /// Such a value has come to this key by `RENAME`, `MOVE`, `COPY` or `RESTORE`.
     fn placed(_engine: &mut Engine, _call: &mut Call<'_>, _key: &[u8]) {}
-}
-
-/// Takes the items of a value, for a file.
-pub trait SaveItems {
-    /// Signed ones are cast.
-    fn integer(&mut self, value: u64);
-
-    fn float(&mut self, value: f32);
-
-    fn double(&mut self, value: f64);
-
-    fn string(&mut self, bytes: &[u8]);
-
-    /// Begins a string of so many bytes. They follow in pieces.
-    fn begin_string(&mut self, len: usize);
-
-    fn piece(&mut self, bytes: &[u8]);
 }
 
 /// An item of a value in a file.
@@ -122,33 +106,6 @@ fn unexpected(wanted: &str, found: Option<Item<'_>>) -> String {
     format!("{found} where {wanted} is expected")
 }
 
-/// A value of any [`BoxedType`].
-pub trait BoxedValue: Content + Any + Debug + Send + Sync {
-    /// [`BoxedType::NAME`]
-    fn name(&self) -> &'static str;
-
-    /// [`BoxedType::VERSION`]
-    fn version(&self) -> u16;
-
-    fn copy(&self) -> Box<dyn BoxedValue>;
-
-    /// [`BoxedType::save`]
-    fn save_part(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize>;
-
-    /// [`BoxedType::terms`]
-    fn each_term(&self, _: &mut dyn FnMut(&[u8])) {}
-
-    /// [`BoxedType::detached`]
-    fn for_others(&self) -> Option<Box<dyn BoxedValue>> {
-        None
-    }
-
-    /// [`BoxedType::placed`]
-    fn on_place(&self) -> OnPlace {
-        |_, _, _| {}
-    }
-}
-
 /// [`BoxedType::placed`]
 pub type OnPlace = fn(&mut Engine, &mut Call<'_>, &[u8]);
 
@@ -175,16 +132,6 @@ impl<T: BoxedType> BoxedValue for T {
 
     fn for_others(&self) -> Option<Box<dyn BoxedValue>> {
         Some(Box::new(self.detached()?))
-    }
-
-    fn on_place(&self) -> OnPlace {
-        T::placed
-    }
-}
-
-impl Clone for Box<dyn BoxedValue> {
-    fn clone(&self) -> Self {
-        (**self).copy()
     }
 }
 
@@ -216,6 +163,7 @@ pub struct TypeRow {
     pub name: &'static str,
     /// [`BoxedType::load`]
     pub load: fn(u16, &mut dyn LoadItems) -> Result<Value, String>,
+    pub placed: Option<OnPlace>,
 }
 
 /// Letters of a type's name in files, where each takes six bits.
@@ -240,7 +188,17 @@ impl TypeRow {
         TypeRow {
             name: T::NAME,
             load: |version, items| Ok(T::load(version, items)?.into_value()),
+            placed: Some(T::placed),
         }
+    }
+}
+
+impl Type {
+    /// The type of that name, in any case.
+    pub fn named(name: &[u8]) -> Option<Type> {
+        let of_modules = types().map(|row| Type::Boxed(row.name));
+        let mut all = Type::BUILT_IN.iter().copied().chain(of_modules);
+        all.find(|t| t.name().as_bytes().eq_ignore_ascii_case(name))
     }
 }
 

@@ -2,8 +2,8 @@
 //!
 //! Only what lies in the slabs is moved, which is the many small pieces: entries, with strings up to a kilobyte in them, and the groups of the tables.
 
-use crate::engine::Engine;
-use crate::keyspace::slabs::Clearing;
+use crate::keyspace::Db;
+use crate::keyspace::slabs::{Clearing, Slabs};
 
 /// Chunks of pages (1 MiB each) that are looked at in a step: some ten µs.
 const CHUNKS_A_STEP: usize = 64;
@@ -30,69 +30,49 @@ enum Stage {
     Releasing,
 }
 
-impl Engine {
-    /// Begins to move together what lies apart, unless that is under way.
-    pub fn defrag_begin(&mut self) {
-        self.defrag.get_or_insert_default();
-    }
-
-    /// Whether a run is under way.
-    pub fn is_defragging(&self) -> bool {
-        self.defrag.is_some()
-    }
-
-    /// Gives the run up; what has been moved stays where it is.
-    pub fn defrag_end(&mut self) {
-        if let Some(run) = &mut self.defrag
-            && run.stage != Stage::Releasing
-        {
-            run.stage = Stage::Releasing;
-            run.clearing.rewind();
+impl Run {
+    /// Moves nothing more, and releases the pages.
+    pub fn end(&mut self) {
+        if self.stage != Stage::Releasing {
+            self.stage = Stage::Releasing;
+            self.clearing.rewind();
         }
     }
 
-    /// Goes on with a run. Whether there is more to do.
-    pub fn defrag_step(&mut self) -> bool {
-        let Some(run) = &mut self.defrag else {
-            return false;
-        };
-        match run.stage {
+    /// Takes a step, and counts the pieces that it has moved and left. Whether there is more to do.
+    pub fn step(&mut self, dbs: &mut [Db], slabs: &mut Slabs, moved: &mut (u64, u64)) -> bool {
+        match self.stage {
             Stage::Choosing => {
-                if !run.clearing.choose_step(&mut self.slabs, CHUNKS_A_STEP) {
-                    run.stage = Stage::Moving;
+                if !self.clearing.choose_step(slabs, CHUNKS_A_STEP) {
+                    self.stage = Stage::Moving;
                 }
             }
             Stage::Moving => {
-                let mut moved = (0, 0);
                 while moved.0 * COST_OF_MOVE + moved.1 < PIECES_A_STEP {
-                    let Some(space) = self.dbs.get_mut(run.db) else {
-                        run.stage = Stage::Releasing;
-                        run.clearing.rewind();
+                    let Some(space) = dbs.get_mut(self.db) else {
+                        self.stage = Stage::Releasing;
+                        self.clearing.rewind();
                         break;
                     };
-                    let Some(slot) = space.next_slot(run.slot) else {
-                        (run.db, run.slot, run.cursor) = (run.db + 1, 0, 0);
+                    let Some(slot) = space.next_slot(self.slot) else {
+                        (self.db, self.slot, self.cursor) = (self.db + 1, 0, 0);
                         continue;
                     };
-                    if slot != run.slot {
-                        (run.slot, run.cursor) = (slot, 0);
+                    if slot != self.slot {
+                        (self.slot, self.cursor) = (slot, 0);
                     }
                     if let Some(table) = space.table_mut(slot) {
-                        run.cursor = table.relocate(run.cursor, &mut self.slabs, &mut moved);
+                        self.cursor = table.relocate(self.cursor, slabs, moved);
                     }
-                    if run.cursor == 0 {
-                        run.slot += 1;
+                    if self.cursor == 0 {
+                        self.slot += 1;
                     }
                 }
-                self.stats.defrag_moved += moved.0;
-                self.stats.defrag_left += moved.1;
             }
             Stage::Releasing => {
-                if !run.clearing.release_step(&mut self.slabs, CHUNKS_A_STEP) {
-                    self.defrag = None;
-                }
+                return self.clearing.release_step(slabs, CHUNKS_A_STEP);
             }
         }
-        self.defrag.is_some()
+        true
     }
 }

@@ -1,7 +1,7 @@
 //! The engine: looking keys up, changing them, executing commands.
 
 use std::ptr::NonNull;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use holdfast_ids::SlotSet;
 use holdfast_resp::write;
@@ -16,12 +16,12 @@ use crate::keyspace::entry::{Entry, EntryMut, NEVER};
 use crate::keyspace::field_index;
 use crate::keyspace::hash::KeyHasher;
 use crate::keyspace::slabs::Slabs;
-use crate::keyspace::terms::terms_of;
+use crate::keyspace::terms::{KeyFilter, terms_of};
 use crate::keyspace::{Db, Place, place};
 use crate::load::LoadBatch;
+use crate::series_config::SeriesConfig;
 use crate::snapshot::Snapshots;
-use crate::spec::{Command, Flags, NameIndex};
-use crate::terms::{KeyFilter, SeriesConfig};
+use crate::spec::{Command, Flags};
 use crate::types::{TypeLimits, ZsetValue};
 use crate::value::{DataType, StrRef, Value, ValueRef};
 
@@ -231,7 +231,7 @@ pub struct Engine {
     pub(crate) snapshots: Snapshots,
     /// What has changed: see [`crate::changes`].
     pub(crate) feed: Feed,
-    pub(crate) garbage: crate::maintenance::Garbage,
+    pub(crate) garbage: crate::garbage::Garbage,
     /// Slots whose keys no client may see. `None` when there are none.
     pub(crate) hidden: Option<SlotSet>,
     /// The last slots of the runs of slots that one node of the cluster owns, in order.
@@ -411,25 +411,6 @@ impl Engine {
         self.stats = EngineStats::default();
     }
 
-    /// All data commands, those of modules included.
-    pub fn commands() -> &'static [&'static Command] {
-        static ALL: OnceLock<Vec<&'static Command>> = OnceLock::new();
-        ALL.get_or_init(|| {
-            let of_modules = boxed::modules().iter().flat_map(|module| module.commands);
-            let tables = crate::commands::TABLES.iter().chain(of_modules);
-            tables.copied().flatten().collect()
-        })
-    }
-
-    /// The data command of that name, in any case.
-    pub fn command(name: &[u8]) -> Option<&'static Command> {
-        static INDEX: OnceLock<NameIndex<&'static Command>> = OnceLock::new();
-        INDEX
-            .get_or_init(|| NameIndex::new(Engine::commands().iter().map(|c| (c.spec.name, *c))))
-            .get(name)
-            .copied()
-    }
-
     /// Executes a command. For a container give the container; the subcommand is found here.
     ///
     /// The reply is written to `call.reply`, effects are added to `call.fx`.
@@ -455,7 +436,7 @@ impl Engine {
         }
         let result = if !command.spec.arity_ok(call.argv.len()) {
             Err(CmdError::wrong_arity(command.spec.name))
-        } else if writes && call.is_too_long(&command.spec) {
+        } else if writes && command.spec.is_too_long(call) {
             Err(CmdError::TOO_LONG)
         } else {
             (command.run)(self, call)
@@ -854,8 +835,8 @@ impl Engine {
             call.fx.signal_ready(call.db, key);
         }
         let hasher = self.hasher;
-        let on_place = match &value {
-            Value::Boxed(value) => Some(value.on_place()),
+        let row = match &value {
+            Value::Boxed(value) => boxed::types().find(|row| row.name == value.name()),
             _ => None,
         };
         match self.live_for_change(call, place, key) {
@@ -879,8 +860,8 @@ impl Engine {
             }
         }
         self.set_ttl(call, place, key, ttl);
-        if let Some(on_place) = on_place {
-            on_place(self, call, key);
+        if let Some(placed) = row.and_then(|row| row.placed) {
+            placed(self, call, key);
         }
     }
 

@@ -54,6 +54,7 @@ mod apply;
 pub mod args;
 mod blobs;
 pub mod boxed;
+mod boxed_value;
 pub mod call;
 pub mod catalog;
 pub mod changes;
@@ -64,8 +65,10 @@ pub mod digest;
 pub mod docs;
 pub mod effects;
 mod engine;
+mod error;
 pub mod events;
 mod evict;
+mod garbage;
 pub mod glob;
 mod keyspace;
 mod load;
@@ -74,7 +77,9 @@ mod maintenance;
 pub mod number;
 mod planted;
 mod prefetch;
+mod registry;
 pub mod rng;
+mod series_config;
 pub mod sha1;
 pub mod slots;
 pub mod snapshot;
@@ -89,7 +94,7 @@ pub use linkme;
 
 pub use apply::{ApplyError, ApplyState, Foreign};
 pub use blobs::Blobs;
-pub use call::{Block, Call, CmdError, CmdResult, CommandFn, DONE, Mode, Outcome, Wakes};
+pub use call::{Block, Call, CmdError, CmdResult, DONE, Mode, Outcome, Wakes};
 pub use changes::{Changes, Listening};
 pub use effects::{Effects, KeyList, LoggedArgument, Omitted, Sinks};
 pub use engine::{
@@ -97,21 +102,24 @@ pub use engine::{
 };
 pub use events::{EventClass, EventList};
 pub use evict::{AccessNote, Eviction, EvictionRank};
+pub use garbage::Reaper;
 pub use keyspace::entry::STR_BYTES_MAX;
+pub use keyspace::terms::KeyFilter;
 pub use load::{
     KEYS_EFFECT, LoadBatch, LoadCounts, LoadError, LoadHead, LoadMode, Placer, ShowKey,
 };
-pub use maintenance::{KeyInfo, Reaper, ValueInfo};
+pub use maintenance::{KeyInfo, ValueInfo};
 #[cfg(madsim)]
 pub use planted::plant;
 pub use prefetch::Prefetch;
 pub use rng::Rng;
+pub use series_config::SeriesConfig;
 pub use slots::{SlotFilter, key_slot};
 pub use snapshot::{SnapshotId, SnapshotProgress, SnapshotSink};
 pub use spec::{
-    Acl, Begin, Command, CommandSpec, Find, Flags, Group, Key, KeySpec, KeysError, NameIndex,
+    Acl, Begin, Command, CommandFn, CommandSpec, Find, Flags, Group, Key, KeySpec, KeysError,
+    NameIndex,
 };
-pub use terms::{KeyFilter, SeriesConfig};
 pub use types::TypeLimits;
 pub use types::record_segment::hash_with_secret;
 pub use value::{Content, DataType, StrRef, StrValue, Type, Value, ValueMut, ValueRef};

@@ -6,8 +6,9 @@ use crate::digest::ValueDigest;
 use crate::effects::Effects;
 use crate::engine::Engine;
 use crate::events::EventClass;
+use crate::garbage::Reaper;
 use crate::keyspace::entry::{Entry, FREE_AT_ONCE};
-use crate::keyspace::field_index::{self, SlotFields};
+use crate::keyspace::field_index;
 use crate::keyspace::table::Table;
 use crate::keyspace::{Db, Place, place};
 use crate::slots::{SlotFilter, key_slot};
@@ -18,30 +19,6 @@ use crate::types::{HashValue, SetValue, ZsetValue};
 use crate::value::{Type, Value, ValueMut, ValueRef};
 use holdfast_ids::SlotSet;
 
-/// Frees large values elsewhere: on a thread of its own.
-pub trait Reaper: Send {
-    /// Takes a value to be dropped.
-    ///
-    /// # Errors
-    /// It has too many already: the value comes back, and is freed here in small steps.
-    fn take(&mut self, value: Value) -> Result<(), Value>;
-
-    /// Values taken that are not freed yet.
-    fn pending(&self) -> usize;
-}
-
-/// What has been removed and is still to be freed.
-#[derive(Default)]
-pub(crate) struct Garbage {
-    /// Who takes large values.
-    reaper: Option<Box<dyn Reaper>>,
-    /// Lists of hashes whose fields expire, of flushed slots.
-    fields: Vec<SlotFields>,
-    pub values: Vec<Value>,
-    /// Keys were flushed since [`Engine::has_more_to_free`] was asked last.
-    has_more: bool,
-}
-
 /// Pages given back to the system in one step.
 const PAGES_AT_ONCE: usize = 8;
 
@@ -49,6 +26,37 @@ const PAGES_AT_ONCE: usize = 8;
 const REAPED_AT_ONCE: usize = 100;
 
 impl Engine {
+    /// Begins to move together what lies apart, unless that is under way.
+    pub fn defrag_begin(&mut self) {
+        self.defrag.get_or_insert_default();
+    }
+
+    /// Whether a run is under way.
+    pub fn is_defragging(&self) -> bool {
+        self.defrag.is_some()
+    }
+
+    /// Gives the run up; what has been moved stays where it is.
+    pub fn defrag_end(&mut self) {
+        if let Some(run) = &mut self.defrag {
+            run.end();
+        }
+    }
+
+    /// Goes on with a run. Whether there is more to do.
+    pub fn defrag_step(&mut self) -> bool {
+        let Some(run) = &mut self.defrag else {
+            return false;
+        };
+        let mut moved = (0, 0);
+        if !run.step(&mut self.dbs, &mut self.slabs, &mut moved) {
+            self.defrag = None;
+        }
+        self.stats.defrag_moved += moved.0;
+        self.stats.defrag_left += moved.1;
+        self.defrag.is_some()
+    }
+
     /// Whether no database holds a key.
     pub fn is_empty(&self) -> bool {
         self.dbs.iter().all(|space| space.len() == 0)

@@ -46,6 +46,22 @@ impl Rng {
     }
 }
 
+/// `count` distinct indexes below `len` (at most `len` of them), in ascending order, drawn evenly.
+pub fn distinct_below(rng: &mut Rng, len: usize, count: usize) -> Vec<usize> {
+    if count >= len {
+        return (0..len).collect();
+    }
+    // Floyd's sampling: one draw for each index, no retries.
+    let mut chosen = std::collections::BTreeSet::new();
+    for top in len - count..len {
+        let pick = rng.index(top + 1);
+        if !chosen.insert(pick) {
+            chosen.insert(top);
+        }
+    }
+    chosen.into_iter().collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,13 +4,17 @@
 //! from nothing else. The server's own commands (admin, connection, pub/sub, cluster) use the same rows with a
 //! function type of theirs: [`Command`] is generic over it.
 
-use std::sync::OnceLock;
-
+use crate::call::{Call, CmdResult, Mode};
 use crate::engine::Engine;
+use crate::keyspace::entry::STR_BYTES_MAX;
+
+/// A command's function. Write the reply with the `reply_…` methods of the call and return [`DONE`](crate::DONE), or return an
+/// error and the engine writes it.
+pub type CommandFn = fn(&mut Engine, &mut Call<'_>) -> CmdResult;
 
 /// A command's function and its row.
 #[derive(Debug)]
-pub struct Command<F: 'static = crate::CommandFn> {
+pub struct Command<F: 'static = CommandFn> {
     pub spec: CommandSpec,
     /// The function. For a container (`OBJECT`) it answers when no subcommand matches.
     pub run: F,
@@ -163,34 +167,23 @@ impl CommandSpec {
         }
     }
 
-    /// All ACL categories: the explicit ones, that of its module, and those that follow from the flags.
-    pub fn acl_categories(&self) -> Acl {
-        let mut all = match self.module_category {
-            Some(name) => self.categories.and(Acl::named(name.as_bytes())),
-            None => self.categories,
-        };
-        let f = self.flags;
-        if f.has(Flags::WRITE) {
-            all = all.and(Acl::WRITE);
-        }
-        // Reading without keys is no data access, as in Valkey: scripting and pub/sub rows are excepted there by hand.
-        if f.has(Flags::READONLY) && !all.has(Acl::SCRIPTING) {
-            all = all.and(Acl::READ);
-        }
-        if f.has(Flags::ADMIN) {
-            all = all.and(Acl::ADMIN).and(Acl::DANGEROUS);
-        }
-        if f.has(Flags::PUBSUB) {
-            all = all.and(Acl::PUBSUB);
-        }
-        if f.has(Flags::BLOCKING) {
-            all = all.and(Acl::BLOCKING);
-        }
-        all.and(if f.has(Flags::FAST) {
-            Acl::FAST
-        } else {
-            Acl::SLOW
-        })
+    /// Whether a write is refused because of an argument above [`STR_BYTES_MAX`]. There is no room for
+    /// such a key. With such a field or element a file could not be read again.
+    #[inline]
+    pub(crate) fn is_too_long(&self, call: &Call<'_>) -> bool {
+        let is_long = |arg: &&[u8]| arg.len() > STR_BYTES_MAX;
+        call.argv.iter().any(is_long) && self.refuses_long(call)
+    }
+
+    #[cold]
+    fn refuses_long(&self, call: &Call<'_>) -> bool {
+        let mut is_key = false;
+        // Arguments that fit no rule are refused by the command itself.
+        let _ = self.each_key(call.argv, &mut |i, _| {
+            is_key |= call.arg(i).len() > STR_BYTES_MAX;
+        });
+        // What another node has taken is taken here, too. The payload of `RESTORE` is a whole value.
+        is_key || call.mode != Mode::Apply && !self.name.starts_with("restore")
     }
 }
 
@@ -348,39 +341,6 @@ bit_set! {
         TRANSACTION = "transaction",
         /// `@scripting`
         SCRIPTING = "scripting",
-    }
-}
-
-impl Acl {
-    /// All categories with their names: Valkey's, and then those of modules.
-    pub fn known() -> &'static [(Acl, &'static str)] {
-        static KNOWN: OnceLock<Vec<(Acl, &'static str)>> = OnceLock::new();
-        KNOWN.get_or_init(|| {
-            let mut known = Acl::ALL.to_vec();
-            let all = Engine::commands().iter();
-            let all = all.flat_map(|c| c.subcommands.iter().chain([*c]));
-            let mut brought: Vec<_> = all.filter_map(|c| c.spec.module_category).collect();
-            brought.sort_unstable();
-            brought.dedup();
-            for name in brought {
-                assert!(known.len() < 32, "too many ACL categories");
-                known.push((Acl(1 << known.len()), name));
-            }
-            known
-        })
-    }
-
-    /// The category of that name, in any case; [`Acl::NONE`] if there is none.
-    pub fn named(name: &[u8]) -> Acl {
-        let mut known = Acl::known().iter();
-        let found = known.find(|(_, known)| known.as_bytes().eq_ignore_ascii_case(name));
-        found.map_or(Acl::NONE, |(category, _)| *category)
-    }
-
-    /// The names of what is set.
-    pub fn category_names(self) -> impl Iterator<Item = &'static str> {
-        let set = Acl::known().iter().filter(move |(bit, _)| self.has(*bit));
-        set.map(|(_, name)| *name)
     }
 }
 
@@ -802,6 +762,13 @@ impl<V> NameIndex<V> {
     pub fn get(&self, name: &[u8]) -> Option<&V> {
         let found = self.slots.get(self.position(name))?.as_ref();
         found.map(|found| &found.value)
+    }
+}
+
+impl Acl {
+    /// The category with this number.
+    pub(crate) const fn bit(number: usize) -> Acl {
+        Acl(1 << number)
     }
 }
 

@@ -5,42 +5,8 @@ use crate::call::{Call, CmdError};
 use crate::engine::{Engine, is_live};
 use crate::keyspace::Place;
 use crate::keyspace::entry::{Entry, EntryMut};
-use crate::keyspace::terms::terms_of;
+use crate::keyspace::terms::{KeyFilter, terms_of};
 use crate::value::{DataType, ValueRef};
-
-/// Says whether a key may be shown.
-pub type KeyFilter = Box<dyn Fn(&[u8]) -> bool + Send>;
-
-/// What time series are like whose commands do not say it (`ts-…`).
-#[derive(Clone, Debug, PartialEq)]
-pub struct SeriesConfig {
-    /// Milliseconds; 0 for ever.
-    pub retention_ms: u64,
-    pub chunk_bytes: u32,
-    /// What becomes of a sample whose time another one has, by name.
-    pub duplicates: String,
-    /// Samples so close to the last one are ignored.
-    pub ignore_ms: u64,
-    pub ignore_difference: f64,
-    /// Which other series are made beside a new one.
-    pub compactions: String,
-    /// How samples lie in these, by name.
-    pub encoding: String,
-}
-
-impl Default for SeriesConfig {
-    fn default() -> Self {
-        SeriesConfig {
-            retention_ms: 0,
-            chunk_bytes: 4096,
-            duplicates: "block".into(),
-            ignore_ms: 0,
-            ignore_difference: 0.0,
-            compactions: String::new(),
-            encoding: "compressed".into(),
-        }
-    }
-}
 
 impl Engine {
     /// Which keys the next command may find by what is in them. `None` for all. Keys that it names are not its business.

@@ -5,8 +5,9 @@ use std::ops::Deref;
 use holdfast_resp::number::IntText;
 use holdfast_resp::{format_i64, parse_i64};
 
-use crate::boxed::{self, BoxedValue};
+use crate::boxed_value::BoxedValue;
 use crate::digest::ValueDigest;
+pub use crate::types::content::Content;
 use crate::types::{HashValue, ListValue, SetValue, StreamValue, ZsetValue};
 
 /// Rows of the data types: name, number, and whether clients can be blocked on keys of the type.
@@ -48,15 +49,6 @@ types! {
     Zset "zset" 3 true;
     Hash "hash" 4 false;
     Stream "stream" 6 true;
-}
-
-impl Type {
-    /// The type of that name, in any case.
-    pub fn named(name: &[u8]) -> Option<Type> {
-        let of_modules = boxed::types().map(|row| Type::Boxed(row.name));
-        let mut all = Type::BUILT_IN.iter().copied().chain(of_modules);
-        all.find(|t| t.name().as_bytes().eq_ignore_ascii_case(name))
-    }
 }
 
 /// A value on its own: on its way into a key or out of it.
@@ -297,26 +289,6 @@ impl<'a> ValueRef<'a> {
             Err(text) => digest.mix(&text.text()),
         }
     }
-}
-
-/// What the keyspace needs to know of a value that is no string, whatever its type.
-pub trait Content {
-    /// `OBJECT ENCODING`.
-    fn encoding(&self) -> &'static str;
-
-    /// Number of elements: about as many steps as it takes to free the value, or to save it. Of a stream its nodes.
-    fn elements(&self) -> usize;
-
-    /// About the bytes of memory that it takes beside its key's entry.
-    fn memory(&self) -> usize;
-
-    /// Frees up to so many elements of a value that nobody will look at any more: it is then fit for nothing but more of this, and
-    /// to be dropped. Whether there is more.
-    fn discard(&mut self, elements: usize) -> bool;
-
-    /// Adds the content to a digest: equal content gives an equal digest whatever the encoding and, for sets, hashes
-    /// and sorted sets, whatever the internal order.
-    fn digest(&self, digest: &mut ValueDigest);
 }
 
 /// A type that commands ask the keyspace for.

@@ -39,10 +39,10 @@ pub(crate) use self::entry_mut::EntryMut;
 use self::value::HEAP;
 pub(crate) use self::value::{FREE_AT_ONCE, INLINE_MAX};
 use super::slabs::{self, EXACT_MAX, PIECE_MAX, Ref, Slabs, piece_bytes};
-use crate::boxed::BoxedValue;
+use crate::boxed_value::BoxedValue;
 use crate::types::{HashValue, ListValue, SetValue, StreamValue, ZsetValue};
 
-pub(crate) const NEVER: u64 = u64::MAX;
+pub(crate) use super::due::NEVER;
 
 /// The longest string (and key) that an entry holds.
 pub const STR_BYTES_MAX: usize = (u32::MAX - 64) as usize;

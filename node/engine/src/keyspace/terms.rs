@@ -20,6 +20,9 @@ pub(crate) struct TermIndex {
     slots: BTreeMap<u16, BTreeSet<(u64, u64)>>,
 }
 
+/// Says whether a key may be shown.
+pub type KeyFilter = Box<dyn Fn(&[u8]) -> bool + Send>;
+
 /// Hashes of the terms of a value.
 pub(crate) type Terms = SmallVec<[u64; 6]>;
 

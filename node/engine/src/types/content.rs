@@ -2,8 +2,27 @@
 
 use super::{HashValue, ListValue, SetValue, ZsetValue};
 use crate::digest::ValueDigest;
-use crate::value::Content;
 use holdfast_resp::number::format_shortest;
+
+/// What the keyspace needs to know of a value that is no string, whatever its type.
+pub trait Content {
+    /// `OBJECT ENCODING`.
+    fn encoding(&self) -> &'static str;
+
+    /// Number of elements: about as many steps as it takes to free the value, or to save it. Of a stream its nodes.
+    fn elements(&self) -> usize;
+
+    /// About the bytes of memory that it takes beside its key's entry.
+    fn memory(&self) -> usize;
+
+    /// Frees up to so many elements of a value that nobody will look at any more: it is then fit for nothing but more of this, and
+    /// to be dropped. Whether there is more.
+    fn discard(&mut self, elements: usize) -> bool;
+
+    /// Adds the content to a digest: equal content gives an equal digest whatever the encoding and, for sets, hashes
+    /// and sorted sets, whatever the internal order.
+    fn digest(&self, digest: &mut ValueDigest);
+}
 
 impl Content for ListValue {
     fn encoding(&self) -> &'static str {

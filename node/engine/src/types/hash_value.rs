@@ -7,7 +7,7 @@ use super::limits::TypeLimits;
 use super::listpack::{Elem, Listpack, MAX_BYTES};
 use super::packed::PackedBox;
 use super::record_table::{self, Put, RecordTable};
-use crate::keyspace::entry::NEVER;
+use crate::keyspace::due::NEVER;
 use crate::rng::Rng;
 
 /// In place of the time: a field counts, whether its time has passed or not.

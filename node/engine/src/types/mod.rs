@@ -4,7 +4,7 @@ pub mod bitfield_commands;
 pub mod bitmap_commands;
 pub mod bits;
 pub mod chunked;
-mod content;
+pub(crate) mod content;
 pub mod geo;
 pub mod geo_commands;
 pub mod geo_search_commands;

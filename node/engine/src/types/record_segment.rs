@@ -15,7 +15,7 @@
 
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-use crate::keyspace::entry::NEVER;
+use crate::keyspace::due::NEVER;
 
 /// Slots of the smallest segment.
 const SLOTS_MIN: usize = 8;

@@ -18,7 +18,7 @@
 use std::collections::BTreeSet;
 
 use super::record_segment::{Record, Segment, record_hash};
-use crate::keyspace::entry::NEVER;
+use crate::keyspace::due::NEVER;
 use crate::rng::Rng;
 
 /// Slots that a step of a scan goes through.

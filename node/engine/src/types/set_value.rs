@@ -7,9 +7,8 @@ use super::listpack::{Elem, Listpack, MAX_BYTES, format_int};
 use super::packed::PackedBox;
 use super::record_table::{self, Put, RecordTable};
 use super::set_ints::IntSet;
-use crate::args;
-use crate::keyspace::entry::NEVER;
-use crate::rng::Rng;
+use crate::keyspace::due::NEVER;
+use crate::rng::{Rng, distinct_below};
 use holdfast_resp::parse_i64;
 
 /// Most members of an intset, whatever the configuration says.
@@ -224,12 +223,12 @@ impl SetValue {
             return self.iter().collect();
         }
         let SetValue::Table(t) = self else {
-            let picks = args::distinct_below(rng, len, n);
+            let picks = distinct_below(rng, len, n);
             return picks.into_iter().filter_map(|i| self.at(i)).collect();
         };
         if n > len / 3 {
             // Nearly all: one walk is less than so many draws.
-            let mut picks = args::distinct_below(rng, len, n).into_iter().peekable();
+            let mut picks = distinct_below(rng, len, n).into_iter().peekable();
             let all = t.iter().enumerate();
             return all
                 .filter(|(i, _)| picks.next_if_eq(i).is_some())

@@ -1,6 +1,6 @@
 //! The ids of stream entries: `milliseconds-sequence`, two 64-bit numbers.
 
-use crate::CmdError;
+use crate::error::CmdError;
 
 /// The id of an entry. Entries of a stream have ascending ids.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,9 +1,9 @@
 //! A stream's value: its entries, and its consumer groups.
 
+use super::content::Content;
 use super::stream_entries::StreamEntries;
 use super::stream_group::StreamGroup;
 use crate::digest::ValueDigest;
-use crate::value::Content;
 
 /// The value of a stream key. Unlike other collections it may be empty.
 #[derive(Clone, Debug, Default)]

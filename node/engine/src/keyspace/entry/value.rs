@@ -6,7 +6,7 @@ use std::ptr;
 use std::sync::Arc;
 
 use super::{Entry, HEADER, Kind, LENGTHS, NEVER, STR_BYTES_MAX};
-use crate::boxed::BoxedValue;
+use crate::boxed_value::BoxedValue;
 use crate::keyspace::slabs::{self, PIECE_MAX, Slabs, piece_bytes};
 use crate::types::{HashValue, ListValue, SetValue, StreamValue, ZsetValue, listpack};
 use crate::value::{StrRef, StrValue, Value, ValueMut, ValueRef};

@@ -15,11 +15,13 @@ const REDIS: &str = "MBbloom--";
 pub const VALKEY_TYPE: TypeRow = TypeRow {
     name: VALKEY,
     load: |version, items| Ok(files::load_valkey(version, items)?.into_value()),
+    placed: None,
 };
 
 pub const REDIS_TYPE: TypeRow = TypeRow {
     name: REDIS,
     load: |version, items| Ok(files::load_redis(version, items)?.into_value()),
+    placed: None,
 };
 
 impl Content for Filter {

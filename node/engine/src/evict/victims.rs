@@ -1,0 +1,213 @@
+//! Finds and deletes the keys that go when memory is full.
+
+use super::{AccessNote, Candidate, Eviction, EvictionRank, Pool, ROUNDS_MAX, noted};
+use crate::effects::Effects;
+use crate::engine::Engine;
+use crate::events::EventClass;
+use crate::keyspace::entry::NEVER;
+use crate::keyspace::{Db, place};
+use crate::rng::Rng;
+
+impl Engine {
+    /// Sets what is noted of accesses to a key, as a dump or a file tells it; nothing if the policy in force notes something else.
+    pub fn set_access(&mut self, db: u16, key: &[u8], note: AccessNote, now_ms: u64) {
+        let how = self.config.eviction;
+        let place = place(self.hasher, self.config.cluster, None, key);
+        let space = self.dbs.get_mut(usize::from(db));
+        let Some(entry) = space.and_then(|db| db.find_mut(place, key)) else {
+            return;
+        };
+        noted(&how, Some(note), now_ms, entry);
+    }
+
+    /// What a key's entry tells of accesses under the policy in force: for `RESTORE` and files.
+    pub fn access_note(&self, db: u16, key: &[u8], now_ms: u64) -> Option<AccessNote> {
+        let how = &self.config.eviction;
+        let place = place(self.hasher, self.config.cluster, None, key);
+        let entry = self.dbs.get(usize::from(db))?.find(place, key)?;
+        Some(if how.is_lfu() {
+            AccessNote::Frequency(how.frequency(entry.access(), now_ms))
+        } else {
+            AccessNote::IdleSeconds(u64::from(entry.idle_s(now_ms)))
+        })
+    }
+
+    /// Deletes the key that the policy would have go first, with its effect. `None` if there is
+    /// none that may go.
+    ///
+    /// Returns how many bytes of memory that has freed. `allocated` says how many the process has
+    /// of its allocator. What is noted of the key here is not counted, since it soon goes as well.
+    pub fn evict_one(
+        &mut self,
+        now_ms: u64,
+        rng: &mut Rng,
+        fx: &mut Effects,
+        allocated: impl Fn() -> u64,
+    ) -> Option<u64> {
+        let how = self.config.eviction;
+        let victim = match how.rank {
+            None => None,
+            Some(EvictionRank::Random) => self.random_victim(&how, rng),
+            Some(_) => self.best_victim(&how, now_ms, rng),
+        };
+        let Candidate { db, slot, key, .. } = victim?;
+        let place = place(self.hasher, self.config.cluster, Some(slot), &key);
+        fx.begin_unit();
+        let used = |engine: &Engine| allocated() + engine.entry_bytes() as u64;
+        let before = used(self);
+        self.remove(db, place, &key);
+        let freed = before.saturating_sub(used(self));
+        self.stats.evicted_keys += 1;
+        fx.touch(db, &key);
+        fx.notify(EventClass::EVICTED, "evicted", db, &key);
+        let verb: &[u8] = if how.lazy { b"UNLINK" } else { b"DEL" };
+        fx.propagate_deletion(db, &[verb, &key]);
+        fx.end_unit();
+        Some(freed)
+    }
+
+    fn may_go(&self, how: &Eviction, candidate: &Candidate) -> bool {
+        // Its slot may have been hidden since it was seen.
+        if self.is_hidden(candidate.slot) {
+            return false;
+        }
+        let place = place(
+            self.hasher,
+            self.config.cluster,
+            Some(candidate.slot),
+            &candidate.key,
+        );
+        self.dbs
+            .get(usize::from(candidate.db))
+            .and_then(|db| db.find(place, &candidate.key))
+            .is_some_and(|entry| !how.volatile || entry.expire_at_ms() != NEVER)
+    }
+
+    /// Whether keys of a database may go at all. Those of hidden slots stay.
+    fn has_victims(&self, how: &Eviction, space: &Db) -> bool {
+        let hidden = self.hidden.as_ref();
+        match how.volatile {
+            true => space.has_volatile(hidden),
+            false => space.len() > hidden.map_or(0, |hidden| space.count_in(hidden)),
+        }
+    }
+
+    fn best_victim(&mut self, how: &Eviction, now_ms: u64, rng: &mut Rng) -> Option<Candidate> {
+        // What was in the pool may be gone, and groups that were volatile may not be any more: those are not met twice. Only keys in
+        // hidden slots may be met again and again.
+        for _ in 0..ROUNDS_MAX {
+            let mut pool = std::mem::take(&mut self.evictable);
+            for db in 0..self.dbs.len() {
+                self.sample(how, db as u16, now_ms, rng, &mut pool);
+            }
+            let mut best = None;
+            while let Some(candidate) = pool.0.pop() {
+                if self.may_go(how, &candidate) {
+                    best = Some(candidate);
+                    break;
+                }
+            }
+            self.evictable = pool;
+            if best.is_some() {
+                return best;
+            }
+            if !self.dbs.iter().any(|space| self.has_victims(how, space)) {
+                break;
+            }
+        }
+        None
+    }
+
+    /// Looks at some keys of a database, of as few groups as have so many.
+    fn sample(&mut self, how: &Eviction, db: u16, now_ms: u64, rng: &mut Rng, pool: &mut Pool) {
+        let mut seen = 0;
+        for _ in 0..how.samples {
+            seen += self.sample_group(how, db, now_ms, rng, pool);
+            if seen >= how.samples {
+                break;
+            }
+        }
+    }
+
+    /// Looks at some keys of one group of a database, and says at how many.
+    fn sample_group(
+        &mut self,
+        how: &Eviction,
+        db: u16,
+        now_ms: u64,
+        rng: &mut Rng,
+        pool: &mut Pool,
+    ) -> usize {
+        let Some(space) = self.dbs.get(usize::from(db)) else {
+            return 0;
+        };
+        let found = if how.volatile {
+            space.volatile_group(self.hidden.as_ref(), rng)
+        } else {
+            space.random_group(rng)
+        };
+        let Some((slot, group)) = found.filter(|(slot, _)| !self.is_hidden(*slot as u16)) else {
+            return 0;
+        };
+        let Some(table) = space.table(slot) else {
+            return 0;
+        };
+        let skip = if how.volatile {
+            // There may be few of them in the group: all count.
+            0
+        } else {
+            rng.index(table.group_len(group).saturating_sub(how.samples) + 1)
+        };
+        let mut seen = 0;
+        table.each_in_group(group, &mut |entry| {
+            if how.volatile && entry.expire_at_ms() == NEVER {
+                return;
+            }
+            seen += 1;
+            if seen <= skip || seen > skip + how.samples {
+                return;
+            }
+            let score = how.score(entry, now_ms);
+            let known = |c: &Candidate| c.db == db && *c.key == *entry.key();
+            if pool.place_of(score).is_some() && !pool.0.iter().any(known) {
+                pool.add(Candidate {
+                    score,
+                    db,
+                    slot: slot as u16,
+                    key: entry.key().into(),
+                });
+            }
+        });
+        if how.volatile && seen == 0 {
+            // Those that it had are gone: it must not be drawn again.
+            if let Some(space) = self.dbs.get_mut(usize::from(db)) {
+                space.settle_group(slot, group);
+            }
+        }
+        seen.saturating_sub(skip).min(how.samples)
+    }
+
+    fn random_victim(&mut self, how: &Eviction, rng: &mut Rng) -> Option<Candidate> {
+        // One database after the other has its turn.
+        for _ in 0..self.dbs.len() {
+            self.evict_db = (self.evict_db + 1) % self.dbs.len();
+            for _ in 0..ROUNDS_MAX {
+                let mut pool = Pool::default();
+                self.sample(
+                    &Eviction { samples: 1, ..*how },
+                    self.evict_db as u16,
+                    0,
+                    rng,
+                    &mut pool,
+                );
+                if let Some(candidate) = pool.0.pop() {
+                    return Some(candidate);
+                }
+                if !self.has_victims(how, &self.dbs[self.evict_db]) {
+                    break;
+                }
+            }
+        }
+        None
+    }
+}

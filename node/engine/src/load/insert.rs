@@ -1,0 +1,251 @@
+//! Puts a batch of keys into the engine.
+
+use super::{Content, LoadBatch, LoadCounts, LoadError, LoadKey, LoadMode, Placer, ShowKey};
+use crate::engine::{BadPayload, Engine};
+use crate::evict;
+use crate::keyspace::Place;
+use crate::keyspace::entry::Entry;
+use crate::keyspace::table::Table;
+use crate::value::{Type, ValueRef};
+use holdfast_ids::SLOTS;
+
+/// So many keys ahead the table is asked for what it will need.
+const AHEAD: usize = 12;
+
+impl Engine {
+    /// Computes where keys belong here.
+    pub fn placer(&self) -> Placer {
+        Placer {
+            hasher: self.hasher,
+            cluster: self.config.cluster,
+        }
+    }
+
+    /// Makes an empty database ready for so many keys; in a cluster a slot of it. To be called until it says that there is no more to do, and
+    /// [`load_settle`](Self::load_settle) when all keys are in.
+    pub fn load_reserve(&mut self, db: u32, slot: Option<u16>, keys: usize) -> bool {
+        let slot = match (slot, self.config.cluster) {
+            (Some(slot), true) => slot,
+            (None, false) => 0,
+            _ => return false,
+        };
+        match self.dbs.get_mut(db as usize) {
+            Some(db) if slot < SLOTS => db.reserve(usize::from(slot), keys),
+            _ => false,
+        }
+    }
+
+    /// All keys are in: gives up, some at a time, what was made ready for keys that have not come. Whether there is more to do.
+    pub fn load_settle(&mut self) -> bool {
+        self.dbs.iter_mut().any(|db| {
+            (0..db.tables_len()).any(|slot| {
+                db.table_mut(slot)
+                    .is_some_and(|t| t.settle(&mut self.slabs))
+            })
+        })
+    }
+
+    /// Puts a batch's keys in, and clears it. No effects. Databases that are missing are made: see
+    /// [`make_database`](Self::make_database).
+    ///
+    /// # Errors
+    /// A key cannot be put in; those before it have been.
+    pub fn load(&mut self, batch: &mut LoadBatch, how: LoadMode) -> Result<LoadCounts, LoadError> {
+        let mut counts = LoadCounts::default();
+        let result = self.load_all(batch, how, &mut counts);
+        batch.clear();
+        result.map(|()| counts)
+    }
+
+    /// As [`load`](Self::load), for data that others are to have as well: `show` is given each key that is in now, with its
+    /// database, its expiry and its value, and says whether it may stay.
+    ///
+    /// # Errors
+    /// A key is there already; those before it have been put in.
+    pub fn load_shown(
+        &mut self,
+        batch: &mut LoadBatch,
+        mut show: impl FnMut(u16, &[u8], Option<u64>, ValueRef<'_>) -> bool,
+    ) -> Result<u64, LoadError> {
+        assert!(batch.placer == self.placer(), "a batch for another engine");
+        let how = LoadMode {
+            now_ms: 0,
+            keeps_expired: true,
+            merge: false,
+        };
+        let mut loaded = 0;
+        let mut result = Ok(());
+        for item in &mut batch.keys {
+            let Ok(db) = u16::try_from(item.db) else {
+                result = Err(LoadError::Database(item.db));
+                break;
+            };
+            result = self.load_one(&batch.bytes, item, how);
+            if result.is_err() {
+                break;
+            }
+            let key = &batch.bytes[item.at as usize..(item.at + item.len) as usize];
+            let place = Place {
+                slot: item.slot,
+                hash: item.hash,
+            };
+            let entry = self.dbs[usize::from(db)].find(place, key);
+            if entry.is_some_and(|entry| show(db, key, entry.expiry(), entry.value())) {
+                loaded += 1;
+            } else {
+                self.remove(db, place, key);
+            }
+        }
+        batch.clear();
+        result.map(|()| loaded)
+    }
+
+    /// Puts in a chunk of keys of another node
+    /// ([`ValueCodec::load_keys`](crate::ValueCodec::load_keys)), all of this database. They
+    /// replace keys that are there, and none is left out: the other node says when their time has
+    /// passed. No effects. Returns how many they are.
+    ///
+    /// # Errors
+    /// A text: the chunk is malformed, or `judge` refuses a key by its slot and the type of its value.
+    /// Nothing has been put in.
+    pub fn load_chunk(
+        &mut self,
+        db: u16,
+        chunk: &[u8],
+        now_ms: u64,
+        judge: impl Fn(u16, Type) -> Result<(), String>,
+        show: Option<ShowKey<'_>>,
+    ) -> Result<u64, String> {
+        let placer = self.placer();
+        let kept = self.chunk.take().filter(|batch| batch.placer == placer);
+        let mut batch = kept.unwrap_or_else(|| LoadBatch::new(placer));
+        let read = self.codec.load_keys(u32::from(db), chunk, &mut batch);
+        let mut keys = batch.keys.iter();
+        let result = match read {
+            Err(BadPayload::Malformed(reason)) => Err(reason),
+            Err(BadPayload::VersionOrChecksum) => Err("keys of another version".into()),
+            Ok(()) => keys.try_for_each(|key| judge(key.slot, key.content.ty())),
+        };
+        let result = result.and_then(|()| self.load_moved(db, &mut batch, now_ms, show));
+        batch.clear();
+        self.chunk = Some(batch);
+        result
+    }
+
+    fn load_moved(
+        &mut self,
+        db: u16,
+        batch: &mut LoadBatch,
+        now_ms: u64,
+        mut show: Option<ShowKey<'_>>,
+    ) -> Result<u64, String> {
+        let how = LoadMode {
+            now_ms,
+            keeps_expired: true,
+            merge: true,
+        };
+        let LoadBatch { bytes, keys, .. } = batch;
+        for at in 0..keys.len() {
+            self.prefetch_ahead(keys, at);
+            let item = &mut keys[at];
+            let loaded = self.load_one(bytes, item, how);
+            loaded.map_err(|error| format!("{error:?}"))?;
+            let Some(show) = &mut show else { continue };
+            let key = &bytes[item.at as usize..(item.at + item.len) as usize];
+            let (slot, hash) = (item.slot, item.hash);
+            if let Some(entry) = self.dbs[usize::from(db)].find(Place { slot, hash }, key) {
+                show(key, entry.expiry(), entry.value());
+            }
+        }
+        Ok(keys.len() as u64)
+    }
+
+    /// Asks for the memory that keys some places ahead will need.
+    #[inline]
+    fn prefetch_ahead(&self, keys: &[LoadKey], at: usize) {
+        if let Some((table, hash)) = keys.get(at + 2 * AHEAD).and_then(|k| self.table_of(k)) {
+            table.prefetch_word(hash);
+        }
+        if let Some((table, hash)) = keys.get(at + AHEAD).and_then(|k| self.table_of(k)) {
+            table.prefetch_group(hash);
+        }
+    }
+
+    fn load_all(
+        &mut self,
+        batch: &mut LoadBatch,
+        how: LoadMode,
+        counts: &mut LoadCounts,
+    ) -> Result<(), LoadError> {
+        let LoadBatch {
+            placer,
+            bytes,
+            keys,
+        } = batch;
+        assert!(*placer == self.placer(), "a batch for another engine");
+        let expired_by_ms = match how.keeps_expired {
+            true => 0,
+            false => how.now_ms,
+        };
+        for at in 0..keys.len() {
+            self.prefetch_ahead(keys, at);
+            let item = &mut keys[at];
+            if item.expire_at_ms < expired_by_ms {
+                counts.expired += 1;
+                continue;
+            }
+            if let Content::Other(value) = &mut item.content
+                && !value.drop_expired_fields(expired_by_ms)
+            {
+                counts.hashes_expired += 1;
+                continue;
+            }
+            self.load_one(bytes, item, how)?;
+            counts.loaded += 1;
+        }
+        Ok(())
+    }
+
+    fn table_of(&self, item: &LoadKey) -> Option<(&Table, u64)> {
+        let db = self.dbs.get(item.db as usize)?;
+        Some((db.table(usize::from(item.slot))?, item.hash))
+    }
+
+    fn load_one(
+        &mut self,
+        bytes: &[u8],
+        item: &mut LoadKey,
+        how: LoadMode,
+    ) -> Result<(), LoadError> {
+        let db = u16::try_from(item.db).map_err(|_| LoadError::Database(item.db))?;
+        self.make_database(db);
+        let place = Place {
+            slot: item.slot,
+            hash: item.hash,
+        };
+        let behind = (item.at + item.len) as usize;
+        let key = &bytes[item.at as usize..behind];
+        if self.dbs[usize::from(db)].find(place, key).is_some() {
+            if !how.merge {
+                return Err(LoadError::Duplicate {
+                    db,
+                    key: key.to_vec(),
+                });
+            }
+            self.remove(db, place, key);
+        }
+        let (slabs, epoch, until) = (&mut self.slabs, self.snapshots.epoch(), item.expire_at_ms);
+        let mut entry = match std::mem::replace(&mut item.content, Content::Int(0)) {
+            Content::Bytes(len) => {
+                let text = &bytes[behind..behind + len as usize];
+                Entry::new_str_until(slabs, key, text, epoch, until)
+            }
+            Content::Int(value) => Entry::new_int_until(slabs, key, value, epoch, until),
+            Content::Other(value) => Entry::new_until(slabs, key, value, epoch, until),
+        };
+        evict::noted(&self.config.eviction, item.access, how.now_ms, &mut entry);
+        self.dbs[usize::from(db)].insert(place, entry, &mut self.slabs);
+        self.feed.loaded(db, key);
+        Ok(())
+    }
+}
