@@ -291,10 +291,10 @@ impl World {
                 "{key} of database {db} is {ours:?}, and at the member {theirs:?}"
             );
         }
-        let is_same = self.member.core.engine.digest() == self.node.core.engine.digest();
+        let is_same = self.member.core.engine.digest() == self.node.engine.digest();
         assert!(is_same, "the member has other keys");
 
-        let file = file_of(&mut self.node.core.engine, RdbVersion::V80);
+        let file = file_of(&mut self.node.engine, RdbVersion::V80);
         let file = file.expect("this version has a form for all values");
         let mut copy = loaded(&file);
         assert_equal("a file", &expected, &data(&mut copy));
@@ -309,7 +309,7 @@ impl World {
         for form in [KeyForm::Single, KeyForm::Chunks] {
             let stream = Stream::default();
             let sink = KeySink::new(stream.clone(), form, Arc::default());
-            drop(filled(&mut self.node.core.engine, sink));
+            drop(filled(&mut self.node.engine, sink));
             let mut moved = applied(&stream.take());
             let form = format!("a migration ({form:?})");
             assert_equal(&form, &expected, &data(&mut moved));
@@ -356,7 +356,7 @@ fn member() -> Executor {
 
 fn node(config: EngineConfig) -> Node {
     let mut node = Node::with(config);
-    node.core.engine.set_codec(Box::new(DumpCodec::default()));
+    node.engine.set_codec(Box::new(DumpCodec::default()));
     node
 }
 
@@ -379,7 +379,7 @@ type Data = BTreeMap<(u16, Vec<u8>), (Held, String)>;
 
 fn data(node: &mut Node) -> Data {
     let mut data = Data::new();
-    for db in 0..node.core.engine.databases_len() as u16 {
+    for db in 0..node.engine.databases_len() as u16 {
         node.db = db;
         let Reply::Array(keys) = reply_of(node, &[b"KEYS", b"*"]) else {
             panic!("KEYS has failed");
@@ -387,7 +387,7 @@ fn data(node: &mut Node) -> Data {
         for key in keys.iter().filter_map(Reply::as_bytes) {
             let text = node.raw(&[b"XINFO", b"STREAM", key, b"FULL", b"COUNT", b"0"]);
             let text = String::from_utf8_lossy(&text).into_owned();
-            let known = (held(&node.core.engine, db, key), text);
+            let known = (held(&node.engine, db, key), text);
             data.insert((db, key.to_vec()), known);
         }
     }
@@ -426,7 +426,7 @@ fn file_of(engine: &mut Engine, version: RdbVersion) -> Result<Vec<u8>, (u32, Ve
 /// A node that has read a file.
 fn loaded(file: &[u8]) -> Node {
     let mut node = empty();
-    let mut batch = LoadBatch::new(node.core.engine.placer());
+    let mut batch = LoadBatch::new(node.engine.placer());
     let size = BatchSize {
         keys: 50,
         bytes: 10_000,
@@ -443,10 +443,7 @@ fn loaded(file: &[u8]) -> Node {
         .expect("a file that can be read")
     {
         assert!(!matches!(event, Event::EmptyKey(_)), "{event:?}");
-        node.core
-            .engine
-            .load(&mut batch, how)
-            .expect("each key once");
+        node.engine.load(&mut batch, how).expect("each key once");
     }
     reader.end_of_input().expect("a whole file");
     node
@@ -455,10 +452,7 @@ fn loaded(file: &[u8]) -> Node {
 /// A node that has applied commands.
 fn applied(commands: &[u8]) -> Node {
     let mut node = empty();
-    let applied = node
-        .core
-        .engine
-        .apply(commands, &mut node.apply, node.now_ms);
+    let applied = node.engine.apply(commands, &mut node.apply, node.now_ms);
     assert_eq!(applied, Ok(()));
     node
 }
@@ -476,7 +470,7 @@ fn as_commands(file: &[u8]) -> Vec<u8> {
 fn check_older_files(mut node: Node) {
     for version in [RdbVersion::V11, RdbVersion::V10] {
         let file = loop {
-            match file_of(&mut node.core.engine, version) {
+            match file_of(&mut node.engine, version) {
                 Ok(file) => break file,
                 // It has fields that expire.
                 Err((db, key)) => {
