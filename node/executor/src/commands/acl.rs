@@ -1,6 +1,6 @@
 //! `ACL`.
 
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::sessions::access::would_forbid;

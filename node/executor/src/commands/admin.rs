@@ -1,6 +1,6 @@
 //! `SHUTDOWN`, `ROLE`, `WAIT`, `TIME`, `LASTSAVE`, `LOLWUT`.
 
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::ConnId;
 use crate::core::Ending;
 use crate::executor::Executor;

@@ -3,7 +3,7 @@
 use super::client_filter::Filter;
 use super::client_tracking;
 use super::connection::{NAME_ERROR, valid_name};
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::{Close, ConnId, DurabilityChoice, ReplyMode};
 use crate::executor::Executor;
 use crate::sessions::describe::describe;

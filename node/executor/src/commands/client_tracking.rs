@@ -1,6 +1,6 @@
 //! `CLIENT TRACKING` and what belongs to it.
 
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::ConnId;
 use crate::connection::tracking::{ClientTracking, redirection};
 use crate::executor::Executor;

@@ -1,6 +1,6 @@
 //! `CLUSTER`: what the keyspace can tell is answered here; the rest by the control thread, which knows the bus and the shard.
 
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::migrate::exec::keeps_aside;

@@ -1,6 +1,6 @@
 //! `COMMAND`: what this server can do, derived from the rows.
 
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::table::Entry;

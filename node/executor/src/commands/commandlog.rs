@@ -1,6 +1,6 @@
 //! `COMMANDLOG` and `SLOWLOG`.
 
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::ConnId;
 use crate::core::observer::commandlog::LogKind;
 use crate::executor::Executor;

@@ -1,7 +1,7 @@
 //! `CONFIG`.
 
 use super::info::primary_endpoint;
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::ConnId;
 use crate::core::control::ToControl;
 use crate::executor::Executor;

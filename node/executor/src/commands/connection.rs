@@ -1,6 +1,6 @@
 //! `PING`, `ECHO`, `AUTH`, `HELLO`, `SELECT`, `QUIT`, `RESET`, and the flags that cluster clients set.
 
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::{Close, ConnId, DurabilityChoice, ReplyMode};
 use crate::executor::Executor;
 use holdfast_acl::UserId;

@@ -1,6 +1,6 @@
 //! `DEBUG`: what tests need. Refused unless `enable-debug-command` allows it.
 
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::ConnId;
 use crate::core::Ending;
 use crate::core::switches::REPLY_PEAK_MS;

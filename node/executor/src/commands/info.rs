@@ -2,7 +2,7 @@
 
 use super::info_stats;
 use super::memory::Overview;
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::{ConnId, Connection, State};
 use crate::durable::journal::QuorumJournal;
 use crate::durable::status;

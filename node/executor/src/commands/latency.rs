@@ -1,6 +1,6 @@
 //! `LATENCY`, and `MONITOR`.
 
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::ConnId;
 use crate::core::observer::commandlog::LogKind;
 use crate::core::observer::histogram::Histogram;

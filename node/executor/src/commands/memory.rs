@@ -1,6 +1,6 @@
 //! `MEMORY`.
 
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::sessions::client_memory::buffers_of;

@@ -1,6 +1,6 @@
 //! `MIGRATE`: checked here, carried out by the control thread.
 
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::migrate::command::Migrate;

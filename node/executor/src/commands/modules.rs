@@ -1,6 +1,6 @@
 //! `MODULE`: there are the one for scripts, and those of value types. All belong to the server.
 
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use holdfast_config::NO_MODULES;

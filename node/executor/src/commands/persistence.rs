@@ -1,6 +1,6 @@
 //! `SAVE`, `BGSAVE`.
 
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::texts::LOADING;

@@ -1,6 +1,6 @@
 //! `SUBSCRIBE` and `PUBLISH` in all their kinds, and `PUBSUB`.
 
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::listeners::pubsub::Kind;

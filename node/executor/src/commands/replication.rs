@@ -1,6 +1,6 @@
 //! `SYNC`, `PSYNC`, `REPLCONF`: what followers say to a node under `durability async`. `REPLICAOF`, `FAILOVER`.
 
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::following::logged::kept_without_slots;

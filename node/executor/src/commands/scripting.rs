@@ -1,6 +1,6 @@
 //! `EVAL`, `SCRIPT`, `FCALL`, `FUNCTION` and their kind.
 
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::{Close, ConnId};
 use crate::core::observer::Observer;
 use crate::executor::Executor;

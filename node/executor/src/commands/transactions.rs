@@ -1,6 +1,6 @@
 //! `MULTI`, `EXEC`, `DISCARD`, `WATCH`, `UNWATCH`.
 
-use super::rows::{ServerCommand, *};
+use super::rows::*;
 use crate::connection::{ConnId, Multi};
 use crate::executor::Executor;
 use holdfast_resp::write;

@@ -27,16 +27,9 @@ const REPLY_TOO_LONG: &[u8] = b"-ERR reply exceeds the output buffer limit";
 const TURN_BYTES_MAX: usize = crate::durable::MIB;
 /// Fields of a hash that are looked at before a command that names none, as their time may have passed.
 const EXPIRED_FIELDS_MAX: usize = 1000;
-/// What an argument takes in the log beside its own bytes, at most.
-const ARGUMENT_OVERHEAD: usize = 16;
 /// A client with more bytes of replies may be above its limit before the turn ends: it may have sent
 /// thousands of commands at once.
 const REPLIES_UNWATCHED: usize = 1 << 20;
-
-/// About how many bytes a command's effects have, if it is logged as it was sent.
-pub(crate) fn bytes_of<'a>(argv: impl Iterator<Item = &'a [u8]>) -> usize {
-    argv.map(|arg| arg.len() + ARGUMENT_OVERHEAD).sum()
-}
 
 impl Executor {
     /// Executes a command of a client.

@@ -1,6 +1,5 @@
 //! Who answers a command: this node, another one, or this one later. For clients, and for the commands of scripts.
 
-use super::dispatch::bytes_of;
 use crate::connection::ConnId;
 use crate::connection::guest::Parting;
 use crate::durable::modules;
@@ -19,6 +18,8 @@ use smallvec::SmallVec;
 
 /// A script that has written something may write so much, whatever `durability-max-write-size` says.
 const SCRIPT_BYTES_MAX: usize = 1 << 30;
+/// What an argument takes in the log beside its own bytes, at most.
+const ARGUMENT_OVERHEAD: usize = 16;
 
 /// Why this node does not execute a command now.
 #[derive(Debug)]
@@ -600,6 +601,11 @@ impl Executor {
         }
         named
     }
+}
+
+/// About how many bytes a command's effects have, if it is logged as it was sent.
+fn bytes_of<'a>(argv: impl Iterator<Item = &'a [u8]>) -> usize {
+    argv.map(|arg| arg.len() + ARGUMENT_OVERHEAD).sum()
 }
 
 /// Keys, each with its database.
