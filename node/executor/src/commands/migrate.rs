@@ -1,6 +1,5 @@
 //! `MIGRATE`: checked here, carried out by the control thread.
 
-use super::ServerCommand;
 use super::rows::*;
 use crate::connection::ConnId;
 use crate::executor::Executor;

@@ -1,7 +1,5 @@
-//! The executor's part in [derived state](holdfast_engine::derived), such as search indexes.
-//!
-//! The state gets a slice of each turn to catch up. A command that needs it complete waits
-//! meanwhile, and other clients go on.
+//! Commands that find keys which they do not name, such as queries. One that needs an index waits
+//! until that is complete, and other clients go on. See [`crate::upkeep::deriving`].
 
 use crate::connection::ConnId;
 use crate::executor::Executor;
@@ -9,29 +7,8 @@ use crate::table::{Entry, Special};
 use holdfast_engine::{CommandSpec, Group};
 use smallvec::SmallVec;
 
-/// Steps in a turn, and how long they may take.
-const STEPS_A_TURN: usize = 8;
-const TURN_US: u64 = 500;
-/// Commands that wait are tried again so often, even if work is left: it may be for others.
-const RETRY_MS: u64 = 10;
 /// After so long a command is executed anyway, and tells its client how far the work is.
 const WAIT_MS: u64 = 30_000;
-
-/// How far the derived state is.
-#[derive(Debug, Default)]
-pub(crate) struct Deriving {
-    /// The last turn has left work.
-    has_more: bool,
-    /// When commands that wait are tried again, by the monotonic clock.
-    retry_at_ms: Option<u64>,
-}
-
-impl Deriving {
-    /// Whether the next turn should begin at once.
-    pub fn is_busy(&self) -> bool {
-        self.has_more || self.retry_at_ms.is_some()
-    }
-}
 
 /// Whether a command of a module finds keys that it does not name.
 #[inline]
@@ -54,7 +31,7 @@ impl Executor {
             .shard
             .routing
             .as_deref()
-            .filter(|_| !self.passing.is_on);
+            .filter(|_| !self.core.shard.is_server);
         let has_all = routing.is_none_or(|routing| {
             self.core.engine.has_one_slot_run()
                 && routing.owner(0).is_some()
@@ -95,31 +72,8 @@ impl Executor {
         {
             return false;
         }
-        self.deriving.retry_at_ms.get_or_insert(mono_ms + RETRY_MS);
+        self.deriving.await_one(&self.core);
         self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
         true
-    }
-
-    /// Lets derived state catch up for a moment.
-    pub(crate) fn derive_turn(&mut self) {
-        // A load would only add to what it has to read.
-        let is_awaited = self.deriving.retry_at_ms.is_some();
-        let may_work = self.core.engine.derives() && (is_awaited || !self.is_loading());
-        let now_ms = self.core.now.unix_ms();
-        let mut has_more = may_work && self.core.engine.derive_step(now_ms);
-        if has_more {
-            let until_us = self.core.host.thread_cpu_us() + TURN_US;
-            for _ in 1..STEPS_A_TURN {
-                has_more = self.core.engine.derive_step(now_ms);
-                if !has_more || self.core.host.thread_cpu_us() >= until_us {
-                    break;
-                }
-            }
-        }
-        self.deriving.has_more = has_more;
-        let is_due = |at_ms: &mut u64| !has_more || *at_ms <= self.core.now.mono_ms();
-        if self.deriving.retry_at_ms.take_if(is_due).is_some() {
-            self.core.retry_parked_later();
-        }
     }
 }
