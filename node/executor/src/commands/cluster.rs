@@ -1,9 +1,9 @@
 //! `CLUSTER`: what the keyspace can tell is answered here; the rest by the control thread, which knows the bus and the shard.
 
-use super::ServerCommand;
 use super::rows::*;
 use crate::connection::ConnId;
 use crate::executor::Executor;
+use crate::migrate::exec::keeps_aside;
 use crate::routing::Open;
 use holdfast_engine::key_slot;
 use holdfast_ids::{SLOTS, SlotSet};
@@ -51,7 +51,7 @@ fn cluster(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
     // A script waits for what tells of the cluster. Changes may need the executor, which waits for the script.
     let tells = |entry: &crate::table::Entry| !entry.spec.flags.has(Flags::ADMIN);
-    let may_wait = ex.may_script_wait(id) && ex.core.table.find(argv).is_some_and(tells);
+    let may_wait = ex.scripts.may_wait(id) && ex.core.table.find(argv).is_some_and(tells);
     if ex.core.is_executing_transaction() && !may_wait {
         return ex.core.reply_error(
             id,
@@ -160,7 +160,7 @@ fn cluster_flushslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         let text = "TRYAGAIN The keys of this slot are on their way to another node";
         return ex.core.reply_error(id, text);
     }
-    if ex.keeps_aside(slot) {
+    if keeps_aside(&ex.core, slot) {
         let text = "ERR The keys of this slot are kept for its owner. See CLUSTER GETHELDSLOTS";
         return ex.core.reply_error(id, text);
     }
@@ -500,7 +500,7 @@ Command::new(
                 summary: "Lists the subcommands.",
                 ..CommandSpec::EMPTY
             },
-            super::help as ServerFn,
+            crate::commands::rows::help as ServerFn,
         ),
         Command::new(
             CommandSpec {

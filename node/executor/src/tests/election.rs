@@ -2,6 +2,7 @@
 
 use super::Test;
 use crate::core::control::{ToControl, control_queue};
+use crate::durable::exec::own_slots;
 use crate::durable::journal::QuorumJournal;
 use crate::routing::{Endpoint, Routing};
 use crate::seam::ToExecutor;
@@ -144,7 +145,7 @@ fn who_waits_for_a_key_waits_no_longer_because_of_an_election() {
     let (worker, producer) = (t.connect(), t.connect());
     t.ex.core.shard.served.own(SlotSet::full());
     t.ex.core.shard.routing = Some(table(1));
-    let lose_office = |t: &mut Test| {
+    let lose_leadership = |t: &mut Test| {
         t.ex.core.note_leader(false, None);
         t.ex.on_role(ShardRole::Replica, 2);
     };
@@ -154,7 +155,7 @@ fn who_waits_for_a_key_waits_no_longer_because_of_an_election() {
     };
     t.send(worker, "BLPOP x 1\n");
     t.pass(600);
-    lose_office(&mut t);
+    lose_leadership(&mut t);
     lead_again(&mut t);
     t.pass(399);
     assert_eq!(t.read(worker), "");
@@ -163,7 +164,7 @@ fn who_waits_for_a_key_waits_no_longer_because_of_an_election() {
 
     // The time of a command that was served is not that of the next one.
     t.send(worker, "BLPOP x 1\n");
-    lose_office(&mut t);
+    lose_leadership(&mut t);
     t.send(producer, "RPUSH x job\n");
     t.pass(500);
     lead_again(&mut t);
@@ -253,7 +254,7 @@ fn other_nodes_are_told_of_messages_that_nothing_can_disprove() {
     t.pass(1500);
     t.commit_all();
     assert_eq!(published(), 0, "the quorum does not answer");
-    assert_eq!(t.ex.link_bytes.get(), 0);
+    assert_eq!(t.ex.listeners.channels.link_bytes(), 0);
 }
 
 /// The quorum is not asked before that, and has all its time from then on.
@@ -325,7 +326,7 @@ fn a_reader_is_also_sent_on_when_a_snapshot_lacks_the_slot() {
     let journal = QuorumJournal::new(replica(slots), Default::default());
     t.ex.set_journal(Box::new(journal));
     t.ex.core.shard.routing = Some(table_of_replica());
-    t.ex.own_slots();
+    own_slots(&mut t.ex.core);
     t.ex.core.note_leader(false, Some(id(2)));
     t.ex.on_role(ShardRole::Replica, 2);
     t.send(reader, "READONLY\nXREAD BLOCK 0 STREAMS x $\n");

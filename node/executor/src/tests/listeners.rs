@@ -69,7 +69,8 @@ const CAUSES: [Cause; 10] = [
         || {
             let mut t = plain();
             t.ex.replica_of("primary".into(), 6379);
-            t.ex.note_link(t.ex.following.last_link(), Stage::Connected);
+            t.ex.following
+                .note_link(&t.ex.core, t.ex.following.last_link(), Stage::Connected);
             t
         },
         |t| {
@@ -123,7 +124,12 @@ const CAUSES: [Cause; 10] = [
             };
             keys.push_str(&head, b"1");
             let file = [Loaded::Accepted, Loaded::Keys(keys), Loaded::End];
-            t.ex.begin_loading(Some(Box::new(File(file.into()))), Purpose::Start);
+            t.ex.persist.begin_loading(
+                &t.ex.core,
+                &t.ex.log,
+                Some(Box::new(File(file.into()))),
+                Purpose::Start,
+            );
             (0..10).for_each(|_| t.pass(1));
             assert!(t.ex.core.key_exists(0, b"k"));
         },
@@ -136,7 +142,7 @@ fn watches_break_and_caches_are_told_whatever_has_changed_a_key() {
     for (name, node, cause, told) in CAUSES {
         let mut t = node();
         let (watches, caches) = (t.connect(), t.connect());
-        t.ex.watch(watches, b"k");
+        t.ex.listeners.watchers.watch(&mut t.ex.core, watches, b"k");
         t.send(caches, "HELLO 3\nCLIENT TRACKING ON BCAST PREFIX k\n");
         assert!(t.read(caches).ends_with("+OK\n"), "{name}");
         let is_broken = |t: &Test, id: ConnId| t.ex.core.conns[id].watch_broken;
@@ -153,7 +159,9 @@ fn watches_break_and_caches_are_told_whatever_has_changed_a_key() {
 fn listeners_are_told_after_each_command_of_a_transaction() {
     let mut t = plain();
     let (watches, writes) = (t.connect(), t.connect());
-    t.ex.watch(watches, b"other");
+    t.ex.listeners
+        .watchers
+        .watch(&mut t.ex.core, watches, b"other");
     t.send(writes, "MULTI\nSET k 2\nSET l 2\nEXEC\n");
     assert!(!t.ex.core.conns[watches].watch_broken);
     t.send(writes, "MULTI\nSET k 2\nDEL other\nEXEC\n");
