@@ -105,6 +105,7 @@ fn bad_expressions_are_refused() {
         ("1 two", "Syntax error at offset 2 near 'two'"),
         ("'open", "Syntax error at offset 4 near 'open'"),
         ("foo", "Unknown symbol 'foo'"),
+        ("foo bar", "Syntax error at offset 4 near 'bar'"),
         ("foo(1)", "Unknown function name 'foo'"),
         ("substr(@t)", "Invalid arguments for function 'substr'"),
         (&"(".repeat(100_000), "Expression is nested too deeply"),

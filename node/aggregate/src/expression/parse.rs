@@ -221,6 +221,7 @@ impl<'a> Parser<'a> {
             return match name {
                 b"NULL" => Ok(Node::Literal(Value::Null)),
                 b"inf" => Ok(Node::Literal(Value::Number(f64::INFINITY))),
+                _ if self.peek().is_some_and(is_in_name) => Err(self.unexpected()),
                 _ => Err(format!("Unknown symbol '{}'", shown(name))),
             };
         }
