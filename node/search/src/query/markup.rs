@@ -3,7 +3,7 @@
 use holdfast_aggregate::{Result, shown};
 use holdfast_index::{Highlighter, Kind, Query, Summary};
 
-use super::request::{Names, Request};
+use super::request::{Names, Request, Tags};
 use crate::view::View;
 
 pub(super) struct Markup<'a> {
@@ -15,7 +15,7 @@ struct Marked<'a> {
     /// What the reply calls it.
     name: &'a [u8],
     field: usize,
-    tags: Option<(&'a [u8], &'a [u8])>,
+    tags: Option<Tags<'a>>,
     summary: Option<Summary<'a>>,
 }
 

@@ -24,13 +24,15 @@ pub(super) struct Request<'a> {
     /// The paths of `RETURN`, each with its name.
     pub returned: Option<Vec<(&'a [u8], &'a [u8])>>,
     /// Tags, with the fields that they are for. No fields stand for all.
-    pub highlights: Vec<(Names<'a>, (&'a [u8], &'a [u8]))>,
+    pub highlights: Vec<(Names<'a>, Tags<'a>)>,
     pub summaries: Vec<(Names<'a>, Summary<'a>)>,
     ranges: Vec<[&'a [u8]; 3]>,
     circles: Vec<[&'a [u8]; 5]>,
 }
 
 pub(super) type Names<'a> = &'a [&'a [u8]];
+/// The opening and the closing one.
+pub(super) type Tags<'a> = (&'a [u8], &'a [u8]);
 
 impl<'a> Request<'a> {
     /// `words` begin with the query.
@@ -154,7 +156,7 @@ fn fields<'a>(args: &mut Args<'a>) -> Option<Names<'a>> {
     }
 }
 
-fn highlight<'a>(args: &mut Args<'a>) -> Option<(Names<'a>, (&'a [u8], &'a [u8]))> {
+fn highlight<'a>(args: &mut Args<'a>) -> Option<(Names<'a>, Tags<'a>)> {
     let (fields, mut tags) = (fields(args)?, [&b"<b>"[..], b"</b>"]);
     while args.take("TAGS") {
         tags = words(args)?;
