@@ -1,6 +1,7 @@
 //! Search indexes through restarts, replication and failover, and what limits a query.
 
 use crate::harness::client::words;
+use crate::harness::cluster::PATIENCE;
 use crate::harness::{Client, Cluster, NodeRef};
 use crate::tools;
 use std::process::Command;
@@ -137,15 +138,16 @@ fn a_durable_server_answers_at_any_node_and_after_a_failover() {
 #[test]
 fn a_query_waits_for_the_backfill_and_transactions_see_their_writes() {
     let (cluster, [node]) = alone(&[]);
-    let mut c = cluster.client(node);
-    fill(&mut c, 30_000);
+    let mut c = Client::connect_within(cluster.port(node), PATIENCE).expect("a connection");
+    // More than a query indexes by itself.
+    fill(&mut c, 12_000);
     c.ok("FT.CREATE items SCHEMA name TEXT");
-    assert_eq!(words(&c.run("FT.SEARCH items * LIMIT 0 0")), "30000");
+    assert_eq!(words(&c.run("FT.SEARCH items * LIMIT 0 0")), "12000");
     c.ok("DEBUG RELOAD");
     c.ok("MULTI");
     c.run("DEL item:7");
     c.run("FT.SEARCH items * LIMIT 0 0");
-    assert_eq!(words(&c.run("EXEC")), "1 29999");
+    assert_eq!(words(&c.run("EXEC")), "1 11999");
 }
 
 #[test]
