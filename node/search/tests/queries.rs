@@ -146,6 +146,10 @@ fn vector_queries_yield_distances() {
         FT.AGGREGATE v 'one=>[KNN 5 @v $q]' Q -> [1 ["__v_score" "4"] ["__v_score" "9"]]"#;
     let params = r#" PARAMS 2 q "\x00\x00\x00\x00" DIALECT 2"#;
     check(&mut node, &script.replace(" Q ", &format!("{params} ")));
+    let profile = node.run(&format!(
+        "FT.PROFILE v SEARCH QUERY '*=>[KNN 2 @v $q]'{params}"
+    ));
+    assert!(profile.contains("[Type VECTOR Time "), "{profile}");
     for (arguments, total, rows) in [
         (
             "SEARCH one VSIM @v $q KNN 2 K 2 COMBINE RRF 2 CONSTANT 0 LIMIT 0 3",
