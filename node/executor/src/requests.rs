@@ -2,8 +2,12 @@
 //! `executor.run(ResumeSlots(PauseId::End)).await` waits until it is done, and returns what the row names.
 //! [`ExecutorHandle`](crate::seam::ExecutorHandle) also takes functions that read the executor's state.
 
-use crate::durable::exec::{AppliedBatch, Proposed, SnapshotStep};
+use crate::core::control::{DeferredToken, LinkBytes};
+use crate::core::files::{Loaded, RdbIn};
+use crate::durable::exec::AppliedBatch;
+use crate::durable::exec::Proposed;
 use crate::durable::journal::{GroupCell, QuorumJournal};
+use crate::durable::snapshot::SnapshotStep;
 use crate::executor::Executor;
 use crate::following::{
     FileCount, LinkPlan, PausedPrimary, Stage, StreamAt, StreamFacts, StreamStart, Taken,
@@ -12,12 +16,14 @@ use crate::journal::JournalPos;
 use crate::migrate::command::{Dumped, Hindrance};
 use crate::migrate::exec::{Events, ExportStep, Flow, Lasts, PauseId};
 use crate::migrate::held::DropStep;
+use crate::migrate::held::begin_held_export;
+use crate::migrate::held::export_held_step;
 use crate::migrate::plain::Dropping;
 use crate::migrate::stream::KeyForm;
-use crate::passing::{Links, ShardView};
+use crate::passing::ShardView;
+use crate::passing::messages::Links;
 use crate::persist::load::SyncLoad;
-use crate::persist::{Loaded, RdbIn};
-use crate::seam::{DeferredToken, LinkBytes, ToExecutor};
+use crate::seam::ToExecutor;
 use bytes::Bytes;
 use holdfast_engine::{Engine, SnapshotId};
 use holdfast_ids::{JobId, NodeId, SlotRanges, SlotSet};
@@ -103,16 +109,16 @@ requests! { ex:
     // The link to a primary, and what comes by it.
 
     PlanLink(link: u64) -> Option<LinkPlan> { ex.plan_link(link) }
-    EndLink(link: u64) -> () { ex.on_link_down(link) }
-    NoteLink(link: u64, stage: Stage) -> bool { ex.note_link(link, stage) }
-    NoteKind(link: u64, is_redis: bool) -> () { ex.note_kind(link, is_redis) }
+    EndLink(link: u64) -> () { ex.following.on_link_down(&mut ex.core, link) }
+    NoteLink(link: u64, stage: Stage) -> bool { ex.following.note_link(&ex.core, link, stage) }
+    NoteKind(link: u64, is_redis: bool) -> () { ex.following.note_kind(link, is_redis) }
     NoteRefusal(link: u64) -> () { ex.on_refused(link) }
     ContinueStream(link: u64, id: Option<String>) -> bool { ex.continue_stream(link, id) }
     /// Also returns how many commands were executed, and the piece, whose memory can be used again.
     ApplyStream(link: u64, piece: Vec<u8>) -> (Option<StreamAt>, u64, Vec<u8>) {
-        let before = ex.stats.commands;
+        let before = ex.core.stats.commands;
         let at = ex.apply_stream(link, &piece);
-        (at, ex.stats.commands.saturating_sub(before), piece)
+        (at, ex.core.stats.commands.saturating_sub(before), piece)
     }
     LookAtStream(link: u64) -> Option<StreamAt> { ex.stream_at(link) }
     BeginSync(link: u64, total: Option<u64>, behind: StreamStart) -> Option<FileCount> {
@@ -142,13 +148,13 @@ requests! { ex:
         let _ = paused.send((pause, end));
     }
     /// Here it stands how much waits to be sent to other nodes.
-    CountLinkBytes(bytes: LinkBytes) -> () { ex.link_bytes = bytes; }
+    CountLinkBytes(bytes: LinkBytes) -> () { ex.listeners.channels.count_with(bytes); }
     EndTakeoverPause() -> () { ex.end_takeover_pause() }
     SendSetslot(argv: Vec<Bytes>) -> Option<(u64, usize)> { ex.send_setslot(&argv) }
     /// Whether a client's `SETSLOT` is wanted still. Once `count` followers have it, also how many keys
     /// the slot has, to which no writes come any more.
     LookForSetslot(upto: u64, count: usize, client: DeferredToken, slot: Option<u16>) -> (bool, Option<u64>) {
-        let have = ex.have_setslot(upto, client);
+        let have = ex.followers.have_setslot(&ex.core, upto, client);
         let all_have = have.is_some_and(|have| have >= count);
         let keys = || slot.map_or(0, |slot| ex.last_look(slot, client));
         (have.is_some(), all_have.then(keys))
@@ -164,10 +170,10 @@ requests! { ex:
     PauseSlots(pause: PauseId, slots: SlotRanges) -> u64 { ex.pause_slots(pause, &slots) }
     ResumeSlots(pause: PauseId) -> () { ex.resume_slots(pause) }
     ProposeSlots(term: Option<u64>, record: SlotRecord) -> Option<bool> {
-        ex.serves_in(term).then(|| ex.propose_slots(record))
+        ex.migrate.serves_in(term).then(|| ex.propose_slots(record))
     }
     ProposeStage(term: Option<u64>, record: SlotRecord) -> Option<Option<SlotError>> {
-        ex.serves_in(term).then(|| ex.propose_stage(record))
+        ex.migrate.serves_in(term).then(|| ex.propose_stage(record))
     }
     HandOffIfEmpty(job: JobId, record: SlotRecord, slots: SlotRanges) -> Result<(), String> {
         ex.propose_hand_off_if_empty(job, record, &slots)
@@ -190,7 +196,7 @@ requests! { ex:
         ex.on_message(ToExecutor::Reply { token, bytes: established });
         begun
     }
-    SendOnImport(job: JobId, message: LinkMessage) -> () { ex.send_on_import(job, message) }
+    SendOnImport(job: JobId, message: LinkMessage) -> () { ex.migrate.send_on_import(&mut ex.core, &mut ex.followers, job, message) }
     CloseImport(job: JobId) -> () { ex.close_import(job) }
     /// [`BeginImport`] without a log.
     BeginPlainImport(
@@ -224,10 +230,10 @@ requests! { ex:
         answer: Vec<u8>,
         sockets: usize,
     ) -> bool {
-        ex.migrate.sockets = sockets;
+        ex.migrate.set_sockets(sockets);
         ex.finish_migrate(token, db, &gone, &answer)
     }
-    NoteSockets(sockets: usize) -> () { ex.migrate.sockets = sockets; }
+    NoteSockets(sockets: usize) -> () { ex.migrate.set_sockets(sockets); }
 
     // Held slots.
 
@@ -236,15 +242,15 @@ requests! { ex:
         let mut sink = RdbSink::new(version);
         let made_by = crate::COMPATIBLE_VALKEY_VERSION.as_bytes();
         sink.writer.aux("valkey-ver", made_by);
-        ex.begin_held_export(&slots, sink)
+        begin_held_export(&mut ex.core, &slots, sink)
     }
-    StepHeldExport(id: SnapshotId) -> Option<(Vec<u8>, Option<bool>)> { ex.export_held_step(id) }
-    AbortHeldExport(id: SnapshotId) -> () { ex.engine.snapshot_abort(id); }
+    StepHeldExport(id: SnapshotId) -> Option<(Vec<u8>, Option<bool>)> { export_held_step(&mut ex.core, id) }
+    AbortHeldExport(id: SnapshotId) -> () { ex.core.engine.snapshot_abort(id); }
 
     // The shard of a durable node.
 
     EnterShard(journal: Box<QuorumJournal>) -> () {
-        let engine = ex.new_engine();
+        let engine = ex.core.new_engine();
         ex.enter_shard(*journal, engine);
     }
     EndLogRead() -> () { ex.end_log_read() }
@@ -298,7 +304,7 @@ requests! { ex:
         Some(())
     }
     /// An empty engine for what is about to be loaded.
-    NewEngine(group: GroupCell) -> Option<Engine> { Some(ex.of_group(&group)?.new_engine()) }
+    NewEngine(group: GroupCell) -> Option<Engine> { Some(ex.of_group(&group)?.core.new_engine()) }
     DropState(group: GroupCell, empty: Box<Engine>) -> Option<Engine> {
         Some(ex.of_group(&group)?.drop_state(*empty))
     }
@@ -312,20 +318,21 @@ requests! { ex:
         Some(ex.of_group(&group)?.step_shard_snapshot())
     }
     AbortShardSnapshot(group: GroupCell) -> Option<()> {
-        ex.of_group(&group)?.abort_shard_snapshot();
+        let ex = ex.of_group(&group)?;
+ex.snapshot.abort_shard_snapshot(&mut ex.core);
         Some(())
     }
 
     // Clients.
 
     SetLinks(links: Links) -> () { ex.set_links(links) }
-    SetShardView(view: ShardView) -> () { ex.set_shard_view(view) }
-    AwaitServer(what: Option<String>) -> () { ex.await_server(what.as_deref()) }
+    SetShardView(view: ShardView) -> () { ex.passing.set_shard_view(view) }
+    AwaitServer(what: Option<String>) -> () { ex.passing.await_server(what.as_deref()) }
     /// `PING` is answered by `-LOADING` from now on.
-    BeginCatchingUp() -> () { ex.catches_up = true; }
+    BeginCatchingUp() -> () { ex.core.shard.catches_up = true; }
     EndCatchingUp() -> () {
-        ex.catches_up = false;
-        ex.host.on_ready(&ex.config);
+        ex.core.shard.catches_up = false;
+        ex.core.host.on_ready(&ex.core.config);
     }
     /// Answers a client with what `answer` makes of the state of that moment.
     AnswerWith(token: DeferredToken, answer: Box<dyn FnOnce(&Executor) -> Vec<u8> + Send>) -> () {

@@ -1,18 +1,20 @@
 //! The sections of `INFO` about what the server has done, and how long it took.
 
 use super::info::lines;
-use crate::executor::{Executor, Histogram};
+use crate::core::observer::histogram::Histogram;
+use crate::executor::Executor;
+use crate::listeners::pubsub::Kind;
 use std::fmt::Write;
 
 pub(super) fn stats(ex: &Executor, out: &mut String) {
-    let s = &ex.stats;
-    let e = ex.engine.stats();
+    let s = &ex.core.stats;
+    let e = ex.core.engine.stats();
     let rates = s.rates();
     let threads = super::info::io_threads(ex);
-    let defragging_ms = ex.defragging_ms();
-    let is_limited = ex.settings.memory_bytes_max > 0;
+    let defragging_ms = ex.defrag.running_ms(&ex.core);
+    let is_limited = ex.core.settings.memory_bytes_max > 0;
     let full_since_us = s.full_since_us.filter(|_| is_limited);
-    let full_us = full_since_us.map_or(0, |since_us| ex.now.mono_us.saturating_sub(since_us));
+    let full_us = full_since_us.map_or(0, |since_us| ex.core.now.mono_us.saturating_sub(since_us));
     lines!(
         out,
         "total_connections_received" = s.connections,
@@ -29,9 +31,9 @@ pub(super) fn stats(ex: &Executor, out: &mut String) {
         "instantaneous_input_repl_kbps" = format!("{:.2}", rates.streamed_in as f64 / 1024.0),
         "instantaneous_output_repl_kbps" = format!("{:.2}", rates.streamed_out as f64 / 1024.0),
         "rejected_connections" = s.rejected_connections,
-        "sync_full" = ex.followers.full,
-        "sync_partial_ok" = ex.followers.partial,
-        "sync_partial_err" = ex.followers.refused,
+        "sync_full" = ex.followers.full(),
+        "sync_partial_ok" = ex.followers.partial(),
+        "sync_partial_err" = ex.followers.refused(),
         "expired_keys" = e.expired_keys,
         "expired_fields" = e.expired_fields,
         "expired_stale_perc" = "0.00",
@@ -45,22 +47,22 @@ pub(super) fn stats(ex: &Executor, out: &mut String) {
         "current_eviction_exceeded_time" = full_us / 1000,
         "keyspace_hits" = e.keyspace_hits,
         "keyspace_misses" = e.keyspace_misses,
-        "pubsub_channels" = ex.channels.channels.len(),
-        "pubsub_patterns" = ex.channels.patterns.len(),
-        "pubsubshard_channels" = ex.channels.shard_channels.len(),
+        "pubsub_channels" = ex.listeners.channels.of(Kind::Channel).len(),
+        "pubsub_patterns" = ex.listeners.channels.of(Kind::Pattern).len(),
+        "pubsubshard_channels" = ex.listeners.channels.of(Kind::Shard).len(),
         "latest_fork_usec" = 0,
         "total_forks" = ex.persist.figures().snapshots,
-        "migrate_cached_sockets" = ex.migrate.sockets,
+        "migrate_cached_sockets" = ex.migrate.sockets(),
         "slave_expires_tracked_keys" = ex.following.own_keys(),
         "active_defrag_hits" = e.defrag_moved,
         "active_defrag_misses" = e.defrag_left,
         "active_defrag_key_hits" = e.defrag_moved,
         "active_defrag_key_misses" = e.defrag_left,
-        "total_active_defrag_time" = ex.defrag.total_ms + defragging_ms,
+        "total_active_defrag_time" = ex.defrag.total_ms() + defragging_ms,
         "current_active_defrag_time" = defragging_ms,
-        "tracking_total_keys" = ex.tracking_figures()[1],
-        "tracking_total_items" = ex.tracking_figures()[2],
-        "tracking_total_prefixes" = ex.tracking_figures()[3],
+        "tracking_total_keys" = ex.listeners.caching.figures()[1],
+        "tracking_total_items" = ex.listeners.caching.figures()[2],
+        "tracking_total_prefixes" = ex.listeners.caching.figures()[3],
         "unexpected_error_replies" = s.unexpected_errors,
         "total_error_replies" = s.error_replies,
         "dump_payload_sanitizations" = 0,
@@ -94,8 +96,8 @@ pub(super) fn stats(ex: &Executor, out: &mut String) {
 }
 
 pub(super) fn cpu(ex: &Executor, out: &mut String) {
-    let (system, user) = ex.host.cpu_seconds();
-    let (own_system, own_user) = ex.host.thread_cpu_seconds();
+    let (system, user) = ex.core.host.cpu_seconds();
+    let (own_system, own_user) = ex.core.host.thread_cpu_seconds();
     lines!(
         out,
         "used_cpu_sys" = format!("{system:.6}"),
@@ -104,7 +106,7 @@ pub(super) fn cpu(ex: &Executor, out: &mut String) {
         "used_cpu_user_children" = "0.000000",
         "used_cpu_sys_main_thread" = format!("{own_system:.6}"),
         "used_cpu_user_main_thread" = format!("{own_user:.6}"),
-        "used_active_time_main_thread" = format!("{:.6}", ex.stats.turn_ns as f64 / 1e9),
+        "used_active_time_main_thread" = format!("{:.6}", ex.core.stats.turn_ns as f64 / 1e9),
     );
     let threads = super::info::io_threads(ex);
     for (i, t) in threads.iter().enumerate().filter(|(_, t)| t.used) {
@@ -120,8 +122,10 @@ fn safe(name: &str) -> String {
 }
 
 pub(super) fn commandstats(ex: &Executor, out: &mut String) {
-    for e in ex.table.entries() {
-        let Some(s) = ex.stats.of(e.id) else { continue };
+    for e in ex.core.table.entries() {
+        let Some(s) = ex.core.stats.of(e.id) else {
+            continue;
+        };
         if s.calls + s.rejected + s.failed > 0 {
             let us = s.ns / 1000;
             let _ = write!(
@@ -138,14 +142,14 @@ pub(super) fn commandstats(ex: &Executor, out: &mut String) {
 }
 
 pub(super) fn errorstats(ex: &Executor, out: &mut String) {
-    for (code, n) in &ex.stats.errors {
+    for (code, n) in &ex.core.stats.errors {
         let _ = write!(out, "errorstat_{}:count={n}\r\n", safe(code));
     }
 }
 
 /// The percentiles that `latency-tracking-info-percentiles` names, in microseconds.
 pub(super) fn percentiles(ex: &Executor, latency: &Histogram) -> String {
-    let names = ex.config.get("latency-tracking-info-percentiles");
+    let names = ex.core.config.get("latency-tracking-info-percentiles");
     let shown = names.split(' ').filter_map(|name| {
         let ns = latency.percentile(name.parse().ok()?);
         Some(format!("p{name}={:.3}", ns as f64 / 1000.0))
@@ -154,11 +158,11 @@ pub(super) fn percentiles(ex: &Executor, latency: &Histogram) -> String {
 }
 
 pub(super) fn latencystats(ex: &Executor, out: &mut String) {
-    if !ex.settings.observed.tracking {
+    if !ex.core.settings.observed.tracking {
         return;
     }
-    for e in ex.table.entries() {
-        let Some(latency) = ex.stats.of(e.id).and_then(|s| s.latency.as_ref()) else {
+    for e in ex.core.table.entries() {
+        let Some(latency) = ex.core.stats.of(e.id).and_then(|s| s.latency.as_ref()) else {
             continue;
         };
         let _ = write!(
@@ -171,7 +175,7 @@ pub(super) fn latencystats(ex: &Executor, out: &mut String) {
 }
 
 pub(super) fn debug(ex: &Executor, out: &mut String) {
-    let s = &ex.stats;
+    let s = &ex.core.stats;
     lines!(
         out,
         "eventloop_duration_aof_sum" = 0,

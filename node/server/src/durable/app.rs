@@ -1,9 +1,10 @@
 //! The log's view of the shard's state: it lives in the executor, and this hands entries and snapshots over.
 
-use super::exec::{SnapshotStep, payload_bytes};
+use super::exec::payload_bytes;
 use super::journal::GroupCell;
 use super::load::{self, OPEN_RETRY};
 use super::news::News;
+use super::snapshot::SnapshotStep;
 use crate::executor::Executor;
 use crate::requests::{
     AbortShardSnapshot, ApplyAfterScript, ApplyEntries, Applying, Ask, BeginShardSnapshot,
@@ -354,7 +355,7 @@ impl Shard {
         let _turn = self.take_turn().await?;
         let look = |executor: &Executor| {
             let last = executor.quorum().and_then(|j| j.replica().last_applied());
-            (executor.journal.is_trusted(), last)
+            (executor.core.shard.journal.is_trusted(), last)
         };
         let (is_trusted, last) = self.read(look).await?;
         if is_trusted {

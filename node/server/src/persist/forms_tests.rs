@@ -8,9 +8,9 @@
 
 use super::file::write_commands;
 use crate::config::Config;
-use crate::durable::exec::SnapshotStep;
 use crate::durable::journal::{GroupCell, QuorumJournal};
 use crate::durable::load::load;
+use crate::durable::snapshot::SnapshotStep;
 use crate::executor::{Executor, Host, Now};
 use crate::seam::ControlOut;
 use common::Node;
@@ -78,17 +78,17 @@ fn a_member_that_starts_knows_which_keys_are_used() {
         ("noeviction", idle(100), idle(0)),
     ] {
         let mut world = World::new(0);
-        let set = world.member.config.force("maxmemory-policy", policy);
+        let set = world.member.core.config.force("maxmemory-policy", policy);
         set.expect("there is such a policy");
         let eviction = Eviction::named(policy).expect("there is such a policy");
-        world.member.engine.config_mut().eviction = eviction;
+        world.member.core.engine.config_mut().eviction = eviction;
         world.execute(&["SET", "k", "v"].map(|word| word.as_bytes().to_vec()));
-        let now_ms = world.member.now.unix_ms();
-        world.member.engine.set_access(0, b"k", noted, now_ms);
+        let now_ms = world.member.core.now.unix_ms();
+        world.member.core.engine.set_access(0, b"k", noted, now_ms);
         while world.starts == 0 {
             world.go_on_with_snapshot();
         }
-        let note = world.member.engine.access_note(0, b"k", now_ms);
+        let note = world.member.core.engine.access_note(0, b"k", now_ms);
         assert_eq!(note, Some(known), "{policy}");
     }
 }
@@ -265,9 +265,12 @@ impl World {
         let info = SnapshotInfo::of_file(path, file.len() as u64, last);
         let disk = MemDisk::new();
         disk.set_content(&info.path, file);
-        let empty = self.member.empty_engine(Box::new(DumpCodec::default()));
+        let empty = self
+            .member
+            .core
+            .empty_engine(Box::new(DumpCodec::default()));
         let runtime = tokio::runtime::Builder::new_current_thread().build();
-        let now_ms = self.member.now.unix_ms();
+        let now_ms = self.member.core.now.unix_ms();
         let loading = load(&disk, &info, ME, SHARD, Level::NEWEST, empty, now_ms);
         let loaded = runtime.expect("a runtime").block_on(loading);
         let (engine, replica) = loaded.expect("a snapshot that can be read");
@@ -281,14 +284,14 @@ impl World {
         self.node.mode = Mode::Import;
         let expected = data(&mut self.node);
         for ((db, key), (ours, _)) in &expected {
-            let theirs = held(&self.member.engine, *db, key);
+            let theirs = held(&self.member.core.engine, *db, key);
             let key = key.escape_ascii();
             assert!(
                 *ours == theirs,
                 "{key} of database {db} is {ours:?}, and at the member {theirs:?}"
             );
         }
-        let is_same = self.member.engine.digest() == self.node.engine.digest();
+        let is_same = self.member.core.engine.digest() == self.node.engine.digest();
         assert!(is_same, "the member has other keys");
 
         let file = file_of(&mut self.node.engine, RdbVersion::V80);
@@ -346,7 +349,7 @@ fn member() -> Executor {
     let member = Executor::new(config, codec(), control, Box::new(NoHost), now);
     let mut member = member.expect("a sound configuration");
     let replica = Replica::new(ME, ShardSlots::new(SHARD));
-    let engine = member.empty_engine(codec());
+    let engine = member.core.empty_engine(codec());
     member.enter_shard(QuorumJournal::new(replica, GroupCell::default()), engine);
     member
 }

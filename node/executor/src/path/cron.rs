@@ -1,0 +1,328 @@
+//! What is due by the clock: deadlines, idle clients, limits, expiry.
+
+use super::clients::CLIENTS_AT_ONCE_MIN;
+use crate::connection::{Connection, State};
+use crate::core::Ending;
+use crate::executor::Executor;
+
+/// Keys, and fields, deleted by one step of active expiry, behind which clients have their turn: far below a millisecond.
+const EXPIRE_STEP_KEYS: usize = 200;
+/// Entries of flushed keyspaces freed by one step: some 200 µs, and less where clients are waiting.
+const FREE_STEP_ENTRIES: usize = 1000;
+const FREE_STEP_ENTRIES_BUSY: usize = 500;
+
+/// So much later than usual the clock is looked at where nothing is under way: once a second.
+const REST_MS: u64 = 900;
+
+impl Executor {
+    /// When the driver must begin a turn at the latest, by the monotonic clock, even if nothing arrives.
+    pub fn next_deadline_ms(&self) -> u64 {
+        if self.scripts.is_paused() {
+            return match self.scripts.is_waiting(&self.core) {
+                true => self.upkeep.next_ms(),
+                false => self.core.now.mono_ms(),
+            };
+        }
+        let mut at = match self.is_at_rest() {
+            true => self.end_of_rest_ms(),
+            false => self.upkeep.next_ms(),
+        };
+        if let Some(deadline) = self.listeners.waiting.next_deadline_ms() {
+            at = at.min(deadline);
+        }
+        if !self.core.fx.is_empty() {
+            at = at.min(match self.core.shard.journal.in_flight() {
+                0 => self.gathering.next_look_ms(self.core.now.mono_ms()),
+                _ => self.gathering.due_ms(self.gather_ms()),
+            });
+        }
+        if self.log.gathers() {
+            at = at.min(self.core.now.mono_ms());
+        }
+        if let Some(due) = self.persistence_deadline_ms() {
+            at = at.min(due);
+        }
+        if let Some(due) = self.followers.feeds_at_ms() {
+            at = at.min(due);
+        }
+        if self.core.control.is_congested() || self.memory.evicts_more() {
+            at = at.min(self.core.now.mono_ms() + 1);
+        }
+        if let Some(due) = self.defrag.deadline_ms() {
+            at = at.min(due);
+        }
+        if self.upkeep.expires_more()
+            || self.listeners.caching.has_work()
+            || self.gives_huge_values()
+        {
+            at = at.min(self.core.now.mono_ms());
+        }
+        let goes_on = self.core.postponed.has_retries() || self.core.postponed.has_unblocked();
+        if (goes_on || self.listeners.waiting.is_serving()) && self.core.may_go_on() {
+            at = self.core.now.mono_ms();
+        }
+        if self.passing.is_active()
+            && let Some(due) = self.passing.deadline_ms(&self.core)
+        {
+            at = at.min(due);
+        }
+        at.min(self.core.pause.map_or(u64::MAX, |p| p.until_ms))
+    }
+
+    /// Whether nothing is under way on a node of a durable shard: it has just done what was due,
+    /// and each client has its answers. Whatever comes next begins a turn. Then the usual pace is
+    /// back.
+    fn is_at_rest(&self) -> bool {
+        let is_content = |c: &Connection| {
+            matches!(c.state, State::Ready) && c.out.is_empty() && !c.awaits_primary()
+        };
+        self.upkeep.is_done()
+            && self.core.settings.quorum
+            && self.core.ending == Ending::Running
+            && self.shutdown.is_none()
+            && self.core.shard.journal.in_flight() == 0
+            && !self.following.has_primary()
+            && !self.followers.is_active()
+            && !self.migrate.migrates()
+            // With each look at the clock so many are looked at.
+            && self.core.conns.len() <= CLIENTS_AT_ONCE_MIN
+            && self.core.conns.iter().all(is_content)
+    }
+
+    /// When the clock is to be looked at if nothing comes before: when a key expires.
+    fn end_of_rest_ms(&self) -> u64 {
+        let latest = self.upkeep.next_ms() + REST_MS;
+        let Some(expiry_ms) = self.core.engine.next_expiry_ms() else {
+            return latest;
+        };
+        // In its last millisecond it is still there.
+        let left_ms = (expiry_ms + 1).saturating_sub(self.core.now.unix_ms());
+        (self.core.now.mono_ms() + left_ms).clamp(self.upkeep.next_ms(), latest)
+    }
+
+    /// Whether the end of this turn does more than to finish what clients have asked for, so that its time is worth a look.
+    pub fn has_work_of_its_own(&self) -> bool {
+        if self.scripts.is_paused() {
+            return false;
+        }
+        self.upkeep.expires_more()
+            || self.memory.evicts_more()
+            || self.defrag.effort() > 0
+            || self.persist.saving().is_some()
+            || self.log.rewriting().is_some()
+            || self.persist.loading().is_some()
+            || self.followers.transfer().is_some()
+            || self.snapshot.is_running()
+            || self.upkeep.is_due(self.core.now.mono_ms())
+    }
+
+    /// Ends a turn: what is due is done, the effects of the turn become one journal entry, and whatever
+    /// may leave is released.
+    pub fn end_turn(&mut self) {
+        let commands_ns = self.core.stats.command_ns;
+        let took_ns = self.timed(Self::do_what_is_due);
+        // Those of clients that could go on just now.
+        let commands_ns = self.core.stats.command_ns.saturating_sub(commands_ns);
+        self.core.stats.cron_ns += took_ns.saturating_sub(commands_ns);
+    }
+
+    fn do_what_is_due(&mut self) {
+        self.core.stats.turns += 1;
+        self.upkeep.set_done(false);
+        if self.passing.is_active() {
+            self.hear_itself();
+        }
+        if self.scripts.is_paused() && !self.script_turn() {
+            return self.end_turn_of_script();
+        }
+        // Before anything that evicts keys.
+        self.evict_clients();
+        self.serve_copies();
+        self.core.check_pause();
+        if self.listeners.waiting.is_serving() {
+            self.serve_more();
+        }
+        self.give_huge_values();
+        if self.core.postponed.has_retries() && !self.listeners.waiting.is_serving() {
+            self.retry_some();
+        }
+        self.resume_unblocked();
+        let now = self.core.now.mono_ms();
+        if self
+            .listeners
+            .waiting
+            .next_deadline_ms()
+            .is_some_and(|at| at <= now)
+        {
+            self.expire_waiting();
+        }
+        if self.scripts.is_paused() {
+            // One of those that have just gone on. What it has written is not logged yet, and nothing may come before it.
+            return self.end_turn_of_script();
+        }
+        if self.upkeep.is_due(now) {
+            if !self.core.switches.cron_paused {
+                self.cron();
+            }
+            self.upkeep.plan_next(now, self.core.settings.hz);
+            self.upkeep.set_done(true);
+            if self.scripts.is_paused() {
+                return self.end_turn_of_script();
+            }
+        }
+        // Flushed keys count as used memory. So they do not wait for the clock.
+        if self.core.engine.has_more_to_free() || self.upkeep.expires_more() {
+            self.expire_cycle();
+        }
+        self.evict_keys();
+        self.defrag.step(&mut self.core);
+        if self.persist.take_flushed() {
+            self.persistence_on_flushall();
+        }
+        self.persistence_turn();
+        if self.scripts.is_paused() {
+            // One of the append-only file.
+            return self.end_turn_of_script();
+        }
+        self.followers_turn();
+        self.shutdown_turn();
+        let is_shard_behind = self
+            .snapshot
+            .is_shard_snapshot_behind(&mut self.core, &self.following);
+        let is_behind =
+            self.persist
+                .is_saving_behind(&mut self.core, &mut self.log, &self.following)
+                || self.log.is_log_behind(&self.core)
+                || is_shard_behind;
+        self.upkeep.set_disk_behind(is_behind);
+        if !self.gathers_effects() {
+            self.flush_effects();
+        }
+        self.migrate
+            .migrate_end_turn(&mut self.core, &self.followers);
+        self.listeners.tell_changes(&mut self.core, None);
+        self.listeners.caching.end_turn(&mut self.core);
+        if self.core.shard.gated {
+            self.release_held();
+        }
+        if self.upkeep.is_relieved(&mut self.core.control) {
+            self.resume_all();
+        }
+        // What could go on just now has executed commands: their effects belong into the journal now, not
+        // whenever something else begins a turn.
+        while self.core.postponed.has_unblocked() && !self.listeners.waiting.is_serving() {
+            self.resume_unblocked();
+        }
+        if !self.core.fx.is_empty() && !self.gathers_effects() {
+            self.flush_effects();
+        }
+        self.followers.feed_behind(&mut self.core);
+        self.listeners.caching.broadcast(&mut self.core);
+        self.sync_log();
+        self.show_stream();
+        self.gathering.end_turn(self.core.fx.len());
+    }
+
+    /// What is due although a script runs: nothing that looks at the data.
+    fn end_turn_of_script(&mut self) {
+        self.end_wait_for_load();
+        if self.core.postponed.has_retries()
+            && (self.scripts.busy_text().is_some() || self.is_loading())
+        {
+            self.retry_some();
+        }
+        self.flush_effects();
+        self.followers.feed_behind(&mut self.core);
+        self.sync_log();
+        let now = self.core.now.mono_ms();
+        if self.upkeep.is_due(now) {
+            self.upkeep.plan_next(now, self.core.settings.hz);
+            self.core.stats.sample(now);
+            self.log.look_at_log(&self.core, &mut self.persist);
+            if self.core.shard.gated {
+                self.expire_held();
+            }
+        }
+        if self.core.shard.gated {
+            self.release_held();
+        }
+        self.upkeep.relieve(&mut self.core.control);
+    }
+
+    fn cron(&mut self) {
+        let now = self.core.now.mono_ms();
+        self.core.stats.sample(now);
+        if self.core.shard.gated {
+            self.expire_held();
+            self.watch_quorum();
+            self.watch_election();
+            self.watch_leader();
+            self.listeners.caching.watch_contact(&mut self.core);
+            self.followers.count_near_members(&self.core);
+            self.redirect_displaced();
+            self.core.shard.journal.tend();
+            // It may be another one since somebody has said so.
+            self.core
+                .shard
+                .journal
+                .show_readers(self.core.shard.readers > 0);
+        }
+        if self.passing.is_active() {
+            self.passing.expire_unsent(&mut self.core, &self.migrate);
+        }
+        self.check_clients();
+        self.memory.watch(&self.core);
+        self.make_room();
+        // As in Valkey a first base that was put off goes before the next save. One that fails may
+        // be followed by another one at once, again and again.
+        self.log_cron();
+        self.persistence_cron();
+        // A handover waits until a replica has the end of the stream. A `PING` moves that.
+        self.following_cron();
+        self.followers_cron();
+        self.expire_cycle();
+        self.defrag.plan(&mut self.core);
+        self.core.host.reload_tls(&self.core.config, now);
+    }
+
+    fn expire_cycle(&mut self) {
+        let took_ns = self.timed(Self::expire_keys);
+        self.core.stats.expire_ns += took_ns;
+        self.core.note_latency("expire-cycle", took_ns);
+    }
+
+    fn expire_keys(&mut self) {
+        let is_busy = self.upkeep.begin_expiry(self.core.stats.commands);
+        let has_more = self.core.engine.free_step(match is_busy {
+            true => FREE_STEP_ENTRIES_BUSY,
+            false => FREE_STEP_ENTRIES,
+        });
+        if has_more {
+            self.upkeep.go_on_expiring();
+        }
+        // A follower waits for the deletions of its leader.
+        if !self.core.switches.active_expire
+            || self.core.pause().is_some()
+            || self.core.shard.served.is_paused()
+            || self.core.ending != Ending::Running
+            || self.is_loading()
+            || self.core.settings.import_mode
+            || self.following.may_be_copy(&self.core)
+            || self.scripts.is_paused()
+            || self.core.keeps_expired_keys()
+            // The shard may have gone on without this node. Others follow it for as long as it
+            // writes, and would not hear that they were given up as well.
+            || self.core.shard.journal.refusal(false).is_some()
+        {
+            return;
+        }
+        let before = self.core.fx.len();
+        let now_ms = self.core.now.unix_ms();
+        let (engine, fx) = (&mut self.core.engine, &mut self.core.fx);
+        if engine.active_expire_step(now_ms, EXPIRE_STEP_KEYS, fx) {
+            self.upkeep.go_on_expiring();
+        }
+        self.core.note_expired(before);
+        self.note_background_writes();
+    }
+}

@@ -1,0 +1,104 @@
+//! Measuring commands as they are executed: see [`crate::core::observer`].
+
+use crate::connection::{ConnId, State};
+use crate::core::observer::Cost;
+use crate::executor::Executor;
+use crate::followers::Stage;
+use crate::table::Entry;
+use holdfast_engine::Flags;
+
+impl Executor {
+    /// A command has been executed that may be measured together with others.
+    #[inline]
+    pub(crate) fn observe_grouped(
+        &mut self,
+        id: ConnId,
+        entry: &'static Entry,
+        argv: &[&[u8]],
+        reply_start: usize,
+    ) {
+        if let Some(cost) = self.core.count_grouped(id, entry, reply_start) {
+            self.note(id, entry, argv, cost);
+        }
+    }
+
+    #[cold]
+    fn note(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]], cost: Cost) {
+        self.core
+            .note_command(id, entry, argv, cost, self.online_followers());
+    }
+
+    /// So many followers are sent each effect at once.
+    pub(crate) fn online_followers(&self) -> usize {
+        let followers = self.followers.iter();
+        followers
+            .filter(|(_, it)| it.stage == Stage::Online)
+            .count()
+    }
+
+    /// A command has been executed, or has made its client wait.
+    #[inline]
+    pub(crate) fn observe(
+        &mut self,
+        id: ConnId,
+        entry: &'static Entry,
+        argv: &[&[u8]],
+        begin_ns: u64,
+        reply_start: usize,
+    ) {
+        let took_ns = self.core.observer.lap(begin_ns);
+        let Some(c) = self.core.conns.get_mut(id) else {
+            return;
+        };
+        if let State::Blocked(blocked) = &mut c.state {
+            // It is counted when it has its answer.
+            blocked.took_ns = took_ns;
+            blocked.request_bytes = self.core.observer.request_bytes;
+            return self.core.feed_monitors(id, entry, argv);
+        }
+        if matches!(c.state, State::Scripting) {
+            return self.scripts.measure_later(&self.core, entry, argv, took_ns);
+        }
+        c.commands += 1;
+        let reply_bytes = c.out.bytes_since(reply_start);
+        let cost = Cost {
+            took_ns,
+            reply_bytes,
+        };
+        if self.core.count_command(entry, cost) {
+            self.note(id, entry, argv, cost);
+            self.core.feed_monitors(id, entry, argv);
+        }
+    }
+
+    /// Does something of the server's own. Returns how many nanoseconds it took.
+    pub(crate) fn timed(&mut self, f: impl FnOnce(&mut Self)) -> u64 {
+        let begin_ns = self.core.observer.now_ns();
+        f(self);
+        self.core.observer.now_ns().saturating_sub(begin_ns)
+    }
+
+    /// Shows a command of the primary's stream to those who monitor.
+    #[inline]
+    pub(crate) fn feed_streamed(&mut self, db: u16, argv: &[&[u8]]) {
+        if self.core.observer.is_monitored() {
+            self.feed_of_primary(db, argv);
+        }
+    }
+
+    #[cold]
+    fn feed_of_primary(&mut self, db: u16, argv: &[&[u8]]) {
+        let (Some(up), Some(entry)) = (self.following.primary(), self.core.table.find_logged(argv))
+        else {
+            return;
+        };
+        let primary = match up.host.contains(':') {
+            true => format!("[{}]:{}", up.host, up.port),
+            false => format!("{}:{}", up.host, up.port),
+        };
+        let hidden = Flags::ADMIN.and(Flags::SKIP_MONITOR);
+        if entry.runs_scripts || !entry.spec.flags.has_any(hidden) {
+            self.core.show_monitors(db, &primary, entry, argv);
+        }
+    }
+}

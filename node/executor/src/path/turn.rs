@@ -1,0 +1,201 @@
+//! Turns: time comes in, messages come in, effects go to the journal, replies are released.
+
+use super::leadership::role_name;
+use crate::connection::output::FREE;
+use crate::connection::{Close, ConnId, Connection, State};
+use crate::core::Ending;
+use crate::core::host::Now;
+use crate::durable::exec::own_slots;
+use crate::executor::Executor;
+use crate::routing::Routing;
+use crate::scripts::running::on_script_reply;
+use crate::seam::ToExecutor;
+use crate::upkeep::shutdown::ShutdownOptions;
+use std::collections::BTreeSet;
+
+impl Executor {
+    /// The time of what follows.
+    pub fn begin_turn(&mut self, now: Now) {
+        self.core.now = now;
+        self.core.observe_turn();
+    }
+
+    /// Takes a message of the control thread.
+    pub fn on_message(&mut self, message: ToExecutor) {
+        let Some(message) = self.keep_message(message) else {
+            return;
+        };
+        match message {
+            ToExecutor::Wake => {}
+            ToExecutor::Routing(table) => {
+                let before = self.core.shard.routing.clone();
+                let is_same = before.as_ref().is_some_and(|it| it.shares_runs(&table));
+                if self.core.settings.cluster_enabled && !is_same {
+                    self.core.engine.set_slot_run_ends(table.run_ends());
+                }
+                if let Some(before) = before.filter(|it| !it.shares_owners(&table)) {
+                    let owner = |table: &Routing, slot| table.owner(slot).map(|it| it.node);
+                    let has_moved = |slot| owner(&before, slot) != owner(&table, slot);
+                    self.core.observer.reset_moved_slots(has_moved);
+                    let is_mine = |slot| owner(&table, slot) == Some(table.me);
+                    self.break_watches_in(|slot| has_moved(slot) && !is_mine(slot));
+                }
+                let role = role_name(self);
+                self.core.shard.routing = Some(table);
+                own_slots(&mut self.core);
+                if role_name(self) != role {
+                    self.show_role();
+                }
+                self.listeners.channels.drop_moved_channels(&mut self.core);
+                self.redirect_displaced();
+                self.listeners.waiting.redirect(&mut self.core);
+                self.retry_parked();
+            }
+            ToExecutor::Durable { upto } => self.on_durable(upto),
+            ToExecutor::Reply { token, bytes } => {
+                self.on_deferred_reply(token.conn, token.seq, &bytes)
+            }
+            ToExecutor::Publish {
+                channel,
+                message,
+                sharded,
+            } => {
+                self.listeners.channels.deliver_published(
+                    &mut self.core,
+                    &channel,
+                    &message,
+                    sharded,
+                );
+            }
+            ToExecutor::Request { request, now } => {
+                if !now {
+                    // It may end the term in which the turn so far was executed.
+                    self.flush_effects();
+                }
+                request.carry_out(self);
+            }
+            ToExecutor::Read { read, now } => {
+                if !now {
+                    self.flush_effects();
+                }
+                read(self);
+            }
+            #[cfg(any(test, madsim))]
+            ToExecutor::Visit(visit) => {
+                self.flush_effects();
+                visit(self);
+            }
+            ToExecutor::Passing(news) => self.on_passing(news),
+            ToExecutor::Shutdown { interrupted } => {
+                let words = self.core.config.get(match interrupted {
+                    true => "shutdown-on-sigint",
+                    false => "shutdown-on-sigterm",
+                });
+                self.begin_shutdown(ShutdownOptions::from_directive(words), None);
+            }
+            ToExecutor::Exit => self.core.ending = Ending::Done,
+        }
+    }
+
+    fn on_deferred_reply(&mut self, id: ConnId, seq: u64, bytes: &[u8]) {
+        let Some(c) = self.core.conns.get_mut(id) else {
+            return;
+        };
+        let is_last = matches!(c.state, State::Deferred(waiting) if waiting == seq);
+        if !is_last && !c.in_turn.as_ref().is_some_and(|it| it.has_sent(seq)) {
+            return;
+        }
+        if id == ConnId::SCRIPT {
+            return on_script_reply(&mut self.core, bytes);
+        }
+        if is_last {
+            c.state = State::Ready;
+        }
+        if bytes.first() == Some(&b'-') {
+            self.core.stats.fail(c.last_command, bytes);
+        }
+        if let Some(whole) = &mut c.in_turn {
+            whole.add_answer(bytes);
+        } else if c.close != Close::Now {
+            // Behind replies that are held still.
+            self.core.append_answer(id, bytes, FREE);
+        }
+        if is_last {
+            self.go_on_in_turn(id);
+            self.resume(id);
+        }
+    }
+
+    /// Keeps a message until the script that runs has ended, if it cannot be taken before.
+    pub(crate) fn keep_message(&mut self, message: ToExecutor) -> Option<ToExecutor> {
+        if !self.scripts.is_paused() {
+            return Some(message);
+        }
+        match message {
+            ToExecutor::Request { now: true, .. }
+            | ToExecutor::Read { now: true, .. }
+            | ToExecutor::Wake
+            | ToExecutor::Durable { .. }
+            | ToExecutor::Publish { .. }
+            | ToExecutor::Reply { .. }
+            | ToExecutor::Passing(_)
+            | ToExecutor::Exit => return Some(message),
+            // Nothing may be saved in the midst of it.
+            ToExecutor::Shutdown { .. } => self.scripts.end_harmless(),
+            // Only the newest counts.
+            ToExecutor::Routing(_) => {
+                let last = self.kept_messages.back_mut();
+                if let Some(last @ ToExecutor::Routing(_)) = last {
+                    *last = message;
+                    return None;
+                }
+            }
+            ToExecutor::Request { .. } | ToExecutor::Read { .. } => {}
+            #[cfg(any(test, madsim))]
+            ToExecutor::Visit(_) => {}
+        }
+        self.kept_messages.push_back(message);
+        None
+    }
+
+    /// How many keys are watched, here or for clients of this node elsewhere.
+    pub(crate) fn watched_keys(&self) -> usize {
+        let elsewhere = self
+            .core
+            .conns
+            .iter()
+            .flat_map(Connection::watched_elsewhere);
+        let elsewhere: BTreeSet<_> = elsewhere.collect();
+        self.listeners.watchers.len() + elsewhere.len()
+    }
+
+    /// Whether the driver should read from clients at all: not while messages to the control thread wait.
+    pub fn takes_input(&self) -> bool {
+        self.core.executes()
+            && !self.core.control.is_congested()
+            && !self.waits_for_disk()
+            && !self.listeners.waiting.is_serving()
+    }
+
+    /// Whether clients wait for a disk that is far behind.
+    ///
+    /// Not while a script is set aside. No snapshot goes on then, so the disk would stay behind for
+    /// as long as the script runs, and nobody could say `SCRIPT KILL`.
+    pub(crate) fn waits_for_disk(&self) -> bool {
+        self.upkeep.is_disk_behind() && !self.scripts.is_paused()
+    }
+
+    /// Connections with something to be written, or to be closed. Some may be gone.
+    pub fn take_dirty(&mut self, into: &mut Vec<ConnId>) {
+        into.clear();
+        if self.passing.is_active() {
+            self.send_over_links();
+        }
+        self.core.dirty.take(&mut self.core.conns, into);
+        if self.core.settings.client_bytes_max > 0 {
+            // What has come since the turn has looked at them counts as well: some never read it.
+            into.iter()
+                .for_each(|id| self.client_memory.note(&mut self.core, *id));
+        }
+    }
+}

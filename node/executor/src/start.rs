@@ -1,0 +1,92 @@
+//! Puts an executor together.
+
+use crate::commands::functions;
+use crate::core::Core;
+use crate::core::control::{ControlOut, ToControl};
+use crate::core::host::{Host, Now};
+use crate::executor::Executor;
+use crate::followers::Followers;
+use crate::following::Following;
+use crate::journal::UnopenedLog;
+use crate::listeners::Listeners;
+use crate::passing::lines::Passing;
+use crate::persist::Persistence;
+use crate::persist::log::AppendOnly;
+use crate::scripts::Scripts;
+use crate::sessions::access::Access;
+use crate::sessions::client_memory::ClientMemory;
+use crate::table::Table;
+use crate::upkeep::Upkeep;
+use crate::upkeep::gathering::Gathering;
+use crate::upkeep::huge_values::HugeValues;
+use crate::upkeep::memory::MemoryUse;
+use holdfast_config::Config;
+use holdfast_engine::ValueCodec;
+use std::collections::VecDeque;
+
+impl Executor {
+    /// An executor without clients and keys.
+    ///
+    /// # Errors
+    /// The configuration names commands that do not exist.
+    pub fn new(
+        config: Config,
+        codec: Box<dyn ValueCodec>,
+        control: ControlOut,
+        host: Box<dyn Host>,
+        now: Now,
+    ) -> Result<Executor, String> {
+        let table = match config.renames() {
+            [] => Table::shared(),
+            renames => Box::leak(Box::new(Table::build(renames)?)),
+        };
+        let access = Access::of(&config, table)?;
+        let mut core = Core::new(config, [table, Table::shared()], codec, control, host, now);
+
+        let followers = Followers::new(core.random_id());
+
+        let mut executor = Executor {
+            access,
+            memory: MemoryUse::new(core.host.used_memory()),
+            persist: {
+                let mut persist = Persistence::default();
+                persist.configure(&core.config);
+                persist
+            },
+            snapshot: Default::default(),
+            log: AppendOnly::default(),
+            followers,
+            following: Following::default(),
+            passing: Passing::new(core.shard.is_server),
+            scripts: Scripts::default(),
+            io_threads: None,
+            upkeep: Upkeep::new(now.mono_ms()),
+            defrag: Default::default(),
+            large_writes: Default::default(),
+            migrate: Default::default(),
+            shutdown: None,
+            gathering: Gathering::default(),
+            client_memory: ClientMemory::default(),
+            kept_messages: VecDeque::new(),
+            huge_values: HugeValues::default(),
+            listeners: Listeners::default(),
+            functions: functions(),
+            core,
+        };
+        if !executor.core.config.get("aclfile").is_empty() {
+            executor.access.load_users(&executor.core)?;
+        }
+        // A witness has no data, and says so.
+        if executor.core.settings.quorum && !executor.core.config.yes("witness") {
+            executor.set_journal(Box::new(UnopenedLog));
+            executor.persist.note_start(now.unix_us / 1_000_000);
+        }
+        executor.access.tell_logins(&executor.core);
+        let logins = executor.access.shared_logins();
+        executor.core.control.send(ToControl::Logins(logins));
+        let insecure = executor.core.config.yes("lua-enable-insecure-api");
+        executor.scripts.allow_insecure(insecure);
+        executor.show_role();
+        Ok(executor)
+    }
+}
