@@ -8,7 +8,7 @@ use holdfast_engine::Rng;
 use crate::query::reader::Format;
 
 const CURSORS_MAX: usize = 1024;
-const CURSORS_OF_INDEX_MAX: usize = 128;
+pub(crate) const CURSORS_OF_INDEX_MAX: usize = 128;
 /// Of all cursors together.
 const BYTES_MAX: usize = 1 << 30;
 /// The rows of ended cursors that one step frees.

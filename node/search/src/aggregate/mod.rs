@@ -15,7 +15,7 @@ use crate::query::reply::{Frame, label, reply_value};
 use crate::query::{distance_names, on_index};
 use crate::rows::{QUERY, row};
 use crate::view::{View, with_cursors};
-pub(crate) use cursors::Cursors;
+pub(crate) use cursors::{CURSORS_OF_INDEX_MAX, Cursors};
 use cursors::{Cursor, Pages};
 use hits::{Attributes, Hits};
 

@@ -5,6 +5,7 @@ use holdfast_index::{Algorithm, Field, Kind, Language, Schema, Source};
 use holdfast_resp::{Proto, write};
 
 use super::{UNKNOWN, named_index};
+use crate::aggregate::CURSORS_OF_INDEX_MAX;
 use crate::definitions::{Definitions, Name};
 use crate::live::{Failures, Live};
 use crate::rows::{QUERY, READ, row};
@@ -223,6 +224,7 @@ fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         let (schema, progress) = (live.index.schema(), live.progress(engine, now_ms));
         let cursors = vec![
             ("global_total", Count(state.cursors.len() as u64)),
+            ("index_capacity", Count(CURSORS_OF_INDEX_MAX as u64)),
             ("index_total", Count(state.cursors.count(db, &name) as u64)),
         ];
         let mut pairs = vec![
