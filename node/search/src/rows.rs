@@ -19,8 +19,8 @@ pub(crate) const QUERY: Access = (
     Flags::READONLY.and(Flags::TOUCHES_ARBITRARY_KEYS),
     &[found(Key::RO.and(Key::ACCESS))],
 );
-/// Creates an index.
-pub(crate) const CREATE: Access = (GROW.0, &[found(Key::RO)]);
+/// Has an index read documents.
+pub(crate) const CREATE: Access = (GROW.0, QUERY.1);
 /// Removes an index, and may delete its documents.
 pub(crate) const DROP: Access = (Flags::WRITE, &[found(Key::RM.and(Key::DELETE))]);
 /// Shows definitions.

@@ -222,6 +222,7 @@ fn definitions_belong_to_their_database_and_their_index() {
         FT.CREATE new SKIPINITIALSCAN SCHEMA tag TAG => OK
         HSET d:3 tag pink n x => 2
         FT.TAGVALS new tag => ["pink"]
+        FT.DROPINDEX new DD => (error) ERR The documents of an index with SKIPINITIALSCAN cannot be deleted with it
         FT.ALIASADD a h => OK
         FT.ALIASADD a new => (error) Alias already exists
         FT.SYNUPDATE a colours green lime => OK

@@ -246,6 +246,17 @@ fn hidden_and_expired_keys_are_not_counted() {
 }
 
 #[test]
+fn a_phrase_cannot_multiply_positions_without_end() {
+    let mut node = Node::new(false, 1);
+    node.run("FT.CREATE long SCHEMA t TEXT");
+    node.raw(&[b"HSET", b"k", b"t", &b"foo ".repeat(20_000)]);
+    let phrase = format!("\"{}\"", "foo ".repeat(100));
+    let reply = node.raw(&[b"FT.SEARCH", b"long", phrase.as_bytes(), b"NOCONTENT"]);
+    let reply = String::from_utf8_lossy(&reply);
+    assert!(reply.contains("needs too much memory"), "{reply}");
+}
+
+#[test]
 fn suggestions() {
     let script = r#"
         FT.SUGGET s he -> nil

@@ -320,8 +320,10 @@ impl<'a> Node<'a> {
 
 /// Makes a list of positions for each operand that has any in a document.
 fn list_positions(operands: &[Node<'_>], doc: u32, run: &mut Run<'_>) {
-    let steps = run.positions.begin(&run.index.text, doc);
-    run.spend(steps);
+    match run.positions.begin(&run.index.text, doc) {
+        Some(steps) => run.spend(steps),
+        None => run.reserve(usize::MAX),
+    };
     for operand in operands {
         operand.gather(doc, &mut run.positions);
         run.positions.end_list();

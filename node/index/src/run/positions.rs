@@ -7,6 +7,8 @@ use crate::schema::Mask;
 
 /// Bits of the filter that rejects most tokens of a document without a search.
 const FILTER: usize = 1024;
+/// Positions of all leaves in one document. A word that the query repeats counts each time.
+const FOUND_MAX: usize = 1 << 20;
 
 /// How near to each other the operands of an intersection have to be.
 pub(super) struct Proximity {
@@ -48,19 +50,21 @@ impl Positions {
         (self.is_sorted, self.doc) = (false, None);
     }
 
-    /// Reads a document, and begins with no lists. Returns the steps that this took.
-    pub(super) fn begin(&mut self, text: &Text, doc: u32) -> usize {
+    /// Reads a document, and begins with no lists. Returns the steps that this took, or `None` if it has too many positions.
+    pub(super) fn begin(&mut self, text: &Text, doc: u32) -> Option<usize> {
         self.listed.clear();
         self.lists.clear();
         if self.doc.replace(doc) == Some(doc) {
-            return 1;
+            return Some(1);
         }
         if !std::mem::replace(&mut self.is_sorted, true) {
             self.wanted.sort();
         }
         self.found.clear();
         let size = text.visit(doc, |token, bit, position| {
-            if self.filter[token.0 as usize % FILTER / 64] >> (token.0 % 64) & 1 == 1 {
+            let may_be_wanted =
+                self.filter[token.0 as usize % FILTER / 64] >> (token.0 % 64) & 1 == 1;
+            if may_be_wanted && self.found.len() <= FOUND_MAX {
                 let from = self.wanted.partition_point(|(own, _)| *own < token);
                 let leaves = self.wanted[from..]
                     .iter()
@@ -69,8 +73,12 @@ impl Positions {
                 self.found.extend(leaves.map(|(_, leaf)| (*leaf, position)));
             }
         });
+        if self.found.len() > FOUND_MAX {
+            self.found.clear();
+            return None;
+        }
         self.found.sort_unstable();
-        size / 8 + self.found.len()
+        Some(size / 8 + self.found.len())
     }
 
     /// Adds the positions of some leaves to the current list.

@@ -9,7 +9,7 @@ use holdfast_index::{DocId, Schema};
 use super::{UNKNOWN, UNKNOWN_CAPITAL, documents, named_index};
 use crate::definitions::{self, Definitions, Name, body_of, index_in, schema_in};
 use crate::reader::Reader;
-use crate::rows::{CREATE, DROP, GROW, SHRINK, row};
+use crate::rows::{CREATE, DROP, SHRINK, row};
 use crate::state::State;
 use crate::view::{SEVERAL_SHARDS, live, with_index};
 
@@ -27,8 +27,23 @@ fn refused(error: holdfast_index::Error) -> CmdError {
     CmdError::text(error.0)
 }
 
+/// A client may only have an index read keys that it may read itself: the index's figures tell what is in them.
+fn require_prefix(engine: &Engine, call: &Call<'_>, prefix: &[u8]) -> Result<(), CmdError> {
+    // A pattern that allows the prefix alone, and with all bytes behind it, allows whatever follows.
+    let longer: Vec<u8> = prefix.iter().copied().chain(0..=u8::MAX).collect();
+    match call.mode == Mode::Apply || engine.may_show(prefix) && engine.may_show(&longer) {
+        true => Ok(()),
+        false => Err(CmdError::Static(
+            "NOPERM No permissions to read all keys with the prefixes of the index",
+        )),
+    }
+}
+
 /// Puts a schema into the catalog.
 fn store(engine: &mut Engine, call: &mut Call<'_>, name: &[u8], schema: &Schema) -> CmdResult {
+    for prefix in &schema.prefixes {
+        require_prefix(engine, call, prefix)?;
+    }
     Reader::new(schema).map_err(CmdError::text)?;
     definitions::define(engine, call, &Name::index(name), &body_of(schema));
     ok(call)
@@ -117,7 +132,13 @@ fn drop_with(engine: &mut Engine, call: &mut Call<'_>, with_documents: bool) -> 
     let name = named_index(engine, call).ok_or(UNKNOWN_CAPITAL)?;
     let mut keys: Vec<Vec<u8>> = Vec::new();
     if with_documents {
-        keys = with_index(engine, call, &name, |view, _| {
+        keys = with_index(engine, call, &name, |view, call| {
+            // Since it was last built, it may have the older keys that were to stay out of it.
+            if view.index.schema().skip_initial_scan && call.mode != Mode::Apply {
+                return Err(CmdError::Static(
+                    "ERR The documents of an index with SKIPINITIALSCAN cannot be deleted with it",
+                ));
+            }
             view.require_all_keys()?;
             let docs = view.index.docs(DocId(0));
             Ok(docs.map(|doc| view.index.key(doc).to_vec()).collect())
@@ -169,6 +190,7 @@ fn if_present(
 
 /// The effect of all commands that change definitions. `holdfast restore` sends it, too.
 fn define(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    require_prefix(engine, call, b"")?;
     let mut effect = call.argv.to_vec();
     if effect.len() == 3 && call.arg_is(1, "LOAD") {
         let name = Kind::Search.name_of(effect[2]).ok_or(CmdError::SYNTAX)?;
@@ -221,14 +243,14 @@ pub(crate) const COMMANDS: &[Command] = &[
     ),
     row(
         ("ft.alter", -5),
-        GROW,
+        CREATE,
         ALTER_ARGS,
         ("O(1)", "Adds fields to an index."),
         |engine, call| alter_with(engine, call, false),
     ),
     row(
         ("ft._alterifnx", -5),
-        GROW,
+        CREATE,
         ALTER_ARGS,
         ("O(1)", "Adds fields to an index unless it has the first."),
         |engine, call| alter_with(engine, call, true),
@@ -267,7 +289,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     {
         let mut command = row(
             ("ft._define", -2),
-            SHRINK,
+            (SHRINK.0, CREATE.1),
             "(LOAD={[REPLACE] definition}<load> | DELETE=name | FLUSH)<change>",
             ("O(1)", "Changes definitions as logs and replicas get them."),
             define,

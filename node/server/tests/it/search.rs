@@ -160,7 +160,15 @@ fn a_user_finds_and_deletes_only_permitted_keys() {
     c.ok("AUTH one secret");
     assert_eq!(shoes(&mut c), "1 item:1");
     assert!(c.error("FT.DROPINDEX items DD").starts_with("NOPERM"));
+    for line in [
+        "FT.CREATE other PREFIX 1 item:1 SCHEMA name TEXT",
+        "FT.ALTER items SCHEMA ADD secret TAG",
+        "FT._DEFINE FLUSH",
+    ] {
+        assert!(c.error(line).starts_with("NOPERM"), "{line}");
+    }
     c.ok("AUTH reader secret");
+    c.ok("FT.CREATE other PREFIX 1 item:1 SCHEMA name TEXT");
     assert!(c.error("FT.DROPINDEX items DD").starts_with("NOPERM"));
     assert_eq!(shoes(&mut c), BOTH);
 }
