@@ -44,6 +44,7 @@ mod replication;
 mod restore;
 mod scripts;
 mod search;
+mod search_applications;
 mod sentinel;
 mod sentinel_port;
 mod succession;
