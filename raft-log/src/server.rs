@@ -37,6 +37,8 @@ use crate::net::known_level;
 use crate::net::{MESSAGE_MAX, WINDOW};
 use crate::raft::Malformed;
 #[cfg(not(madsim))]
+use crate::secret::{Secret, Secrets};
+#[cfg(not(madsim))]
 use proven::Proven;
 pub use sender::is_superseded;
 
@@ -76,6 +78,9 @@ struct Shared {
     /// Where those go that carry what clients say. See [`RaftServer::clients`].
     clients: OnceLock<mpsc::Sender<Carried>>,
     takes_clients: AtomicBool,
+    /// What nodes learn that call for [`RaftServer::CLUSTER`].
+    #[cfg(not(madsim))]
+    cluster_secret: OnceLock<Secret>,
 }
 
 impl Shared {
@@ -172,6 +177,9 @@ fn router(shared: &Arc<Shared>) -> tonic::transport::server::Router {
 }
 
 impl RaftServer {
+    /// In place of a shard for [`RaftServer::connect`]: the other node may have no log.
+    pub const CLUSTER: ShardId = ShardId([0xff; 20]);
+
     /// A server without connections yet; see [`RaftServer::accept`]. `links` reaches other nodes.
     #[cfg(not(madsim))]
     pub fn new(links: Arc<dyn Links>) -> RaftServer {
@@ -182,6 +190,7 @@ impl RaftServer {
             links,
             proven,
             refused: Mutex::default(),
+            cluster_secret: OnceLock::new(),
             over: watch::channel(false).0,
             lines: Mutex::default(),
             clients: OnceLock::new(),
@@ -252,6 +261,15 @@ impl RaftServer {
     #[cfg(not(madsim))]
     pub async fn accept(&self, stream: Carried, from: IpAddr) -> Result<(), String> {
         let known = |shard: &ShardId| {
+            if *shard == RaftServer::CLUSTER {
+                return Some(Known {
+                    me: Default::default(),
+                    secrets: Secrets::first(self.shared.cluster_secret.get()?.clone()),
+                    all_seal: Arc::new(|| true),
+                    all_admit: true,
+                    takes_clients: true,
+                });
+            }
             let core = self.shared.groups().get(shard).cloned()?;
             let level = core.context.metrics.get().and_then(known_level);
             Some(Known {
@@ -265,6 +283,12 @@ impl RaftServer {
         let links = &self.shared.links;
         let admission = |user: &str, from| links.admission(user, from);
         match handshake::accept(stream, from, known, admission).await {
+            Ok((
+                handshake::Proven::Member(RaftServer::CLUSTER)
+                | handshake::Proven::Entries(RaftServer::CLUSTER)
+                | handshake::Proven::Heartbeats(RaftServer::CLUSTER),
+                _,
+            )) => Err("it names no shard".into()),
             Ok((handshake::Proven::Member(shard), stream)) => {
                 // Without a server nobody waits for the answer.
                 let _ = self.shared.proven.send(Proven { stream, shard }).await;
@@ -307,6 +331,13 @@ impl RaftServer {
     /// Takes connections for clients' commands from now on, or none. At first none is taken.
     pub fn take_clients(&self, takes: bool) {
         self.shared.takes_clients.store(takes, Ordering::Relaxed);
+    }
+
+    /// From now on [`RaftServer::clients`] also has the connections for [`RaftServer::CLUSTER`], of
+    /// nodes that might join a shard here.
+    pub fn take_cluster(&self) {
+        #[cfg(not(madsim))]
+        self.shared.cluster_secret.get_or_init(Secret::draw);
     }
 
     /// [`Group::connect`] to a node of any shard. Where this process is no member, it shows what a node shows that may join.

@@ -20,6 +20,7 @@ mod number;
 mod plan;
 mod reduce;
 mod run;
+mod shards;
 mod sort;
 mod steps;
 mod value;

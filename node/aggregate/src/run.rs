@@ -56,7 +56,7 @@ impl Budget {
 #[derive(Debug, Default)]
 pub struct Row {
     /// It means nothing after a grouping.
-    document: usize,
+    pub document: usize,
     /// The documents that had been read, or the groups that had been found, when this row was complete.
     pub counted: usize,
     cells: Vec<Option<Value>>,

@@ -10,7 +10,9 @@ use std::sync::{Arc, Mutex};
 use crate::boxed::{BoxedValue, SaveItems};
 use crate::digest::ValueDigest;
 use crate::engine::Engine;
+use crate::fanout::Part;
 use crate::keyspace::place;
+use crate::keyspace::terms::KeyFilter;
 use crate::spec::CommandSpec;
 use crate::value::{Content, Value, ValueRef};
 
@@ -96,12 +98,37 @@ impl States {
 }
 
 /// What the executor tells a command that finds keys which it does not name.
-#[derive(Clone, Debug, Default)]
+#[derive(Default)]
 pub struct Finding {
     /// The name of the caller's user.
     pub user: Vec<u8>,
-    /// Other shards may hold keys, too.
-    pub is_partial: bool,
+    pub clock: Clock,
+    /// The command is executed for a shard of a cluster. It takes this.
+    pub part: Option<Part>,
+    /// The keys that such a part answers for, while the engine has others, too.
+    pub served: Option<KeyFilter>,
+}
+
+impl std::fmt::Debug for Finding {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Finding").finish_non_exhaustive()
+    }
+}
+
+/// Tells the time within a command, for time-outs and profiles. The default stands still.
+#[derive(Clone, Copy, Default)]
+pub struct Clock(pub Option<&'static (dyn Fn() -> u64 + Sync)>);
+
+impl Clock {
+    /// Nanoseconds since some moment.
+    pub fn now_ns(self) -> u64 {
+        self.0.map_or(0, |read| read())
+    }
+
+    /// Milliseconds since an earlier reading, to the microsecond.
+    pub fn ms_since(self, then_ns: u64) -> f64 {
+        (self.now_ns().saturating_sub(then_ns) / 1000) as f64 / 1000.0
+    }
 }
 
 /// Where a walk through the keys of a database continues.
@@ -194,14 +221,24 @@ impl Engine {
 
     /// Whether [`may_show`](Self::may_show) can refuse a key.
     pub fn restricts_keys(&self) -> bool {
-        self.shown.is_some() || self.hidden.is_some()
+        self.shown.is_some() || self.hidden.is_some() || self.finding.served.is_some()
     }
 
-    /// Whether the command under way may use a key that it does not name: its user has the right
-    /// ([`show_only`](Self::show_only)), and the slot is not hidden.
+    /// Whether the command under way may use a key that it does not name: it is served, and its
+    /// user has the right.
     pub fn may_show(&self, key: &[u8]) -> bool {
+        self.serves(key) && self.user_may_use(key)
+    }
+
+    /// Whether a key's slot is not hidden, and the command under way answers for the key.
+    pub fn serves(&self, key: &[u8]) -> bool {
         let is_hidden = self.hidden.is_some() && self.is_hidden(crate::key_slot(key));
-        !is_hidden && self.shown.as_ref().is_none_or(|shown| shown(key))
+        !is_hidden && self.finding.served.as_ref().is_none_or(|it| it(key))
+    }
+
+    /// What [`show_only`](Self::show_only) says of a key.
+    pub fn user_may_use(&self, key: &[u8]) -> bool {
+        self.shown.as_ref().is_none_or(|shown| shown(key))
     }
 
     /// Whether a database may hold keys that have expired.
@@ -211,11 +248,6 @@ impl Engine {
             .get(usize::from(db))
             .and_then(|it| it.next_expiry());
         next_ms.is_some_and(|at_ms| at_ms <= now_ms)
-    }
-
-    /// Whether one node owns all slots, or none has any.
-    pub fn has_one_slot_run(&self) -> bool {
-        self.slot_run_ends.len() <= 1
     }
 
     /// Drops something large on the thread that frees large values, if there is one.

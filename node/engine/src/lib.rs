@@ -69,6 +69,7 @@ mod engine;
 mod error;
 pub mod events;
 mod evict;
+pub mod fanout;
 mod garbage;
 pub mod glob;
 mod keyspace;

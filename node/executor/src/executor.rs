@@ -44,6 +44,7 @@ pub use crate::upkeep::shutdown::ShutdownOptions;
 
 use crate::core::Core;
 use crate::durable::snapshot::Snapshots;
+use crate::fanout::FanOuts;
 use crate::followers::Followers;
 use crate::following::Following;
 use crate::listeners::Listeners;
@@ -105,6 +106,8 @@ pub struct Executor {
     /// Commands that wait until snapshots have huge values.
     pub(crate) huge_values: HugeValues,
     pub(crate) deriving: Deriving,
+    /// Commands that wait for the shards of a cluster.
+    pub(crate) fan_outs: FanOuts,
     /// Subscribers, watched keys, clients' caches, and clients that wait.
     pub(crate) listeners: Listeners,
 }

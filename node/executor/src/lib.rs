@@ -14,6 +14,7 @@ mod copies;
 pub mod core;
 pub mod durable;
 pub mod executor;
+mod fanout;
 pub mod followers;
 pub mod following;
 pub mod gate;

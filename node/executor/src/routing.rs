@@ -96,6 +96,10 @@ pub struct Routing {
     pub nodes: usize,
     /// Other nodes that are witnesses: clients are never sent there.
     pub witnesses: Vec<Endpoint>,
+    /// The primary of each replica, as far as it is known.
+    pub primaries: BTreeMap<NodeId, NodeId>,
+    /// Other nodes that have failed.
+    pub failed: BTreeSet<NodeId>,
     /// Clients are served, slots permitting.
     pub state_ok: bool,
     /// All slots are served, as far as this node knows. For those who watch.
@@ -276,6 +280,8 @@ impl Routing {
             shard: BTreeSet::from([me]),
             nodes: endpoints.len(),
             witnesses: Vec::new(),
+            primaries: BTreeMap::new(),
+            failed: BTreeSet::new(),
             state_ok: false,
             is_well: false,
             reads_when_down: false,

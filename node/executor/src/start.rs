@@ -71,6 +71,7 @@ impl Executor {
             kept_messages: VecDeque::new(),
             huge_values: HugeValues::default(),
             deriving: Deriving::default(),
+            fan_outs: Default::default(),
             listeners: Listeners::default(),
             functions: functions(),
             core,

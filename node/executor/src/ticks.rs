@@ -3,6 +3,8 @@
 //! Where the processor's time stamp counter runs evenly it is read itself, which takes half of what asking the system does. The
 //! simulator has no such clock: there, commands take no time.
 
+use holdfast_engine::derived::Clock;
+
 #[derive(Debug, Clone, Copy, Default)]
 pub enum Ticks {
     #[default]
@@ -26,6 +28,14 @@ impl Ticks {
             return ticks;
         }
         Ticks::System(std::time::Instant::now())
+    }
+
+    /// The same clock as commands read it. Once in a process: it is never freed.
+    pub(crate) fn for_commands(self) -> Clock {
+        match matches!(self, Ticks::Still) {
+            true => Clock::default(),
+            false => Clock(Some(Box::leak(Box::new(move || self.now())))),
+        }
     }
 
     /// What it is called.

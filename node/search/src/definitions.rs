@@ -9,6 +9,7 @@
 //! | `a` | alias | the index |
 //! | `s` | index, group, word | |
 //! | `w` | dictionary, word | |
+//! | `v` | | in a cluster: the [version](crate::shards::version) of the others |
 
 use holdfast_engine::catalog::{Catalog, Kind, Scoped};
 use holdfast_engine::{Call, Engine};
@@ -18,6 +19,7 @@ const INDEX: u8 = b'i';
 const ALIAS: u8 = b'a';
 const SYNONYM: u8 = b's';
 const WORD: u8 = b'w';
+const VERSION: u8 = b'v';
 
 /// The name of a definition within its database, or the start of several names.
 #[derive(Clone, Debug)]
@@ -59,6 +61,30 @@ impl Name {
 
     pub fn words(dictionary: &[u8]) -> Name {
         Name::word(dictionary, b"")
+    }
+
+    pub fn version() -> Name {
+        Name(vec![VERSION])
+    }
+
+    pub fn is_version(name: &[u8]) -> bool {
+        name == [VERSION]
+    }
+
+    /// The start of all names.
+    pub fn all() -> Name {
+        Name(Vec::new())
+    }
+
+    /// The name of the index, if that is what it stands for.
+    pub fn of_index(&self) -> Option<&[u8]> {
+        self.0.strip_prefix(&[INDEX])
+    }
+
+    /// The text of a definition with this name.
+    pub fn text(&self, db: u16, body: &[u8]) -> Vec<u8> {
+        let name = &self.0[..];
+        Scoped { db, name, body }.to_text()
     }
 
     /// The whole name of something that [`Definitions::list`] has found.
@@ -159,8 +185,7 @@ pub(crate) fn apply(engine: &mut Engine, call: &mut Call<'_>, effect: &[&[u8]]) 
 
 /// Adds or replaces a definition in the selected database.
 pub(crate) fn define(engine: &mut Engine, call: &mut Call<'_>, name: &Name, body: &[u8]) {
-    let (db, name) = (call.db, &name.0[..]);
-    let text = Scoped { db, name, body }.to_text();
+    let text = name.text(call.db, body);
     apply(engine, call, &Kind::Search.load(&text));
 }
 

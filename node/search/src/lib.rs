@@ -12,6 +12,7 @@
 //! | `source.rs`, `reader.rs` | hashes and JSON documents, and what an index takes from them |
 //! | `view.rs` | an up-to-date index for a query |
 //! | `commands`, `query`, `aggregate` | the commands |
+//! | `shards` | the commands in a cluster of several shards |
 
 #![forbid(unsafe_code)]
 
@@ -24,6 +25,7 @@ mod query;
 mod reader;
 mod rows;
 mod settings;
+mod shards;
 mod source;
 mod state;
 mod suggest;

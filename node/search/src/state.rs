@@ -12,6 +12,7 @@ use crate::commands::needs_documents;
 use crate::definitions::{Definitions, Name, schema_in, split_part};
 use crate::live::Live;
 use crate::settings::Settings;
+use crate::shards::version::Versions;
 
 /// The work of one step between commands.
 const STEP_US: usize = 100;
@@ -69,6 +70,7 @@ pub(crate) struct State {
     pub settings: Settings,
     pub cursors: Cursors,
     pub scratch: Scratch,
+    pub versions: Versions,
     /// The count of the catalog's changes that the indexes agree with. `None` if one is lost.
     synced: Option<u64>,
     /// Indexes that are yet to be freed.
@@ -92,6 +94,7 @@ impl State {
         if std::mem::replace(&mut self.synced, changes) == changes {
             return;
         }
+        self.versions.clear();
         let mut old = std::mem::take(&mut self.indexes).0;
         for db in (0..=u16::MAX).take(engine.databases_len()) {
             let definitions = Definitions::of(engine, db);
@@ -128,7 +131,7 @@ fn build(engine: &Engine, db: u16, name: &[u8], body: &[u8]) -> Option<Built> {
 
 impl Derived for State {
     fn is_active(&self) -> bool {
-        !self.indexes.0.is_empty() || !self.retired.is_empty()
+        !self.indexes.0.is_empty() || !self.retired.is_empty() || self.cursors.len() > 0
     }
 
     fn on_key(&mut self, db: u16, key: &[u8]) {

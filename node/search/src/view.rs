@@ -17,8 +17,6 @@ const CATCH_UP_US: usize = 20_000;
 /// A query deletes at most so many expired keys, and so many fields of a hash.
 const EXPIRED_MAX: usize = 1000;
 
-pub(crate) const SEVERAL_SHARDS: CmdError =
-    CmdError::Static("ERR Search needs all slots on one shard, and none of them migrating");
 const UNREADABLE: CmdError =
     CmdError::Static("ERR This version cannot read the definition of the index");
 
@@ -84,7 +82,8 @@ impl<'a> View<'a> {
     /// The user lacks the right to one of them.
     pub fn require_all_keys(&self) -> Result<(), CmdError> {
         let mut keys = self.index.docs(DocId(0)).map(|doc| self.index.key(doc));
-        match self.engine.restricts_keys() && !keys.all(|key| self.engine.may_show(key)) {
+        let is_refused = |key| self.engine.serves(key) && !self.engine.user_may_use(key);
+        match self.engine.restricts_keys() && keys.any(is_refused) {
             true => Err(CmdError::Static(
                 "NOPERM No permissions to access all keys of the index",
             )),
@@ -123,9 +122,6 @@ pub(crate) fn with_index<R>(
     query: impl FnOnce(&mut View<'_>, &mut Call<'_>) -> Result<R, CmdError>,
 ) -> Result<R, CmdError> {
     let (db, now_ms) = (call.db, call.now_ms);
-    if engine.finding.is_partial && call.mode != Mode::Apply {
-        return Err(SEVERAL_SHARDS);
-    }
     let name = Definitions::of(engine, db)
         .resolve(name)
         .ok_or_else(|| CmdError::text([name, b": no such index"].concat()))?;

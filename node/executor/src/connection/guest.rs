@@ -49,6 +49,15 @@ pub(crate) struct Guest {
     pub(crate) has_unknown_user: bool,
     /// That user's name, and whether it needs no password at its own node.
     pub(crate) user: (Box<[u8]>, bool),
+    /// Its command is a part of one that concerns all shards.
+    pub(crate) part: Option<Asked>,
+}
+
+/// What comes with the command of a [`Question`](holdfast_engine::fanout::Question).
+#[derive(Debug)]
+pub(crate) struct Asked {
+    pub(crate) note: Vec<u8>,
+    pub(crate) is_internal: bool,
 }
 
 /// Why a node does nothing more for a guest.

@@ -1,7 +1,7 @@
 //! What the command path asks about a connection that has to do with other nodes.
 
 use super::Connection;
-use super::guest::Guest;
+use super::guest::{Asked, Guest};
 use super::passed::{LOST, Passed};
 use super::replies::Replies;
 use super::side::Side;
@@ -92,6 +92,14 @@ impl Connection {
     pub(crate) fn guest_mut(&mut self) -> Option<&mut Guest> {
         match self.passing.as_deref_mut() {
             Some(Side::Guest(guest)) => Some(guest),
+            _ => None,
+        }
+    }
+
+    /// What is asked, if it stands for a part of a command that concerns all shards.
+    pub(crate) fn part(&self) -> Option<&Asked> {
+        match self.passing.as_deref() {
+            Some(Side::Guest(guest)) => guest.part.as_ref(),
             _ => None,
         }
     }

@@ -28,6 +28,7 @@ use crate::table::Table;
 use control::{ControlOut, DeferredToken};
 use current::Current;
 use holdfast_config::{Config, Settings};
+use holdfast_engine::derived::Clock;
 use holdfast_engine::{Effects, Engine, Rng, ValueCodec};
 use holding::Holding;
 use host::{Host, Now};
@@ -79,6 +80,8 @@ pub struct Core {
     pub stats: Stats,
     /// What is measured of commands and turns, and who watches.
     pub observer: Observer,
+    /// Its clock, for commands that limit or tell their own time.
+    pub(crate) clock: Clock,
     /// The commands, by the names that clients use.
     pub table: &'static Table,
     /// The same without `rename-command`.
@@ -138,9 +141,11 @@ impl Core {
         if let Some(reaper) = host.reaper() {
             engine.set_reaper(reaper);
         }
+        let ticks = host.ticks();
         Core {
             shard: Shard::new(&settings),
-            observer: Observer::new(host.ticks(), &settings.observed),
+            clock: ticks.for_commands(),
+            observer: Observer::new(ticks, &settings.observed),
             config,
             settings,
             engine,

@@ -66,6 +66,11 @@ impl Served {
         self.open.get(&slot).copied()
     }
 
+    /// The slots that the log says are open.
+    pub(crate) fn all_open(&self) -> impl Iterator<Item = (u16, Open)> {
+        self.open.iter().map(|(slot, way)| (*slot, *way))
+    }
+
     /// The slots that are owned, and those whose keys come here by hand.
     pub(crate) fn with_coming(&self) -> Option<SlotSet> {
         let mut served = self.owned.clone()?;

@@ -299,7 +299,7 @@ pub fn tap_from(
     seen
 }
 
-fn is_flush(entry: &Entry) -> bool {
+pub(crate) fn is_flush(entry: &Entry) -> bool {
     matches!(entry.spec.name, "flushall" | "flushdb")
 }
 

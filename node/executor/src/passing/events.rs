@@ -84,7 +84,8 @@ impl Passing {
     /// Tells the primary whether subscribers here may want events.
     pub(crate) fn ask_for_events(&mut self, asks: bool) {
         for (link, port) in &mut self.ports {
-            if matches!(link, LinkId::Dialled(_)) && port.has_asked != asks {
+            if matches!(link, LinkId::Dialled(_)) && !link.is_for_asking() && port.has_asked != asks
+            {
                 port.has_asked = asks;
                 frames::put_number(&mut port.out, Kind::WantEvents, NO_CLIENT, asks.into());
             }
@@ -92,7 +93,7 @@ impl Passing {
     }
 
     pub(crate) fn on_asked_for_events(&mut self, core: &mut Core, link: LinkId, asks: bool) {
-        if let Some(port) = self.ports.get_mut(&link) {
+        if let Some(port) = self.ports.get_mut(&link).filter(|it| it.takes_clients) {
             port.has_asked = asks;
         }
         self.note_interest(core);

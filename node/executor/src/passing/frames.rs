@@ -166,6 +166,10 @@ pub struct Choices {
     pub name: Box<[u8]>,
     /// Where it comes from, as text. Empty for a Unix socket.
     pub peer: Box<[u8]>,
+    /// If it is not empty, the command is a [part](holdfast_engine::fanout::Part) with this note.
+    pub note: Vec<u8>,
+    /// The user's rights do not apply to that part.
+    pub is_internal: bool,
 }
 
 impl Choices {
@@ -183,6 +187,7 @@ impl Choices {
             self.is_asking,
             self.has_lost,
             self.import_source,
+            self.is_internal,
         ];
         let flags =
             (flags.into_iter().zip(0..)).fold(0, |all, (is_set, at)| all | u8::from(is_set) << at);
@@ -196,7 +201,7 @@ impl Choices {
             0,
         ]);
         out.extend_from_slice(&self.waited_ms.to_le_bytes());
-        for text in [&self.user, &self.name, &self.peer] {
+        for text in [&self.user[..], &self.name, &self.peer, &self.note] {
             out.extend_from_slice(&(text.len() as u32).to_le_bytes());
             out.extend_from_slice(text);
         }
@@ -241,6 +246,9 @@ impl Choices {
             user: text()?,
             name: text()?,
             peer: text()?,
+            // Earlier versions send none.
+            note: text().map(Vec::from).unwrap_or_default(),
+            is_internal: flags & 128 != 0,
         })
     }
 }
@@ -290,6 +298,8 @@ mod tests {
             user: b"alice"[..].into(),
             name: Box::default(),
             peer: b"10.0.0.1:5"[..].into(),
+            note: Vec::new(),
+            is_internal: true,
         };
         let mut bytes = Vec::new();
         put(&mut bytes, Kind::Open, Session(1 << 40), |out| {
@@ -314,8 +324,10 @@ mod tests {
         };
         let (kind, session, rest) = read();
         assert_eq!((kind, session), (Some(Kind::Open), 1 << 40));
-        assert_eq!(Choices::decode(rest), Ok(choices));
-        assert_eq!(Choices::decode(&rest[..rest.len() - 1]), Err(Invalid));
+        assert_eq!(Choices::decode(rest).as_ref(), Ok(&choices));
+        let without_note = &rest[..rest.len() - 4];
+        assert_eq!(Choices::decode(without_note), Ok(choices));
+        assert_eq!(Choices::decode(&rest[..rest.len() - 5]), Err(Invalid));
         let (kind, session, rest) = read();
         assert_eq!((kind, session, number(rest)), (Some(Kind::Ended), 2, 7));
         assert_eq!((read().2.len(), read().2.len()), (PIECE_BYTES, 1));

@@ -7,7 +7,7 @@
 use super::frames;
 use super::frames::{Choices, Invalid, Kind};
 use super::lines::Passing;
-use crate::connection::guest::{Guest, LinkId, Session, WINDOW_BYTES};
+use crate::connection::guest::{Asked, Guest, LinkId, Session, WINDOW_BYTES};
 use crate::connection::passed::LOST;
 use crate::connection::side::Side;
 use crate::connection::{AcceptInfo, Close, ConnId, Connection};
@@ -50,6 +50,10 @@ impl Passing {
         rest: &[u8],
     ) -> Result<(), Invalid> {
         let choices = Choices::decode(rest)?;
+        let takes_clients = self.ports.get(&link).is_some_and(|it| it.takes_clients);
+        if choices.note.is_empty() && !takes_clients {
+            return Err(Invalid);
+        }
         let known = self.guests.get(&(link, session)).copied();
         let id = match known {
             Some(id) => id,
@@ -77,6 +81,8 @@ impl Passing {
         if let Some(guest) = c.guest_mut() {
             guest.user = (choices.user, choices.is_free);
             guest.waited_ms = choices.waited_ms;
+            let (note, is_internal) = (choices.note, choices.is_internal);
+            guest.part = (!note.is_empty()).then_some(Asked { note, is_internal });
         }
         admit_guest(core, access, id);
         Ok(())
@@ -113,6 +119,7 @@ impl Passing {
                 waited_ms: 0,
                 has_unknown_user: false,
                 user: Default::default(),
+                part: None,
             })));
             c
         });

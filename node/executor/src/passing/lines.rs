@@ -1,5 +1,6 @@
 //! The links between nodes: which node clients' commands go to, and what comes over a link.
 
+use super::asking::{self, Asking};
 use super::messages::{Links, ToLinks};
 use crate::connection::ConnId;
 use crate::connection::guest::{LinkId, Session};
@@ -69,6 +70,8 @@ pub(super) struct Port {
     pub out: Vec<u8>,
     /// The end that has dialled wants keyspace events.
     pub has_asked: bool,
+    /// Any command may come over it, and not only parts of those for all shards.
+    pub takes_clients: bool,
     /// What its driver has yet to send.
     pub queued: LinkBytes,
     /// Guests whose replies wait for room.
@@ -102,7 +105,8 @@ impl fmt::Debug for ShardView {
 pub(crate) struct Passing {
     /// This is a node of a durable server.
     is_on: bool,
-    links: Option<Links>,
+    pub(super) links: Option<Links>,
+    pub asking: Asking,
     /// A witness has its shard's log, too, though the executor has nothing of it.
     shard: Option<ShardView>,
     dialled: u64,
@@ -192,7 +196,7 @@ impl Passing {
             replaced_since_ms: None,
         };
         let Some(node) = to else {
-            self.ports.insert(LinkId::Accepted(OWN), Port::default());
+            self.open(LinkId::Accepted(OWN), true);
             self.ports.insert(LinkId::Dialled(OWN), Port::default());
             return Some(line(LinkId::Dialled(OWN), true));
         };
@@ -230,8 +234,8 @@ impl Passing {
             }
             let bytes = std::mem::take(&mut port.out);
             let other_end = match link {
-                LinkId::Dialled(OWN) => Some(LinkId::Accepted(OWN)),
-                LinkId::Accepted(OWN) => Some(LinkId::Dialled(OWN)),
+                LinkId::Dialled(own @ (OWN | asking::OWN)) => Some(LinkId::Accepted(*own)),
+                LinkId::Accepted(own @ (OWN | asking::OWN)) => Some(LinkId::Dialled(*own)),
                 _ => None,
             };
             if let Some(link) = other_end {
@@ -297,11 +301,18 @@ impl Passing {
     }
 
     /// A link is there.
-    pub fn open(&mut self, link: LinkId) {
+    pub fn open(&mut self, link: LinkId, takes_clients: bool) {
+        if link.is_for_asking() {
+            return self.open_asking(link);
+        }
         let line = self.lines.values_mut().find(|line| line.link == link);
         let is_wanted = line.map(|line| line.is_open = true).is_some();
         if is_wanted || matches!(link, LinkId::Accepted(_)) {
-            self.ports.insert(link, Port::default());
+            let port = Port {
+                takes_clients,
+                ..Port::default()
+            };
+            self.ports.insert(link, port);
         }
     }
 

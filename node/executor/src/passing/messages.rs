@@ -5,6 +5,16 @@ use crate::core::control::CountedBytes;
 use holdfast_ids::NodeId;
 use tokio::sync::mpsc;
 
+/// Dialled links from this number on carry [questions for shards](super::asking).
+pub(super) const FIRST_ASKING_LINK: u64 = 1 << 48;
+
+impl LinkId {
+    /// Whether this node asks over it for parts of commands, which any node of a cluster takes.
+    pub fn is_for_asking(self) -> bool {
+        matches!(self, LinkId::Dialled(number) if number >= FIRST_ASKING_LINK)
+    }
+}
+
 /// What the executor asks of the driver of the links.
 #[derive(Debug)]
 pub enum ToLinks {

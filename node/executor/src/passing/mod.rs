@@ -9,6 +9,7 @@
 //! - [`guests`]: clients of other nodes, at the primary.
 //! - [`lines`]: the links, and which node they go to.
 //! - [`events`]: keyspace events for subscribers at other nodes.
+//! - [`asking`]: the parts of commands that concern all shards of a cluster.
 //! - [`frames`]: what is said there.
 //!
 //! What a client has chosen stays at its own node, which tells the primary. So do transactions until `EXEC`. Only what a client watches
@@ -17,6 +18,7 @@
 //!
 //! The driver of the links knows nothing of what they carry: it moves bytes, which may come in other pieces than they were sent in.
 
+pub(crate) mod asking;
 pub(crate) mod events;
 pub(crate) mod frames;
 pub(crate) mod guests;

@@ -223,6 +223,7 @@ impl Passing {
                 peer: peer
                     .map(|peer| peer.to_string().into_bytes().into())
                     .unwrap_or_default(),
+                ..Choices::default()
             };
             frames::put(out, Kind::Open, session, |out| choices.encode(out));
             // It asks for one command only.

@@ -95,7 +95,9 @@ impl Executor {
             Caller::Script(run) => run.is_read_only,
             _ => false,
         };
+        let part = self.core.conns.get(id).and_then(|c| c.part());
         if !self.access.users.is_plain()
+            && !part.is_some_and(|it| it.is_internal)
             && let Some(forbidden) =
                 self.access
                     .forbids(&mut self.core, id, entry, argv, caller.context())

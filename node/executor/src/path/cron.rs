@@ -67,6 +67,11 @@ impl Executor {
         {
             at = at.min(due);
         }
+        if self.fan_outs.is_active()
+            && let Some(due) = self.fan_outs.deadline_ms(&self.passing)
+        {
+            at = at.min(due.max(self.core.now.mono_ms()));
+        }
         at.min(self.core.pause.map_or(u64::MAX, |p| p.until_ms))
     }
 
@@ -149,6 +154,9 @@ impl Executor {
             self.retry_some();
         }
         self.resume_unblocked();
+        if self.fan_outs.is_active() && !self.scripts.is_paused() {
+            self.advance_fan_outs();
+        }
         let now = self.core.now.mono_ms();
         if self
             .listeners

@@ -17,7 +17,7 @@ pub(crate) fn finds_keys(spec: &CommandSpec) -> bool {
 }
 
 impl Executor {
-    /// Tells the engine which keys such a command may find, and whether other shards have more.
+    /// Tells the engine which keys such a command may find.
     #[cold]
     pub(crate) fn prepare_finding(&mut self, id: ConnId, spec: &CommandSpec) {
         let (Some(c), Some(keys)) = (self.core.conns.get(id), spec.keys.first()) else {
@@ -25,21 +25,8 @@ impl Executor {
         };
         let permitted = self.access.users.permitted_keys(c.user, keys.flags);
         self.core.engine.show_only(permitted);
-        // A durable server is one shard, whatever its routing says.
-        let routing = self
-            .core
-            .shard
-            .routing
-            .as_deref()
-            .filter(|_| !self.core.shard.is_server);
-        let has_all = routing.is_none_or(|routing| {
-            self.core.engine.has_one_slot_run()
-                && routing.owner(0).is_some()
-                && !routing.is_elsewhere(0)
-                && routing.migrating.is_empty()
-        });
         let finding = &mut self.core.engine.finding;
-        finding.is_partial = !has_all;
+        finding.clock = self.core.clock;
         let user = self.access.users.get(c.user);
         let name = user.map_or(&[][..], |user| user.name());
         name.clone_into(&mut finding.user);

@@ -6,7 +6,9 @@ use crate::core::observer::bytes_on_wire;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::migrate::exec::PauseId;
+use crate::migrate::stream::is_flush;
 use crate::passing::places::Step;
+use crate::passing::relay::wait_for_answers;
 use crate::sessions::invalidation::end_caching_choice;
 use crate::table::{Entry, Run, Special};
 use crate::texts::{LOADING, NO_PRIMARY, NOT_LOGGED};
@@ -290,7 +292,11 @@ impl Executor {
             };
         }
         let flags = self.scripts.flags_of(&self.core, entry, argv);
-        if step == Step::Here && self.check_route(id, entry, argv).is_err() {
+        let fans_out = !in_multi && self.fans_out(id, entry, argv);
+        if fans_out && self.core.conns[id].awaits_primary() {
+            return wait_for_answers(&mut self.core, id, argv);
+        }
+        if step == Step::Here && !fans_out && self.check_route(id, entry, argv).is_err() {
             return;
         }
         // Clients before keys: what they are owed may be what memory is full of.
@@ -336,6 +342,9 @@ impl Executor {
         if in_multi && matches!(entry.special, Special::None | Special::Subscriber) {
             self.core.queue(id, entry, argv);
             return;
+        }
+        if fans_out {
+            return self.run(id, entry, argv, true);
         }
         if self.core.engine.has_snapshots() && self.waits_for_snapshot(id, entry, argv) {
             return;
@@ -419,9 +428,15 @@ impl Executor {
         let begin_ns = self.core.observer.at_ns();
         let start = self.core.conns.get(id).map_or(0, |c| c.out.buf.len());
         match entry.run {
-            Run::Data(command) => {
-                self.run_data(id, entry.id, command, argv, may_block);
-            }
+            Run::Data(command) => match entry.spec.group {
+                Group::Module if self.core.settings.cluster_enabled => {
+                    self.run_in_cluster(id, entry, command, argv, may_block);
+                }
+                Group::Server if self.core.settings.cluster_enabled && is_flush(entry) => {
+                    self.flush_in_cluster(id, entry, command, argv);
+                }
+                _ => self.run_data(id, entry, command, argv, may_block),
+            },
             Run::Server(f) => {
                 self.functions[f](self, id, argv);
                 // The error itself was counted when it was written.
@@ -479,10 +494,11 @@ impl Executor {
         Mode::Import
     }
 
-    fn run_data(
+    /// `command` is that of `entry`, or what its module executes in its place.
+    pub(super) fn run_data(
         &mut self,
         id: ConnId,
-        entry: u16,
+        entry: &'static Entry,
         command: &'static Command,
         argv: &[&[u8]],
         may_block: bool,
@@ -499,7 +515,7 @@ impl Executor {
             Mode::Primary
         };
         if super::derived::finds_keys(&command.spec) {
-            self.prepare_finding(id, &command.spec);
+            self.prepare_finding(id, entry.spec);
         }
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
@@ -523,7 +539,7 @@ impl Executor {
         }
         // The other members of the shard know no names of `rename-command`.
         let own_words = match self.core.shard.gated {
-            true => self.core.table.own_words(entry, argv),
+            true => self.core.table.own_words(entry.id, argv),
             false => None,
         };
         let mut call = Call {
@@ -554,7 +570,7 @@ impl Executor {
             Outcome::Failed => {
                 let error = &c.out.buf[start..];
                 let too_long = error.starts_with(REPLY_TOO_LONG);
-                self.core.stats.fail(entry, error);
+                self.core.stats.fail(entry.id, error);
                 if too_long {
                     self.close_for_long_reply(id);
                 }

@@ -69,7 +69,11 @@ impl Executor {
 
     pub(crate) fn on_passing(&mut self, news: FromLinks) {
         match news {
-            FromLinks::Open { link } => self.passing.open(link),
+            FromLinks::Open { link } => {
+                let settings = &self.core.settings;
+                let takes_clients = !settings.cluster_enabled || settings.passes_on;
+                self.passing.open(link, takes_clients);
+            }
             FromLinks::Bytes { link, bytes } => self.on_link_bytes(link, bytes),
             FromLinks::Lost { link } => self.on_link_lost(link, false),
             FromLinks::Refused { link } => {
@@ -80,6 +84,8 @@ impl Executor {
     }
 
     fn on_link_lost(&mut self, link: LinkId, has_refused: bool) {
+        let now_ms = self.core.now.mono_ms();
+        self.passing.lose_asking(link, has_refused, now_ms);
         let to = self.passing.lose_link(&mut self.core, link, has_refused);
         self.drop_guests(link);
         if let Some(to) = to {
@@ -113,6 +119,7 @@ impl Executor {
             let rest = &bytes[frame.rest.clone()];
             match frame.kind {
                 Some(Kind::Event) => self.on_event(rest)?,
+                _ if link.is_for_asking() => self.passing.on_asked_answer(link, &frame, rest),
                 _ => self.passing.on_answer(&mut self.core, link, &frame, rest),
             }
         }

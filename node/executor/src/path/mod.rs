@@ -9,6 +9,7 @@ pub(crate) mod dispatch;
 mod effects;
 mod ending;
 pub(crate) mod eviction;
+mod fanout;
 mod huge_values;
 pub(crate) mod input;
 mod large_writes;

@@ -12,6 +12,7 @@ use crate::passing::places::{
 use crate::passing::relay::wait_for_answers;
 use crate::passing::sending::is_of_shard;
 use crate::table::{Entry, Run, Special};
+use holdfast_engine::fanout::SPREAD;
 use holdfast_engine::{Flags, Group};
 use holdfast_raft_log::planted::planted;
 use holdfast_resp::write;
@@ -31,7 +32,13 @@ impl Executor {
         };
         let passed = match c.passing.as_deref() {
             Some(Side::Guest(guest)) => {
-                if guest.has_unknown_user {
+                let is_internal = guest.part.as_ref().is_some_and(|it| it.is_internal);
+                let is_part = || SPREAD.iter().any(|it| (it.part)(entry.spec).is_some());
+                if guest.part.is_some() && !(is_part() && is_internal == entry.spec.syscmd) {
+                    self.reject(id, entry, "ERR This is no part of a command for all shards");
+                    return Step::Done;
+                }
+                if guest.has_unknown_user && !is_internal {
                     let text = "NOPERM The primary does not let the user of this connection in";
                     self.reject(id, entry, text);
                     return Step::Done;

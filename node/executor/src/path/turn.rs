@@ -43,6 +43,9 @@ impl Executor {
                 let role = role_name(self);
                 self.core.shard.routing = Some(table);
                 own_slots(&mut self.core);
+                if self.core.settings.cluster_enabled {
+                    self.fan_outs.on_routing(&self.core, &mut self.passing);
+                }
                 if role_name(self) != role {
                     self.show_role();
                 }
@@ -97,7 +100,7 @@ impl Executor {
         }
     }
 
-    fn on_deferred_reply(&mut self, id: ConnId, seq: u64, bytes: &[u8]) {
+    pub(super) fn on_deferred_reply(&mut self, id: ConnId, seq: u64, bytes: &[u8]) {
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };

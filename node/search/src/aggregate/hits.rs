@@ -36,15 +36,19 @@ pub(super) struct Hits<'a> {
 }
 
 impl Hits<'_> {
-    pub fn run(self, plan: Plan, deadline: Deadline, rng: &mut Rng) -> Result<Output> {
-        let mut run = Run::new(plan, Budget::new(reply_bytes_max(self.view)));
-        let mut loader = Loader {
-            hits: &self,
+    pub fn loader<'a>(&'a self, deadline: Deadline, rng: &'a mut Rng) -> impl Documents {
+        Loader {
+            hits: self,
             selectors: BTreeMap::new(),
             current: None,
             deadline,
             rng,
-        };
+        }
+    }
+
+    pub fn run(&self, plan: Plan, deadline: Deadline, rng: &mut Rng) -> Result<Output> {
+        let mut run = Run::new(plan, Budget::new(reply_bytes_max(self.view)));
+        let mut loader = self.loader(deadline, rng);
         for at in 0..self.docs.len() {
             if !run.wants_more() {
                 break;

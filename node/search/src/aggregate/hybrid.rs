@@ -1,22 +1,31 @@
 //! `FT.HYBRID`: runs a text query and a vector query, fuses their rankings, and passes the result through a pipeline.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
-use holdfast_aggregate::{Args, Computed, Plan, Result, Steps, Value, shown};
-use holdfast_engine::Call;
-use holdfast_index::{DocId, Kind, Metric, Order, Scorer};
+use holdfast_aggregate::{Args, Computed, Output, Plan, Result, Steps, Value, shown};
+use holdfast_engine::derived::Clock;
+use holdfast_engine::{Call, Engine};
+use holdfast_index::{DocId, Kind, Metric, Order, Schema, Scorer};
 
 use super::hits::{Attributes, Hits};
+use super::parts::{Loads, Rows, read_schema, write_schema};
 use super::reply_row;
 use crate::query::options::{Deadline, Options, Wanted, scorer};
 use crate::query::reader::Format;
+use crate::query::reply::reply_warning;
+use crate::query::reply_bytes_max;
+use crate::shards::wire::{Reader, Writer};
+use crate::state::State;
 use crate::view::View;
 
 /// Positions of a document's scores.
 const TEXT: usize = 0;
 const VECTOR: usize = 1;
 const FUSED: usize = 2;
+
+/// Without `K`, and without `WINDOW`.
+const NEIGHBOURS: usize = 10;
+const WINDOW: usize = 20;
 
 type Scores = [Option<f64>; 3];
 
@@ -194,7 +203,7 @@ impl<'a> Request<'a> {
         let filter = self.filter.filter(|it| *it != b"*");
         let filter = filter.map(|it| [b"(", it, b")"].concat());
         let Some(radius) = self.radius else {
-            let head = format!("=>[KNN {} ", self.neighbours.unwrap_or(10));
+            let head = format!("=>[KNN {} ", self.neighbours.unwrap_or(NEIGHBOURS));
             let ef = self
                 .ef_runtime
                 .map_or(String::new(), |it| format!(" EF_RUNTIME {it}"));
@@ -233,7 +242,7 @@ impl<'a> Request<'a> {
             .params
             .push((VECTOR_PARAM.as_bytes(), vector.unwrap_or(self.vector)));
         let mut wanted = Wanted {
-            limit: self.window.unwrap_or(20),
+            limit: self.window.unwrap_or(WINDOW),
             order: Order::Score,
             scores: true,
         };
@@ -272,8 +281,8 @@ const VECTOR_PARAM: &str = "hybrid_vector_";
 const DISTANCE: &str = "hybrid_distance_";
 
 /// The best first.
-fn fuse(rankings: [Vec<(DocId, f64)>; 2], fusion: Fusion) -> Vec<(DocId, Scores)> {
-    let mut all: BTreeMap<DocId, Scores> = BTreeMap::new();
+fn fuse<D: Ord>(rankings: [Vec<(D, f64)>; 2], fusion: Fusion) -> Vec<(D, Scores)> {
+    let mut all: BTreeMap<D, Scores> = BTreeMap::new();
     for (side, ranking) in rankings.into_iter().enumerate() {
         for (rank, (doc, score)) in (1_u32..).zip(ranking) {
             let scores = all.entry(doc).or_default();
@@ -285,27 +294,69 @@ fn fuse(rankings: [Vec<(DocId, f64)>; 2], fusion: Fusion) -> Vec<(DocId, Scores)
         }
     }
     let mut all: Vec<_> = all.into_iter().collect();
-    let fused = |it: &(DocId, Scores)| it.1[FUSED].unwrap_or_default();
+    let fused = |it: &(D, Scores)| it.1[FUSED].unwrap_or_default();
     all.sort_by(|a, b| fused(b).total_cmp(&fused(a)));
     all
 }
 
+impl Request<'_> {
+    /// The first computed value is the key. With the position of the score of each further one.
+    fn plan(&self, schema: &Schema) -> Result<(Plan, Vec<usize>)> {
+        let mut names = vec![Computed::OnDemand(b"__key"), Computed::OnDemand(b"__score")];
+        let mut scores = vec![FUSED];
+        for (score, name) in self.names.iter().enumerate() {
+            names.extend(name.map(Computed::Shown));
+            scores.extend(name.map(|_| score));
+        }
+        Ok((Plan::new(&self.steps, &Attributes(schema), &names)?, scores))
+    }
+
+    /// `fused`: the number of documents in the pipeline.
+    fn reply(&self, call: &mut Call<'_>, output: &Output, fused: usize, report: Report) {
+        call.reply_map(4);
+        call.reply_simple("total_results");
+        call.reply_len(match self.steps.groups() {
+            true => output.counted,
+            false => fused,
+        });
+        call.reply_simple("results");
+        call.reply_array(output.rows.len());
+        (output.rows.iter()).for_each(|row| reply_row(call, output, row, Format::First));
+        call.reply_simple("warnings");
+        reply_warning(call, report.warning.as_deref());
+        call.reply_simple("execution_time");
+        call.reply_double(report.clock.ms_since(report.began_ns));
+    }
+}
+
+/// What a reply says beside the results.
+pub(crate) struct Report {
+    pub clock: Clock,
+    pub began_ns: u64,
+    pub warning: Option<String>,
+}
+
+/// A computed value of a plan with these positions of scores.
+fn computed(key: &[u8], scores: &Scores, positions: &[usize], which: usize) -> Option<Value> {
+    match which.checked_sub(1) {
+        Some(which) => scores[positions[which]].map(Value::Number),
+        None => Some(Value::text(key)),
+    }
+}
+
 pub(super) fn hybrid(view: &mut View<'_>, call: &mut Call<'_>) -> Result<()> {
-    let began = Instant::now();
+    let clock = view.engine.finding.clock;
+    let report = Report {
+        clock,
+        began_ns: clock.now_ns(),
+        warning: None,
+    };
     let request = Request::parse(&call.argv[2..])?;
     let deadline = request.options.deadline(view);
-    // Each computed value with the position of its score. The key has none.
-    let mut computed = vec![(Computed::OnDemand(b"__score"), FUSED)];
-    let named = request.names.iter().enumerate();
-    computed.extend(named.filter_map(|(score, name)| Some((Computed::Shown((*name)?), score))));
-    let mut names = vec![Computed::OnDemand(b"__key")];
-    names.extend(computed.iter().map(|it| it.0));
-    let plan = Plan::new(&request.steps, &Attributes(view.index.schema()), &names)?;
+    let (plan, positions) = request.plan(view.index.schema())?;
     let fused = fuse(request.rankings(view, deadline)?, request.fusion);
-    let value = |at: usize, which: usize| match which.checked_sub(1) {
-        Some(which) => fused[at].1[computed[which].1].map(Value::Number),
-        None => Some(Value::text(view.index.key(fused[at].0))),
-    };
+    let value =
+        |at: usize, which| computed(view.index.key(fused[at].0), &fused[at].1, &positions, which);
     let hits = Hits {
         view,
         docs: &fused.iter().map(|it| it.0).collect::<Vec<_>>(),
@@ -314,19 +365,82 @@ pub(super) fn hybrid(view: &mut View<'_>, call: &mut Call<'_>) -> Result<()> {
         format: Format::First,
     };
     let output = hits.run(plan, deadline, call.rng)?;
-    call.reply_map(4);
-    call.reply_simple("total_results");
-    call.reply_len(if request.steps.groups() {
-        output.counted
-    } else {
-        fused.len()
-    });
-    call.reply_simple("results");
-    call.reply_array(output.rows.len());
-    (output.rows.iter()).for_each(|row| reply_row(call, &output, row, Format::First));
-    call.reply_simple("warnings");
-    call.reply_array(0);
-    call.reply_simple("execution_time");
-    call.reply_double(began.elapsed().as_micros() as f64 / 1000.0);
+    request.reply(call, &output, fused.len(), report);
+    Ok(())
+}
+
+pub(crate) fn options<'a>(words: &'a [&'a [u8]]) -> Option<Options<'a>> {
+    Request::parse(words).ok().map(|it| it.options)
+}
+
+/// A shard's part: both its rankings, with the key, the score and the row of each document.
+pub(crate) fn write_rankings(
+    view: &mut View<'_>,
+    call: &mut Call<'_>,
+    words: &[&[u8]],
+    out: &mut Writer,
+) -> Result<()> {
+    let request = Request::parse(words)?;
+    let deadline = request.options.deadline(view);
+    let loads = Loads::of(&request.plan(view.index.schema())?.0);
+    write_schema(view.index.schema(), out);
+    for ranking in request.rankings(view, deadline)? {
+        let hits = Hits {
+            view,
+            docs: &ranking.iter().map(|it| it.0).collect::<Vec<_>>(),
+            computed: &|_, _| None,
+            highlighter: None,
+            format: Format::First,
+        };
+        let loader = &mut hits.loader(deadline, call.rng);
+        out.count(ranking.len());
+        for (at, (doc, score)) in ranking.iter().enumerate() {
+            out.bytes(view.index.key(*doc));
+            out.float(*score);
+            loads.write(loader, at, out, reply_bytes_max(view))?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes two rankings of those of all shards, and goes on as a single server does.
+pub(crate) fn merge_rankings(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    words: &[&[u8]],
+    bodies: &[&[u8]],
+    report: Report,
+) -> Result<()> {
+    let request = Request::parse(words)?;
+    let (mut schema, mut rankings, mut rows) = (&[][..], [Vec::new(), Vec::new()], BTreeMap::new());
+    for body in bodies {
+        let from = &mut Reader::new(body);
+        schema = from.bytes()?;
+        for ranking in &mut rankings {
+            for (key, score, row) in from.list(|it| Ok((it.bytes()?, it.float()?, it.bytes()?)))? {
+                ranking.push((key, score));
+                rows.insert(key, row);
+            }
+        }
+    }
+    for ranking in &mut rankings {
+        ranking.sort_by(|a, b| b.1.total_cmp(&a.1));
+        ranking.truncate(request.window.unwrap_or(WINDOW));
+    }
+    if request.radius.is_none() {
+        rankings[VECTOR].truncate(request.neighbours.unwrap_or(NEIGHBOURS));
+    }
+    let (plan, positions) = request.plan(&read_schema(schema)?)?;
+    let fused = fuse(rankings, request.fusion);
+    let value = |at: usize, which| computed(fused[at].0, &fused[at].1, &positions, which);
+    let rows = Rows {
+        rows: fused.iter().map(|it| rows[it.0]).collect(),
+        computed: Some(&value),
+        deadline: State::with(engine, |it, engine| {
+            request.options.deadline_by(&it.settings, engine)
+        }),
+    };
+    let output = rows.run(plan, engine, call.rng)?;
+    request.reply(call, &output, fused.len(), report);
     Ok(())
 }

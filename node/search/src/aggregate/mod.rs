@@ -2,18 +2,20 @@
 
 mod cursors;
 mod hits;
-mod hybrid;
+pub(crate) mod hybrid;
+pub(crate) mod parts;
 
 use holdfast_aggregate::{Args, Computed, Output, Plan, Result, Row, Steps, Value};
 use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine};
-use holdfast_index::Order;
+use holdfast_index::{Order, Query, Schema};
 
-use crate::query::options::{Options, Wanted};
+use crate::query::options::{Deadline, Options, Wanted};
 use crate::query::profile::Profile;
 use crate::query::reader::Format;
 use crate::query::reply::{Frame, label, reply_value};
 use crate::query::{distance_names, on_index};
 use crate::rows::{QUERY, row};
+use crate::settings::Settings;
 use crate::view::{View, with_cursors};
 pub(crate) use cursors::{CURSORS_OF_INDEX_MAX, Cursors};
 use cursors::{Cursor, Pages};
@@ -55,6 +57,21 @@ impl<'a> Request<'a> {
         }
         Ok(request)
     }
+
+    fn check_profile(&self, profile: &Profile) -> Result<()> {
+        match self.cursor.is_some() && profile.is_on() {
+            true => Err("FT.PROFILE does not support cursor".into()),
+            false => Ok(()),
+        }
+    }
+
+    /// Its computed values are the distances, then the score.
+    fn plan(&self, schema: &Schema, distances: &[Vec<u8>]) -> Result<Plan> {
+        let score = self.adds_scores.then_some(&b"__score"[..]);
+        let names = distances.iter().map(Vec::as_slice).chain(score);
+        let names: Vec<Computed<'_>> = names.map(Computed::Shown).collect();
+        Plan::new(&self.steps, &Attributes(schema), &names)
+    }
 }
 
 fn cursor_args(args: &mut Args<'_>) -> Result<(usize, u64)> {
@@ -83,46 +100,76 @@ pub(crate) fn run(
     request: &Request<'_>,
     profile: &mut Profile,
 ) -> Result<()> {
-    if request.cursor.is_some() && profile.is_on() {
-        return Err("FT.PROFILE does not support cursor".into());
-    }
+    request.check_profile(profile)?;
     let format = request.options.format(view, call.proto)?;
-    let mut pages = Pages {
-        output: rows(view, call, request, format, profile)?,
-        format,
-        page_rows: request.cursor.map_or(usize::MAX, |it| it.0),
-        counted: 0,
+    let output = with_hits(view, request, format, profile, |hits, plan, _, deadline| {
+        hits.run(plan, deadline, call.rng)
+    })?;
+    let keeper = Keeper {
+        cursors: view.cursors,
+        settings: view.settings,
+        index: view.name,
+        user: view.user,
     };
-    let Some((_, idle_ms)) = request.cursor else {
-        let rows_max = view.settings.max_aggregate_results as usize;
-        if pages.output.rows.len() > rows_max {
-            return Err(format!(
-                "The number of results exceeds maximum of {rows_max}"
-            ));
-        }
-        reply_page(call, &mut pages, profile);
-        return Ok(());
-    };
-    let cursor = Cursor {
-        db: call.db,
-        index: view.name.to_vec(),
-        user: view.user.to_vec(),
-        idle_ms_max: idle_ms.min(view.settings.cursor_max_idle_ms),
-        pages,
-    };
-    view.cursors.expire(call.now_ms);
-    let id = view.cursors.reserve(&cursor, call.rng)?;
-    reply_cursor(call, view.cursors, id, cursor);
-    Ok(())
+    keeper.reply(call, request, output, format, profile)
 }
 
-fn rows(
+/// Where the rows of an aggregation stay that are not sent at once, and for whom.
+struct Keeper<'a> {
+    cursors: &'a mut Cursors,
+    settings: &'a Settings,
+    index: &'a [u8],
+    user: &'a [u8],
+}
+
+impl Keeper<'_> {
+    fn reply(
+        self,
+        call: &mut Call<'_>,
+        request: &Request<'_>,
+        output: Output,
+        format: Format,
+        profile: &mut Profile,
+    ) -> Result<()> {
+        (output.stages.iter()).for_each(|(name, rows)| profile.step(name, *rows));
+        let mut pages = Pages {
+            output,
+            format,
+            page_rows: request.cursor.map_or(usize::MAX, |it| it.0),
+            counted: 0,
+        };
+        let Some((_, idle_ms)) = request.cursor else {
+            let rows_max = self.settings.max_aggregate_results as usize;
+            if pages.output.rows.len() > rows_max {
+                return Err(format!(
+                    "The number of results exceeds maximum of {rows_max}"
+                ));
+            }
+            reply_page(call, &mut pages, profile);
+            return Ok(());
+        };
+        let cursor = Cursor {
+            db: call.db,
+            index: self.index.to_vec(),
+            user: self.user.to_vec(),
+            idle_ms_max: idle_ms.min(self.settings.cursor_max_idle_ms),
+            pages,
+        };
+        self.cursors.expire(call.now_ms);
+        let id = self.cursors.reserve(&cursor, call.rng)?;
+        reply_cursor(call, self.cursors, id, cursor, profile);
+        Ok(())
+    }
+}
+
+/// Finds the matches, and plans the pipeline for them.
+fn with_hits<R>(
     view: &mut View<'_>,
-    call: &mut Call<'_>,
     request: &Request<'_>,
     format: Format,
     profile: &mut Profile,
-) -> Result<Output> {
+    then: impl FnOnce(&Hits<'_>, Plan, &Query, Deadline) -> Result<R>,
+) -> Result<R> {
     let (options, schema) = (&request.options, view.index.schema());
     let rows_max = view.settings.max_aggregate_results as usize;
     if request.steps.largest_limit() > rows_max {
@@ -132,10 +179,7 @@ fn rows(
     let query = options.query(view, request.text)?;
     profile.parsed(&query);
     let distances = distance_names(schema, &query)?;
-    let score = request.adds_scores.then_some(&b"__score"[..]);
-    let names = distances.iter().map(Vec::as_slice).chain(score);
-    let names: Vec<Computed<'_>> = names.map(Computed::Shown).collect();
-    let plan = Plan::new(&request.steps, &Attributes(schema), &names)?;
+    let plan = request.plan(schema, distances)?;
     profile.planned();
     let wanted = Wanted {
         limit: plan.documents_wanted(),
@@ -163,9 +207,7 @@ fn rows(
         highlighter: highlighter.transpose().map_err(|it| it.0)?,
         format,
     };
-    let output = hits.run(plan, deadline, call.rng)?;
-    (output.stages.iter()).for_each(|(name, rows)| profile.step(name, *rows));
-    Ok(output)
+    then(&hits, plan, &query, deadline)
 }
 
 fn reply_row(call: &mut Call<'_>, output: &Output, row: &Row, format: Format) {
@@ -201,9 +243,15 @@ fn reply_page(call: &mut Call<'_>, pages: &mut Pages, profile: &Profile) -> bool
 }
 
 /// Sends the next page. The cursor stays open unless the page is short.
-fn reply_cursor(call: &mut Call<'_>, cursors: &mut Cursors, id: u64, mut cursor: Cursor) {
+fn reply_cursor(
+    call: &mut Call<'_>,
+    cursors: &mut Cursors,
+    id: u64,
+    mut cursor: Cursor,
+    profile: &Profile,
+) {
     call.reply_array(2);
-    if reply_page(call, &mut cursor.pages, &Profile::default()) {
+    if reply_page(call, &mut cursor.pages, profile) {
         call.reply_int(id as i64);
         cursors.put(id, cursor, call.now_ms);
     } else {
@@ -226,7 +274,7 @@ fn cursor(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             let cursor = cursors.take(id, user, call.now_ms);
             let mut cursor = cursor.ok_or(CmdError::Static("Cursor not found"))?;
             cursor.pages.page_rows = count.filter(|it| *it > 0).unwrap_or(cursor.pages.page_rows);
-            reply_cursor(call, cursors, id, cursor);
+            reply_cursor(call, cursors, id, cursor, &Profile::default());
         } else if call.arg_is(1, "DEL") {
             let cursor = cursors.take(id, user, call.now_ms);
             cursors.end(cursor.ok_or(CmdError::Static("Cursor does not exist"))?);

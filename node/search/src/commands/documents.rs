@@ -41,7 +41,7 @@ fn del(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 /// Deletes a document's key, with its effect. Returns whether it existed.
-pub(super) fn delete(engine: &mut Engine, call: &mut Call<'_>, key: &[u8]) -> bool {
+pub(crate) fn delete(engine: &mut Engine, call: &mut Call<'_>, key: &[u8]) -> bool {
     let existed = engine.delete(call, key);
     if existed {
         call.rewrite(&[b"UNLINK", key]);

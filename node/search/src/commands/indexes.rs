@@ -11,7 +11,7 @@ use crate::definitions::{self, Definitions, Name, body_of, index_in, schema_in};
 use crate::reader::Reader;
 use crate::rows::{CREATE, DROP, SHRINK, row};
 use crate::state::State;
-use crate::view::{SEVERAL_SHARDS, live, with_index};
+use crate::view::{live, with_index};
 
 /// In one database. Each write of a key looks at the prefixes of all.
 const INDEXES_MAX: usize = 1000;
@@ -31,7 +31,7 @@ fn refused(error: holdfast_index::Error) -> CmdError {
 fn require_prefix(engine: &Engine, call: &Call<'_>, prefix: &[u8]) -> Result<(), CmdError> {
     // A pattern that allows the prefix alone, and with all bytes behind it, allows whatever follows.
     let longer: Vec<u8> = prefix.iter().copied().chain(0..=u8::MAX).collect();
-    match call.mode == Mode::Apply || engine.may_show(prefix) && engine.may_show(&longer) {
+    match call.mode == Mode::Apply || engine.user_may_use(prefix) && engine.user_may_use(&longer) {
         true => Ok(()),
         false => Err(CmdError::Static(
             "NOPERM No permissions to read all keys with the prefixes of the index",
@@ -50,7 +50,7 @@ fn store(engine: &mut Engine, call: &mut Call<'_>, name: &[u8], schema: &Schema)
 }
 
 /// Starts to fill an index that has just been defined.
-fn start(engine: &mut Engine, db: u16, name: &[u8], now_ms: u64) {
+pub(crate) fn start(engine: &mut Engine, db: u16, name: &[u8], now_ms: u64) {
     State::with(engine, |state, engine| {
         if let Some(live) = state.indexes.get(db, name) {
             if live.index.schema().skip_initial_scan {
@@ -64,9 +64,6 @@ fn start(engine: &mut Engine, db: u16, name: &[u8], now_ms: u64) {
 fn create(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let (name, is_client) = (call.arg(1), call.mode != Mode::Apply);
     let definitions = Definitions::of(engine, call.db);
-    if is_client && engine.finding.is_partial {
-        return Err(SEVERAL_SHARDS);
-    }
     if definitions.has(&Name::index(name)) {
         return Err(CmdError::Static("Index already exists"));
     }
@@ -128,24 +125,35 @@ fn remove(engine: &mut Engine, call: &mut Call<'_>, name: &[u8]) {
     State::with(engine, |_, _| {});
 }
 
-fn drop_with(engine: &mut Engine, call: &mut Call<'_>, with_documents: bool) -> CmdResult {
-    let name = named_index(engine, call).ok_or(UNKNOWN_CAPITAL)?;
-    let mut keys: Vec<Vec<u8>> = Vec::new();
-    if with_documents {
-        keys = with_index(engine, call, &name, |view, call| {
-            // Since it was last built, it may have the older keys that were to stay out of it.
-            if view.index.schema().skip_initial_scan && call.mode != Mode::Apply {
-                return Err(CmdError::Static(
-                    "ERR The documents of an index with SKIPINITIALSCAN cannot be deleted with it",
-                ));
-            }
-            view.require_all_keys()?;
-            let docs = view.index.docs(DocId(0));
-            Ok(docs.map(|doc| view.index.key(doc).to_vec()).collect())
-        })?;
+/// The keys that are deleted with an index.
+pub(crate) fn documents_of(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    name: &[u8],
+) -> Result<Vec<Vec<u8>>, CmdError> {
+    with_index(engine, call, name, |view, call| {
+        // Since it was last built, it may have the older keys that were to stay out of it.
+        if view.index.schema().skip_initial_scan && call.mode != Mode::Apply {
+            return Err(CmdError::Static(
+                "ERR The documents of an index with SKIPINITIALSCAN cannot be deleted with it",
+            ));
+        }
+        view.require_all_keys()?;
+        let keys = view.index.docs(DocId(0)).map(|doc| view.index.key(doc));
+        let served = keys.filter(|key| view.engine.serves(key));
+        let mut keys: Vec<Vec<u8>> = served.map(<[u8]>::to_vec).collect();
         // Each node numbers documents in its own way.
         keys.sort_unstable();
-    }
+        Ok(keys)
+    })
+}
+
+fn drop_with(engine: &mut Engine, call: &mut Call<'_>, with_documents: bool) -> CmdResult {
+    let name = named_index(engine, call).ok_or(UNKNOWN_CAPITAL)?;
+    let keys = match with_documents {
+        true => documents_of(engine, call, &name)?,
+        false => Vec::new(),
+    };
     remove(engine, call, &name);
     for key in &keys {
         documents::delete(engine, call, key);

@@ -2,6 +2,7 @@
 
 mod markup;
 pub(crate) mod options;
+pub(crate) mod parts;
 pub(crate) mod profile;
 pub(crate) mod reader;
 pub(crate) mod reply;
@@ -20,7 +21,7 @@ use profile::Profile;
 use request::Request;
 
 /// The most memory that one query takes for its rows, and again for its reply.
-const QUERY_BYTES_MAX: usize = 1 << 30;
+pub(crate) const QUERY_BYTES_MAX: usize = 1 << 30;
 
 pub(crate) fn reply_bytes_max(view: &View<'_>) -> usize {
     view.engine.config().reply_bytes_max.min(QUERY_BYTES_MAX)
@@ -57,8 +58,11 @@ fn search(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     })
 }
 
-fn profile(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    let mut args = Args::new(&call.argv[2..]);
+/// Whether `FT.PROFILE` searches or aggregates, and the words from the query on.
+pub(crate) fn profiled<'a>(
+    words: &'a [&'a [u8]],
+) -> std::result::Result<(bool, &'a [&'a [u8]]), CmdError> {
+    let mut args = Args::new(words);
     let searches = args.take("SEARCH");
     if !searches && !args.take("AGGREGATE") {
         return Err(CmdError::Static("No `SEARCH` or `AGGREGATE` provided"));
@@ -67,8 +71,14 @@ fn profile(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     if !args.take("QUERY") {
         return Err(CmdError::Static("The QUERY keyword is expected"));
     }
+    Ok((searches, args.rest()))
+}
+
+fn profile(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let (searches, words) = profiled(&call.argv[2..])?;
+    let clock = engine.finding.clock;
     on_index(engine, call, |view, call| {
-        let (words, profile) = (args.rest(), &mut Profile::start());
+        let profile = &mut Profile::since(clock, clock.now_ns());
         match searches {
             true => search::search(view, call, &Request::parse(words)?, profile),
             false => aggregate::run(view, call, &aggregate::Request::parse(words)?, profile),
@@ -109,7 +119,8 @@ fn explaincli(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 fn spellcheck(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     with_index(engine, call, call.arg(1), |view, call| {
         view.require_all_keys()?;
-        spellcheck::spellcheck(view, call).map_err(CmdError::text)?;
+        let all = spellcheck::misspelled(view, call).map_err(CmdError::text)?;
+        spellcheck::reply(call, &all);
         DONE
     })
 }

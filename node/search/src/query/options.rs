@@ -1,12 +1,13 @@
 //! The options that all queries have, and how a query is parsed and run with them.
 
-use std::time::{Duration, Instant};
-
 use holdfast_aggregate::{ArgError, Args, Result, shown};
+use holdfast_engine::Engine;
+use holdfast_engine::derived::Clock;
 use holdfast_index::{Found, Language, Order, Query, Scorer, Search, Source, Syntax};
 use holdfast_resp::Proto;
 
 use super::reader::Format;
+use crate::settings::Settings;
 use crate::view::View;
 
 #[derive(Clone, Default)]
@@ -22,7 +23,9 @@ pub(crate) struct Options<'a> {
     in_fields: Option<&'a [&'a [u8]]>,
     in_keys: Option<&'a [&'a [u8]]>,
     /// Zero stands for none.
-    timeout_ms: Option<u64>,
+    pub timeout_ms: Option<u64>,
+    /// `SOMESHARDS`
+    pub some_shards: bool,
     /// `FORMAT EXPAND`
     expands: bool,
 }
@@ -80,6 +83,12 @@ impl<'a> Options<'a> {
                 false => "TIMEOUT requires a non negative integer",
             })?;
             self.timeout_ms = Some(given as u64);
+        } else if args.take("SOMESHARDS") {
+            self.some_shards = true;
+        } else if args.take("ALLSHARDS") {
+            self.some_shards = false;
+        } else if args.take("CONSISTENT") || args.take("INCONSISTENT") {
+            // Shards that differ in their definitions are brought up to date.
         } else if args.take("FORMAT") {
             self.expands = args.take("EXPAND");
             if !self.expands && !args.take("STRING") {
@@ -158,9 +167,14 @@ impl<'a> Options<'a> {
 
     /// Starts the time of `TIMEOUT`.
     pub fn deadline(&self, view: &View<'_>) -> Deadline {
-        let timeout_ms = self.timeout_ms.unwrap_or(view.settings.timeout_ms);
-        let timeout = (timeout_ms > 0).then_some(Duration::from_millis(timeout_ms));
-        Deadline(timeout.and_then(|it| Instant::now().checked_add(it)))
+        self.deadline_by(view.settings, view.engine)
+    }
+
+    /// The same without an index.
+    pub fn deadline_by(&self, settings: &Settings, engine: &Engine) -> Deadline {
+        let timeout_ms = self.timeout_ms.unwrap_or(settings.timeout_ms);
+        let (clock, timeout_ns) = (engine.finding.clock, timeout_ms.saturating_mul(1_000_000));
+        Deadline((timeout_ms > 0).then(|| (clock, clock.now_ns().saturating_add(timeout_ns))))
     }
 
     /// Finds the matches that the caller may see.
@@ -188,11 +202,14 @@ impl<'a> Options<'a> {
 
 /// When a query fails for its `TIMEOUT`. Without one, no clock is read.
 #[derive(Clone, Copy)]
-pub(crate) struct Deadline(Option<Instant>);
+pub(crate) struct Deadline(Option<(Clock, u64)>);
 
 impl Deadline {
     pub fn check(self) -> Result<()> {
-        match self.0.is_some_and(|it| Instant::now() > it) {
+        match self
+            .0
+            .is_some_and(|(clock, end_ns)| clock.now_ns() > end_ns)
+        {
             true => Err("Timeout limit was reached".into()),
             false => Ok(()),
         }

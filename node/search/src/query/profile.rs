@@ -1,8 +1,7 @@
 //! What `FT.PROFILE` measures: the time of a query's phases, and the rows that each step passes on.
 
-use std::time::Instant;
-
 use holdfast_engine::Call;
+use holdfast_engine::derived::Clock;
 use holdfast_index::Query;
 use holdfast_resp::Proto;
 
@@ -12,7 +11,9 @@ use super::reply::label;
 #[derive(Default)]
 pub(crate) struct Profile {
     /// When the command began, and when the last phase ended.
-    clock: Option<(Instant, Instant)>,
+    clock: Option<(Clock, u64, u64)>,
+    /// What the results lack. RESP3 shows it, also without a profile.
+    pub warning: Option<String>,
     parsing_ms: f64,
     planning_ms: f64,
     searching_ms: f64,
@@ -22,10 +23,9 @@ pub(crate) struct Profile {
 }
 
 impl Profile {
-    pub fn start() -> Profile {
-        let now = Instant::now();
+    pub fn since(clock: Clock, began_ns: u64) -> Profile {
         Profile {
-            clock: Some((now, now)),
+            clock: Some((clock, began_ns, began_ns)),
             ..Profile::default()
         }
     }
@@ -35,16 +35,22 @@ impl Profile {
     }
 
     fn end_phase(&mut self) -> f64 {
-        let Some((_, last)) = &mut self.clock else {
+        let Some((clock, _, last_ns)) = &mut self.clock else {
             return 0.0;
         };
-        let began = std::mem::replace(last, Instant::now());
-        (*last - began).as_micros() as f64 / 1000.0
+        let began_ns = std::mem::replace(last_ns, clock.now_ns());
+        clock.ms_since(began_ns)
     }
 
     pub fn parsed(&mut self, query: &Query) {
         self.is_knn = query.knn().is_some();
         self.parsing_ms = self.end_phase();
+    }
+
+    /// The shards of a cluster have parsed, planned and searched.
+    pub fn gathered(&mut self, is_knn: bool, matches: usize) {
+        self.is_knn = is_knn;
+        self.searched(matches);
     }
 
     pub fn planned(&mut self) {
@@ -64,7 +70,7 @@ impl Profile {
 
     /// Follows the results.
     pub fn reply(&self, call: &mut Call<'_>) {
-        let Some((began, _)) = self.clock else {
+        let Some((clock, began_ns, _)) = self.clock else {
             return;
         };
         label(call, "profile");
@@ -73,10 +79,7 @@ impl Profile {
             Proto::Resp3 => call.reply_map(6),
         }
         for (name, ms) in [
-            (
-                "Total profile time",
-                began.elapsed().as_micros() as f64 / 1000.0,
-            ),
+            ("Total profile time", clock.ms_since(began_ns)),
             ("Parsing time", self.parsing_ms),
             ("Pipeline creation time", self.planning_ms),
         ] {

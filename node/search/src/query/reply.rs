@@ -55,10 +55,16 @@ impl Frame {
     pub fn close(&self, call: &mut Call<'_>, profile: &Profile) {
         if call.proto == Proto::Resp3 {
             call.reply_simple("warning");
-            call.reply_array(0);
+            reply_warning(call, profile.warning.as_deref());
         }
         profile.reply(call);
     }
+}
+
+/// A list of none or one.
+pub(crate) fn reply_warning(call: &mut Call<'_>, warning: Option<&str>) {
+    call.reply_array(warning.iter().len());
+    warning.inspect(|it| call.reply_bulk(it.as_bytes()));
 }
 
 /// The name of an element, which only RESP3 has.

@@ -4,6 +4,8 @@ use holdfast_aggregate::{Args, Result, limit_args};
 use holdfast_index::{Query, Summary};
 
 use super::options::Options;
+use super::reader::Format;
+use super::reply::Frame;
 use crate::view::View;
 
 /// The most arguments of `RETURN` and of `FIELDS`, and the most filters.
@@ -96,6 +98,24 @@ impl<'a> Request<'a> {
             return Ok(false);
         }
         Ok(true)
+    }
+
+    /// The number of hits up to the end of the page.
+    pub fn end(&self) -> usize {
+        match self.count {
+            0 => 0,
+            count => self.offset.saturating_add(count),
+        }
+    }
+
+    pub fn frame(&self, total: usize, results: usize, format: Format) -> Frame {
+        let parts = [self.scores, self.payloads, self.sort_keys, !self.no_content];
+        Frame {
+            total,
+            results,
+            width: 1 + parts.into_iter().filter(|it| *it).count(),
+            format,
+        }
     }
 
     /// The fields that `HIGHLIGHT` and `SUMMARIZE` name.

@@ -10,7 +10,7 @@ use super::markup::Markup;
 use super::options::{Deadline, Wanted};
 use super::profile::Profile;
 use super::reader::{self, Cell, Format, Selector};
-use super::reply::{Frame, label, reply_value};
+use super::reply::{label, reply_value};
 use super::request::Request;
 use super::{distance_names, reply_bytes_max};
 use crate::source::Source;
@@ -26,7 +26,7 @@ enum Column {
 }
 
 /// What is shown of each hit.
-struct Page<'a> {
+pub(super) struct Page<'a> {
     request: &'a Request<'a>,
     index: &'a Index,
     format: Format,
@@ -37,18 +37,23 @@ struct Page<'a> {
     markup: Option<Markup<'a>>,
 }
 
-pub(super) fn search(
-    view: &mut View<'_>,
-    call: &mut Call<'_>,
-    request: &Request<'_>,
-    profile: &mut Profile,
-) -> Result<()> {
+pub(super) fn check_limits(view: &View<'_>, request: &Request<'_>) -> Result<()> {
     let results_max = view.settings.max_search_results as usize;
     for (name, value) in [("LIMIT", request.count), ("OFFSET", request.offset)] {
         if value > results_max {
             return Err(format!("{name} exceeds maximum of {results_max}"));
         }
     }
+    Ok(())
+}
+
+pub(super) fn search(
+    view: &mut View<'_>,
+    call: &mut Call<'_>,
+    request: &Request<'_>,
+    profile: &mut Profile,
+) -> Result<()> {
+    check_limits(view, request)?;
     let deadline = request.options.deadline(view);
     let query = request.query(view)?;
     profile.parsed(&query);
@@ -59,22 +64,11 @@ pub(super) fn search(
         request.options.format(view, call.proto)?,
     )?;
     profile.planned();
-    let found = page.find(view, &query, deadline)?;
+    let found = page.find(view, &query, request.end(), deadline)?;
     profile.searched(found.total);
     let hits = found.hits.get(request.offset..).unwrap_or_default();
     profile.step("Sorter", found.hits.len());
-    let parts = [
-        request.scores,
-        request.payloads,
-        request.sort_keys,
-        !request.no_content,
-    ];
-    let frame = Frame {
-        total: found.total,
-        results: hits.len(),
-        width: 1 + parts.into_iter().filter(|it| *it).count(),
-        format: page.format,
-    };
+    let frame = request.frame(found.total, hits.len(), page.format);
     let end_max = call.reply.len().saturating_add(reply_bytes_max(view));
     frame.open(call, profile);
     for hit in hits {
@@ -91,7 +85,7 @@ pub(super) fn search(
 }
 
 impl<'a> Page<'a> {
-    fn new(
+    pub fn new(
         view: &View<'a>,
         request: &'a Request<'a>,
         query: &'a Query,
@@ -162,15 +156,38 @@ impl<'a> Page<'a> {
         })
     }
 
-    /// The hits up to the end of the page, in order.
-    fn find(&self, view: &mut View<'_>, query: &Query, deadline: Deadline) -> Result<Found> {
+    /// Whether it is in the order of the nearest neighbours.
+    pub fn is_nearest_first(&self) -> bool {
+        let is_ascending = self.request.sort.is_some_and(|it| !it.1);
+        matches!(self.sort, Some(Column::Distance(0))) && is_ascending
+    }
+
+    /// What `SORTBY` compares of a hit.
+    pub fn sort_value(&self, view: &View<'_>, found: &Found, hit: &Hit) -> Result<Option<Value>> {
+        let key = self.index.key(hit.doc);
+        Ok(match &self.sort {
+            None => None,
+            Some(Column::Distance(at)) => found.distance(hit.doc, *at).map(Value::Number),
+            Some(Column::Sortable(field)) => reader::sortable(self.index, hit.doc, *field),
+            Some(Column::Read(selector)) => {
+                let source = view.keys.document(key);
+                let read = source.map(|it| selector.read(key, it, self.format));
+                read.transpose()?.flatten().map(Cell::into_value)
+            }
+        })
+    }
+
+    /// The first `end` hits, in order.
+    pub fn find(
+        &self,
+        view: &mut View<'_>,
+        query: &Query,
+        end: usize,
+        deadline: Deadline,
+    ) -> Result<Found> {
         let request = self.request;
         let descending = request.sort.is_some_and(|it| it.1);
         let ascending = !descending;
-        let end = match request.count {
-            0 => 0,
-            count => request.offset.saturating_add(count),
-        };
         let (limit, order) = match self.sort {
             None => (end, Order::Score),
             Some(Column::Distance(at)) => (end, Order::Distance { at, ascending }),
@@ -183,9 +200,9 @@ impl<'a> Page<'a> {
             scores: request.scores,
         };
         let mut found = request.options.find(view, query, wanted, deadline)?;
-        let Some(Column::Read(selector)) = &self.sort else {
+        if !matches!(self.sort, Some(Column::Read(_))) {
             return Ok(found);
-        };
+        }
         let order = |a: &(Option<Value>, usize), b: &(Option<Value>, usize)| {
             let tie = if descending {
                 b.1.cmp(&a.1)
@@ -197,20 +214,14 @@ impl<'a> Page<'a> {
         let mut top = Top::new(end);
         for (at, hit) in found.hits.iter().enumerate() {
             deadline.check()?;
-            let key = self.index.key(hit.doc);
-            let read = view
-                .keys
-                .document(key)
-                .map(|it| selector.read(key, it, self.format));
-            let cell = read.transpose()?.flatten();
-            top.offer((cell.map(Cell::into_value), at), order, drop);
+            top.offer((self.sort_value(view, &found, hit)?, at), order, drop);
         }
         let sorted = top.take(order, drop);
         found.hits = sorted.iter().map(|it| found.hits[it.1]).collect();
         Ok(found)
     }
 
-    fn reply_hit(
+    pub fn reply_hit(
         &self,
         view: &View<'_>,
         call: &mut Call<'_>,

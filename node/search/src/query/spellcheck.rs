@@ -8,7 +8,7 @@ use holdfast_resp::Proto;
 use super::options::{Options, dialect};
 use crate::view::View;
 
-pub(super) fn spellcheck(view: &mut View<'_>, call: &mut Call<'_>) -> Result<()> {
+pub(super) fn misspelled(view: &View<'_>, call: &Call<'_>) -> Result<Vec<Misspelled>> {
     let mut args = Args::new(&call.argv[3..]);
     let (mut options, mut distance) = (Options::default(), 1);
     let (mut included, mut excluded) = (Vec::new(), Vec::new());
@@ -36,13 +36,7 @@ pub(super) fn spellcheck(view: &mut View<'_>, call: &mut Call<'_>) -> Result<()>
     }
     let query = options.query(view, call.arg(2))?;
     let (included, excluded) = (words(view, included)?, words(view, excluded)?);
-    reply(
-        call,
-        &view
-            .index
-            .spellcheck(&query, distance, &included, &excluded),
-    );
-    Ok(())
+    Ok((view.index).spellcheck(&query, distance, &included, &excluded))
 }
 
 /// Those of all these dictionaries.
@@ -57,7 +51,7 @@ fn words<'a>(view: &View<'a>, mut names: Vec<&[u8]>) -> Result<Vec<&'a [u8]>> {
     Ok(words)
 }
 
-fn reply(call: &mut Call<'_>, all: &[Misspelled]) {
+pub(super) fn reply(call: &mut Call<'_>, all: &[Misspelled]) {
     if call.proto == Proto::Resp2 {
         call.reply_array(all.len());
     } else {

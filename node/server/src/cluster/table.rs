@@ -77,6 +77,11 @@ fn table(
     routing.nodes = nodes.len();
     let witnesses = nodes.iter().filter(|node| node.witness && !node.myself);
     routing.witnesses = witnesses.map(endpoint).collect();
+    let replicas = nodes.iter().filter(|node| node.replica && !node.witness);
+    let replicas = replicas.filter_map(|node| Some((node.id, node.primary?)));
+    routing.primaries = replicas.collect();
+    let failed = nodes.iter().filter(|node| node.failed && !node.myself);
+    routing.failed = failed.map(|node| node.id).collect();
     routing.state_ok = bus.serves();
     routing.is_well = bus.is_well();
     routing.reads_when_down = options.reads_when_down;

@@ -220,7 +220,9 @@ impl Control {
         };
         if !control.settings.quorum {
             control.start_plain_migrations();
-            return Ok(control);
+            if !control.settings.cluster {
+                return Ok(control);
+            }
         }
         let settings = &control.settings;
         let links = NodeLinks::new(tls, &config);
@@ -232,8 +234,7 @@ impl Control {
             #[cfg(not(madsim))]
             let passing = links_out.map(|out| Passing::start(to, taken, links.clone(), out));
             #[cfg(madsim)]
-            let passing = (!settings.cluster || config.passes_on())
-                .then(|| Passing::start(to, taken, links.clone()));
+            let passing = Some(Passing::start(to, taken, links.clone()));
             if let Some(passing) = &passing {
                 passing.on_config(&config);
             }
@@ -245,6 +246,10 @@ impl Control {
             }
         }
         control.links = Some(links);
+        if !settings.quorum {
+            // It has these links for commands that concern all shards.
+            return Ok(control);
+        }
         let context = Context {
             name,
             executor,

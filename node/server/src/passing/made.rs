@@ -70,14 +70,18 @@ async fn make(
                 let Some((link, node)) = wanted else { return };
                 let (driver, nodes) = (driver.clone(), nodes.clone());
                 tokio::spawn(async move {
-                    let stream = nodes.connect(node).await;
-                    if let Err(error) = &stream && error.kind() == io::ErrorKind::Unsupported {
+                    let link = LinkId::Dialled(link);
+                    let stream = nodes.connect(link, node).await;
+                    if let Err(error) = &stream
+                        && error.kind() == io::ErrorKind::Unsupported
+                        && !link.is_for_asking()
+                    {
                         tracing::info!(
                             "{node} takes no commands of this node's clients. In a cluster it needs \
                              'cluster-pass-on yes' as well. ({error})"
                         );
                     }
-                    driver.take(LinkId::Dialled(link), stream).await;
+                    driver.take(link, stream).await;
                 });
             }
             Some(stream) = clients.recv() => {

@@ -12,7 +12,7 @@ use crate::config::Config;
 use crate::control::NodeLinks;
 use crate::requests::SetShardView;
 use crate::seam::ExecutorHandle;
-use holdfast_executor::passing::ShardView;
+use holdfast_executor::passing::{LinkId, ShardView};
 use holdfast_ids::NodeId;
 use holdfast_raft_log::{Carried, Group, RaftServer};
 use std::io;
@@ -54,7 +54,10 @@ impl Nodes {
         let _ = executor.run_now(SetShardView(view)).await;
     }
 
-    async fn connect(&self, node: NodeId) -> io::Result<Carried> {
+    async fn connect(&self, link: LinkId, node: NodeId) -> io::Result<Carried> {
+        if link.is_for_asking() {
+            return self.server.connect(RaftServer::CLUSTER, node).await;
+        }
         let is_plain = || io::Error::new(io::ErrorKind::Unsupported, "it is in no durable shard");
         if let Some(group) = self.group.get() {
             return group.connect(node).await;
@@ -70,10 +73,13 @@ pub struct Passing {
 
 impl Passing {
     /// Whether links of other nodes are taken: by a durable server always, by a node of a cluster if
-    /// `cluster-pass-on` says so.
+    /// `cluster-pass-on` says so. That always takes those for parts of commands.
     pub fn on_config(&self, config: &Config) {
         let takes = !config.yes("cluster-enabled") || config.passes_on();
         self.nodes.server.take_clients(takes);
+        if config.yes("cluster-enabled") {
+            self.nodes.server.take_cluster();
+        }
     }
 
     /// The group by which other nodes are reached, as it is now.

@@ -106,7 +106,7 @@ impl Driver {
         let (pieces, silence) = (self.add(link), self.silence());
         let (executor, nodes) = (self.executor.clone(), self.nodes.clone());
         tokio::spawn(async move {
-            match nodes.connect(node).await {
+            match nodes.connect(link, node).await {
                 Ok(stream) => serve(stream, link, pieces, &executor, silence).await,
                 Err(_) => lose(link, &pieces, &executor).await,
             }

@@ -174,7 +174,7 @@ fn a_user_finds_and_deletes_only_permitted_keys() {
 }
 
 #[test]
-fn a_shard_searches_only_while_it_has_all_slots() {
+fn a_cluster_searches_only_while_all_slots_are_served() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["cluster-enabled yes", "cluster-require-full-coverage no"]);
     cluster.start_all();
@@ -184,7 +184,9 @@ fn a_shard_searches_only_while_it_has_all_slots() {
     define(&mut c);
     assert_eq!(shoes(&mut c), BOTH);
     c.ok("CLUSTER DELSLOTS 100");
+    c.ok("CONFIG SET durability-timeout 100");
     for line in ["FT.SEARCH items *", "FT.CREATE more SCHEMA name TEXT"] {
-        assert!(c.error(line).contains("all slots on one shard"), "{line}");
+        let error = c.error(line);
+        assert!(error.starts_with("CLUSTERDOWN No answer for "), "{error}");
     }
 }

@@ -1,0 +1,240 @@
+//! Questions of a [fan-out](holdfast_engine::fanout) on their way to other nodes, and to this one.
+//!
+//! Each is a session with one command, for which the other node has a [guest](super::guests). They
+//! have links of their own, which every node of a cluster takes.
+
+use super::frames::{self, Choices, Frame, Kind};
+use super::lines::{Passing, Port};
+use super::messages::{FIRST_ASKING_LINK, ToLinks};
+use crate::connection::guest::{LinkId, Session, WINDOW_BYTES};
+use holdfast_engine::fanout::{Answer, Question};
+use holdfast_ids::NodeId;
+use holdfast_resp::skip::Skip;
+use holdfast_resp::write;
+use std::collections::BTreeMap;
+
+/// The link over which this node asks itself.
+pub(super) const OWN: u64 = u64::MAX;
+/// After so long a link is made again that was lost, or could not be made.
+const REDIAL_MS: u64 = 50;
+/// The same if the node has refused it.
+const REFUSED_MS: u64 = 1000;
+
+const UNREACHABLE: &str = "cannot be reached";
+const REFUSES: &str = "does not let this node in: see 'primaryauth'";
+
+/// How a node is reached.
+#[derive(Debug)]
+enum Line {
+    /// With what is to be sent once the link is there.
+    Dialling(u64, Vec<u8>),
+    Open(u64),
+    /// Not until this time, for this reason.
+    Barred(u64, &'static str),
+}
+
+impl Line {
+    fn link(&self) -> Option<u64> {
+        match self {
+            Line::Dialling(link, _) | Line::Open(link) => Some(*link),
+            Line::Barred(..) => None,
+        }
+    }
+}
+
+/// Whose question it is: the number of a fan-out, and the position among its questions.
+pub(crate) type Asker = (u64, usize);
+
+#[derive(Debug)]
+struct Asked {
+    link: u64,
+    asker: Asker,
+    reply: Vec<u8>,
+    skip: Skip,
+    /// So many bytes of the reply have been confirmed.
+    confirmed: usize,
+}
+
+/// See the module's description.
+#[derive(Debug, Default)]
+pub(crate) struct Asking {
+    lines: BTreeMap<NodeId, Line>,
+    dialled: u64,
+    asked: BTreeMap<Session, Asked>,
+    sessions_begun: u64,
+    answers: Vec<(Asker, Answer)>,
+}
+
+impl Asking {
+    /// What has come since the last call.
+    pub fn take_answers(&mut self) -> Vec<(Asker, Answer)> {
+        std::mem::take(&mut self.answers)
+    }
+
+    pub fn has_answers(&self) -> bool {
+        !self.answers.is_empty()
+    }
+
+    fn node_of(&self, link: LinkId) -> Option<NodeId> {
+        let mut lines = self.lines.iter();
+        let found = lines.find(|(_, line)| line.link().map(LinkId::Dialled) == Some(link));
+        found.map(|(node, _)| *node)
+    }
+}
+
+impl Passing {
+    /// The link to a node. It is made if there is none.
+    fn asking_link(&mut self, to: NodeId, me: NodeId, now_ms: u64) -> Result<u64, &'static str> {
+        if to == me {
+            self.ports.entry(LinkId::Accepted(OWN)).or_default();
+            self.ports.entry(LinkId::Dialled(OWN)).or_default();
+            self.asking.lines.insert(me, Line::Open(OWN));
+        }
+        match self.asking.lines.get(&to) {
+            Some(Line::Barred(until_ms, why)) if now_ms < *until_ms => return Err(why),
+            Some(Line::Dialling(link, _) | Line::Open(link)) => return Ok(*link),
+            _ => {}
+        }
+        let link = FIRST_ASKING_LINK + self.asking.dialled;
+        self.asking.dialled += 1;
+        let links = self.links.as_ref().ok_or(UNREACHABLE)?;
+        (links.send(ToLinks::Dial { link, node: to })).map_err(|_| UNREACHABLE)?;
+        (self.asking.lines).insert(to, Line::Dialling(link, Vec::new()));
+        Ok(link)
+    }
+
+    /// Sends a question with the end of the turn. `choices` are those of the client.
+    pub(crate) fn ask(
+        &mut self,
+        asker: Asker,
+        question: Question,
+        choices: &Choices,
+        (me, now_ms): (NodeId, u64),
+    ) -> Result<Session, &'static str> {
+        let link = self.asking_link(question.to, me, now_ms)?;
+        let out = match self.asking.lines.get_mut(&question.to) {
+            Some(Line::Dialling(_, out)) => out,
+            _ => {
+                let port = self.ports.get_mut(&LinkId::Dialled(link));
+                let port = port.filter(|port| port.has_room());
+                &mut port.ok_or("takes no more commands")?.out
+            }
+        };
+        self.asking.sessions_begun += 1;
+        let session = Session(self.asking.sessions_begun);
+        let choices = Choices {
+            is_new: true,
+            is_internal: question.is_internal,
+            note: question.note,
+            ..choices.clone()
+        };
+        frames::put(out, Kind::Open, session, |out| choices.encode(out));
+        let mut command = Vec::new();
+        write::command(&mut command, &question.argv);
+        frames::put_stream(out, Kind::Commands, session, &command);
+        let asked = Asked {
+            link,
+            asker,
+            reply: Vec::new(),
+            skip: Skip::default(),
+            confirmed: 0,
+        };
+        self.asking.asked.insert(session, asked);
+        Ok(session)
+    }
+
+    /// Nobody waits for the answer to a question any more.
+    pub(crate) fn give_up(&mut self, session: Session) {
+        self.end_question(session);
+    }
+
+    fn end_question(&mut self, session: Session) -> Option<Asked> {
+        let asked = self.asking.asked.remove(&session)?;
+        let link = LinkId::Dialled(asked.link);
+        let node = self.asking.node_of(link);
+        if let Some(port) = self.ports.get_mut(&link) {
+            frames::put_number(&mut port.out, Kind::Close, session, 0);
+        } else if let Some(Line::Dialling(_, out)) =
+            node.and_then(|node| self.asking.lines.get_mut(&node))
+        {
+            frames::put_number(out, Kind::Close, session, 0);
+        }
+        Some(asked)
+    }
+
+    /// A link for questions is there.
+    pub(crate) fn open_asking(&mut self, link: LinkId) {
+        let node = self.asking.node_of(link);
+        let Some(line) = node.and_then(|node| self.asking.lines.get_mut(&node)) else {
+            return;
+        };
+        if let Line::Dialling(number, out) = line {
+            let port: &mut Port = self.ports.entry(link).or_default();
+            port.out = std::mem::take(out);
+            *line = Line::Open(*number);
+        }
+    }
+
+    /// A link is gone. If it was one for questions, none of them is answered.
+    pub(crate) fn lose_asking(&mut self, link: LinkId, has_refused: bool, now_ms: u64) {
+        let Some(node) = self.asking.node_of(link) else {
+            return;
+        };
+        let (barred_ms, why) = match has_refused {
+            true => (REFUSED_MS, REFUSES),
+            false => (REDIAL_MS, UNREACHABLE),
+        };
+        let asking = &mut self.asking;
+        (asking.lines).insert(node, Line::Barred(now_ms + barred_ms, why));
+        let lost = (asking.asked).extract_if(.., |_, it| LinkId::Dialled(it.link) == link);
+        (asking.answers).extend(lost.map(|(_, it)| (it.asker, Answer::Lost(why))));
+    }
+
+    /// Closes the links to nodes that are gone, or have failed.
+    pub(crate) fn stop_asking(&mut self, is_gone: impl Fn(&NodeId) -> bool, now_ms: u64) {
+        let gone = self.asking.lines.iter().filter(|(node, _)| is_gone(node));
+        let links: Vec<u64> = gone.filter_map(|(_, line)| line.link()).collect();
+        for link in links.into_iter().filter(|link| *link != OWN) {
+            self.hang_up(LinkId::Dialled(link));
+            self.lose_asking(LinkId::Dialled(link), false, now_ms);
+        }
+        self.asking.lines.retain(|node, _| !is_gone(node));
+    }
+
+    /// A node says something of a question.
+    pub(crate) fn on_asked_answer(&mut self, link: LinkId, frame: &Frame, rest: &[u8]) {
+        let asked = self.asking.asked.get_mut(&frame.session);
+        let Some(asked) = asked.filter(|it| LinkId::Dialled(it.link) == link) else {
+            return;
+        };
+        let is_whole = match frame.kind {
+            Some(Kind::Replies) => match asked.skip.on_bytes(rest) {
+                Ok((len, is_end)) => {
+                    asked.reply.extend_from_slice(&rest[..len]);
+                    if !is_end {
+                        let unconfirmed = asked.reply.len() - asked.confirmed;
+                        if unconfirmed >= WINDOW_BYTES / 4
+                            && let Some(port) = self.ports.get_mut(&link)
+                        {
+                            asked.confirmed += unconfirmed;
+                            let bytes = unconfirmed as u64;
+                            frames::put_number(&mut port.out, Kind::Room, frame.session, bytes);
+                        }
+                        return;
+                    }
+                    true
+                }
+                Err(_) => false,
+            },
+            Some(Kind::Ended | Kind::Closed) => false,
+            _ => return,
+        };
+        if let Some(asked) = self.end_question(frame.session) {
+            let answer = match is_whole {
+                true => Answer::Given(asked.reply),
+                false => Answer::Lost("does not serve its shard"),
+            };
+            self.asking.answers.push((asked.asker, answer));
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Commands of modules in a cluster: those that concern all shards, and the parts that this node
+//! executes of them. See [`crate::fanout`].
+
+use crate::connection::ConnId;
+use crate::executor::Executor;
+use crate::fanout::layout::is_primary;
+use crate::passing::frames::Choices;
+use crate::table::{Entry, Run};
+use holdfast_engine::catalog::Kind;
+use holdfast_engine::fanout::{Part, SPREAD};
+use holdfast_engine::{Command, Flags, Group};
+use holdfast_ids::ShardRole;
+
+impl Executor {
+    /// Whether a client's command needs other nodes of the cluster.
+    #[inline]
+    pub(crate) fn fans_out(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
+        entry.spec.group == Group::Module
+            && self.core.settings.cluster_enabled
+            && self.concerns_all(id, entry, argv)
+            && self.needs_others(id, entry)
+    }
+
+    fn concerns_all(&self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
+        let is_client = self.core.conns.get(id).is_some_and(|c| c.part().is_none());
+        is_client && (SPREAD.first()).is_some_and(|it| (it.concerns_all)(entry.spec, argv))
+    }
+
+    fn needs_others(&mut self, id: ConnId, entry: &Entry) -> bool {
+        let routing = self.core.shard.routing.as_deref();
+        if routing.is_none_or(|it| it.role == ShardRole::Witness) {
+            return false;
+        }
+        let reads = !entry.spec.flags.has(Flags::WRITE);
+        let client = self.core.conns.get(self.core.client_behind(id));
+        let is_served = is_primary(&self.core) || reads && client.is_some_and(|c| c.readonly);
+        !is_served || !self.fan_outs.layout.has_all(&self.core)
+    }
+
+    /// Has a client wait while the shards are asked.
+    pub(crate) fn fan_out(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) {
+        let (Run::Data(command), Some(spread)) = (entry.run, SPREAD.first()) else {
+            return;
+        };
+        let c = &self.core.conns[id];
+        let user = self.access.users.get(c.user);
+        let choices = Choices {
+            db: c.db,
+            proto: c.proto,
+            durability: c.durability,
+            no_touch: c.no_touch,
+            is_free: user.is_some_and(|user| user.needs_no_password()),
+            user: user.map(|user| user.name().into()).unwrap_or_default(),
+            name: c.name.clone(),
+            peer: (c.info.peer.map(|it| it.to_string().into_bytes().into())).unwrap_or_default(),
+            ..Choices::default()
+        };
+        let reads_replicas = c.readonly;
+        let token = self.core.await_answer(id);
+        let (fan_out, waiter) = ((spread.begin)(command, argv), Some((id, token.seq)));
+        (self.fan_outs).begin(fan_out, waiter, choices, reads_replicas);
+    }
+
+    /// Gives clients the replies that are complete.
+    pub(crate) fn advance_fan_outs(&mut self) {
+        for ((id, seq), reply) in self.fan_outs.advance(&mut self.core, &mut self.passing) {
+            self.on_deferred_reply(id, seq, &reply);
+        }
+    }
+
+    /// Executes a command of a module on a node of a cluster.
+    pub(crate) fn run_in_cluster(
+        &mut self,
+        id: ConnId,
+        entry: &'static Entry,
+        command: &'static Command,
+        argv: &[&[u8]],
+        may_block: bool,
+    ) {
+        if self.fans_out(id, entry, argv) {
+            if may_block {
+                return self.fan_out(id, entry, argv);
+            }
+            let text = format!(
+                "ERR '{}' needs all shards of the cluster, and cannot be part of a transaction or a script",
+                entry.full_name
+            );
+            return self.core.reply_error(id, &text);
+        }
+        let asked = self.core.conns.get(id).and_then(|c| c.part());
+        let note = asked.map(|it| it.note.clone());
+        let is_change = entry.spec.flags.has(Flags::WRITE) && self.concerns_all(id, entry, argv);
+        let note = note.or(is_change.then(Vec::new));
+        let executed = SPREAD.first().and_then(|it| (it.part)(entry.spec));
+        let Some((note, executed)) = note.zip(executed) else {
+            return self.run_data(id, entry, command, argv, may_block);
+        };
+        let has_data = !self.following.has_primary() || self.is_linked();
+        let serving = self.fan_outs.layout.serving(&self.core);
+        self.core.engine.finding.part = Some(Part {
+            command,
+            note,
+            serving: serving.filter(|_| has_data),
+        });
+        self.run_data(id, entry, executed, argv, may_block);
+    }
+
+    /// Executes `FLUSHALL` or `FLUSHDB` on a node of a cluster. A shard without slots has no say in
+    /// the cluster's definitions.
+    #[cold]
+    pub(crate) fn flush_in_cluster(
+        &mut self,
+        id: ConnId,
+        entry: &'static Entry,
+        command: &'static Command,
+        argv: &[&[u8]],
+    ) {
+        let has_slots = !self.core.engine.catalog.is_empty()
+            && (self.fan_outs.layout.owned(&self.core)).is_some_and(|it| !it.is_empty());
+        let spread = SPREAD.first().filter(|_| has_slots);
+        let texts = spread.map(|it| (it.after_flush)(&self.core.engine));
+        self.run_data(id, entry, command, argv, false);
+        for text in texts.unwrap_or_default() {
+            let definitions = self.core.engine.catalog.of(Kind::Search);
+            if (Kind::Search.name_of(&text)).is_some_and(|name| !definitions.has(&name)) {
+                let db = self.core.conns.get(id).map_or(0, |c| c.db);
+                self.core.engine.show_only(None);
+                self.core.execute_quietly(db, &Kind::Search.load(&text));
+                self.core.note_written();
+            }
+        }
+    }
+}

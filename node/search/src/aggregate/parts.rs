@@ -1,0 +1,285 @@
+//! `FT.AGGREGATE` in a cluster. Each shard sends all that the pipeline loads of its matches, and the
+//! pipeline runs at the asking node. If it sorts documents, a shard sends only its first ones.
+
+use holdfast_aggregate::{Budget, Documents, Output, Plan, Result, Run, Source, Text, Value};
+use holdfast_engine::{Call, Engine, Rng};
+use holdfast_index::Schema;
+
+use super::hits::Hits;
+use super::{Keeper, Request, with_hits};
+use crate::definitions::{body_of, schema_in};
+use crate::query::options::{Deadline, Options};
+use crate::query::profile::Profile;
+use crate::query::reader::Format;
+use crate::query::{QUERY_BYTES_MAX, reply_bytes_max};
+use crate::shards::wire::{Reader, UNREADABLE, Writer};
+use crate::state::State;
+use crate::view::View;
+
+pub(crate) fn options<'a>(words: &'a [&'a [u8]]) -> Option<Options<'a>> {
+    Request::parse(words).ok().map(|it| it.options)
+}
+
+/// What a plan loads of a document.
+pub(super) struct Loads {
+    sources: Vec<Source>,
+    all: bool,
+}
+
+impl Loads {
+    pub fn of(plan: &Plan) -> Loads {
+        Loads {
+            sources: plan.sources(),
+            all: plan.loads_all(),
+        }
+    }
+
+    /// Writes the row of a document, unless `out` then has more than `bytes_max`.
+    pub fn write(
+        &self,
+        documents: &mut dyn Documents,
+        at: usize,
+        out: &mut Writer,
+        bytes_max: usize,
+    ) -> Result<()> {
+        documents.check_time()?;
+        let (mut row, room) = (Writer::default(), bytes_max.saturating_sub(out.0.len()));
+        let check = |row: &Writer| match row.0.len() > room {
+            true => Err(format!(
+                "The query needs more than {bytes_max} bytes of memory"
+            )),
+            false => Ok(()),
+        };
+        for source in &self.sources {
+            row.option(documents.load(at, source)?.as_ref(), Writer::value);
+            check(&row)?;
+        }
+        if self.all {
+            row.fields(&documents.load_all(at));
+        }
+        out.bytes(&row.0);
+        check(&row)
+    }
+}
+
+/// Rows of the shards as the input of a pipeline.
+pub(super) struct Rows<'a> {
+    pub rows: Vec<&'a [u8]>,
+    /// What the asking node has computed, if that is so.
+    pub computed: Option<&'a dyn Fn(usize, usize) -> Option<Value>>,
+    pub deadline: Deadline,
+}
+
+impl Rows<'_> {
+    pub fn run(&self, plan: Plan, engine: &Engine, rng: &mut Rng) -> Result<Output> {
+        let mut loader = Loader {
+            rows: self,
+            loads: Loads::of(&plan),
+            current: None,
+            values: Vec::new(),
+            all: Vec::new(),
+            next: 0,
+            rng,
+        };
+        let bytes_max = engine.config().reply_bytes_max.min(QUERY_BYTES_MAX);
+        let mut run = Run::new(plan, Budget::new(bytes_max));
+        for at in 0..self.rows.len() {
+            if !run.wants_more() {
+                break;
+            }
+            run.add(at, &mut loader)?;
+        }
+        run.finish(&mut loader)
+    }
+}
+
+struct Loader<'a> {
+    rows: &'a Rows<'a>,
+    loads: Loads,
+    /// The row that was read last, and what it has.
+    current: Option<usize>,
+    values: Vec<Option<Value>>,
+    all: Vec<(Text, Value)>,
+    /// The source that is likely to be loaded next.
+    next: usize,
+    rng: &'a mut Rng,
+}
+
+impl Loader<'_> {
+    fn open(&mut self, at: usize) -> Result<()> {
+        if self.current.replace(at) == Some(at) {
+            return Ok(());
+        }
+        let from = &mut Reader::new(self.rows.rows[at]);
+        self.values.clear();
+        self.all.clear();
+        for _ in &self.loads.sources {
+            self.values.push(from.option(Reader::value)?);
+        }
+        if self.loads.all {
+            self.all = from.fields()?;
+        }
+        Ok(())
+    }
+}
+
+impl Documents for Loader<'_> {
+    fn load(&mut self, at: usize, source: &Source) -> Result<Option<Value>> {
+        if let (Source::Computed(which), Some(computed)) = (source, self.rows.computed) {
+            return Ok(computed(at, *which));
+        }
+        self.open(at)?;
+        let sources = &self.loads.sources;
+        let mut order = (self.next..sources.len()).chain(0..self.next);
+        let found = order.find(|it| sources[*it] == *source).ok_or(UNREADABLE)?;
+        self.next = found + 1;
+        Ok(self.values.get(found).cloned().flatten())
+    }
+
+    fn load_all(&mut self, at: usize) -> Vec<(Text, Value)> {
+        self.open(at).map(|()| self.all.clone()).unwrap_or_default()
+    }
+
+    fn random(&mut self, bound: usize) -> usize {
+        self.rng.index(bound)
+    }
+
+    fn check_time(&mut self) -> Result<()> {
+        self.rows.deadline.check()
+    }
+}
+
+pub(super) fn write_schema(schema: &Schema, out: &mut Writer) {
+    out.bytes(&body_of(schema));
+}
+
+pub(super) fn read_schema(body: &[u8]) -> Result<Schema> {
+    Ok(schema_in(body).ok_or(UNREADABLE)?)
+}
+
+/// The positions of the hits that can change the output, in order.
+fn select(hits: &Hits<'_>, plan: Plan, deadline: Deadline, rng: &mut Rng) -> Result<Vec<usize>> {
+    let Some(selection) = plan.into_selection() else {
+        return Ok((0..hits.docs.len()).collect());
+    };
+    let output = hits.run(selection, deadline, rng)?;
+    let mut selected: Vec<usize> = output.rows.iter().map(|it| it.document).collect();
+    selected.sort_unstable();
+    Ok(selected)
+}
+
+pub(crate) fn write_rows(
+    view: &mut View<'_>,
+    call: &mut Call<'_>,
+    words: &[&[u8]],
+    out: &mut Writer,
+) -> Result<()> {
+    let request = Request::parse(words)?;
+    let format = request.options.format(view, call.proto)?;
+    let profile = &mut Profile::default();
+    with_hits(
+        view,
+        &request,
+        format,
+        profile,
+        |hits, plan, query, deadline| {
+            let (loads, all) = (Loads::of(&plan), hits.docs.len());
+            // Only the asking node can tell which are among the nearest of all.
+            let selected = match query.knn() {
+                Some(_) => (0..all).collect(),
+                None => select(hits, plan, deadline, call.rng)?,
+            };
+            out.bytes(hits.view.name);
+            write_schema(hits.view.index.schema(), out);
+            out.list(query.distance_names(), |out, it| out.bytes(it));
+            out.format(format);
+            out.option(query.knn(), Writer::count);
+            out.count(all - selected.len());
+            out.count(selected.len());
+            let loader = &mut hits.loader(deadline, call.rng);
+            for at in selected {
+                if query.knn().is_some() {
+                    let distance = (hits.computed)(at, 0).and_then(|it| it.to_number());
+                    out.float(distance.unwrap_or_default());
+                }
+                loads.write(loader, at, out, reply_bytes_max(hits.view))?;
+            }
+            Ok(())
+        },
+    )
+}
+
+/// What a shard has sent.
+struct Sent<'a> {
+    index: &'a [u8],
+    schema: &'a [u8],
+    distances: Vec<Vec<u8>>,
+    format: Format,
+    nearest: Option<usize>,
+    /// Matches that cannot change the output, except for its total.
+    left_out: usize,
+    /// Each with its distance, if only the nearest count.
+    rows: Vec<(f64, &'a [u8])>,
+}
+
+impl<'a> Sent<'a> {
+    fn read(body: &'a [u8]) -> Result<Sent<'a>> {
+        let from = &mut Reader::new(body);
+        let mut sent = Sent {
+            index: from.bytes()?,
+            schema: from.bytes()?,
+            distances: from.list(|it| it.bytes().map(<[u8]>::to_vec))?,
+            format: from.format()?,
+            nearest: from.option(Reader::count)?,
+            left_out: from.count()?,
+            rows: Vec::new(),
+        };
+        sent.rows = from.list(|it| {
+            let distance = sent.nearest.map_or(Ok(0.0), |_| it.float())?;
+            Ok((distance, it.bytes()?))
+        })?;
+        Ok(sent)
+    }
+}
+
+pub(crate) fn merge_rows(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    words: &[&[u8]],
+    bodies: &[&[u8]],
+    profile: &mut Profile,
+) -> Result<()> {
+    let request = Request::parse(words)?;
+    request.check_profile(profile)?;
+    let mut all = Sent::read(bodies.first().ok_or(UNREADABLE)?)?;
+    for body in &bodies[1..] {
+        let sent = Sent::read(body)?;
+        all.left_out = all.left_out.saturating_add(sent.left_out);
+        all.rows.extend(sent.rows);
+    }
+    if let Some(nearest) = all.nearest {
+        all.rows.sort_by(|a, b| a.0.total_cmp(&b.0));
+        all.rows.truncate(nearest);
+    }
+    let plan = request.plan(&read_schema(all.schema)?, &all.distances)?;
+    profile.gathered(all.nearest.is_some(), all.rows.len() + all.left_out);
+    State::with(engine, |state, engine| {
+        let rows = Rows {
+            rows: all.rows.iter().map(|it| it.1).collect(),
+            computed: None,
+            deadline: request.options.deadline_by(&state.settings, engine),
+        };
+        let mut output = rows.run(plan, engine, call.rng)?;
+        if !request.steps.groups() {
+            output.counted += all.left_out;
+            (output.rows.iter_mut()).for_each(|row| row.counted += all.left_out);
+        }
+        let keeper = Keeper {
+            cursors: &mut state.cursors,
+            settings: &state.settings,
+            index: all.index,
+            user: &engine.finding.user,
+        };
+        keeper.reply(call, &request, output, all.format, profile)
+    })
+}

@@ -1,0 +1,276 @@
+//! A command at the node that its client has sent it to, as a sequence of [rounds](super::round).
+//!
+//! ```text
+//! a query    Read
+//! a change   Check ─► Delete (only with DD) ─► Change ─► Install
+//! ```
+//! If the first round finds that shards differ in their definitions, `Fetch` and `Install` bring all
+//! up to date, and the command begins anew. The shard with slot 0 puts changes in one order.
+
+use holdfast_aggregate::Result;
+use holdfast_engine::fanout::{FanOut, Next, Progress};
+use holdfast_engine::{Call, Command, Engine};
+use holdfast_resp::write;
+
+use super::messages::{Piece, Task};
+use super::round::{Gathered, Manner, Round, Step};
+use super::version::{Version, databases};
+use super::wire::Reader;
+use super::{Class, deletes_documents, info_has, replies};
+use crate::query::profile::Profile;
+use crate::state::State;
+use crate::{aggregate, query};
+
+/// A shard lets a query wait so long for its index.
+const BUILD_MS: u64 = 30_000;
+
+const UNSETTLED: &str = "TRYAGAIN The shards differ in their definitions for search";
+const OVERTAKEN: &str = "TRYAGAIN Another change of definitions has replaced this one";
+
+struct Asker {
+    /// `None` if it only brings the shards up to date.
+    command: Option<(&'static Command, Class)>,
+    argv: Vec<Vec<u8>>,
+    manner: Manner,
+    /// `None` before it has begun.
+    round: Option<Round>,
+    began_ns: u64,
+    /// It has brought the shards up to date.
+    has_shared: bool,
+    /// The newest version that the first round has found.
+    newest: Version,
+    /// Something may have been changed.
+    has_written: bool,
+    /// To a change that has been made.
+    reply: Vec<u8>,
+}
+
+pub(super) fn begin(command: &'static Command, argv: &[&[u8]]) -> Box<dyn FanOut> {
+    let command = Class::of(&command.spec).map(|class| (command, class));
+    Box::new(Asker::new(command, argv))
+}
+
+pub(super) fn share(engine: &Engine) -> Vec<(u16, Box<dyn FanOut>)> {
+    let asker = || -> Box<dyn FanOut> { Box::new(Asker::new(None, &[])) };
+    databases(engine).map(|db| (db, asker())).collect()
+}
+
+impl FanOut for Asker {
+    fn advance(&mut self, engine: &mut Engine, call: &mut Call<'_>, mut at: Progress<'_>) -> Next {
+        if self.round.is_none() {
+            self.start(engine, call, &at);
+        }
+        while let Some(mut round) = self.round.take() {
+            let result = match round.advance(&mut at) {
+                Step::Needs(next) => {
+                    self.round = Some(round);
+                    return next;
+                }
+                Step::Done(gathered) => self.go_on(engine, call, round.task, gathered, &mut at),
+                Step::Failed(error) if self.has_written => {
+                    Err(format!("{error}. The change may have been made"))
+                }
+                Step::Failed(error) => Err(error),
+            };
+            if let Err(error) = result {
+                call.reply.clear();
+                write::error(call.reply, error.as_bytes());
+            }
+        }
+        Next::Done
+    }
+}
+
+impl Asker {
+    fn new(command: Option<(&'static Command, Class)>, argv: &[&[u8]]) -> Asker {
+        Asker {
+            command,
+            argv: argv.iter().map(|it| it.to_vec()).collect(),
+            manner: Manner::default(),
+            round: None,
+            began_ns: 0,
+            has_shared: false,
+            newest: Version::default(),
+            has_written: false,
+            reply: Vec::new(),
+        }
+    }
+
+    fn words(&self) -> Vec<&[u8]> {
+        self.argv.iter().map(Vec::as_slice).collect()
+    }
+
+    fn start(&mut self, engine: &mut Engine, call: &mut Call<'_>, at: &Progress<'_>) {
+        let argv = self.words();
+        let words = argv.get(2..).unwrap_or_default();
+        // The shards say what is wrong with the arguments.
+        let options = match self.command.map(|it| it.1) {
+            Some(Class::Search) => query::parts::options(words),
+            Some(Class::Aggregate) => aggregate::parts::options(words),
+            Some(Class::Hybrid) => aggregate::hybrid::options(words),
+            Some(Class::Profile) => match query::profiled(words) {
+                Ok((true, words)) => query::parts::options(words),
+                Ok((false, words)) => aggregate::parts::options(words),
+                Err(_) => None,
+            },
+            _ => None,
+        };
+        let is_lenient = match self.command {
+            Some((_, Class::Info)) => info_has(&argv, "SOMESHARDS"),
+            _ => options.as_ref().is_some_and(|it| it.some_shards),
+        };
+        let usual_ms = State::with(engine, |state, _| state.settings.timeout_ms);
+        let limit_ms = match options.map_or(0, |it| it.timeout_ms.unwrap_or(usual_ms)) {
+            0 if is_lenient => at.patience_ms,
+            0 => BUILD_MS + at.patience_ms,
+            timeout_ms => timeout_ms,
+        };
+        self.manner = Manner {
+            end_ms: at.now_ms.saturating_add(limit_ms),
+            is_lenient,
+            asks_itself: self.command.is_none(),
+            avoids_replicas: false,
+            random: call.rng.next_u64(),
+        };
+        self.began_ns = engine.finding.clock.now_ns();
+        self.ask_first(engine);
+    }
+
+    fn ask(&mut self, task: Task) {
+        let is_clients = !matches!(task, Task::Fetch(_) | Task::Install(..));
+        let argv = (is_clients && self.command.is_some()).then_some(&self.argv[..]);
+        self.has_written |= matches!(task, Task::Delete | Task::Change(..));
+        self.round = Some(Round::new(task, argv, self.manner));
+    }
+
+    fn ask_first(&mut self, engine: &mut Engine) {
+        self.ask(match self.command {
+            None | Some((_, Class::Change)) => Task::Check,
+            Some(_) => Task::Read(State::with(engine, |it, _| it.settings.default_dialect)),
+        });
+    }
+
+    /// Begins the next round, or writes the reply.
+    fn go_on(
+        &mut self,
+        engine: &mut Engine,
+        call: &mut Call<'_>,
+        task: Task,
+        Gathered { pieces, missing }: Gathered,
+        at: &mut Progress<'_>,
+    ) -> Result<()> {
+        if matches!(task, Task::Read(_) | Task::Check) && !self.agree(&pieces) {
+            if at.now_ms >= self.manner.end_ms {
+                return Err(UNSETTLED.into());
+            }
+            // A replica may lag, but primaries are up to date once they have been told.
+            match at.reads_replicas && !self.manner.avoids_replicas && self.command.is_some() {
+                true => self.ask_primaries(engine),
+                false => self.ask(Task::Fetch(self.newest)),
+            }
+            return Ok(());
+        }
+        if let Some(failed) = pieces.iter().find(|it| it.has_failed) {
+            write::error(call.reply, &failed.body);
+            return Ok(());
+        }
+        let mut bodies = pieces.iter().filter(|it| !it.body.is_empty());
+        let change = Task::Change(self.newest, self.manner.random);
+        match (task, self.command) {
+            (Task::Read(_), Some((_, class))) => {
+                return self.merge(engine, call, class, &pieces, missing);
+            }
+            (Task::Check, Some((it, _))) if deletes_documents(&it.spec, &self.words()) => {
+                self.ask(Task::Delete);
+            }
+            (Task::Check | Task::Delete, Some(_)) => self.ask(change),
+            (Task::Change(..), _) => match bodies.next() {
+                Some(piece) => {
+                    let mut from = Reader::new(&piece.body);
+                    self.reply = from.bytes()?.to_vec();
+                    self.ask(Task::Install(from.rest().to_vec(), true));
+                }
+                None => self.ask(Task::Fetch(self.newest)),
+            },
+            (Task::Fetch(_), _) => match bodies.max_by_key(|it| it.version) {
+                Some(piece) => self.ask(Task::Install(piece.body.clone(), false)),
+                None => self.ask_first(engine),
+            },
+            (Task::Install(_, false), Some(_)) => {
+                self.has_shared = true;
+                self.ask_first(engine);
+            }
+            (Task::Install(_, true), _) => match bodies.all(|it| it.body == [1]) {
+                true => call.reply.append(&mut self.reply),
+                false => return Err(OVERTAKEN.into()),
+            },
+            (_, None) => call.reply_ok(),
+        }
+        Ok(())
+    }
+
+    fn ask_primaries(&mut self, engine: &mut Engine) {
+        self.manner.avoids_replicas = true;
+        self.ask_first(engine);
+    }
+
+    /// Whether the shards have the same definitions. While those keep changing, it is enough that
+    /// they have the same index.
+    fn agree(&mut self, pieces: &[Piece]) -> bool {
+        self.newest = pieces.iter().map(|it| it.version).max().unwrap_or_default();
+        let is_same = |it: &[Piece]| it[0].subject == it[1].subject;
+        pieces.iter().all(|it| it.version == self.newest)
+            || self.has_shared && pieces.windows(2).all(is_same)
+    }
+
+    fn merge(
+        &self,
+        engine: &mut Engine,
+        call: &mut Call<'_>,
+        class: Class,
+        pieces: &[Piece],
+        missing: Option<String>,
+    ) -> Result<()> {
+        let (argv, clock) = (self.words(), engine.finding.clock);
+        let bodies: Vec<&[u8]> = pieces.iter().map(|it| &it.body[..]).collect();
+        let (mut class, mut words) = (class, argv.get(2..).unwrap_or_default());
+        let mut profile = Profile::default();
+        if class == Class::Profile {
+            let (searches, rest) = query::profiled(words).map_err(|_| "ERR syntax error")?;
+            class = if searches {
+                Class::Search
+            } else {
+                Class::Aggregate
+            };
+            (words, profile) = (rest, Profile::since(clock, self.began_ns));
+        }
+        profile.warning = missing;
+        match class {
+            Class::Search => query::parts::merge_hits(call, words, &bodies, &mut profile),
+            Class::Spellcheck => query::parts::merge_misspelled(call, &bodies),
+            Class::Aggregate => {
+                aggregate::parts::merge_rows(engine, call, words, &bodies, &mut profile)
+            }
+            Class::Hybrid => {
+                let report = aggregate::hybrid::Report {
+                    clock,
+                    began_ns: self.began_ns,
+                    warning: profile.warning,
+                };
+                aggregate::hybrid::merge_rankings(engine, call, words, &bodies, report)
+            }
+            Class::Info => replies::info(call, &bodies),
+            Class::Tags => replies::union(call, &bodies),
+            Class::Documents => replies::documents(call, &bodies, self.names_several()),
+            Class::Definitions | Class::Profile | Class::Change => {
+                let newest = pieces.iter().max_by_key(|it| it.version);
+                call.reply.extend(newest.iter().flat_map(|it| &it.body));
+                Ok(())
+            }
+        }
+    }
+
+    fn names_several(&self) -> bool {
+        self.command.is_some_and(|it| it.0.spec.name == "ft.mget")
+    }
+}

@@ -1,0 +1,95 @@
+//! Search in a cluster of several shards. The node that a client asks needs no index of its own:
+//! it has each shard execute a part of the command, and merges their answers.
+//!
+//! | file | |
+//! |---|---|
+//! | `asker.rs` | a command from its first question to its reply |
+//! | `round.rs` | asks until each slot has been answered for once |
+//! | `part.rs` | what a shard does with a question |
+//! | `version.rs` | which of two shards has the newer definitions |
+//! | `replies.rs` | merges the shards' replies to `FT.INFO`, `FT.TAGVALS` and `FT.MGET` |
+//! | `messages.rs`, `wire.rs` | questions and answers, and their bytes |
+//!
+//! The hits and rows of queries are merged in `query/parts.rs` and `aggregate/parts.rs`.
+
+mod asker;
+mod messages;
+mod part;
+mod replies;
+mod round;
+pub(crate) mod version;
+pub(crate) mod wire;
+
+use holdfast_engine::fanout::{SPREAD, Spread};
+use holdfast_engine::{CommandSpec, Flags, linkme};
+
+use crate::rows::CATEGORY;
+
+/// How a command concerns all shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Class {
+    Search,
+    Aggregate,
+    Hybrid,
+    Profile,
+    Spellcheck,
+    Info,
+    Tags,
+    Documents,
+    /// It shows definitions, so any shard's reply will do that has the newest.
+    Definitions,
+    /// It changes definitions.
+    Change,
+}
+
+impl Class {
+    fn of(spec: &CommandSpec) -> Option<Class> {
+        let names_keys = !spec.keys.is_empty() && !spec.has_unknown_keys();
+        if spec.module_category != Some(CATEGORY) || names_keys || spec.syscmd {
+            return None;
+        }
+        Some(match spec.name {
+            "ft.search" => Class::Search,
+            "ft.aggregate" => Class::Aggregate,
+            "ft.hybrid" => Class::Hybrid,
+            "ft.profile" => Class::Profile,
+            "ft.spellcheck" => Class::Spellcheck,
+            "ft.info" => Class::Info,
+            "ft.tagvals" => Class::Tags,
+            "ft.get" | "ft.mget" => Class::Documents,
+            "ft._list" | "ft.syndump" | "ft.dictdump" | "ft.explain" | "ft.explaincli" => {
+                Class::Definitions
+            }
+            _ if spec.flags.has(Flags::WRITE) => Class::Change,
+            _ => return None,
+        })
+    }
+}
+
+/// Whether `FT.INFO` has this option.
+fn info_has(argv: &[&[u8]], option: &str) -> bool {
+    let mut options = argv.iter().skip(2);
+    options.any(|it| it.eq_ignore_ascii_case(option.as_bytes()))
+}
+
+/// Whether a command drops an index with its documents.
+fn deletes_documents(spec: &CommandSpec, argv: &[&[u8]]) -> bool {
+    match (spec.name, argv) {
+        ("ft.dropindex" | "ft._dropindexifx", [_, _, word]) => word.eq_ignore_ascii_case(b"DD"),
+        ("ft.drop" | "ft._dropifx", [_, _] | [_, _, b""]) => true,
+        _ => false,
+    }
+}
+
+#[linkme::distributed_slice(SPREAD)]
+#[linkme(crate = linkme)]
+static SEARCH: Spread = Spread {
+    concerns_all: |spec, argv| match Class::of(spec) {
+        Some(Class::Info) => !info_has(argv, "LOCAL"),
+        class => class.is_some(),
+    },
+    begin: asker::begin,
+    part: part::command_for,
+    share: asker::share,
+    after_flush: version::after_flush,
+};

@@ -1,0 +1,264 @@
+//! What a shard does with a question. It is an ordinary command for the executor: the user's rights
+//! apply, and the answer waits for the commit of all that it shows.
+
+use std::collections::BTreeSet;
+
+use holdfast_engine::fanout::{Part, Serving};
+use holdfast_engine::{
+    Call, CmdError, CmdResult, Command, CommandSpec, DONE, Engine, Flags, key_slot,
+};
+use holdfast_ids::SlotSet;
+use holdfast_index::DocId;
+use holdfast_resp::write;
+
+use super::messages::{Note, Piece, SlotKeys, Task};
+use super::version::{self, History, Set, Version, digest};
+use super::wire::Writer;
+use super::{Class, deletes_documents};
+use crate::commands::{documents, indexes};
+use crate::definitions::{Definitions, Name};
+use crate::rows::{CATEGORY, DROP, QUERY, row};
+use crate::state::State;
+use crate::view::with_index;
+use crate::{aggregate, query};
+
+/// The asking node tries again.
+const NOT_SERVING: CmdError = CmdError::Static("TRYAGAIN does not serve these slots");
+
+static READING: Command = row(("ft._part", -1), QUERY, "", ("", ""), execute);
+static WRITING: Command = row(("ft._part", -1), DROP, "", ("", ""), execute);
+
+/// What is executed in place of a command that is a part. No client can call it.
+pub(super) fn command_for(spec: &CommandSpec) -> Option<&'static Command> {
+    let is_internal = spec.syscmd && spec.module_category == Some(CATEGORY);
+    match spec.flags.has(Flags::WRITE) {
+        _ if !is_internal && Class::of(spec).is_none() => None,
+        true => Some(&WRITING),
+        false => Some(&READING),
+    }
+}
+
+fn execute(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let Part {
+        command,
+        note,
+        serving,
+    } = engine.finding.part.take().ok_or(CmdError::SYNTAX)?;
+    if note.is_empty() {
+        let outcome = (command.run)(engine, call)?;
+        let change = call.rng.next_u64();
+        History::of(engine, call.db).add(engine, call, change);
+        return Ok(outcome);
+    }
+    let note = Note::decode(&note).map_err(CmdError::text)?;
+    let serving = serving.filter(|it| may_answer(it, &note));
+    let mut serving = serving.ok_or(NOT_SERVING)?;
+    let is_owner = note.arriving.is_empty();
+    if !is_owner {
+        serving.owned = note.arriving.iter().map(|it| it.0).collect();
+        serving.leaving.clear();
+    }
+    if serving.owned.is_empty() && matches!(note.task, Task::Check) {
+        version::forget_flush(engine, call);
+    }
+    let decides = is_owner && serving.owned.contains(0);
+    let reads = matches!(note.task, Task::Read(_));
+    restrict(engine, call.db, &serving.owned, note.arriving);
+    let body = carry_out(engine, call, command, note.task, decides);
+    engine.finding.served = None;
+    let left = |slot| engine.slot_keys(call.db, slot, if reads { usize::MAX } else { 0 });
+    let leaving = serving.leaving.iter();
+    let piece = Piece {
+        leaving: leaving.map(|(it, to)| (*to, (*it, left(*it)))).collect(),
+        slots: serving.owned,
+        subject: subject(engine, call),
+        version: Version::of(engine, call.db),
+        has_failed: body.is_err(),
+        body: body.unwrap_or_else(|error| error.as_bytes().to_vec()),
+    };
+    let head = piece.head();
+    write::bulk_len(call.reply, head.len() + piece.body.len());
+    for bytes in [&head[..], &piece.body, b"\r\n"] {
+        call.reply.extend_from_slice(bytes);
+    }
+    DONE
+}
+
+/// A replica may lag behind the keys that are moved by hand.
+fn may_answer(serving: &Serving, note: &Note) -> bool {
+    let has =
+        |(slot, _): &SlotKeys| serving.coming.contains(*slot) || serving.owned.contains(*slot);
+    (serving.is_primary || !note.needs_primary && serving.leaving.is_empty())
+        && note.arriving.iter().all(has)
+}
+
+/// Has the command find only keys of these slots, and none that has been answered for.
+fn restrict(engine: &mut Engine, db: u16, slots: &SlotSet, answered: Vec<SlotKeys>) {
+    let answered: BTreeSet<Box<[u8]>> = answered.into_iter().flat_map(|it| it.1).collect();
+    if !answered.is_empty() || engine.has_keys_beside(db, slots) {
+        let slots = slots.clone();
+        let serves = move |key: &[u8]| slots.contains(key_slot(key)) && !answered.contains(key);
+        engine.finding.served = Some(Box::new(serves));
+    }
+}
+
+fn subject(engine: &Engine, call: &Call<'_>) -> u64 {
+    let definitions = Definitions::of(engine, call.db);
+    let name = call.argv.get(1).and_then(|it| definitions.resolve(it));
+    let body = (name.as_ref()).and_then(|it| definitions.get(&Name::index(it)));
+    (name.zip(body)).map_or(0, |(name, body)| digest(&[&name, body].concat()))
+}
+
+/// Returns the body of the answer.
+fn carry_out(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    command: &Command,
+    task: Task,
+    decides: bool,
+) -> Result<Vec<u8>, CmdError> {
+    let class = Class::of(&command.spec);
+    let deletes = deletes_documents(&command.spec, call.argv);
+    match (task, class) {
+        (Task::Read(dialect), Some(class)) if class != Class::Change => {
+            let set = |engine: &mut Engine, dialect| {
+                State::with(engine, |state, _| {
+                    std::mem::replace(&mut state.settings.default_dialect, dialect)
+                })
+            };
+            let own = set(engine, dialect);
+            let body = read(engine, call, command, class);
+            set(engine, own);
+            body
+        }
+        (task @ (Task::Check | Task::Delete), _) => {
+            let index = Definitions::of(engine, call.db).resolve(call.arg(1));
+            if let Some(index) = index.filter(|_| deletes) {
+                let keys = indexes::documents_of(engine, call, &index)?;
+                for key in keys.iter().filter(|_| matches!(task, Task::Delete)) {
+                    documents::delete(engine, call, key);
+                }
+            }
+            Ok(Vec::new())
+        }
+        (Task::Change(version, number), Some(Class::Change)) => {
+            match decides && Version::of(engine, call.db) >= version {
+                true => change(engine, call, command, number),
+                false => Ok(Vec::new()),
+            }
+        }
+        (Task::Fetch(version), None) => Ok(match Version::of(engine, call.db) >= version {
+            true => Set::of(engine, call.db).to_bytes(),
+            false => Vec::new(),
+        }),
+        (Task::Install(set, is_new), None) => {
+            let set = Set::parse(&set).map_err(CmdError::text)?;
+            Ok(vec![set.install(engine, call, is_new).into()])
+        }
+        _ => Err(CmdError::SYNTAX),
+    }
+}
+
+/// Executes a command as a single server does, and returns its reply.
+fn reply_of(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    command: &Command,
+    argv: &[&[u8]],
+) -> Result<Vec<u8>, CmdError> {
+    let mut reply = Vec::new();
+    let mut own = Call {
+        argv,
+        db: call.db,
+        slot: None,
+        proto: call.proto,
+        now_ms: call.now_ms,
+        mode: call.mode,
+        may_block: false,
+        rng: call.rng,
+        reply: &mut reply,
+        blobs: None,
+        fx: call.fx,
+    };
+    (command.run)(engine, &mut own)?;
+    Ok(reply)
+}
+
+/// The body has the client's reply, then the definitions.
+fn change(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    command: &Command,
+    number: u64,
+) -> Result<Vec<u8>, CmdError> {
+    let (history, argv) = (History::of(engine, call.db), call.argv);
+    // Its answer may have been lost. The count of a dictionary's words is lost with it.
+    let is_repeated = history.has(number);
+    let reply = if is_repeated && !command.spec.name.starts_with("ft.dict") {
+        b"+OK\r\n".to_vec()
+    } else if deletes_documents(&command.spec, argv) {
+        reply_of(
+            engine,
+            call,
+            command,
+            &[argv[0], argv[1], b"_FORCEKEEPDOCS"],
+        )?
+    } else {
+        reply_of(engine, call, command, argv)?
+    };
+    history.add(engine, call, number);
+    let mut out = Writer::default();
+    out.bytes(&reply);
+    out.0.extend(Set::of(engine, call.db).to_bytes());
+    Ok(out.0)
+}
+
+fn read(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    command: &Command,
+    class: Class,
+) -> Result<Vec<u8>, CmdError> {
+    let (argv, mut out) = (call.argv, Writer::default());
+    let (class, words) = match class {
+        Class::Profile => match query::profiled(&argv[2..])? {
+            (true, words) => (Class::Search, words),
+            (false, words) => (Class::Aggregate, words),
+        },
+        _ => (class, argv.get(2..).unwrap_or_default()),
+    };
+    let write = match class {
+        Class::Search => query::parts::write_hits,
+        Class::Spellcheck => query::parts::write_misspelled,
+        Class::Aggregate => aggregate::parts::write_rows,
+        Class::Hybrid => aggregate::hybrid::write_rankings,
+        Class::Info => {
+            let reply = reply_of(engine, call, command, argv)?;
+            out.count(count_documents(engine, call));
+            out.0.extend(reply);
+            return Ok(out.0);
+        }
+        _ => return reply_of(engine, call, command, argv),
+    };
+    with_index(engine, call, argv[1], |view, call| {
+        if class == Class::Spellcheck {
+            view.require_all_keys()?;
+        }
+        write(view, call, words, &mut out).map_err(CmdError::text)
+    })?;
+    Ok(out.0)
+}
+
+/// Those of the named index that this part answers for.
+fn count_documents(engine: &mut Engine, call: &Call<'_>) -> usize {
+    let name = Definitions::of(engine, call.db).resolve(call.arg(1));
+    State::with(engine, |state, engine| {
+        let live = name.and_then(|name| state.indexes.get(call.db, &name));
+        live.map_or(0, |live| match engine.finding.served {
+            None => live.index.len(),
+            Some(_) => (live.index.docs(DocId(0)))
+                .filter(|doc| engine.serves(live.index.key(*doc)))
+                .count(),
+        })
+    })
+}

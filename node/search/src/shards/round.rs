@@ -1,0 +1,320 @@
+//! Asks all shards one thing, until each slot has been answered for exactly once.
+//!
+//! Each answer names the slots that its shard owned at that moment. If slots have moved meanwhile,
+//! some are missing or named twice, and all shards are asked again. A slot that is moved by hand
+//! has keys on two shards, and they only travel from its owner to the other. So the owner lists the
+//! keys that it has answered for, and the other shard is then asked for the rest.
+
+use std::collections::BTreeMap;
+
+use holdfast_engine::fanout::{Answer, Next, Progress, Question, Shard};
+use holdfast_ids::{NodeId, SlotSet};
+
+use super::messages::{Note, Piece, SlotKeys, Task};
+
+/// The pause between two attempts doubles up to this.
+const PAUSE_MS_MAX: u64 = 50;
+/// With `SOMESHARDS`, what is missing after so many attempts is left out.
+const LENIENT_ATTEMPTS: u32 = 5;
+/// An error names so many ranges of slots, and so many nodes.
+const NAMED_MAX: usize = 5;
+/// Errors of a shard that no further attempt mends.
+const FINAL: [&str; 5] = ["ERR", "NOPERM", "OOM", "MISCONF", "NOREPLICAS"];
+
+/// How all rounds of a command ask.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Manner {
+    /// No answer is awaited beyond this time, by the monotonic clock.
+    pub end_ms: u64,
+    /// Slots may be missing.
+    pub is_lenient: bool,
+    /// This node is asked even if it has no slots.
+    pub asks_itself: bool,
+    /// Even a client that has said `READONLY` is served by primaries.
+    pub avoids_replicas: bool,
+    /// Chooses among replicas, and is the number of a change.
+    pub random: u64,
+}
+
+/// The answers of a round.
+pub(super) struct Gathered {
+    /// The owners' by their first slots, then those for keys that have been moved by hand.
+    pub pieces: Vec<Piece>,
+    /// What a lenient round lacks.
+    pub missing: Option<String>,
+}
+
+pub(super) enum Step {
+    Needs(Next),
+    Done(Gathered),
+    /// With the text of an error.
+    Failed(String),
+}
+
+enum Stage {
+    Pause { until_ms: u64 },
+    Owners,
+    Targets,
+}
+
+struct Asked {
+    node: NodeId,
+    /// Of its shard's primary.
+    address: String,
+    /// It was a primary with slots.
+    is_owner: bool,
+    is_replica: bool,
+}
+
+pub(super) struct Round {
+    pub task: Task,
+    argv: Vec<Vec<u8>>,
+    is_internal: bool,
+    manner: Manner,
+    stage: Stage,
+    asked: Vec<Asked>,
+    asked_ms: u64,
+    pieces: Vec<Piece>,
+    /// The slots that this attempt lacks.
+    missing: SlotSet,
+    /// What has gone wrong in this attempt.
+    problems: Vec<String>,
+    failures: u32,
+    first_failure_ms: Option<u64>,
+}
+
+impl Round {
+    /// Without the client's command, the question is the cluster's own.
+    pub fn new(task: Task, argv: Option<&[Vec<u8>]>, manner: Manner) -> Round {
+        let internal = || vec![b"FT._DEFINE".to_vec(), b"SHARE".to_vec()];
+        Round {
+            task,
+            argv: argv.map_or_else(internal, <[_]>::to_vec),
+            is_internal: argv.is_none(),
+            manner,
+            stage: Stage::Pause { until_ms: 0 },
+            asked: Vec::new(),
+            asked_ms: 0,
+            pieces: Vec::new(),
+            missing: SlotSet::new(),
+            problems: Vec::new(),
+            failures: 0,
+            first_failure_ms: None,
+        }
+    }
+
+    pub fn advance(&mut self, at: &mut Progress<'_>) -> Step {
+        if let Stage::Pause { until_ms } = self.stage {
+            return Step::Needs(match at.now_ms < until_ms {
+                true => Next::Wait(until_ms),
+                false => self.ask_owners(at),
+            });
+        }
+        if let Some(until_ms) = self.awaits(at) {
+            return Step::Needs(Next::Wait(until_ms));
+        }
+        let pieces = match self.take_answers(at) {
+            Ok(pieces) => pieces,
+            Err(error) => return Step::Failed(error),
+        };
+        if let Stage::Owners = self.stage {
+            self.cover(pieces);
+            let is_enough = self.missing.is_empty() || self.may_lack(at);
+            if is_enough && self.pieces.iter().any(|it| !it.leaving.is_empty()) {
+                return Step::Needs(self.ask_targets(at));
+            }
+        } else {
+            pieces
+                .iter()
+                .for_each(|it| self.missing.subtract(&it.slots));
+            self.pieces.extend(pieces);
+        }
+        self.conclude(at)
+    }
+
+    fn question(&self, asked: &Asked, arriving: &[SlotKeys]) -> Question {
+        Question {
+            to: asked.node,
+            argv: self.argv.clone(),
+            note: Note::encode(&self.task, !asked.is_replica, arriving),
+            is_internal: self.is_internal,
+        }
+    }
+
+    fn ask_owners(&mut self, at: &Progress<'_>) -> Next {
+        // Primaries settle what replicas disagree about.
+        let reads = matches!(self.task, Task::Read(_));
+        let uses_replicas =
+            at.reads_replicas && !self.manner.avoids_replicas && reads && self.failures == 0;
+        let choose = |shard: &Shard| {
+            let replica = match shard.replicas.len() as u64 {
+                _ if shard.replicas.contains(&at.me) => Some(at.me),
+                0 => None,
+                len => Some(shard.replicas[(self.manner.random % len) as usize]),
+            };
+            let replica = replica.filter(|_| uses_replicas);
+            Asked {
+                node: replica.unwrap_or(shard.primary),
+                address: shard.address.clone(),
+                is_owner: replica.is_none() && !shard.slots.is_empty(),
+                is_replica: replica.is_some(),
+            }
+        };
+        let is_asked =
+            |it: &&Shard| !it.slots.is_empty() || self.manner.asks_itself && it.primary == at.me;
+        self.asked = at.shards.iter().filter(is_asked).map(choose).collect();
+        (self.stage, self.asked_ms) = (Stage::Owners, at.now_ms);
+        self.problems.clear();
+        Next::Ask(self.asked.iter().map(|it| self.question(it, &[])).collect())
+    }
+
+    fn ask_targets(&mut self, at: &Progress<'_>) -> Next {
+        let mut arriving: BTreeMap<usize, Vec<SlotKeys>> = BTreeMap::new();
+        let all = self.pieces.iter_mut();
+        for (node, keys) in all.flat_map(|it| std::mem::take(&mut it.leaving)) {
+            self.missing.insert(keys.0);
+            let has_node = |it: &Shard| it.primary == node || it.replicas.contains(&node);
+            match at.shards.iter().position(has_node) {
+                Some(shard) => arriving.entry(shard).or_default().push(keys),
+                None => self.problems.push(format!("{node} has failed")),
+            }
+        }
+        (self.stage, self.asked_ms) = (Stage::Targets, at.now_ms);
+        self.asked.clear();
+        let mut questions = Vec::new();
+        for (shard, keys) in arriving {
+            let asked = Asked {
+                node: at.shards[shard].primary,
+                address: at.shards[shard].address.clone(),
+                is_owner: false,
+                is_replica: false,
+            };
+            questions.push(self.question(&asked, &keys));
+            self.asked.push(asked);
+        }
+        Next::Ask(questions)
+    }
+
+    /// Gives up the answers that are not worth waiting for. Returns until when others are.
+    fn awaits(&self, at: &mut Progress<'_>) -> Option<u64> {
+        let mut until_ms: Option<u64> = None;
+        for (asked, answer) in self.asked.iter().zip(at.answers.iter_mut()) {
+            if !matches!(answer, Answer::Awaited) {
+                continue;
+            }
+            let end_ms = match asked.is_replica {
+                true => self.manner.end_ms.min(self.asked_ms + at.patience_ms / 2),
+                false => self.manner.end_ms,
+            };
+            let owns = |it: &Shard| it.primary == asked.node && !it.slots.is_empty();
+            if at.now_ms >= end_ms {
+                *answer = Answer::Lost("does not answer in time");
+            } else if asked.is_owner && !at.shards.iter().any(owns) {
+                *answer = Answer::Lost("is no longer a primary with slots");
+            } else {
+                until_ms = Some(until_ms.map_or(end_ms, |it| it.min(end_ms)));
+            }
+        }
+        until_ms
+    }
+
+    fn take_answers(&mut self, at: &mut Progress<'_>) -> Result<Vec<Piece>, String> {
+        let mut pieces = Vec::new();
+        for (asked, answer) in self.asked.iter().zip(at.answers.iter_mut()) {
+            let problem = match std::mem::replace(answer, Answer::Awaited) {
+                Answer::Given(reply) if reply.starts_with(b"-") => {
+                    let error = String::from_utf8_lossy(reply[1..].trim_ascii_end());
+                    match error.split_once(' ').unwrap_or_default() {
+                        (code, _) if FINAL.contains(&code) && !asked.is_replica => {
+                            return Err(error.into_owned());
+                        }
+                        ("TRYAGAIN", text) => text.to_owned(),
+                        _ => format!("says '{error}'"),
+                    }
+                }
+                Answer::Given(reply) => {
+                    pieces.push(Piece::decode(reply)?);
+                    continue;
+                }
+                Answer::Lost(why) => why.to_owned(),
+                Answer::Awaited => continue,
+            };
+            self.problems.push(format!("{} {problem}", asked.address));
+        }
+        Ok(pieces)
+    }
+
+    /// Keeps the owners' pieces that have no slot in common. If two have, the slots of the second
+    /// count as missing.
+    fn cover(&mut self, mut pieces: Vec<Piece>) {
+        pieces.sort_by_cached_key(|it| it.slots.iter().next());
+        let (mut covered, mut disputed) = (SlotSet::new(), SlotSet::new());
+        pieces.retain(|piece| {
+            let is_apart = !covered.intersects(&piece.slots);
+            match is_apart {
+                true => covered.extend(&piece.slots),
+                false => disputed.extend(&piece.slots),
+            }
+            is_apart
+        });
+        if !disputed.is_empty() {
+            self.problems.push("two shards claim a slot".into());
+        }
+        self.missing = SlotSet::full();
+        self.missing.subtract(&covered);
+        self.missing.extend(&disputed);
+        self.pieces = pieces;
+    }
+
+    fn is_late(&self, at: &Progress<'_>) -> bool {
+        let is_long = |since_ms| at.now_ms >= since_ms + at.patience_ms;
+        at.now_ms >= self.manner.end_ms || self.first_failure_ms.is_some_and(is_long)
+    }
+
+    fn may_lack(&self, at: &Progress<'_>) -> bool {
+        self.manner.is_lenient
+            && !self.pieces.is_empty()
+            && (self.failures >= LENIENT_ATTEMPTS || self.is_late(at))
+    }
+
+    fn conclude(&mut self, at: &Progress<'_>) -> Step {
+        let missing = (!self.missing.is_empty()).then(|| self.what_is_missing());
+        match missing {
+            Some(missing) if !self.may_lack(at) => {
+                if self.is_late(at) {
+                    return Step::Failed(format!("CLUSTERDOWN {missing}"));
+                }
+                let pause_ms = PAUSE_MS_MAX.min(1 << self.failures.min(8));
+                let until_ms = at.now_ms + pause_ms;
+                self.first_failure_ms.get_or_insert(at.now_ms);
+                self.failures += 1;
+                self.pieces.clear();
+                self.stage = Stage::Pause { until_ms };
+                Step::Needs(Next::Wait(until_ms))
+            }
+            missing => {
+                let pieces = std::mem::take(&mut self.pieces);
+                Step::Done(Gathered { pieces, missing })
+            }
+        }
+    }
+
+    fn what_is_missing(&self) -> String {
+        let ranges = self
+            .missing
+            .ranges()
+            .map(|(first, last)| match first == last {
+                true => first.to_string(),
+                false => format!("{first}-{last}"),
+            });
+        let mut ranges: Vec<String> = ranges.take(NAMED_MAX + 1).collect();
+        if let Some(more) = ranges.get_mut(NAMED_MAX) {
+            *more = "...".into();
+        }
+        let why = match &self.problems[..self.problems.len().min(NAMED_MAX)] {
+            [] => "no shard serves them".into(),
+            problems => problems.join(", "),
+        };
+        format!("No answer for slots {}: {why}", ranges.join(" "))
+    }
+}

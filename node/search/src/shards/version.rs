@@ -1,0 +1,202 @@
+//! The version of a database's definitions. Of two shards, the one with the greater version is right.
+//!
+//! A record in the catalog counts the changes, and has the random numbers of the last ones. A flush
+//! is a change, too: it leaves the record behind, so that no other shard brings the indexes back.
+
+use std::collections::BTreeMap;
+
+use holdfast_aggregate::Result;
+use holdfast_engine::sha1::sha1;
+use holdfast_engine::{Call, Engine};
+
+use super::wire::{Reader, Writer};
+use crate::definitions::{self, Definitions, Name};
+use crate::state::State;
+
+/// So many changes are remembered.
+const HISTORY: usize = 128;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Version {
+    changes: u64,
+    /// Of all definitions. 0 if there are none.
+    digest: u64,
+}
+
+/// Those that are known of the databases, until the catalog changes.
+pub(crate) type Versions = BTreeMap<u16, Version>;
+
+impl Version {
+    pub(super) fn of(engine: &mut Engine, db: u16) -> Version {
+        State::with(engine, |state, engine| {
+            let known = state.versions.entry(db);
+            *known.or_insert_with(|| Set::of(engine, db).version())
+        })
+    }
+
+    pub(super) fn write(self, out: &mut Writer) {
+        out.number(self.changes);
+        out.number(self.digest);
+    }
+
+    pub(super) fn read(from: &mut Reader<'_>) -> Result<Version> {
+        let (changes, digest) = (from.number()?, from.number()?);
+        Ok(Version { changes, digest })
+    }
+}
+
+pub(super) fn digest(bytes: &[u8]) -> u64 {
+    let start = sha1(bytes).first_chunk().copied();
+    start.map_or(0, u64::from_le_bytes)
+}
+
+/// The record in the catalog.
+#[derive(Clone, Debug, Default)]
+pub(super) struct History {
+    changes: u64,
+    /// The newest last.
+    last: Vec<u64>,
+}
+
+impl History {
+    pub fn of(engine: &Engine, db: u16) -> History {
+        let body = Definitions::of(engine, db).get(&Name::version());
+        let read = body.and_then(|it| History::read(&mut Reader::new(it)).ok());
+        read.unwrap_or_default()
+    }
+
+    fn read(from: &mut Reader<'_>) -> Result<History> {
+        let (changes, last) = (from.number()?, from.list(Reader::number)?);
+        Ok(History { changes, last })
+    }
+
+    fn to_body(&self) -> Vec<u8> {
+        let mut out = Writer::default();
+        out.number(self.changes);
+        out.list(&self.last, |out, it| out.number(*it));
+        out.0
+    }
+
+    pub fn has(&self, change: u64) -> bool {
+        self.last.contains(&change)
+    }
+
+    /// Whether it is known not to have come from another history.
+    fn has_lost(&self, other: &History) -> bool {
+        let is_near = self.changes.saturating_sub(other.changes) < HISTORY as u64;
+        is_near && other.last.last().is_some_and(|it| !self.has(*it))
+    }
+
+    /// Counts a change of the selected database's definitions.
+    pub fn add(mut self, engine: &mut Engine, call: &mut Call<'_>, change: u64) {
+        self.changes = self.changes.saturating_add(1);
+        self.last.push(change);
+        self.last.drain(..self.last.len().saturating_sub(HISTORY));
+        definitions::define(engine, call, &Name::version(), &self.to_body());
+    }
+}
+
+/// All definitions of a database.
+pub(super) struct Set<'a> {
+    history: History,
+    /// Names and bodies, in order.
+    all: Vec<(&'a [u8], &'a [u8])>,
+}
+
+impl<'a> Set<'a> {
+    pub fn of(engine: &'a Engine, db: u16) -> Set<'a> {
+        let all = Definitions::of(engine, db).list(&Name::all());
+        Set {
+            history: History::of(engine, db),
+            all: all.filter(|it| !Name::is_version(it.0)).collect(),
+        }
+    }
+
+    fn write_all(&self, out: &mut Writer) {
+        out.list(&self.all, |out, (name, body)| {
+            out.bytes(name);
+            out.bytes(body);
+        });
+    }
+
+    fn version(&self) -> Version {
+        let mut out = Writer::default();
+        self.write_all(&mut out);
+        Version {
+            changes: self.history.changes,
+            digest: match self.all.is_empty() {
+                true => 0,
+                false => digest(&out.0).max(1),
+            },
+        }
+    }
+
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut out = Writer(self.history.to_body());
+        self.write_all(&mut out);
+        out.0
+    }
+
+    pub fn parse(bytes: &'a [u8]) -> Result<Set<'a>> {
+        let from = &mut Reader::new(bytes);
+        let history = History::read(from)?;
+        let all = from.list(|it| Ok((it.bytes()?, it.bytes()?)))?;
+        Ok(Set { history, all })
+    }
+
+    /// Takes the place of the selected database's definitions, unless those are newer. Returns
+    /// false if they are, and lack its last change. `is_new`: that change has just been made.
+    pub fn install(&self, engine: &mut Engine, call: &mut Call<'_>, is_new: bool) -> bool {
+        let (present, offered) = (Version::of(engine, call.db), self.version());
+        if present >= offered {
+            return present == offered || !History::of(engine, call.db).has_lost(&self.history);
+        }
+        let mut old: BTreeMap<&[u8], &[u8]> = Set::of(engine, call.db).all.into_iter().collect();
+        let mut changed = self.all.clone();
+        changed.retain(|(name, body)| old.remove(name) != Some(body));
+        let gone: Vec<Name> = old.keys().map(|name| Name::all().with(name)).collect();
+        for name in &gone {
+            definitions::remove(engine, call, name);
+        }
+        for (name, body) in changed {
+            let name = Name::all().with(name);
+            let is_added = is_new && !Definitions::of(engine, call.db).has(&name);
+            definitions::define(engine, call, &name, body);
+            if let Some(index) = name.of_index().filter(|_| is_added) {
+                crate::commands::indexes::start(engine, call.db, index, call.now_ms);
+            }
+        }
+        definitions::define(engine, call, &Name::version(), &self.history.to_body());
+        true
+    }
+}
+
+/// For a shard without slots. It may have been flushed in another cluster, which is no reason to
+/// drop the indexes of this one.
+pub(super) fn forget_flush(engine: &mut Engine, call: &mut Call<'_>) {
+    let has_version = Definitions::of(engine, call.db).has(&Name::version());
+    if has_version && Version::of(engine, call.db).digest == 0 {
+        definitions::remove(engine, call, &Name::version());
+    }
+}
+
+/// The databases with any definition, or with a version.
+pub(super) fn databases(engine: &Engine) -> impl Iterator<Item = u16> {
+    let all = (0..=u16::MAX).take(engine.databases_len());
+    all.filter(|db| {
+        Definitions::of(engine, *db)
+            .list(&Name::all())
+            .next()
+            .is_some()
+    })
+}
+
+/// The versions that databases have once they are flushed.
+pub(super) fn after_flush(engine: &Engine) -> Vec<Vec<u8>> {
+    let text = |db| {
+        let Set { mut history, all } = Set::of(engine, db);
+        history.changes = history.changes.saturating_add(u64::from(!all.is_empty()));
+        Name::version().text(db, &history.to_body())
+    };
+    databases(engine).map(text).collect()
+}
