@@ -1,0 +1,105 @@
+//! Generated articles: a title of 6 words, a body of 60, tags and a price. Words are as unevenly frequent as in a language.
+
+use holdfast_resp::reply::Reply;
+
+use crate::support::harness::client::text;
+use crate::support::pipe::Numbers;
+use crate::support::setting;
+use crate::{Command, Server, borrowed, command, delays, draw, fill, row};
+
+const WORDS: f64 = 50_000.0;
+
+const CREATE: &str = "FT.CREATE index PREFIX 1 article: SCHEMA title TEXT body TEXT brand TAG \
+                      colours TAG price NUMERIC SORTABLE";
+
+/// The word of this rank. Frequent ones are short.
+fn word(rank: u64) -> String {
+    let (mut word, mut rest) = (String::new(), rank + 100);
+    while rest > 0 {
+        word.push(b"bdfgklmnprstvzchjwxq"[(rest % 20) as usize].into());
+        word.push(b"aeiou"[(rest / 20 % 5) as usize].into());
+        rest /= 100;
+    }
+    word
+}
+
+/// By Zipf's law, without the ten most frequent words, which an index leaves out.
+fn sentence(numbers: &mut Numbers, words: usize) -> String {
+    let mut rank = || 10.0 * (WORDS / 10.0).powf(numbers.below(1 << 20) as f64 / 1_048_576.0);
+    let words: Vec<_> = (0..words).map(|_| word(rank() as u64)).collect();
+    words.join(" ")
+}
+
+fn numbers_of(number: usize) -> Numbers {
+    Numbers((number as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15))
+}
+
+fn article(number: usize) -> Command {
+    let numbers = &mut numbers_of(number);
+    let (title, body) = (sentence(numbers, 6), sentence(numbers, 60));
+    let [brand, first, second, price] = [1000, 20, 20, 10_000].map(|end| numbers.below(end));
+    command(&format!(
+        "HSET|article:{number}|title|{title}|body|{body}|brand|b{brand}|colours|c{first},c{second}|price|{price}"
+    ))
+}
+
+/// Makes the query with this number.
+type Query = fn(u64) -> String;
+
+const QUERIES: [(&str, Query); 10] = [
+    ("rare word", |n| word(10_000 + n)),
+    ("common word", |n| word(100 + n)),
+    ("and", |n| format!("{} {}", word(100 + n), word(300 + n))),
+    ("or", |n| format!("{} OR {}", word(1000 + n), word(2000 + n))),
+    ("phrase", |n| {
+        format!("\"{} {}\"", word(20 + n), word(21 + n))
+    }),
+    ("prefix", |n| format!("{}*", &word(10_000 + n)[..4])),
+    ("fuzzy", |n| format!("%{}%", word(10_000 + n))),
+    ("tag", |n| format!("@brand:{{b{n}}}")),
+    ("tag, range", |n| {
+        format!("@colours:{{c{}}} @price:[{n} {}]", n % 20, n + 1000)
+    }),
+    ("word, tag", |n| {
+        format!("{} @colours:{{c{}}}", word(100 + n), n % 20)
+    }),
+];
+
+fn searches(query: Query) -> Vec<Command> {
+    let search = |n| {
+        let mut search = command("FT.SEARCH|index|RETURN|2|title|price|DIALECT|2");
+        search.insert(2, query(n).replace(" OR ", "|").into());
+        search
+    };
+    (0..64).map(search).collect()
+}
+
+/// The matches of all queries together.
+fn matches(server: &Server, queries: &[Command]) -> i64 {
+    let mut client = server.client();
+    let total = |query| match client.try_call(&borrowed(query)) {
+        Ok(Reply::Array(parts)) => text(&parts[0]).and_then(|it| it.parse::<i64>().ok()).expect("a total"),
+        other => panic!("{}: {other:?}", server.name),
+    };
+    queries.iter().map(total).sum()
+}
+
+pub fn compare(servers: &[Server]) {
+    let count = setting("DOCUMENTS", 100_000) as usize;
+    println!("\n{count} articles; queries return the title and the price of the ten best");
+    fill(servers, CREATE, count, &article);
+    let mut rows = Vec::new();
+    for (name, query) in QUERIES {
+        let queries = searches(query);
+        let found: Vec<_> = servers.iter().map(|it| matches(it, &queries)).collect();
+        let times: Vec<f64> = servers.iter().map(|it| it.time(&queries)).collect();
+        let each = found[0] / queries.len() as i64;
+        row(&format!("{name}: {each} matches"), &times, "us");
+        if found.iter().any(|it| *it != found[0]) {
+            println!("    the servers find different numbers of matches: {found:?}");
+        }
+        rows.push((name.into(), times));
+    }
+    draw("search-text", "Text and tags, one core", servers, &rows);
+    delays(servers, &vec![searches(QUERIES[2].1); servers.len()]);
+}
