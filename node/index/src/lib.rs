@@ -41,7 +41,7 @@ pub use holdfast_vector::Metric;
 pub use index::Index;
 pub use language::Language;
 pub use query::{Query, Syntax};
-pub use run::{Found, Hit, Order, Scorer, Scratch, Search};
+pub use run::{Found, Hashes, Hit, Order, Scorer, Scratch, Search};
 pub use schema::{Algorithm, Element, Field, Kind, Schema, Source, VectorOptions};
 pub use spelling::Misspelled;
 

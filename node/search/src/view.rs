@@ -1,9 +1,10 @@
 //! What a query works with: an index that has seen all earlier writes, and the keys behind it.
 
+use std::borrow::Cow;
 use std::cell::RefCell;
 
 use holdfast_engine::{Call, CmdError, Engine, Mode};
-use holdfast_index::{DocId, Index, Scratch};
+use holdfast_index::{DocId, Hashes, Index, Scratch};
 
 use crate::aggregate::Cursors;
 use crate::definitions::{Definitions, Name};
@@ -52,6 +53,15 @@ impl<'a> Keys<'a> {
     /// The value of a key that [`shows`](Self::shows) has accepted.
     pub fn document(&self, key: &[u8]) -> Option<Source<'a>> {
         Source::of(self.engine.stored(self.db, key)?.0, self.now_ms)
+    }
+}
+
+impl Hashes for Keys<'_> {
+    fn field(&self, key: &[u8], name: &[u8]) -> Option<Cow<'_, [u8]>> {
+        match self.document(key)? {
+            Source::Hash(fields) => fields.get(name),
+            Source::Json(_) => None,
+        }
     }
 }
 

@@ -283,6 +283,25 @@ impl Graph {
         Ok(self.nearest(scratch, self.target(&code, scale, norm), query, accept))
     }
 
+    /// The `count` nearest of the vectors at these places, each of which is compared.
+    ///
+    /// # Errors
+    /// As for [`search`](Self::search).
+    pub fn search_among(
+        &self,
+        scratch: &mut Scratch,
+        vector: &[f32],
+        count: usize,
+        places: impl Iterator<Item = u32>,
+    ) -> Result<Vec<(u32, f32)>, &'static str> {
+        let vector = self.prepare(vector)?;
+        let (code, scale, norm) = self.encode(self.options.format.target(), &vector);
+        let target = self.target(&code, scale, norm);
+        self.scan_places(scratch, target, count, places, |_| true);
+        let found = scratch.found(count).iter();
+        Ok(found.map(|near| (near.place(), near.distance())).collect())
+    }
+
     /// As [`search`](Self::search), for a vector that the caller has coded. Its level does not matter.
     ///
     /// # Errors

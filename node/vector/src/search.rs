@@ -171,6 +171,20 @@ impl Graph {
         scratch: &mut Scratch,
         target: Target<'_>,
         count: usize,
+        accept: impl FnMut(u32) -> bool,
+    ) {
+        let all = 0..self.nodes.len() as u32;
+        let taken = all.filter(|place| self.nodes.get(*place).has_level(0));
+        self.scan_places(scratch, target, count, taken, accept);
+    }
+
+    /// The same for the nodes at some places, which are all taken.
+    pub(crate) fn scan_places(
+        &self,
+        scratch: &mut Scratch,
+        target: Target<'_>,
+        count: usize,
+        left: impl Iterator<Item = u32>,
         mut accept: impl FnMut(u32) -> bool,
     ) {
         let Scratch {
@@ -180,14 +194,10 @@ impl Graph {
             ..
         } = scratch;
         found.clear();
-        let mut left = 0..self.nodes.len() as u32;
-        while !left.is_empty() {
+        let mut left = left.peekable();
+        while left.peek().is_some() {
             places.clear();
-            places.extend(
-                left.by_ref()
-                    .take(SCANNED)
-                    .filter(|place| self.nodes.get(*place).has_level(0)),
-            );
+            places.extend(left.by_ref().take(SCANNED));
             self.kernel
                 .distances(target, &self.nodes, places, distances);
             for (place, distance) in places.iter().zip(distances.iter()) {

@@ -111,7 +111,7 @@ impl Store {
             (Values::Numbers(numbers) | Values::Places(numbers), Parsed::Keys(keys)) => {
                 numbers.set(doc, &keys)
             }
-            (Values::Vectors(vectors), Parsed::Vectors(bytes)) => vectors.set(doc, hash, &bytes),
+            (Values::Vectors(vectors), Parsed::Vectors(bytes)) => vectors.set(doc, hash, bytes),
             _ => {}
         }
         if field.index_missing && *value == Value::Missing {
@@ -136,7 +136,7 @@ impl Store {
             Values::Elsewhere => {}
             Values::Tags(tags) => tags.set(doc, &[]),
             Values::Numbers(numbers) | Values::Places(numbers) => numbers.set(doc, &[]),
-            Values::Vectors(vectors) => vectors.set(doc, 0, &[]),
+            Values::Vectors(vectors) => vectors.set(doc, 0, Cow::default()),
         }
         self.missing.remove(doc);
         self.set_text(doc, None);

@@ -1,6 +1,10 @@
 //! A vector field: the vectors of each document as they were written, and for HNSW a graph of their short codes.
+//!
+//! A query on such a graph needs few vectors in full. So those that a hash has byte for byte are not copied.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::hash::BuildHasher;
 
 use holdfast_vector::{Format, Graph, Options, Query, Scratch};
 
@@ -11,9 +15,32 @@ use crate::{Algorithm, VectorOptions};
 /// With fewer dimensions, the errors of one byte a number do not cancel out, and floats are short anyway.
 const LEAST_CODED_DIMS: usize = 64;
 
+/// The vectors of a document.
+#[derive(PartialEq)]
+enum Written {
+    Copied(Box<[u8]>),
+    /// Only the key has it. This is a hash of its bytes, which shows whether a write has changed it.
+    InKey(u64),
+}
+
+impl Default for Written {
+    fn default() -> Written {
+        Written::InKey(0)
+    }
+}
+
+impl Written {
+    fn size(&self) -> usize {
+        match self {
+            Written::Copied(bytes) => bytes.len(),
+            Written::InKey(_) => 0,
+        }
+    }
+}
+
 pub(crate) struct Vectors {
     pub(crate) options: VectorOptions,
-    written: Column<Box<[u8]>>,
+    written: Column<Written>,
     written_size: usize,
     /// For HNSW, while there are vectors.
     linked: Option<Linked>,
@@ -71,6 +98,16 @@ impl Linked {
         }
         self.places.set(doc, &places);
     }
+
+    /// The documents of what a search has found, and accepted strays, sorted by their numbers.
+    fn docs_of(&self, found: &[(u32, f32)], mut accept: impl FnMut(u32) -> bool) -> Vec<u32> {
+        let owners = found.iter().map(|(place, _)| *self.owners.at(*place));
+        let strays = self.strays.iter().copied().filter(|doc| accept(*doc));
+        let mut docs: Vec<u32> = owners.chain(strays).collect();
+        docs.sort_unstable();
+        docs.dedup();
+        docs
+    }
 }
 
 impl Vectors {
@@ -83,15 +120,23 @@ impl Vectors {
         }
     }
 
-    pub(crate) fn set(&mut self, doc: u32, hash: u64, vectors: &[u8]) {
-        let old = self.written.get(doc).map_or(&[][..], |old| old);
-        if old == vectors {
+    /// Borrowed vectors are the bytes of the key's field.
+    pub(crate) fn set(&mut self, doc: u32, hash: u64, vectors: Cow<'_, [u8]>) {
+        let options = &self.options;
+        let is_coded = options.algorithm == Algorithm::Hnsw && options.dims >= LEAST_CODED_DIMS;
+        let new = match &vectors {
+            _ if vectors.is_empty() => None,
+            Cow::Borrowed(bytes) if is_coded => {
+                let hasher = foldhash::quality::FixedState::with_seed(hash);
+                Some(Written::InKey(hasher.hash_one(bytes)))
+            }
+            _ => Some(Written::Copied(vectors[..].into())),
+        };
+        if self.written.get(doc) == new.as_ref() {
             return;
         }
-        self.written_size = self.written_size + vectors.len() - old.len();
-        self.written
-            .replace(doc, (!vectors.is_empty()).then(|| vectors.into()));
-        let options = &self.options;
+        self.written_size += new.as_ref().map_or(0, Written::size);
+        self.written_size -= self.written.replace(doc, new).map_or(0, |old| old.size());
         if self.written.len() == 0 {
             self.linked = None;
         } else if options.algorithm == Algorithm::Hnsw {
@@ -113,11 +158,32 @@ impl Vectors {
         self.written.len()
     }
 
-    /// The exact distance of a document's nearest vector.
-    pub(crate) fn distance(&self, target: &Target, doc: u32) -> Option<f64> {
-        self.written
-            .get(doc)
-            .map(|vectors| target.distance(vectors))
+    /// The exact distance of a document's nearest vector. `read` gives the field of its key.
+    pub(crate) fn distance<'k>(
+        &self,
+        target: &Target,
+        doc: u32,
+        read: impl FnOnce() -> Option<Cow<'k, [u8]>>,
+    ) -> Option<f64> {
+        match self.written.get(doc)? {
+            Written::Copied(vectors) => Some(target.distance(vectors)),
+            Written::InKey(_) => read().map(|vector| target.distance(&vector)),
+        }
+    }
+
+    /// Those of some documents, which are sorted, that have about the nearest `count` vectors by their codes. It is `None`
+    /// if there is no graph, or if it refuses the target.
+    pub(crate) fn shortlist(
+        &self,
+        scratch: &mut Scratch,
+        target: &Target,
+        count: usize,
+        among: &[u32],
+    ) -> Option<Vec<u32>> {
+        let linked = self.linked.as_ref()?;
+        let places = among.iter().flat_map(|doc| linked.places.get(*doc));
+        let found = (linked.graph).search_among(scratch, &target.singles, count, places.copied());
+        Some(linked.docs_of(&found.ok()?, |doc| among.binary_search(&doc).is_ok()))
     }
 
     /// The accepted documents of about the nearest `query.count` vectors, sorted by their numbers. It is `None` if there
@@ -129,21 +195,11 @@ impl Vectors {
         query: Query,
         mut accept: impl FnMut(u32) -> bool,
     ) -> Option<Vec<u32>> {
-        let Linked {
-            graph,
-            owners,
-            strays,
-            ..
-        } = self.linked.as_ref()?;
-        let found = graph.search(scratch, &target.singles, query, |place| {
-            accept(*owners.at(place))
-        });
+        let linked = self.linked.as_ref()?;
+        let accepts = |place| accept(*linked.owners.at(place));
+        let found = linked.graph.search(scratch, &target.singles, query, accepts);
         let found = found.ok().filter(|found| found.len() == query.count)?;
-        let mut docs: Vec<u32> = found.iter().map(|(place, _)| *owners.at(*place)).collect();
-        docs.extend(strays.iter().filter(|doc| accept(**doc)));
-        docs.sort_unstable();
-        docs.dedup();
-        Some(docs)
+        Some(linked.docs_of(&found, accept))
     }
 
     pub(crate) fn memory(&self) -> usize {

@@ -9,7 +9,7 @@ mod positions;
 mod score;
 mod set;
 
-pub use options::{Order, Scorer, Search};
+pub use options::{Hashes, Order, Scorer, Search};
 
 use best::Best;
 use nearest::Distances;

@@ -9,7 +9,7 @@ use super::node::Node;
 use super::plan::collected;
 use super::set::Combine;
 use crate::Error;
-use crate::fields::{Store, Target, Vectors};
+use crate::fields::{Target, Vectors};
 use crate::query::{Effort, Goal, VectorQuery};
 use crate::store::END;
 
@@ -18,6 +18,10 @@ pub(super) type Distances = Vec<(u32, f64)>;
 
 /// Numbers of all vectors that are compared directly, whatever a graph would cost.
 const ALWAYS_COMPARED: usize = 1 << 16;
+
+/// What a step of a walk costs, in comparisons of whole vectors and of their codes.
+const STEP_IN_VECTORS: usize = 4;
+const STEP_IN_CODES: usize = 16;
 
 /// Documents that are tried to learn how many a filter accepts.
 const SAMPLE: usize = 128;
@@ -28,6 +32,8 @@ const ENOUGH_OF_SAMPLE: usize = 12;
 /// A vector query on a field.
 struct Quest<'a> {
     vectors: &'a Vectors,
+    /// The name of the field in a hash.
+    path: &'a [u8],
     target: Target,
     effort: Effort,
 }
@@ -46,25 +52,32 @@ impl Quest<'_> {
         }
     }
 
+    /// Whether the exact distances of so many documents are calculated without asking the graph.
+    fn is_exact(&self, docs: usize) -> bool {
+        self.effort.is_exact || docs.saturating_mul(self.vectors.options.dims) <= ALWAYS_COMPARED
+    }
+
     /// Whether so many documents are compared more quickly than a walk finds its way among the others. A walk takes
-    /// `width` steps for each share of accepted documents, and a step costs as much as four comparisons.
-    fn is_scan_quicker(&self, docs: usize, walk: Walk) -> bool {
-        let is_few = docs.saturating_mul(self.vectors.options.dims) <= ALWAYS_COMPARED;
-        self.effort.is_exact
-            || is_few
-            || docs.saturating_mul(docs) <= walk.width.saturating_mul(4 * self.vectors.len())
+    /// `width` steps for each share of accepted documents, and a step costs as much as `step` comparisons.
+    fn is_scan_quicker(&self, docs: usize, walk: Walk, step: usize) -> bool {
+        let walked = walk.width.saturating_mul(step * self.vectors.len());
+        self.is_exact(docs) || docs.saturating_mul(docs) <= walked
     }
 }
 
 impl<'a> Run<'a> {
     /// It is `None` if the schema has no such vector field.
     fn quest(&self, query: &VectorQuery, has_filter: bool) -> Result<Option<Quest<'a>>, Error> {
-        let Some(vectors) = self.index.store(&query.field).and_then(Store::vectors) else {
+        let index = self.index;
+        let field = index.schema.field(&query.field);
+        let Some((field, vectors)) = field.and_then(|at| Some((at, index.stores[at].vectors()?)))
+        else {
             return Ok(None);
         };
         let effort = query.effort(&vectors.options, has_filter)?;
         Ok(Some(Quest {
             vectors,
+            path: &index.schema.fields[field].path,
             target: Target::new(vectors.options, &query.vector),
             effort,
         }))
@@ -77,8 +90,10 @@ impl<'a> Run<'a> {
         mut visit: impl FnMut(u32, f64),
     ) {
         let steps = 1 + quest.vectors.options.dims / 32;
+        let (index, hashes) = (self.index, self.search.hashes);
         for doc in docs.into_iter().take_while(|_| self.spend(steps)) {
-            if let Some(distance) = quest.vectors.distance(&quest.target, doc) {
+            let read = || hashes?.field(index.docs.name(doc), quest.path);
+            if let Some(distance) = quest.vectors.distance(&quest.target, doc, read) {
                 visit(doc, distance);
             }
         }
@@ -110,7 +125,7 @@ impl<'a> Run<'a> {
     fn surrounding(&mut self, quest: &Quest<'_>, radius: f64) -> Option<Vec<u32>> {
         let outside = radius * (1.0 + quest.effort.epsilon);
         let mut walk = quest.walk(32);
-        while !quest.is_scan_quicker(quest.vectors.len() / 2, walk) && self.spend(walk.width * 64) {
+        while !quest.is_scan_quicker(quest.vectors.len() / 2, walk, STEP_IN_VECTORS) && self.spend(walk.width * 64) {
             let docs =
                 quest
                     .vectors
@@ -189,7 +204,7 @@ impl<'a> Run<'a> {
                 .accept
                 .is_none_or(|accept| accept(index.docs.name(doc)))
         };
-        let can_walk = !quest.is_scan_quicker(quest.vectors.len(), walk);
+        let can_walk = !quest.is_exact(quest.vectors.len());
         if filter.is_none() && self.keys.is_none() {
             return Ok(can_walk
                 .then(|| self.walk(quest, count, accepted))
@@ -204,7 +219,7 @@ impl<'a> Run<'a> {
                 .filter(|doc| *doc != END);
             let share = sample.filter(|doc| holds(*doc)).count();
             if share >= ENOUGH_OF_SAMPLE
-                && !quest.is_scan_quicker(quest.vectors.len() * share / SAMPLE, walk)
+                && !quest.is_scan_quicker(quest.vectors.len() * share / SAMPLE, walk, STEP_IN_CODES)
                 && let Some(docs) = self.walk(quest, count, holds)
             {
                 return Ok(Some(docs));
@@ -212,8 +227,16 @@ impl<'a> Run<'a> {
         }
         let mut matches = Vec::new();
         self.each_match(&mut filter, |_, _, doc| matches.push(doc));
-        if quest.is_scan_quicker(matches.len(), walk) {
+        if quest.is_exact(matches.len()) {
             return Ok(Some(matches));
+        }
+        if quest.is_scan_quicker(matches.len(), walk, STEP_IN_CODES) {
+            self.spend(matches.len());
+            let scratch = &mut self.scratch.graph;
+            let near = (quest.vectors).shortlist(scratch, &quest.target, walk.count, &matches);
+            // Documents with many vectors can take the places of others.
+            let near = near.filter(|docs| docs.len() >= count);
+            return Ok(Some(near.unwrap_or(matches)));
         }
         let mut set = self.try_set(index.len(), Combine::Ignore)?;
         matches.iter().for_each(|doc| set.add(*doc, 0.0));

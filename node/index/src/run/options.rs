@@ -1,5 +1,7 @@
 //! How a query is run.
 
+use std::borrow::Cow;
+
 use crate::Language;
 
 /// How hits are scored.
@@ -45,6 +47,11 @@ pub enum Order {
 
 type KeyFilter<'a> = &'a dyn Fn(&[u8]) -> bool;
 
+/// The hashes that the documents were made of.
+pub trait Hashes {
+    fn field(&self, key: &[u8], name: &[u8]) -> Option<Cow<'_, [u8]>>;
+}
+
 /// How a query is run.
 #[derive(Clone, Copy)]
 pub struct Search<'a> {
@@ -63,6 +70,8 @@ pub struct Search<'a> {
     pub language: Option<Language>,
     /// Keys that it refuses are neither hits nor counted, nor among the K nearest.
     pub accept: Option<KeyFilter<'a>>,
+    /// Vectors that were put as [`Value::Bytes`](crate::Value::Bytes) may be read from here. Without it they are not found.
+    pub hashes: Option<&'a dyn Hashes>,
     /// Asked now and then. If it returns true, the search fails with `Timeout limit was reached`.
     pub timed_out: Option<&'a dyn Fn() -> bool>,
     /// The shortest prefix, suffix or infix that matches anything. The default is 2.
@@ -85,6 +94,7 @@ impl Default for Search<'_> {
             in_order: false,
             language: None,
             accept: None,
+            hashes: None,
             timed_out: None,
             min_prefix: 2,
             max_expansions: 100_000,

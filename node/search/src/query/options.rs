@@ -192,6 +192,7 @@ impl<'a> Options<'a> {
             limit: wanted.limit,
             order: wanted.order,
             scores: wanted.scores,
+            hashes: Some(keys),
             accept: keys.hides_any().then_some(&shows),
             timed_out: deadline.0.is_some().then_some(&has_passed),
             ..self.matching(view)
