@@ -1,5 +1,7 @@
 //! Patterns that stand for many terms, and how a dictionary is searched for them.
 
+use std::ops::Range;
+
 use memchr::memmem::Finder;
 
 use crate::Error;
@@ -109,8 +111,8 @@ pub(crate) struct Speller {
 pub(crate) enum Likeness {
     Similar,
     Different,
-    /// No term that begins with so many of this one's bytes is similar.
-    Hopeless(usize),
+    /// No term that begins with this one's bytes up to the end of this letter is similar.
+    Hopeless(Range<usize>),
 }
 
 impl Speller {
@@ -146,9 +148,8 @@ impl Speller {
                 .iter()
                 .all(|distance| *distance > self.edits)
             {
-                return Likeness::Hopeless(
-                    letters(term).take(self.known.len()).map(<[u8]>::len).sum(),
-                );
+                let end = |count| letters(term).take(count).map(<[u8]>::len).sum();
+                return Likeness::Hopeless(end(self.known.len() - 1)..end(self.known.len()));
             }
         }
         if self.rows[self.rows.len() - 1] <= self.edits {
@@ -157,10 +158,14 @@ impl Speller {
             Likeness::Different
         }
     }
-}
 
-/// Terms with a hopeless prefix that are passed one by one, before a search for their end is quicker.
-const PASSED: usize = 16;
+    /// After a hopeless letter all edits are used up. These letters of the word, by their positions, could stand there.
+    fn hopeful(&self) -> impl Iterator<Item = usize> {
+        let width = self.word.len() + 1;
+        let above = &self.rows[self.rows.len() - 2 * width..];
+        (0..self.word.len()).filter(move |at| above[*at] <= self.edits)
+    }
+}
 
 fn search_similar<T: Default>(
     terms: &Terms<T>,
@@ -169,28 +174,22 @@ fn search_similar<T: Default>(
     mut visit: impl Visit,
 ) -> Result<(), Error> {
     let mut speller = Speller::new(word, edits);
-    let mut hopeless: Option<&[u8]> = None;
-    'search: loop {
-        let (skipped, mut passed) = (hopeless, 0);
-        for (id, term) in terms
-            .after(|term| skipped.is_some_and(|prefix| term < prefix || term.starts_with(prefix)))
-        {
-            if hopeless.is_some_and(|prefix| term.starts_with(prefix)) {
-                passed += 1;
-                if passed == PASSED {
-                    continue 'search;
-                }
-                continue;
-            }
-            let likeness = speller.compare(term);
-            if let Likeness::Hopeless(len) = likeness {
-                (hopeless, passed) = (Some(&term[..len]), 0);
-            }
-            visit(
-                word.len() + 1,
-                matches!(likeness, Likeness::Similar).then_some(id),
-            )?;
+    let own: Vec<&[u8]> = letters(word).collect();
+    let mut ids = terms.in_order();
+    while let Some(&id) = ids.next() {
+        let term = terms.name(id);
+        let likeness = speller.compare(term);
+        let is_similar = matches!(likeness, Likeness::Similar);
+        visit(word.len() + 1, is_similar.then_some(id))?;
+        if let Likeness::Hopeless(letter) = likeness {
+            let (prefix, letter) = (&term[..letter.start], &term[letter]);
+            let hopeful = speller.hopeful().map(|at| own[at]);
+            let next = hopeful.filter(|other| *other > letter).min();
+            ids.skip_while_before(|id| {
+                let rest = terms.name(*id).strip_prefix(prefix);
+                rest.is_some_and(|rest| next.is_none_or(|next| rest < next))
+            });
         }
-        return Ok(());
     }
+    Ok(())
 }

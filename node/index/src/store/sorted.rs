@@ -65,11 +65,14 @@ impl<T: Copy> Sorted<T> {
         }
     }
 
-    pub(crate) fn iter(&self, Position(chunk, at): Position) -> impl Iterator<Item = &T> {
-        let first = self.chunks.get(chunk).map_or(&[][..], |items| &items[at..]);
-        first
-            .iter()
-            .chain(self.chunks.iter().skip(chunk + 1).flatten())
+    pub(crate) fn iter(&self, Position(chunk, at): Position) -> Items<'_, T> {
+        match self.chunks.get(chunk..).unwrap_or_default() {
+            [first, later @ ..] => Items {
+                items: &first[at..],
+                later,
+            },
+            [] => Items::default(),
+        }
     }
 
     /// About how many items lie between two positions.
@@ -89,4 +92,54 @@ impl<T: Copy> Sorted<T> {
         let spare = self.chunks.len() * STEP / 2;
         self.chunks.capacity() * size_of::<Vec<T>>() + (self.len + spare) * size_of::<T>()
     }
+}
+
+/// The items of a [`Sorted`] from some position on.
+pub(crate) struct Items<'a, T> {
+    items: &'a [T],
+    later: &'a [Vec<T>],
+}
+
+impl<T> Default for Items<'_, T> {
+    fn default() -> Self {
+        Items {
+            items: &[],
+            later: &[],
+        }
+    }
+}
+
+impl<T> Items<'_, T> {
+    /// Moves on to the first item that is not before what the caller looks for. The nearer that is, the quicker.
+    pub(crate) fn skip_while_before(&mut self, is_before: impl Fn(&T) -> bool) {
+        self.items = &self.items[gallop(self.items, &is_before)..];
+        if self.items.is_empty() {
+            let passed = gallop(self.later, |chunk| is_before(&chunk[chunk.len() - 1]));
+            self.later = &self.later[passed..];
+            if let Some(chunk) = self.later.split_off_first() {
+                self.items = &chunk[gallop(chunk, &is_before)..];
+            }
+        }
+    }
+}
+
+impl<'a, T> Iterator for Items<'a, T> {
+    type Item = &'a T;
+
+    #[inline]
+    fn next(&mut self) -> Option<&'a T> {
+        if self.items.is_empty() {
+            self.items = self.later.split_off_first()?;
+        }
+        self.items.split_off_first()
+    }
+}
+
+/// As `partition_point`, in steps that double from the beginning.
+fn gallop<T>(items: &[T], is_before: impl Fn(&T) -> bool) -> usize {
+    let mut reach = 1;
+    while items.get(reach - 1).is_some_and(&is_before) {
+        reach *= 2;
+    }
+    reach / 2 + items[reach / 2..(reach - 1).min(items.len())].partition_point(is_before)
 }

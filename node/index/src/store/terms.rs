@@ -1,5 +1,6 @@
 //! A dictionary of words or tags, each with its documents.
 
+use super::sorted::Items;
 use super::{Occurrence, Postings, Sorted, Table};
 
 #[derive(Default)]
@@ -87,6 +88,12 @@ impl<T: Default> Terms<T> {
     /// The terms in the order of their numbers, which is that of their memory.
     pub(crate) fn unordered(&self) -> impl Iterator<Item = (u32, &[u8])> {
         self.table.ids().iter(0).map(|id| (id, self.name(id)))
+    }
+
+    /// The numbers of all terms, in the order of the terms.
+    pub(crate) fn in_order(&self) -> Items<'_, u32> {
+        let order = self.order.as_ref();
+        order.map_or_else(Items::default, |order| order.iter(order.locate(|_| false)))
     }
 
     /// The terms in their order, from the first one that is not before what the caller looks for.
