@@ -197,7 +197,9 @@ impl Vectors {
     ) -> Option<Vec<u32>> {
         let linked = self.linked.as_ref()?;
         let accepts = |place| accept(*linked.owners.at(place));
-        let found = linked.graph.search(scratch, &target.singles, query, accepts);
+        let found = linked
+            .graph
+            .search(scratch, &target.singles, query, accepts);
         let found = found.ok().filter(|found| found.len() == query.count)?;
         Some(linked.docs_of(&found, accept))
     }

@@ -125,7 +125,9 @@ impl<'a> Run<'a> {
     fn surrounding(&mut self, quest: &Quest<'_>, radius: f64) -> Option<Vec<u32>> {
         let outside = radius * (1.0 + quest.effort.epsilon);
         let mut walk = quest.walk(32);
-        while !quest.is_scan_quicker(quest.vectors.len() / 2, walk, STEP_IN_VECTORS) && self.spend(walk.width * 64) {
+        while !quest.is_scan_quicker(quest.vectors.len() / 2, walk, STEP_IN_VECTORS)
+            && self.spend(walk.width * 64)
+        {
             let docs =
                 quest
                     .vectors

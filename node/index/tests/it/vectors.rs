@@ -1,8 +1,10 @@
 //! Nearest neighbours, compared with exact distances.
 
-use holdfast_index::{Document, Index, Order, Search, Value};
+use std::borrow::Cow;
 
-use crate::{Random, index, keys, run};
+use holdfast_index::{Document, Hashes, Index, Order, Search, Value};
+
+use crate::{Random, index, keys, number, run};
 
 const DIMS: usize = 64;
 
@@ -170,5 +172,52 @@ fn vectors_that_a_graph_refuses_are_found() {
         )
         .unwrap();
         assert_eq!(keys(&index, &found), [0]);
+    }
+}
+
+/// The field `v` of hashes whose keys are numbers.
+struct Stored(Vec<Vec<u8>>);
+
+impl Hashes for Stored {
+    fn field(&self, key: &[u8], name: &[u8]) -> Option<Cow<'_, [u8]>> {
+        (name == b"v").then(|| self.0[number(key)][..].into())
+    }
+}
+
+#[test]
+fn vectors_of_hashes_are_not_copied_and_have_exact_distances() {
+    let args =
+        format!("SCHEMA v AS w VECTOR HNSW 6 TYPE FLOAT32 DIM {DIMS} DISTANCE_METRIC L2 n NUMERIC");
+    let (mut random, mut index) = (Random(9), index(&args, &[]));
+    let mut stored = Stored(vec![Vec::new(); 2500]);
+    let mut model = vec![Vec::new(); 2500];
+    // The second write of a key has to move it in the graph.
+    for key in (0..2500).chain(0..100) {
+        model[key] = vector(&mut random);
+        stored.0[key] = bytes(&model[key]);
+        let values = [
+            Value::Bytes(stored.0[key][..].into()),
+            Value::Numbers(vec![key as f64]),
+        ];
+        index
+            .put(key.to_string().as_bytes(), &Document::new(&values))
+            .unwrap();
+    }
+    assert!(index.stats().vector_size < 2500 * (DIMS * 4 + 64));
+    let search = Search {
+        order: BY_DISTANCE,
+        hashes: Some(&stored),
+        ..Search::default()
+    };
+    // A walk, a comparison of codes, and one of whole vectors.
+    for filter in ["*", "@n:[0 1100]", "@n:[0 100]"] {
+        for (key, own) in model.iter().enumerate().take(20) {
+            let mut target = own.clone();
+            target[0] += 0.5;
+            let query = format!("{filter}=>[KNN 3 @w $p EF_RUNTIME 50]");
+            let found = run(&index, &query, &bytes(&target), &search).unwrap();
+            assert_eq!((found.total, keys(&index, &found)[0]), (3, key), "{filter}");
+            assert_eq!(found.distance(found.hits[0].doc, 0), Some(0.25));
+        }
     }
 }

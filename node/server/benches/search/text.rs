@@ -50,7 +50,9 @@ const QUERIES: [(&str, Query); 10] = [
     ("rare word", |n| word(10_000 + n)),
     ("common word", |n| word(100 + n)),
     ("and", |n| format!("{} {}", word(100 + n), word(300 + n))),
-    ("or", |n| format!("{} OR {}", word(1000 + n), word(2000 + n))),
+    ("or", |n| {
+        format!("{} OR {}", word(1000 + n), word(2000 + n))
+    }),
     ("phrase", |n| {
         format!("\"{} {}\"", word(20 + n), word(21 + n))
     }),
@@ -78,7 +80,9 @@ fn searches(query: Query) -> Vec<Command> {
 fn matches(server: &Server, queries: &[Command]) -> i64 {
     let mut client = server.client();
     let total = |query| match client.try_call(&borrowed(query)) {
-        Ok(Reply::Array(parts)) => text(&parts[0]).and_then(|it| it.parse::<i64>().ok()).expect("a total"),
+        Ok(Reply::Array(parts)) => text(&parts[0])
+            .and_then(|it| it.parse::<i64>().ok())
+            .expect("a total"),
         other => panic!("{}: {other:?}", server.name),
     };
     queries.iter().map(total).sum()

@@ -41,7 +41,8 @@ fn vectors(count: usize) -> Vec<Vector> {
     let words = bytes.as_chunks().0;
     let rows = words.chunks_exact(1 + u32::from_le_bytes(words[0]) as usize);
     assert!(rows.len() >= count, "VECTORS has {} vectors", rows.len());
-    let read = |row: &[[u8; 4]]| normal(row[1..].iter().map(|it| f32::from_le_bytes(*it)).collect());
+    let read =
+        |row: &[[u8; 4]]| normal(row[1..].iter().map(|it| f32::from_le_bytes(*it)).collect());
     rows.take(count).map(read).collect()
 }
 
@@ -110,7 +111,9 @@ pub fn compare(servers: &[Server]) {
     let all = vectors(count + QUERIES);
     let (base, targets) = all.split_at(count);
     let dims = base[0].len();
-    println!("\n{count} vectors of {dims} numbers, cosine; the ten nearest at a recall of {RECALL}");
+    println!(
+        "\n{count} vectors of {dims} numbers, cosine; the ten nearest at a recall of {RECALL}"
+    );
     let create = format!(
         "FT.CREATE index PREFIX 1 v: SCHEMA share NUMERIC v VECTOR HNSW 6 TYPE FLOAT32 DIM {dims} \
          DISTANCE_METRIC COSINE"
@@ -131,7 +134,10 @@ pub fn compare(servers: &[Server]) {
                 narrowest(|width| recall(server, &searches(targets, percent, width), &truth));
             let queries = searches(targets, percent, width);
             times.push(server.time(&queries));
-            notes.push(format!("{}: width {width}, recall {recall:.3}", server.name));
+            notes.push(format!(
+                "{}: width {width}, recall {recall:.3}",
+                server.name
+            ));
             unfiltered.extend((percent == 100).then_some(queries));
         }
         let name = format!("{percent} % of the documents");
