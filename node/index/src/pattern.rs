@@ -193,3 +193,41 @@ fn search_similar<T: Default>(
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn skipping_misses_no_similar_term() {
+        let alphabet = ["a", "b", "c", "é", "ü", "語"];
+        let word = |mut number: usize| {
+            let mut word = String::new();
+            while number > 0 {
+                word += alphabet[(number - 1) % 6];
+                number = (number - 1) / 6;
+            }
+            word.into_bytes()
+        };
+        let mut terms: Terms = Terms::sorted(1);
+        let ids: Vec<u32> = (1..9000)
+            .step_by(2)
+            .map(|n| terms.intern(&word(n)))
+            .collect();
+        for (number, edits) in (1..9000).step_by(211).zip([1, 2, 3].into_iter().cycle()) {
+            let (word, mut found) = (word(number), Vec::new());
+            let note = |_, id| {
+                found.extend(id);
+                Ok(())
+            };
+            search_similar(&terms, &word, edits, note).unwrap();
+            found.sort_unstable();
+            let is_similar = |id: &&u32| {
+                let likeness = Speller::new(&word, edits).compare(terms.name(**id));
+                matches!(likeness, Likeness::Similar)
+            };
+            let all: Vec<u32> = ids.iter().filter(is_similar).copied().collect();
+            assert_eq!(found, all, "{}", String::from_utf8_lossy(&word));
+        }
+    }
+}
