@@ -9,13 +9,14 @@
 //! | `value.rs`, `number.rs` | values, their order and their text |
 //! | `expression` | the language of `APPLY` and `FILTER` |
 //! | `steps.rs`, `plan.rs`, `run.rs` | the pipeline as written, resolved and running |
-//! | `group.rs`, `reduce.rs`, `sort.rs` | the steps that hold rows back |
+//! | `group.rs`, `reduce.rs`, `hll.rs`, `sort.rs` | the steps that hold rows back |
 
 #![forbid(unsafe_code)]
 
 mod args;
 mod expression;
 mod group;
+mod hll;
 mod number;
 mod plan;
 mod reduce;

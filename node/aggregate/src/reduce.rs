@@ -1,4 +1,4 @@
-//! The functions of `REDUCE`. All are exact: `COUNT_DISTINCTISH` and `QUANTILE` too.
+//! The functions of `REDUCE`. All but `HLL_SUM` are exact: `COUNT_DISTINCTISH` and `QUANTILE` too.
 
 use std::hash::RandomState;
 
@@ -6,6 +6,7 @@ use indexmap::IndexSet;
 
 use crate::Result;
 use crate::args::{Args, shown};
+use crate::hll::Sketch;
 use crate::run::{Budget, Row};
 use crate::sort::compare_cells;
 use crate::steps::{Reduce, without_at};
@@ -30,6 +31,8 @@ enum Function {
     Deviation,
     Quantile(f64),
     CountDistinct,
+    Sketch,
+    SketchSum,
     List,
     /// With the column to sort by, and whether its order is descending.
     First(Option<(usize, bool)>),
@@ -53,6 +56,7 @@ pub(crate) enum State {
     },
     Numbers(Vec<f64>),
     Distinct(Box<IndexSet<Value, RandomState>>),
+    Sketch(Option<Box<Sketch>>),
     /// The value, and what it is sorted by.
     First(Option<Box<(Value, Option<Value>)>>),
     Sample {
@@ -78,6 +82,8 @@ impl Reducer {
             "STDDEV" => Function::Deviation,
             "QUANTILE" => Function::Quantile(0.0),
             "COUNT_DISTINCT" | "COUNT_DISTINCTISH" => Function::CountDistinct,
+            "HLL" => Function::Sketch,
+            "HLL_SUM" => Function::SketchSum,
             "TOLIST" => Function::List,
             "FIRST_VALUE" => Function::First(None),
             "RANDOM_SAMPLE" => Function::Sample(0),
@@ -123,6 +129,7 @@ impl Reducer {
             },
             Function::Quantile(_) => State::Numbers(Vec::new()),
             Function::CountDistinct | Function::List => State::Distinct(Box::default()),
+            Function::Sketch | Function::SketchSum => State::Sketch(None),
             Function::First(_) => State::First(None),
             Function::Sample(_) => State::Sample {
                 seen: 0,
@@ -175,6 +182,17 @@ impl Reducer {
                     if set.insert(value.clone()) {
                         budget.spend(value.memory() + 2 * size_of::<usize>())?;
                     }
+                }
+            }
+            State::Sketch(sketch) => {
+                if sketch.is_none() {
+                    budget.spend(size_of::<Sketch>())?;
+                }
+                let sketch = sketch.get_or_insert_default();
+                match cell.filter(|it| !it.is_null()) {
+                    Some(value) if self.function == Function::Sketch => sketch.add(value),
+                    Some(value) => sketch.merge(value.as_text().unwrap_or_default())?,
+                    None => {}
                 }
             }
             State::First(best) => self.keep_first(best, row, budget)?,
@@ -241,6 +259,10 @@ impl Reducer {
                 return Value::List(set.into_iter().collect());
             }
             (State::Distinct(set), _) => set.len() as f64,
+            (State::Sketch(sketch), Function::Sketch) => {
+                return Value::text(&sketch.unwrap_or_default().to_bytes());
+            }
+            (State::Sketch(sketch), _) => sketch.map_or(0.0, |it| it.estimate()),
             (State::First(best), _) => return best.map_or(Value::Null, |it| it.0),
             (State::Sample { kept, .. }, _) => return Value::List(kept.into()),
         })

@@ -85,6 +85,7 @@ pub struct Stats {
     pub inverted_size: usize,
     pub positions_size: usize,
     pub vector_size: usize,
+    pub shapes_size: usize,
     pub doc_table_size: usize,
     pub key_table_size: usize,
     pub sortable_size: usize,

@@ -1,6 +1,7 @@
 //! The text of `FT.EXPLAIN`.
 
 use crate::pattern::Shape;
+use crate::phonetic::sound;
 use crate::query::{Expr, Form, Goal, Interval, Limit, Tag, VectorQuery};
 use crate::schema::Mask;
 use crate::words::shown;
@@ -149,6 +150,10 @@ impl Writer<'_> {
                     format!(":{{{longitude:.6},{latitude:.6} --> {radius:.6} {unit}}}").as_bytes(),
                 ]);
             }
+            Form::Shape(query) => {
+                let head = format!("GEOSHAPE{{{} ", query.relation as u8);
+                self.put(&[head.as_bytes(), &query.text, b"}"]);
+            }
             Form::Missing(field) => self.put(&[b"ISMISSING{", field, b"}"]),
             Form::Near(query) => {
                 self.put(&[b"VECTOR {"]);
@@ -188,6 +193,7 @@ impl Writer<'_> {
         self.begin(expr.fields);
         self.word(word, expr.weight);
         let stem = self.language.stem(word);
+        let sound = sound(word).filter(|_| expr.is_phonetic == Some(true));
         let groups = self
             .index
             .synonyms
@@ -195,6 +201,7 @@ impl Writer<'_> {
             .iter()
             .map(|group| (&b"~"[..], &group[..]));
         for (mark, name) in groups
+            .chain(sound.as_deref().map(|sound| (&b""[..], sound)))
             .chain([(&b"+"[..], &*stem)])
             .chain((*stem != *word).then_some((&b""[..], &*stem)))
         {

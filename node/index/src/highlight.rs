@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use crate::phonetic::sound;
 use crate::run::Run;
-use crate::words::{is_separator, is_space, normalize, split};
+use crate::words::{is_separator, is_space, normalize};
 use crate::{Error, Index, Kind, Language, Query, Schema, Scratch, Search};
 
 /// The bytes that a word is taken to have, where a length is given in words.
@@ -93,7 +94,7 @@ impl Highlighter {
             return Vec::new();
         };
         let (mut matches, mut buffer, mut position) = (Vec::new(), Vec::new(), 0);
-        for bytes in split(text) {
+        for bytes in self.language.split(text) {
             let word = normalize(&text[bytes.clone()], &mut buffer);
             if word.is_empty() || self.schema.is_stopword(word) {
                 continue;
@@ -103,7 +104,12 @@ impl Highlighter {
                 let can_match = !no_stem && !self.stems.is_empty();
                 can_match.then(|| self.stems.get_key_value(&*self.language.stem(word)))?
             };
-            if let Some((term, &rarity)) = self.words.get_key_value(word).or_else(by_stem) {
+            let by_sound = || {
+                self.stems
+                    .get_key_value(&field?.phonetic.and_then(|_| sound(word))?)
+            };
+            let found = self.words.get_key_value(word);
+            if let Some((term, &rarity)) = found.or_else(by_stem).or_else(by_sound) {
                 matches.push(Match {
                     bytes,
                     position,

@@ -65,6 +65,11 @@ impl Index {
         }
     }
 
+    /// Takes over the options that only the caller acts on: the limit, and the fields with score, language and payload.
+    pub fn adopt_options(&mut self, from: &Schema) {
+        self.schema.adopt_options(from);
+    }
+
     /// Adds or replaces a document. Fields that have not changed cost little. After an error the key is not in the index.
     pub fn put(&mut self, key: &[u8], document: &Document<'_>) -> Result<(), Rejected> {
         let value = |field: usize| document.values.get(field).unwrap_or(&Value::Missing);
@@ -161,6 +166,7 @@ impl Index {
             + stats.inverted_size
             + stats.positions_size
             + stats.vector_size
+            + stats.shapes_size
             + self.synonyms.memory()
     }
 

@@ -18,13 +18,17 @@
 
 #![forbid(unsafe_code)]
 
+mod chinese;
 mod document;
 mod explain;
 mod fields;
+mod geometry;
 mod highlight;
 mod index;
 mod language;
+mod parts;
 mod pattern;
+mod phonetic;
 mod query;
 mod run;
 mod schema;
@@ -40,9 +44,10 @@ pub use highlight::{Highlighter, Summary};
 pub use holdfast_vector::Metric;
 pub use index::Index;
 pub use language::Language;
+pub use parts::Part;
 pub use query::{Query, Syntax};
-pub use run::{Found, Hashes, Hit, Order, Scorer, Scratch, Search};
-pub use schema::{Algorithm, Element, Field, Kind, Schema, Source, VectorOptions};
+pub use run::{Found, Hashes, Hit, Order, Reason, Scorer, Scratch, Search};
+pub use schema::{Algorithm, Coordinates, Element, Field, Kind, Schema, Source, VectorOptions};
 pub use spelling::Misspelled;
 
 /// Why a schema or a query is refused: the text of the error reply, which has no code in front.

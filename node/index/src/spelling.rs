@@ -7,9 +7,9 @@ use crate::query::{Expr, Form};
 use crate::schema::Mask;
 use crate::store::END;
 use crate::words::lower;
-use crate::{Index, Query};
+use crate::{Error, Index, Query};
 
-/// Words of a query that are checked at most: each one may be compared with the whole dictionary.
+/// Unknown words of a query at most: each one may be compared with the whole dictionary.
 const MOST_CHECKED: usize = 256;
 
 /// A word of a query that no document has.
@@ -21,7 +21,7 @@ pub struct Misspelled {
 }
 
 impl Index {
-    /// The first 256 words of a query that no document has, each with words at most `distance` edits away.
+    /// The words of a query that no document has, each with words at most `distance` edits away.
     /// Words of `include` are suggested too, and those of `exclude` count as correct.
     pub fn spellcheck(
         &self,
@@ -29,18 +29,23 @@ impl Index {
         distance: usize,
         include: &[&[u8]],
         exclude: &[&[u8]],
-    ) -> Vec<Misspelled> {
+    ) -> Result<Vec<Misspelled>, Error> {
         let mut exclude: Vec<_> = exclude.iter().map(|word| lower(word)).collect();
         exclude.sort_unstable();
         let include: Vec<_> = include.iter().map(|word| (lower(word), *word)).collect();
         let mut pending: Vec<&Expr> = query.filter.iter().collect();
         let mut misspelled = Vec::new();
-        while let Some(expr) = pending.pop().filter(|_| misspelled.len() < MOST_CHECKED) {
+        while let Some(expr) = pending.pop() {
             pending.extend(expr.children().iter().rev());
             if let Form::Word { word, .. } = &expr.form
                 && self.text.words.find(word).is_none()
                 && exclude.binary_search(word).is_err()
             {
+                if misspelled.len() == MOST_CHECKED {
+                    return Err(Error(format!(
+                        "The query has more than {MOST_CHECKED} unknown words"
+                    )));
+                }
                 let is_short = word.len() <= LONGEST;
                 let suggestions = if is_short {
                     self.suggest(word, expr.fields, distance, &include)
@@ -53,7 +58,7 @@ impl Index {
                 });
             }
         }
-        misspelled
+        Ok(misspelled)
     }
 
     /// `include` has each word in lower case and as it was written.

@@ -44,6 +44,8 @@ register_module!(Module {
         commands::info::COMMANDS,
         commands::aliases::COMMANDS,
         commands::documents::COMMANDS,
+        commands::add::COMMANDS,
+        commands::debug::COMMANDS,
         commands::words::COMMANDS,
         settings::COMMANDS,
         query::COMMANDS,

@@ -45,6 +45,15 @@ struct Backfill {
     /// `None` when all are pending or read.
     next: Option<WalkCursor>,
     walked: usize,
+    /// Only documents with a score or a language of their own have to be read again.
+    is_for_options: bool,
+}
+
+/// What is known of an index that lacks documents because of its `MAXMEMORY`.
+#[derive(Clone, Copy)]
+struct Overflow {
+    /// Keys have changed since, so all of them may fit now.
+    may_fit: bool,
 }
 
 /// See the module's description.
@@ -60,6 +69,7 @@ pub(crate) struct Live {
     backfill: Option<Backfill>,
     /// Changes were not noted: nothing in the index can be trusted.
     is_lost: bool,
+    overflow: Option<Overflow>,
     pub failures: Failures,
     pub field_failures: Vec<Failures>,
     /// Commands that have used it.
@@ -98,6 +108,7 @@ impl Live {
             expiring: Expiring::default(),
             backfill: None,
             is_lost: false,
+            overflow: None,
             failures: Failures::default(),
             field_failures: Vec::new(),
             uses: 0,
@@ -114,8 +125,11 @@ impl Live {
         };
         self.field_failures
             .resize(fields.len(), Failures::default());
-        let next = Some(WalkCursor::default());
-        self.backfill = Some(Backfill { next, walked: 0 });
+        self.overflow = None;
+        self.backfill = Some(Backfill {
+            next: Some(WalkCursor::default()),
+            ..Backfill::default()
+        });
     }
 
     /// Leaves out the keys that exist now.
@@ -123,11 +137,12 @@ impl Live {
         self.backfill = None;
     }
 
-    /// Changes to a schema that only has more fields. Returns false if it differs otherwise.
+    /// Changes to a schema that only has more fields or other options. Returns false if it differs otherwise.
     pub fn extend(&mut self, schema: &Schema) -> bool {
         let mut before = schema.clone();
         let known = self.index.schema().fields.len();
         let added = before.fields.split_off(known.min(schema.fields.len()));
+        before.adopt_options(self.index.schema());
         let Some(reader) = (before == *self.index.schema())
             .then(|| Reader::new(schema).ok())
             .flatten()
@@ -135,20 +150,49 @@ impl Live {
             return false;
         };
         self.reader = reader;
+        let is_for_options = added.is_empty() && self.overflow.is_none() && self.backfill.is_none();
+        let own = self.index.schema();
+        let loses_options = own.score_field.is_some() && own.score_field != schema.score_field
+            || own.language_field.is_some() && own.language_field != schema.language_field;
+        self.index.adopt_options(schema);
         self.index.add_fields(added);
         self.begin_backfill();
-        true
+        if let Some(backfill) = &mut self.backfill {
+            backfill.is_for_options = is_for_options && !loses_options;
+        }
+        !self.exceeds_limit()
+    }
+
+    fn exceeds_limit(&self) -> bool {
+        let limit = self.index.schema().max_memory;
+        limit.is_some_and(|bytes| self.index.memory() as u64 > bytes)
+    }
+
+    /// Whether it lacks documents because of its `MAXMEMORY`.
+    pub fn is_over_limit(&self) -> bool {
+        self.overflow.is_some()
+    }
+
+    /// Fills it again if the documents may now fit within its limit.
+    pub fn retry(&mut self) {
+        if self.overflow.is_some_and(|it| it.may_fit) {
+            self.begin_backfill();
+        }
     }
 
     /// Whether it holds nothing, and will walk through all keys anyway.
     fn is_fresh(&self) -> bool {
         let start = Some(WalkCursor::default());
-        self.backfill.as_ref().is_some_and(|it| it.next == start) && self.index.is_empty()
+        let reads_all = |it: &Backfill| it.next == start && !it.is_for_options;
+        self.backfill.as_ref().is_some_and(reads_all) && self.index.is_empty()
     }
 
     pub fn on_key(&mut self, key: &[u8]) {
         if self.is_lost || !self.index.schema().covers(key) || self.is_fresh() {
             return;
+        }
+        if let Some(overflow) = &mut self.overflow {
+            overflow.may_fit = true;
         }
         self.added += usize::from(self.pending.push(key));
         self.is_lost = self.pending.len() > OVERFLOW_KEYS || self.pending.bytes() > OVERFLOW_BYTES;
@@ -180,10 +224,12 @@ impl Live {
 
     /// About which part of the keys it has read, from 0 to 1. Only a complete index has 1.
     pub fn progress(&self, engine: &Engine, now_ms: u64) -> f64 {
-        if !self.is_behind(now_ms) {
+        let all = engine.dbsize(self.db).max(1);
+        if self.is_over_limit() {
+            return (self.index.len() as f64 / all as f64).min(0.99);
+        } else if !self.is_behind(now_ms) {
             return 1.0;
         }
-        let all = engine.dbsize(self.db).max(1);
         let walked = self.backfill.as_ref().map_or(all, |it| it.walked);
         (walked.saturating_sub(self.pending.len()) as f64 / all as f64).min(0.99)
     }
@@ -224,13 +270,24 @@ impl Live {
 
     /// Makes the next few keys of the back-fill pending. Returns the work.
     fn walk(&mut self, engine: &Engine) -> usize {
-        let Some(Backfill { next, walked }) = &mut self.backfill else {
+        let Some(Backfill {
+            next,
+            walked,
+            is_for_options,
+        }) = &mut self.backfill
+        else {
             return 1;
         };
         let before = *walked;
+        let has_options = |key: &[u8]| {
+            let source = engine
+                .stored(self.db, key)
+                .and_then(|it| Source::of(it.0, 0));
+            self.index.find(key).is_some() && source.is_some_and(|it| self.reader.finds_options(it))
+        };
         let mut each = |key: &[u8]| {
             *walked += 1;
-            if self.index.schema().covers(key) {
+            if self.index.schema().covers(key) && (!*is_for_options || has_options(key)) {
                 self.pending.push(key);
             }
         };
@@ -249,6 +306,9 @@ impl Live {
             let is_linked = was_indexed && self.pending_max == PENDING_GRAPH_MAX;
             return if is_linked { GRAPH_US } else { KEY_US };
         };
+        if self.is_over_limit() && self.index.find(key).is_none() {
+            return KEY_US;
+        }
         let mut work_us = KEY_US;
         let values = self.reader.values(self.index.schema(), source);
         let put = values.and_then(|values| {
@@ -267,6 +327,13 @@ impl Live {
             if let Some(failures) = self.field_failures.get_mut(field) {
                 failures.add(&message, key);
             }
+        } else if self.exceeds_limit() {
+            self.index.remove(key);
+            self.failures
+                .add("The index has reached its MAXMEMORY", key);
+            // Changes that are still pending may make room.
+            let may_fit = self.backfill.take().is_none() && self.pending.len() > 0;
+            self.overflow.get_or_insert(Overflow { may_fit });
         }
         work_us
     }

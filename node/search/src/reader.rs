@@ -140,6 +140,11 @@ impl Reader {
         Language::parse(&self.language.as_ref()?.text(source)?)
     }
 
+    /// Whether a document has a score or a language of its own.
+    pub fn finds_options(&self, source: Source<'_>) -> bool {
+        self.score(source).is_some() || self.language(source).is_some()
+    }
+
     /// When the first field expires that is read from a hash.
     pub fn first_expiry(&self, source: Source<'_>) -> Option<u64> {
         let Source::Hash(hash) = source else {

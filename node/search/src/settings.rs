@@ -8,6 +8,7 @@ use crate::state::State;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
+    /// 0 until it is set: that is dialect 1, but a query with `PARAMS` may be one of dialect 2.
     pub default_dialect: u64,
     pub max_search_results: u64,
     pub max_aggregate_results: u64,
@@ -16,6 +17,8 @@ pub(crate) struct Settings {
     pub cursor_max_idle_ms: u64,
     /// For queries without `TIMEOUT`; 0 for none.
     pub timeout_ms: u64,
+    /// Whether the iterators of `FT.PROFILE` show their times.
+    pub profiles_times: bool,
 }
 
 /// Set as -1.
@@ -24,13 +27,14 @@ const UNLIMITED: u64 = u64::MAX;
 impl Default for Settings {
     fn default() -> Self {
         Settings {
-            default_dialect: 1,
+            default_dialect: 0,
             max_search_results: 1_000_000,
             max_aggregate_results: UNLIMITED,
             max_expansions: 100_000,
             min_prefix: 2,
             cursor_max_idle_ms: 300_000,
             timeout_ms: 0,
+            profiles_times: true,
         }
     }
 }
@@ -93,21 +97,58 @@ const SETTINGS: &[Setting] = &[
     },
 ];
 
+/// Numbers that tune RediSearch's garbage collector and iterators. They are accepted, and change no answer there or here.
+const WITHOUT_EFFECT: [&str; 6] = [
+    "FORKGC_SLEEP_BEFORE_EXIT",
+    "FORK_GC_CLEAN_THRESHOLD",
+    "FORK_GC_RETRY_INTERVAL",
+    "FORK_GC_RUN_INTERVAL",
+    "GCSCANSIZE",
+    "UNION_ITERATOR_HEAP",
+];
+
+const MALFORMED: CmdError = CmdError::Static("Could not convert argument to expected type");
+
 fn set(settings: &mut Settings, call: &mut Call<'_>) -> CmdResult {
-    let setting = SETTINGS.iter().find(|it| call.arg_is(2, it.name));
-    let setting = setting.ok_or(CmdError::Static("Invalid option"))?;
-    if call.argv.len() != 4 {
-        return Err(CmdError::wrong_arity("ft.config"));
+    match call.argv.len() {
+        ..4 => return Err(CmdError::wrong_arity("ft.config")),
+        4 => {}
+        _ => return Err(CmdError::Static("EXCESSARGS")),
     }
-    let number = parse_i64(call.arg(3)).ok_or(CmdError::Static(
-        "Could not convert argument to expected type",
-    ))?;
+    match SETTINGS.iter().find(|it| call.arg_is(2, it.name)) {
+        Some(setting) => set_number(settings, setting, call.arg(3))?,
+        None => set_other(settings, call)?,
+    }
+    call.reply_ok();
+    DONE
+}
+
+fn set_other(settings: &mut Settings, call: &Call<'_>) -> Result<(), CmdError> {
+    let is = |name, value| call.arg_is(2, name) && call.arg_is(3, value);
+    match () {
+        () if is("_PRINT_PROFILE_CLOCK", "true") => settings.profiles_times = true,
+        () if is("_PRINT_PROFILE_CLOCK", "false") => settings.profiles_times = false,
+        () if is("ON_TIMEOUT", "FAIL") => {}
+        () if call.arg_is(2, "ON_TIMEOUT") => {
+            return Err(CmdError::Static(
+                "Invalid ON_TIMEOUT value: only FAIL is supported",
+            ));
+        }
+        () if WITHOUT_EFFECT.iter().any(|name| call.arg_is(2, name)) => {
+            parse_i64(call.arg(3)).ok_or(MALFORMED)?;
+        }
+        () => return Err(CmdError::Static("Invalid option")),
+    }
+    Ok(())
+}
+
+fn set_number(settings: &mut Settings, setting: &Setting, text: &[u8]) -> Result<(), CmdError> {
+    let number = parse_i64(text).ok_or(MALFORMED)?;
     if !(setting.range.0..=setting.range.1).contains(&number) {
         return Err(CmdError::Static("Value is outside acceptable bounds"));
     }
     *(setting.value)(settings) = u64::try_from(number).unwrap_or(UNLIMITED);
-    call.reply_ok();
-    DONE
+    Ok(())
 }
 
 fn show(settings: &mut Settings, call: &mut Call<'_>, with_help: bool) -> CmdResult {
@@ -133,7 +174,7 @@ fn show(settings: &mut Settings, call: &mut Call<'_>, with_help: bool) -> CmdRes
         }
         match *(setting.value)(settings) {
             UNLIMITED => call.reply_bulk(b"unlimited"),
-            number => call.reply_bulk(number.to_string().as_bytes()),
+            number => call.reply_bulk_int((number as i64).max(setting.range.0)),
         }
     }
     DONE

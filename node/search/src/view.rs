@@ -18,6 +18,9 @@ const CATCH_UP_US: usize = 20_000;
 /// A query deletes at most so many expired keys, and so many fields of a hash.
 const EXPIRED_MAX: usize = 1000;
 
+const OVER_LIMIT: CmdError = CmdError::Static(
+    "OOM The documents do not fit in the MAXMEMORY of the index. Delete some, or raise it with FT.ALTER",
+);
 const UNREADABLE: CmdError =
     CmdError::Static("ERR This version cannot read the definition of the index");
 
@@ -113,6 +116,7 @@ pub(crate) fn live<'a>(
 
 /// Reads what is left, unless that is much. Returns whether the index is up to date.
 fn catch_up(live: &mut Live, engine: &Engine, call: &Call<'_>) -> bool {
+    live.retry();
     // A copy must not refuse what its primary has done.
     let mut budget_us = match live.is_behind(call.now_ms) && call.mode != Mode::Apply {
         true => CATCH_UP_US,
@@ -146,6 +150,9 @@ pub(crate) fn with_index<R>(
             let percent = (live.progress(engine, now_ms) * 100.0).floor();
             let text = format!("TRYAGAIN The index is being built: {percent}% done");
             return Err(CmdError::text(text));
+        }
+        if live.is_over_limit() && call.mode != Mode::Apply {
+            return Err(OVER_LIMIT);
         }
         live.uses += 1;
         let keys = Keys {

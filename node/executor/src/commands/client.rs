@@ -50,6 +50,9 @@ fn client_setinfo(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             &format!("ERR {option} cannot contain spaces, newlines or special characters."),
         );
     }
+    if option == "lib-name" {
+        ex.core.conns[id].wants_flat_search = argv[3].starts_with(b"Glide");
+    }
     ex.core.conns[id].lib.insert(option, argv[3].into());
     write::ok(ex.core.out(id));
 }

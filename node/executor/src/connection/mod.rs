@@ -239,6 +239,8 @@ pub struct Connection {
     pub no_evict: bool,
     /// `CLIENT NO-TOUCH`
     pub no_touch: bool,
+    /// Its library reads replies of searches only as valkey-search sends them: without the maps of RESP3.
+    pub wants_flat_search: bool,
     /// `CLIENT IMPORT-SOURCE`
     pub import_source: bool,
     /// `CLIENT CAPA redirect`
@@ -305,6 +307,15 @@ pub struct Connection {
 }
 
 impl Connection {
+    /// The protocol of its reply to a data command.
+    #[inline]
+    pub(crate) fn proto_for(&self, spec: &holdfast_engine::CommandSpec) -> Proto {
+        match self.wants_flat_search && spec.module_category == Some("search") {
+            true => Proto::Resp2,
+            false => self.proto,
+        }
+    }
+
     pub(crate) fn new(conn: ConnId, id: u64, info: AcceptInfo, unix_ms: u64, mono_ms: u64) -> Self {
         Connection {
             conn,
@@ -334,6 +345,7 @@ impl Connection {
             durability: DurabilityChoice::Server,
             no_evict: false,
             no_touch: false,
+            wants_flat_search: false,
             import_source: false,
             capa_redirect: false,
             internal: false,

@@ -69,6 +69,7 @@ pub(crate) struct Chosen {
     pub(crate) proto: Proto,
     pub(crate) durability: DurabilityChoice,
     pub(crate) no_touch: bool,
+    pub(crate) wants_flat_search: bool,
     pub(crate) import_source: bool,
     /// The next command is one for which a client says `ASKING`.
     pub(crate) asks: bool,

@@ -148,6 +148,7 @@ pub struct Choices {
     pub proto: Proto,
     pub durability: DurabilityChoice,
     pub no_touch: bool,
+    pub wants_flat_search: bool,
     pub import_source: bool,
     /// It has written before. A `WAIT` is about that, too.
     pub has_written: bool,
@@ -196,7 +197,7 @@ impl Choices {
             u8::from(self.proto == Proto::Resp3),
             durability,
             flags,
-            0,
+            u8::from(self.wants_flat_search),
             0,
             0,
         ]);
@@ -223,7 +224,7 @@ impl Choices {
             let len = u32::from_le_bytes(*len) as usize;
             rest.split_off(..len).map(Box::from).ok_or(Invalid)
         };
-        let [db_low, db_high, proto, durability, flags, ..] = fixed;
+        let [db_low, db_high, proto, durability, flags, is_flat, ..] = fixed;
         Ok(Choices {
             db: u16::from_le_bytes([db_low, db_high]),
             proto: match proto {
@@ -236,6 +237,7 @@ impl Choices {
                 _ => DurabilityChoice::Quorum,
             },
             no_touch: flags & 1 != 0,
+            wants_flat_search: is_flat != 0,
             has_written: flags & 2 != 0,
             is_new: flags & 4 != 0,
             is_free: flags & 8 != 0,
@@ -288,6 +290,7 @@ mod tests {
             proto: Proto::Resp3,
             durability: DurabilityChoice::Quorum,
             no_touch: true,
+            wants_flat_search: true,
             import_source: true,
             has_written: false,
             has_lost: true,

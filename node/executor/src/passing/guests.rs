@@ -70,6 +70,7 @@ impl Passing {
         (c.db, c.proto) = (choices.db, choices.proto);
         (c.durability, c.no_touch) = (choices.durability, choices.no_touch);
         c.import_source = choices.import_source;
+        c.wants_flat_search = choices.wants_flat_search;
         c.asking = choices.is_asking;
         c.name = choices.name;
         if choices.has_written {

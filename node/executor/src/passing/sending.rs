@@ -47,6 +47,7 @@ impl Chosen {
             proto: c.proto,
             durability: c.durability,
             no_touch: c.no_touch,
+            wants_flat_search: c.wants_flat_search,
             import_source: c.import_source,
             user: c.user,
         }
@@ -211,6 +212,7 @@ impl Passing {
                 proto: chosen.proto,
                 durability: chosen.durability,
                 no_touch: chosen.no_touch,
+                wants_flat_search: chosen.wants_flat_search,
                 import_source: chosen.import_source,
                 has_written: passed.wrote.is_some() || c.last_write > JournalPos(0),
                 has_lost: is_written_elsewhere || is_lost,

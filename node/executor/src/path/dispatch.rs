@@ -546,7 +546,7 @@ impl Executor {
             argv: own_words.as_deref().unwrap_or(argv),
             db: c.db,
             slot: None,
-            proto: c.proto,
+            proto: c.proto_for(&command.spec),
             now_ms,
             mode,
             may_block,

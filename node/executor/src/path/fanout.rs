@@ -46,7 +46,7 @@ impl Executor {
         let user = self.access.users.get(c.user);
         let choices = Choices {
             db: c.db,
-            proto: c.proto,
+            proto: c.proto_for(&command.spec),
             durability: c.durability,
             no_touch: c.no_touch,
             is_free: user.is_some_and(|user| user.needs_no_password()),

@@ -15,6 +15,7 @@ pub(crate) use tags::Tags;
 pub(crate) use text::{Text, Token};
 pub(crate) use vectors::Vectors;
 
+use crate::geometry::{Geometry, Shapes};
 use crate::store::{Bits, Column, Name};
 use crate::words::{lower, number, shown};
 use crate::{Field, Kind, Sortable, Stats, Value};
@@ -25,6 +26,7 @@ pub(crate) enum Parsed<'a> {
     Strings,
     /// Numbers or places as the keys of [`Numbers`].
     Keys(Vec<u64>),
+    Shape(Option<Geometry>),
     /// Vectors in the field's format, one after another.
     Vectors(Cow<'a, [u8]>),
 }
@@ -36,6 +38,9 @@ impl<'a> Parsed<'a> {
             (Kind::Text { .. } | Kind::Tag { .. }, _) => return Ok(Parsed::Strings),
             (Kind::Vector(options), _) => {
                 return distance::encode(options, value).map(Parsed::Vectors);
+            }
+            (Kind::Shape(coordinates), _) => {
+                return Shapes::parse(value.strings(), *coordinates).map(Parsed::Shape);
             }
             (Kind::Numeric, Value::Numbers(values)) => {
                 Ok(values.iter().copied().map(numbers::key).collect())
@@ -58,6 +63,7 @@ enum Values {
     Tags(Box<Tags>),
     Numbers(Box<Numbers>),
     Places(Box<Numbers>),
+    Shapes(Box<Shapes>),
     Vectors(Box<Vectors>),
 }
 
@@ -85,6 +91,7 @@ impl Store {
                 seed,
             ))),
             Kind::Geo => Values::Places(Box::default()),
+            Kind::Shape(_) => Values::Shapes(Box::default()),
             Kind::Vector(options) => Values::Vectors(Box::new(Vectors::new(*options))),
             Kind::Text { .. } | Kind::Tag { .. } => Values::Elsewhere,
         };
@@ -111,6 +118,7 @@ impl Store {
             (Values::Numbers(numbers) | Values::Places(numbers), Parsed::Keys(keys)) => {
                 numbers.set(doc, &keys)
             }
+            (Values::Shapes(shapes), Parsed::Shape(shape)) => shapes.set(doc, shape),
             (Values::Vectors(vectors), Parsed::Vectors(bytes)) => vectors.set(doc, hash, bytes),
             _ => {}
         }
@@ -136,6 +144,7 @@ impl Store {
             Values::Elsewhere => {}
             Values::Tags(tags) => tags.set(doc, &[]),
             Values::Numbers(numbers) | Values::Places(numbers) => numbers.set(doc, &[]),
+            Values::Shapes(shapes) => shapes.set(doc, None),
             Values::Vectors(vectors) => vectors.set(doc, 0, Cow::default()),
         }
         self.missing.remove(doc);
@@ -179,6 +188,13 @@ impl Store {
         }
     }
 
+    pub(crate) fn shapes(&self) -> Option<&Shapes> {
+        match &self.values {
+            Values::Shapes(shapes) if self.is_indexed => Some(shapes),
+            _ => None,
+        }
+    }
+
     pub(crate) fn vectors(&self) -> Option<&Vectors> {
         match &self.values {
             Values::Vectors(vectors) => Some(vectors),
@@ -193,6 +209,7 @@ impl Store {
             Values::Elsewhere => {}
             Values::Tags(tags) => tags.count(stats),
             Values::Numbers(numbers) | Values::Places(numbers) => numbers.count(stats),
+            Values::Shapes(shapes) => shapes.count(stats),
             Values::Vectors(vectors) => stats.vector_size += vectors.memory(),
         }
     }

@@ -3,9 +3,10 @@
 //! Lists of documents have no positions. A document's tokens give them, and they also say which lists it has to leave.
 //! Tokens are varints: [`FIELD`] and the field's bit, [`GAP`], or [`FIRST_TOKEN`] plus a [`Token`].
 
+use crate::phonetic::sound;
 use crate::schema::Mask;
 use crate::store::{Column, Occurrence, Postings, Terms, varint};
-use crate::words::{normalize, split};
+use crate::words::normalize;
 use crate::{Field, Kind, Language, Schema, Stats, Value};
 
 const FIELD: u64 = 0;
@@ -183,6 +184,7 @@ impl Text {
                 keeps_empty,
                 ..
             } = self.fields[bit];
+            let is_phonetic = schema.fields[number].phonetic.is_some();
             let strings = values
                 .get(number)
                 .filter(|_| is_indexed)
@@ -199,7 +201,7 @@ impl Text {
                         FIRST_TOKEN + Token::word(self.words.intern(b"")).0,
                     );
                 }
-                for range in split(text) {
+                for range in language.split(text) {
                     let word = normalize(&text[range], &mut buffer);
                     if word.is_empty() || schema.is_stopword(word) {
                         continue;
@@ -211,6 +213,11 @@ impl Text {
                             self.stem(id, word, language, language == schema.language)
                     {
                         varint::write(&mut tokens, FIRST_TOKEN + stem.0);
+                    }
+                    // The sound of a word is kept as a second stem.
+                    if is_phonetic && let Some(sound) = sound(word) {
+                        let token = Token::stem(self.stems.intern(&sound));
+                        varint::write(&mut tokens, FIRST_TOKEN + token.0);
                     }
                 }
             }

@@ -3,7 +3,9 @@
 mod lexer;
 mod parser;
 mod ranges;
+mod tags;
 mod vector;
+mod words;
 
 use std::ops::RangeInclusive;
 
@@ -11,6 +13,7 @@ pub(crate) use vector::{Effort, Goal, VectorQuery};
 
 use crate::fields::geo::Circle;
 use crate::fields::numbers::key;
+use crate::geometry::{Geometry, Relation};
 use crate::pattern::Shape;
 use crate::schema::Mask;
 use crate::words::{number, shown};
@@ -53,6 +56,8 @@ pub(crate) struct Expr {
     pub(crate) weight: f64,
     pub(crate) slop: Option<u32>,
     pub(crate) in_order: bool,
+    /// Whether words also match by their sound.
+    pub(crate) is_phonetic: Option<bool>,
 }
 
 /// Words are in lower case, tags as they were written. Fields have their names, and unknown ones match nothing.
@@ -70,11 +75,21 @@ pub(crate) enum Form {
     Tags(Vec<u8>, Vec<Tag>),
     Range(Vec<u8>, Interval),
     Circle(Vec<u8>, Box<Circle>),
+    Shape(Box<ShapeQuery>),
     Missing(Vec<u8>),
     Near(Box<VectorQuery>),
 }
 
 #[derive(Clone, Debug)]
+pub(crate) struct ShapeQuery {
+    pub(crate) field: Vec<u8>,
+    pub(crate) relation: Relation,
+    pub(crate) shape: Geometry,
+    /// The shape as it was written.
+    pub(crate) text: Vec<u8>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Tag {
     /// A tag that has these words, with a space between two.
     Words(Vec<Vec<u8>>),
@@ -130,6 +145,7 @@ impl From<Form> for Expr {
             weight: 1.0,
             slop: None,
             in_order: false,
+            is_phonetic: None,
         }
     }
 }
@@ -171,6 +187,7 @@ impl Query {
         };
         nearest.iter_mut().for_each(&mut register);
         if let Some(filter) = &mut filter {
+            filter.choose_sounds(schema)?;
             filter.visit_mut(&mut |expr| {
                 if let Form::Near(vector) = &mut expr.form {
                     register(vector);
@@ -190,11 +207,22 @@ impl Query {
                 )));
             }
         }
-        Ok(Query {
+        let mut query = Query {
             filter,
             nearest,
             distance_names: names,
-        })
+        };
+        query.split_words(schema.language)?;
+        Ok(query)
+    }
+
+    /// A query for one of its expressions.
+    pub(crate) fn with_filter(&self, filter: Expr) -> Query {
+        Query {
+            filter: Some(filter),
+            nearest: None,
+            distance_names: self.distance_names.clone(),
+        }
     }
 
     /// Adds the argument `FILTER field min max`.

@@ -3,7 +3,7 @@
 //! A stop word is no expression, and neither is an operator that has only stop words as operands: they are `None`.
 
 use super::lexer::{Kind, Token, tokens};
-use super::{Expr, Form, Syntax, Tag, VectorQuery};
+use super::{Expr, Form, Syntax, VectorQuery};
 use crate::pattern::{LONGEST, Shape};
 use crate::schema::Mask;
 use crate::words::{is_separator, lower, number, shown, unescape};
@@ -13,7 +13,7 @@ use crate::{Error, Schema};
 const DEEPEST: usize = 256;
 
 /// Words of a phrase at most.
-const LONGEST_PHRASE: usize = 1024;
+pub(super) const LONGEST_PHRASE: usize = 1024;
 
 /// Bytes that the values of parameters may add to a query.
 const MOST_SUBSTITUTED: usize = 64 << 20;
@@ -69,10 +69,13 @@ pub(super) struct Parser<'a> {
     /// Dialect 2 or later.
     pub(super) is_modern: bool,
     strengths: &'static Strengths,
-    tokens: Vec<Token<'a>>,
-    at: usize,
+    pub(super) text: &'a [u8],
+    pub(super) tokens: Vec<Token<'a>>,
+    pub(super) at: usize,
     depth: usize,
     substituted: usize,
+    /// Those of all shapes.
+    pub(super) points: usize,
     /// The text fields that enclosing modifiers name, if there are any.
     scope: Option<Mask>,
 }
@@ -89,10 +92,12 @@ pub(super) fn parse(
         syntax,
         is_modern,
         strengths: if is_modern { &DIALECT_2 } else { &DIALECT_1 },
+        text,
         tokens: tokens(text, is_modern)?,
         at: 0,
         depth: 0,
         substituted: 0,
+        points: 0,
         scope: None,
     };
     let is_all = parser.star()?;
@@ -365,7 +370,7 @@ impl<'a> Parser<'a> {
         Ok(Form::Pattern(Shape::Fuzzy(edits), word))
     }
 
-    fn pattern(&mut self) -> Result<(Shape, Vec<u8>), Error> {
+    pub(super) fn pattern(&mut self) -> Result<(Shape, Vec<u8>), Error> {
         let Token {
             kind: Kind::Pattern(shape, is_param),
             text,
@@ -409,7 +414,7 @@ impl<'a> Parser<'a> {
                 self.comparison(name, comparison)?
             }
             (Kind::Mark(b':'), Kind::Mark(b'{')) => {
-                self.at += 2;
+                self.at += 1;
                 self.tags(name)?
             }
             (Kind::Mark(b':'), Kind::Mark(b'[')) => {
@@ -437,38 +442,6 @@ impl<'a> Parser<'a> {
             inner.visit_mut(&mut |expr| expr.fields &= fields);
         }
         Ok(inner)
-    }
-
-    fn tags(&mut self, name: Vec<u8>) -> Result<Form, Error> {
-        let mut tags = Vec::new();
-        while tags.is_empty() || self.take(Kind::Mark(b'|')) {
-            if !self.has_value() {
-                let (shape, text) = self.pattern()?;
-                tags.push(Tag::Pattern(shape, text));
-                continue;
-            }
-            let is_param = self.peek(0) == Kind::Param;
-            let mut words = Vec::new();
-            while self.has_value() {
-                words.push(self.value()?);
-            }
-            if words == [b""]
-                && !is_param
-                && self
-                    .schema
-                    .field(&name)
-                    .is_some_and(|field| !self.schema.fields[field].index_empty)
-            {
-                return Err(empty_is_not_indexed());
-            }
-            tags.push(Tag::Words(words));
-        }
-        if self.is_modern {
-            self.expect(Kind::Mark(b'}'))?;
-        }
-        // Dialect 1 takes any number of them.
-        while !self.is_modern && self.take(Kind::Mark(b'}')) {}
-        Ok(Form::Tags(name, tags))
     }
 
     /// Reads `{$name: value; ...}`.
@@ -523,7 +496,10 @@ pub(super) fn apply(expr: &mut Expr, name: &[u8], value: Vec<u8>) -> Result<(), 
         (b"slop", _) if value == b"-1" => expr.slop = None,
         (b"slop", _) => expr.slop = Some(shown(&value).parse().map_err(|_| invalid())?),
         (b"inorder", _) => expr.in_order = flag()?,
-        (b"phonetic", _) => return flag().and(Err(Error::new("field does not support phonetics"))),
+        (b"phonetic", _) => {
+            let is_phonetic = flag()?;
+            expr.visit_mut(&mut |inner| _ = inner.is_phonetic.get_or_insert(is_phonetic));
+        }
         (b"yield_distance_as", Form::Near(vector)) => vector.name_distance(value)?,
         (b"ef_runtime" | b"epsilon" | b"hybrid_policy" | b"batch_size", Form::Near(vector)) => {
             vector.options.push((name.to_vec(), value));
@@ -571,6 +547,6 @@ fn short(pattern: Vec<u8>) -> Result<Vec<u8>, Error> {
     Ok(pattern)
 }
 
-fn empty_is_not_indexed() -> Error {
+pub(super) fn empty_is_not_indexed() -> Error {
     Error::new("Use `INDEXEMPTY` in field creation in order to index and query for empty strings")
 }

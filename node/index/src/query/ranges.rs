@@ -1,11 +1,15 @@
-//! Reads what a field is compared with: numbers, intervals and circles.
+//! Reads what a field is compared with: numbers, intervals, circles and shapes.
 
 use super::lexer::{Comparison, Kind};
 use super::parser::Parser;
-use super::{Form, Interval, Limit};
-use crate::Error;
+use super::{Form, Interval, Limit, ShapeQuery};
 use crate::fields::geo::Circle;
+use crate::geometry::{Geometry, Relation};
 use crate::words::{number, shown};
+use crate::{Coordinates, Error};
+
+/// Points of all shapes of a query.
+const MOST_POINTS: usize = 100_000;
 
 /// A number of the query, with the name and the value of the parameter that stands for it.
 struct Operand<'a> {
@@ -130,12 +134,44 @@ impl<'a> Parser<'a> {
     /// Reads what follows `@field:[`.
     pub(super) fn range(&mut self, field: Vec<u8>) -> Result<Form, Error> {
         let form = if self.is_modern && self.peek(0) == Kind::Word {
-            Form::Near(Box::new(self.within(field)?))
+            match Relation::parse(self.token().text) {
+                Some(relation) => self.shape(field, relation)?,
+                None => Form::Near(Box::new(self.within(field)?)),
+            }
         } else {
             self.numbers(field)?
         };
         self.expect(Kind::Mark(b']'))?;
         Ok(form)
+    }
+
+    /// Reads `WITHIN $shape` and its kin.
+    fn shape(&mut self, field: Vec<u8>, relation: Relation) -> Result<Form, Error> {
+        self.expect(Kind::Word)?;
+        let name = self.expect(Kind::Param)?;
+        let text = self.param(name)?;
+        let kind = self
+            .schema
+            .field(&field)
+            .map(|at| &self.schema.fields[at].kind);
+        let coordinates = match kind {
+            Some(crate::Kind::Shape(coordinates)) => *coordinates,
+            _ => Coordinates::Flat,
+        };
+        let shape = Geometry::parse(text, coordinates)
+            .map_err(|why| Error(format!("Error querying geoshape index: {why}")))?;
+        self.points += shape.points();
+        if self.points > MOST_POINTS {
+            return Err(Error(format!(
+                "The shapes of a query can have at most {MOST_POINTS} points"
+            )));
+        }
+        Ok(Form::Shape(Box::new(ShapeQuery {
+            field,
+            relation,
+            shape,
+            text: text.to_vec(),
+        })))
     }
 
     fn numbers(&mut self, field: Vec<u8>) -> Result<Form, Error> {

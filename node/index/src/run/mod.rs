@@ -6,10 +6,12 @@ mod node;
 mod options;
 mod plan;
 mod positions;
+mod reasons;
 mod score;
 mod set;
 
 pub use options::{Hashes, Order, Scorer, Search};
+pub use reasons::Reason;
 
 use best::Best;
 use nearest::Distances;

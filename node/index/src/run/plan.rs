@@ -8,7 +8,8 @@ use crate::Error;
 use crate::fields::geo::Circle;
 use crate::fields::{Numbers, Store, Tags, Token};
 use crate::pattern::{self, Shape};
-use crate::query::{Expr, Form, Tag};
+use crate::phonetic::sound;
+use crate::query::{Expr, Form, ShapeQuery, Tag};
 use crate::schema::Mask;
 use crate::store::{END, Postings, Terms};
 use crate::words::shown;
@@ -27,7 +28,7 @@ impl<'a> Run<'a> {
             Form::Nothing => Node::nothing(),
             Form::All => Node::new(Op::All, index.len()),
             Form::Word { word, is_verbatim } => {
-                return self.word(word, fields, expr.weight, expands && !is_verbatim);
+                return self.word(word, fields, expr, expands && !is_verbatim);
             }
             Form::Pattern(shape, text) => {
                 let ids = self.expand(&index.text.words, *shape, text)?;
@@ -93,6 +94,7 @@ impl<'a> Run<'a> {
                 circle.cover(),
                 Some(**circle),
             ),
+            Form::Shape(query) => self.shapes(query)?,
             Form::Missing(field) => match index.store(field) {
                 Some(store) => Node::new(Op::Docs(&store.missing), store.missing.count()),
                 None => Node::nothing(),
@@ -104,13 +106,16 @@ impl<'a> Run<'a> {
     }
 
     /// The words and stems of the index that a word of a query stands for. The first is the word itself.
-    fn variants(&self, word: &[u8], expands: bool) -> Vec<Option<Token>> {
+    fn variants(&self, word: &[u8], expr: &Expr, expands: bool) -> Vec<Option<Token>> {
         let text = &self.index.text;
         let find = |word: &[u8]| text.words.find(word).map(Token::word);
         let mut tokens = vec![find(word)];
         if expands {
             let stem = self.language().stem(word);
             tokens.push(text.stems.find(&stem).map(Token::stem));
+            if expr.is_phonetic == Some(true) {
+                tokens.push(sound(word).and_then(|it| text.stems.find(&it).map(Token::stem)));
+            }
             let mut others: Vec<_> = self
                 .index
                 .synonyms
@@ -129,16 +134,16 @@ impl<'a> Run<'a> {
         &mut self,
         word: &[u8],
         fields: Mask,
-        weight: f64,
+        expr: &Expr,
         expands: bool,
     ) -> Result<Node<'a>, Error> {
-        let variants = self.variants(word, expands);
+        let variants = self.variants(word, expr, expands);
         self.count_terms(variants.len())?;
         let operands = variants
             .iter()
             .map(|token| self.tokens(token.as_slice(), fields));
         let mut operands = operands.collect::<Result<Vec<_>, _>>()?;
-        operands[0].weight = weight;
+        operands[0].weight = expr.weight;
         self.union(operands)
     }
 
@@ -151,7 +156,7 @@ impl<'a> Run<'a> {
     ) -> Result<(), Error> {
         match &expr.form {
             Form::Word { word, is_verbatim } => {
-                self.variants(word, expands && !is_verbatim)
+                self.variants(word, expr, expands && !is_verbatim)
                     .into_iter()
                     .flatten()
                     .for_each(visit);
@@ -307,6 +312,16 @@ impl<'a> Run<'a> {
             })),
             estimate,
         )
+    }
+
+    fn shapes(&mut self, query: &ShapeQuery) -> Result<Node<'a>, Error> {
+        let Some(shapes) = self.index.store(&query.field).and_then(Store::shapes) else {
+            return Ok(Node::nothing());
+        };
+        let docs = shapes.find(query.relation, &query.shape, |steps| self.spend(steps));
+        let mut set = self.try_set(docs.len(), Combine::Ignore)?;
+        docs.into_iter().for_each(|doc| set.add(doc, 0.0));
+        Ok(collected(set))
     }
 
     fn intersection(

@@ -50,6 +50,11 @@ impl Positions {
         (self.is_sorted, self.doc) = (false, None);
     }
 
+    /// A token of the first of these leaves.
+    pub(super) fn first_token(&self, leaves: &Range<usize>) -> Option<Token> {
+        Some(self.wanted.iter().find(|it| leaves.contains(&it.1))?.0)
+    }
+
     /// Reads a document, and begins with no lists. Returns the steps that this took, or `None` if it has too many positions.
     pub(super) fn begin(&mut self, text: &Text, doc: u32) -> Option<usize> {
         self.listed.clear();

@@ -33,6 +33,8 @@ pub struct Schema {
     pub stopwords: Option<Vec<Vec<u8>>>,
     /// Seconds of `TEMPORARY`.
     pub temporary: Option<u64>,
+    /// Bytes of `MAXMEMORY`, which the caller enforces.
+    pub max_memory: Option<u64>,
     pub max_text_fields: bool,
     pub no_offsets: bool,
     /// `NOHL`, which `NOOFFSETS` implies.
@@ -59,6 +61,8 @@ pub struct Field {
     pub index_missing: bool,
     pub index_empty: bool,
     pub suffix_trie: bool,
+    /// The matcher of `PHONETIC`, such as `dm:en`. All have the same rules.
+    pub phonetic: Option<&'static str>,
 }
 
 /// The type of a field, with its options.
@@ -75,6 +79,7 @@ pub enum Kind {
     },
     Numeric,
     Geo,
+    Shape(Coordinates),
     Vector(VectorOptions),
 }
 
@@ -86,7 +91,26 @@ impl Kind {
             Kind::Tag { .. } => "TAG",
             Kind::Numeric => "NUMERIC",
             Kind::Geo => "GEO",
+            Kind::Shape(_) => "GEOSHAPE",
             Kind::Vector(_) => "VECTOR",
+        }
+    }
+}
+
+/// What the numbers of a shape mean.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub enum Coordinates {
+    Flat,
+    /// Longitude and latitude. Edges are arcs of great circles.
+    #[default]
+    Spherical,
+}
+
+impl Coordinates {
+    pub fn name(self) -> &'static str {
+        match self {
+            Coordinates::Flat => "FLAT",
+            Coordinates::Spherical => "SPHERICAL",
         }
     }
 }
@@ -182,6 +206,14 @@ impl Schema {
     /// The number of the field that queries call so.
     pub fn field(&self, name: &[u8]) -> Option<usize> {
         self.fields.iter().position(|field| field.name == name)
+    }
+
+    /// See [`Index::adopt_options`](crate::Index::adopt_options).
+    pub fn adopt_options(&mut self, from: &Schema) {
+        self.max_memory = from.max_memory;
+        self.score_field.clone_from(&from.score_field);
+        self.language_field.clone_from(&from.language_field);
+        self.payload_field.clone_from(&from.payload_field);
     }
 
     /// Whether the key has one of the prefixes.

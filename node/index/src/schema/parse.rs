@@ -2,7 +2,7 @@
 
 use holdfast_vector::Metric;
 
-use super::{Algorithm, Element, Field, Kind, Mask, Schema, Source, VectorOptions};
+use super::{Algorithm, Coordinates, Element, Field, Kind, Mask, Schema, Source, VectorOptions};
 use crate::words::{lower, number, shown};
 use crate::{Error, Language};
 
@@ -17,6 +17,10 @@ const MISSING: &str = "Expected an argument, but none provided";
 const MALFORMED: &str = "Could not convert argument to expected type";
 const OUT_OF_BOUNDS: &str = "Value is outside acceptable bounds";
 const UNKNOWN: &str = "Unknown argument";
+
+const MATCHERS: [&str; 4] = ["dm:en", "dm:fr", "dm:pt", "dm:es"];
+const UNKNOWN_MATCHER: &str = "Matcher Format: <2 chars algorithm>:<2 chars language>. Support algorithms: \
+    double metaphone (dm). Supported languages: English (en), French (fr), Portuguese (pt) and Spanish (es)";
 
 fn bad(what: &str, why: &str) -> Error {
     Error(format!("Bad arguments for {what}: {why}"))
@@ -135,6 +139,7 @@ impl Schema {
                 self.stopwords = Some(words);
             }
             "TEMPORARY" => self.temporary = Some(args.integer(&name, 0, u64::MAX)?),
+            "MAXMEMORY" => self.set_max_memory(args.value(&name)?)?,
             "MAXTEXTFIELDS" => self.max_text_fields = true,
             "NOOFFSETS" => self.no_offsets = true,
             "NOHL" => self.no_highlight = true,
@@ -145,6 +150,13 @@ impl Schema {
             "ASYNC" | "NOSCOREIDX" => {}
             _ => return Err(Error(format!("Unknown argument `{}`", shown(option)))),
         }
+        Ok(())
+    }
+
+    /// Reads the value of `MAXMEMORY`: bytes, or 0 for no limit.
+    pub fn set_max_memory(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        let bytes = Args(&[bytes]).integer("MAXMEMORY", 0, u64::MAX)?;
+        self.max_memory = (bytes > 0).then_some(bytes);
         Ok(())
     }
 
@@ -209,7 +221,11 @@ fn read_field(on: Source, path: &[u8], name: &[u8], args: &mut Args<'_>) -> Resu
         b"NUMERIC" => Kind::Numeric,
         b"GEO" => Kind::Geo,
         b"VECTOR" => Kind::Vector(read_vector(args)?),
-        b"GEOSHAPE" => return Err(Error::new("GEOSHAPE fields are not supported")),
+        b"GEOSHAPE" if args.take("FLAT") => Kind::Shape(Coordinates::Flat),
+        b"GEOSHAPE" => {
+            args.take("SPHERICAL");
+            Kind::Shape(Coordinates::Spherical)
+        }
         _ => {
             return Err(Error(format!(
                 "Invalid field type for field `{shown_name}`"
@@ -226,6 +242,7 @@ fn read_field(on: Source, path: &[u8], name: &[u8], args: &mut Args<'_>) -> Resu
         index_missing: false,
         index_empty: false,
         suffix_trie: false,
+        phonetic: None,
     };
     while read_field_option(&mut field, args)? {}
     let is_never_folded = matches!(
@@ -253,7 +270,10 @@ fn read_field_option(field: &mut Field, args: &mut Args<'_>) -> Result<bool, Err
         Kind::Text { no_stem, .. } if args.take("NOSTEM") => *no_stem = true,
         Kind::Text { weight, .. } if args.take("WEIGHT") => *weight = args.float("weight")?,
         Kind::Text { .. } if args.take("PHONETIC") => {
-            return Err(Error::new("PHONETIC is not supported"));
+            let name = args.next();
+            let name = name.ok_or_else(|| Error::new("PHONETIC requires an argument"))?;
+            let matcher = MATCHERS.into_iter().find(|it| it.as_bytes() == name);
+            field.phonetic = Some(matcher.ok_or_else(|| Error::new(UNKNOWN_MATCHER))?);
         }
         Kind::Tag { case_sensitive, .. } if args.take("CASESENSITIVE") => *case_sensitive = true,
         Kind::Tag { separator, .. } if args.take("SEPARATOR") => match args.next() {

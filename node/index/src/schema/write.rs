@@ -40,6 +40,7 @@ impl Args {
                 self.push("TEXT");
                 self.pair("WEIGHT", weight.to_string());
                 self.flag("NOSTEM", *no_stem);
+                self.option("PHONETIC", field.phonetic);
             }
             Kind::Tag {
                 separator,
@@ -50,6 +51,7 @@ impl Args {
                 self.flag("CASESENSITIVE", *case_sensitive);
             }
             Kind::Numeric | Kind::Geo => self.push(field.kind.name()),
+            Kind::Shape(coordinates) => self.pair("GEOSHAPE", coordinates.name()),
             Kind::Vector(options) => self.vector(options),
         }
         self.flag("WITHSUFFIXTRIE", field.suffix_trie);
@@ -99,6 +101,7 @@ impl Schema {
             "TEMPORARY",
             self.temporary.map(|seconds| seconds.to_string()),
         );
+        args.option("MAXMEMORY", self.max_memory.map(|it| it.to_string()));
         if let Some(words) = &self.stopwords {
             args.list("STOPWORDS", words);
         }

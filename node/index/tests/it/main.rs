@@ -2,6 +2,7 @@
 
 mod model;
 mod ranking;
+mod shapes;
 mod syntax;
 mod vectors;
 

@@ -227,7 +227,9 @@ fn highlights_and_summaries() {
 fn spelling() {
     let index = index("SCHEMA t TEXT", &[&["hello help"], &["hello"]]);
     let query = parse(&index, "helo hello wrld", b"").unwrap();
-    let found = index.spellcheck(&query, 1, &[b"halo", b"other"], &[b"WRLD"]);
+    let found = index
+        .spellcheck(&query, 1, &[b"halo", b"other"], &[b"WRLD"])
+        .unwrap();
     assert_eq!(found.len(), 1);
     assert_eq!(
         found[0].suggestions,

@@ -191,7 +191,7 @@ impl<'a> Request<'a> {
     }
 
     /// The vector's side in the query language. The vector is the parameter [`VECTOR_PARAM`].
-    fn vector_query(&self) -> Vec<u8> {
+    fn vector_query(&self, is_graph: bool) -> Vec<u8> {
         let mut field = vec![b'@'];
         for byte in self.field {
             field.extend(
@@ -206,6 +206,7 @@ impl<'a> Request<'a> {
             let head = format!("=>[KNN {} ", self.neighbours.unwrap_or(NEIGHBOURS));
             let ef = self
                 .ef_runtime
+                .filter(|_| is_graph)
                 .map_or(String::new(), |it| format!(" EF_RUNTIME {it}"));
             let tail = format!(" ${VECTOR_PARAM}{ef} AS {DISTANCE}]");
             return [
@@ -218,6 +219,7 @@ impl<'a> Request<'a> {
         };
         let epsilon = self
             .epsilon
+            .filter(|_| is_graph)
             .map_or(String::new(), |it| format!("; $EPSILON: {it}"));
         let range = format!(
             ":[VECTOR_RANGE {radius} ${VECTOR_PARAM}]=>{{$YIELD_DISTANCE_AS: {DISTANCE}{epsilon}}} "
@@ -228,8 +230,8 @@ impl<'a> Request<'a> {
     /// The best documents of both queries, with their scores.
     fn rankings(&self, view: &mut View<'_>, deadline: Deadline) -> Result<[Vec<(DocId, f64)>; 2]> {
         let schema = view.index.schema();
-        let metric = match schema.field(self.field).map(|it| &schema.fields[it].kind) {
-            Some(Kind::Vector(vector)) => vector.metric,
+        let (metric, algorithm) = match schema.field(self.field).map(|it| &schema.fields[it].kind) {
+            Some(Kind::Vector(vector)) => (vector.metric, vector.algorithm),
             _ => return Err(format!("Expected a VECTOR field `{}`", shown(self.field))),
         };
         let mut options = self.options.clone();
@@ -248,7 +250,10 @@ impl<'a> Request<'a> {
         };
         let query = options.query(view, self.text)?;
         let by_text = options.find(view, &query, wanted, deadline)?;
-        let query = options.query(view, &self.vector_query())?;
+        let query = options.query(
+            view,
+            &self.vector_query(algorithm == holdfast_index::Algorithm::Hnsw),
+        )?;
         let at = query
             .distance_names()
             .iter()

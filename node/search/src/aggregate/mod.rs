@@ -194,6 +194,7 @@ fn with_hits<R>(
     };
     let found = options.find(view, &query, wanted, deadline)?;
     profile.searched(found.total);
+    profile.inspect(view, options, &query)?;
     let computed = |at: usize, which: usize| match which < distances.len() {
         true => found.distance(found.hits[at].doc, which).map(Value::Number),
         false => Some(Value::Number(found.hits[at].score)),

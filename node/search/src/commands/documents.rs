@@ -3,6 +3,7 @@
 use holdfast_engine::{Call, CmdResult, Command, DONE, Engine, Flags, Key, KeySpec};
 
 use super::{UNKNOWN_CAPITAL, named_index};
+use crate::query::reader::is_reserved;
 use crate::rows::{QUERY, row};
 use crate::source::Source;
 use crate::view::{View, with_index};
@@ -13,8 +14,13 @@ fn reply_document(view: &View<'_>, call: &mut Call<'_>, key: &[u8]) {
     let Some(Source::Hash(fields)) = view.keys.document(key).filter(|_| is_shown) else {
         return call.reply_null();
     };
-    call.reply_array(2 * fields.iter().count());
-    for (name, value) in fields.iter() {
+    let shown = || {
+        fields
+            .iter()
+            .filter(|it| !is_reserved(view.index.schema(), &it.0))
+    };
+    call.reply_array(2 * shown().count());
+    for (name, value) in shown() {
         call.reply_bulk(&name);
         call.reply_bulk(&value);
     }

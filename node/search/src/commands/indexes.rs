@@ -89,6 +89,16 @@ fn create_if_absent(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 
 fn alter_with(engine: &mut Engine, call: &mut Call<'_>, if_absent: bool) -> CmdResult {
     let name = named_index(engine, call).ok_or(UNKNOWN)?;
+    let mut schema = State::with(engine, |state, _| {
+        live(&mut state.indexes, call.db, &name).map(|it| it.index.schema().clone())
+    })?;
+    if call.argv.len() == 4 {
+        if !call.arg_is(2, "MAXMEMORY") {
+            return Err(CmdError::wrong_arity("ft.alter"));
+        }
+        schema.set_max_memory(call.arg(3)).map_err(refused)?;
+        return store(engine, call, &name, &schema);
+    }
     // The new fields are filled in any case.
     let at = 2 + usize::from(call.arg_is(2, "SKIPINITIALSCAN"));
     if !call.arg_is(at, "SCHEMA") {
@@ -99,9 +109,6 @@ fn alter_with(engine: &mut Engine, call: &mut Call<'_>, if_absent: bool) -> CmdR
     }
     let args = call.argv.get(at + 2..).filter(|args| !args.is_empty());
     let args = args.ok_or(CmdError::Static("No fields provided"))?;
-    let mut schema = State::with(engine, |state, _| {
-        live(&mut state.indexes, call.db, &name).map(|it| it.index.schema().clone())
-    })?;
     if if_absent && schema.fields.iter().any(|field| field.path == args[0]) {
         return ok(call);
     }
@@ -228,10 +235,11 @@ fn define(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 const CREATE_ARGS: &str = "index [ON=(HASH | JSON)<data-type>] [PREFIX={numprefixes:int prefix...}<prefixes>] \
      [FILTER=expression] [LANGUAGE=default-language] [LANGUAGE_FIELD=language-field] [SCORE=default-score:double] \
      [SCORE_FIELD=score-field] [PAYLOAD_FIELD=payload-field] [MAXTEXTFIELDS] [NOOFFSETS] [NOHL] [NOFIELDS] [NOFREQS] \
-     [STOPWORDS={numstopwords:int stopword...}<stopwords>] [SKIPINITIALSCAN] \
-     SCHEMA={field [AS=alias] (TEXT | TAG | NUMERIC | GEO | VECTOR={(FLAT | HNSW)<algorithm> numoptions:int option...}<vector>)<field-type> \
+     [STOPWORDS={numstopwords:int stopword...}<stopwords>] [SKIPINITIALSCAN] [MAXMEMORY=bytes:int] \
+     SCHEMA={field [AS=alias] (TEXT | TAG | NUMERIC | GEO | GEOSHAPE | VECTOR={(FLAT | HNSW)<algorithm> numoptions:int option...}<vector>)<field-type> \
      [SORTABLE] [NOINDEX]}<fields>...";
-const ALTER_ARGS: &str = "index [SKIPINITIALSCAN] SCHEMA ADD field (TEXT | TAG | NUMERIC | GEO | VECTOR)<field-type> [option...]";
+const ALTER_ARGS: &str = "index (MAXMEMORY=bytes:int | {[SKIPINITIALSCAN] SCHEMA ADD field \
+     (TEXT | TAG | NUMERIC | GEO | GEOSHAPE | VECTOR)<field-type> [option...]}<fields>)<change>";
 const PER_DOCUMENT: &str = "O(N) in the number of deleted documents";
 
 pub(crate) const COMMANDS: &[Command] = &[
@@ -250,14 +258,14 @@ pub(crate) const COMMANDS: &[Command] = &[
         create_if_absent,
     ),
     row(
-        ("ft.alter", -5),
+        ("ft.alter", -4),
         CREATE,
         ALTER_ARGS,
-        ("O(1)", "Adds fields to an index."),
+        ("O(1)", "Adds fields to an index, or changes its limit."),
         |engine, call| alter_with(engine, call, false),
     ),
     row(
-        ("ft._alterifnx", -5),
+        ("ft._alterifnx", -4),
         CREATE,
         ALTER_ARGS,
         ("O(1)", "Adds fields to an index unless it has the first."),

@@ -102,6 +102,7 @@ fn definition<'a>(schema: &'a Schema) -> Part<'a> {
         ("default_score", Some(Real(schema.score))),
         ("score_field", given(&schema.score_field)),
         ("payload_field", given(&schema.payload_field)),
+        ("max_memory", schema.max_memory.map(Count)),
     ];
     let all = all.into_iter();
     Map(all.filter_map(|(name, it)| Some((name, it?))).collect())
@@ -142,6 +143,7 @@ fn attribute(field: &Field) -> Part<'_> {
                 pairs.push(("ef_construction", Count(options.ef_construction as u64)));
             }
         }
+        Kind::Shape(coordinates) => pairs.push(("coord_system", word(coordinates.name()))),
         Kind::Numeric | Kind::Geo => {}
     }
     let flags = flags(&[
@@ -173,6 +175,7 @@ fn sizes(live: &Live) -> Pairs<'_> {
         ("doc_table_size_mb", megabytes(stats.doc_table_size)),
         ("sortable_values_size_mb", megabytes(stats.sortable_size)),
         ("key_table_size_mb", megabytes(stats.key_table_size)),
+        ("geoshapes_sz_mb", megabytes(stats.shapes_size)),
         ("total_index_memory_sz_mb", megabytes(live.index.memory())),
         ("records_per_doc_avg", average(records, stats.docs)),
         (
@@ -237,12 +240,14 @@ fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             ),
         ];
         pairs.extend(sizes(live));
-        let is_building = progress < 1.0;
+        let is_building = live.is_behind(now_ms);
         pairs.extend([
             ("hash_indexing_failures", Count(live.failures.count)),
             ("indexing", Count(is_building.into())),
             ("percent_indexed", Real(progress)),
             ("number_of_uses", Count(live.uses)),
+            // A dropped index is freed elsewhere, and no other has anything to clean.
+            ("cleaning", Count(0)),
             ("cursor_stats", Map(cursors)),
         ]);
         pairs.extend(
@@ -256,6 +261,8 @@ fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         // The same progress in the words of valkey-search.
         let state = if is_building {
             "backfill_in_progress"
+        } else if live.is_over_limit() {
+            "out_of_memory"
         } else {
             "ready"
         };

@@ -1,6 +1,8 @@
 //! The commands that manage indexes and other definitions.
 
+pub(crate) mod add;
 pub(crate) mod aliases;
+pub(crate) mod debug;
 pub(crate) mod documents;
 pub(crate) mod indexes;
 pub(crate) mod info;

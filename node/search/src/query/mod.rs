@@ -9,6 +9,7 @@ pub(crate) mod reply;
 mod request;
 mod search;
 mod spellcheck;
+mod trees;
 
 use holdfast_aggregate::{Args, Result, shown};
 use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine};
@@ -79,6 +80,7 @@ fn profile(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let clock = engine.finding.clock;
     on_index(engine, call, |view, call| {
         let profile = &mut Profile::since(clock, clock.now_ns());
+        profile.is_limited = call.arg_is(3, "LIMITED");
         match searches {
             true => search::search(view, call, &Request::parse(words)?, profile),
             false => aggregate::run(view, call, &aggregate::Request::parse(words)?, profile),
@@ -129,7 +131,7 @@ pub(crate) const COMMANDS: &[Command] = &[
     row(
         ("ft.search", -3),
         QUERY,
-        "index query [NOCONTENT] [VERBATIM] [NOSTOPWORDS] [WITHSCORES] [WITHPAYLOADS] [WITHSORTKEYS] \
+        "index query [NOCONTENT] [VERBATIM] [NOSTOPWORDS] [WITHSCORES] [EXPLAINSCORE] [WITHPAYLOADS] [WITHSORTKEYS] \
          [FILTER={field min:double max:double}<range>...+] \
          [GEOFILTER={field longitude:double latitude:double radius:double unit}<circle>] \
          [INKEYS={numkeys:int name...}<keys>] [INFIELDS={numfields:int field...}<fields>] \

@@ -3,10 +3,10 @@
 use holdfast_aggregate::{ArgError, Args, Result, shown};
 use holdfast_engine::Engine;
 use holdfast_engine::derived::Clock;
-use holdfast_index::{Found, Language, Order, Query, Scorer, Search, Source, Syntax};
+use holdfast_index::{Found, Hit, Language, Order, Query, Reason, Scorer, Search, Source, Syntax};
 use holdfast_resp::Proto;
 
-use super::reader::Format;
+use super::reader::{Cell, Format, Selector};
 use crate::settings::Settings;
 use crate::view::View;
 
@@ -15,6 +15,10 @@ pub(crate) struct Options<'a> {
     pub dialect: Option<u8>,
     pub params: Vec<(&'a [u8], &'a [u8])>,
     pub scorer: Scorer,
+    /// `SCORER HAMMING`, which compares the payloads of documents with that of the query.
+    compares_payloads: bool,
+    payload: &'a [u8],
+    pub explains_scores: bool,
     no_stopwords: bool,
     verbatim: bool,
     in_order: bool,
@@ -59,7 +63,10 @@ impl<'a> Options<'a> {
         } else if args.take("PARAMS") {
             self.parse_params(args)?;
         } else if args.take("SCORER") {
-            self.scorer = scorer(args)?;
+            self.compares_payloads = args.take("HAMMING");
+            if !self.compares_payloads {
+                self.scorer = scorer(args)?;
+            }
         } else if args.take("VERBATIM") {
             self.verbatim = true;
         } else if args.take("NOSTOPWORDS") {
@@ -98,7 +105,7 @@ impl<'a> Options<'a> {
         } else if args.take("EXPANDER") {
             args.word().map_err(|it| it.of("EXPANDER"))?;
         } else if args.take("PAYLOAD") {
-            args.word().map_err(|it| it.of("PAYLOAD"))?;
+            self.payload = args.word().map_err(|it| it.of("PAYLOAD"))?;
         } else {
             // Matches are always counted.
             return Ok(args.take("WITHCOUNT") || args.take("WITHOUTCOUNT"));
@@ -125,7 +132,8 @@ impl<'a> Options<'a> {
     }
 
     fn dialect_in(&self, view: &View<'_>) -> u8 {
-        self.dialect.unwrap_or(view.settings.default_dialect as u8)
+        self.dialect
+            .unwrap_or(view.settings.default_dialect.max(1) as u8)
     }
 
     pub fn format(&self, view: &View<'_>, proto: Proto) -> Result<Format> {
@@ -146,7 +154,21 @@ impl<'a> Options<'a> {
             params: &self.params,
             no_stopwords: self.no_stopwords,
         };
-        Query::parse(view.index.schema(), text, &syntax).map_err(|it| it.0)
+        let parse = |syntax: Syntax<'_>| Query::parse(view.index.schema(), text, &syntax);
+        // Dialect 1 has no parameters. Clients of valkey-search name no dialect, since its default is 2.
+        let is_open = self.dialect.is_none() && view.settings.default_dialect == 0;
+        let mut query = match parse(syntax) {
+            Err(_) if is_open && !self.params.is_empty() => parse(Syntax {
+                dialect: 2,
+                ..syntax
+            }),
+            parsed => parsed,
+        }
+        .map_err(|it| it.0)?;
+        if let Some(language) = self.language {
+            query.split_words(language).map_err(|it| it.0)?;
+        }
+        Ok(query)
     }
 
     /// What decides whether a document matches.
@@ -186,18 +208,79 @@ impl<'a> Options<'a> {
         deadline: Deadline,
     ) -> Result<Found> {
         let keys = view.keys;
+        // All hits are needed to rank them by what the index does not have.
+        let ranks = self.compares_payloads && wanted.order == Order::Score && wanted.limit > 0;
         let shows = |key: &[u8]| keys.shows(key);
         let has_passed = || deadline.check().is_err();
         let search = Search {
-            limit: wanted.limit,
-            order: wanted.order,
+            limit: if ranks { usize::MAX } else { wanted.limit },
+            order: if ranks { Order::Written } else { wanted.order },
             scores: wanted.scores,
             hashes: Some(keys),
             accept: keys.hides_any().then_some(&shows),
             timed_out: deadline.0.is_some().then_some(&has_passed),
             ..self.matching(view)
         };
-        (view.index.search(query, &search, view.scratch)).map_err(|it| it.0)
+        let mut found = (view.index.search(query, &search, view.scratch)).map_err(|it| it.0)?;
+        if ranks || self.compares_payloads && wanted.scores {
+            self.score_payloads(view, &mut found.hits, deadline)?;
+        }
+        if ranks {
+            found.hits.sort_by(|a, b| b.score.total_cmp(&a.score));
+            found.hits.truncate(wanted.limit);
+        }
+        Ok(found)
+    }
+
+    /// A score is 1 / (1 + the bits that differ), or 0 for a payload of another length.
+    fn score_payloads(&self, view: &View<'_>, hits: &mut [Hit], deadline: Deadline) -> Result<()> {
+        let schema = view.index.schema();
+        let field = schema.payload_field.as_ref();
+        let selector = field.map_or(Selector::Nothing, |name| Selector::new(schema, name));
+        for hit in hits {
+            deadline.check()?;
+            let key = view.index.key(hit.doc);
+            let read = view
+                .keys
+                .document(key)
+                .map(|it| selector.read(key, it, Format::First));
+            hit.score = match read.transpose()?.flatten() {
+                Some(Cell::Bytes(own)) if !own.is_empty() && own.len() == self.payload.len() => {
+                    let pairs = own.iter().zip(self.payload);
+                    1.0 / (1.0
+                        + pairs
+                            .map(|(a, b)| f64::from((a ^ b).count_ones()))
+                            .sum::<f64>())
+                }
+                _ => 0.0,
+            };
+        }
+        Ok(())
+    }
+
+    /// How each hit has come by its score. There are none without `EXPLAINSCORE`.
+    pub fn reasons(&self, view: &mut View<'_>, query: &Query, hits: &[Hit]) -> Result<Vec<Reason>> {
+        if !self.explains_scores {
+            return Ok(Vec::new());
+        } else if self.compares_payloads {
+            let reason = |hit: &Hit| Reason {
+                text: match hit.score {
+                    0.0 => "Payloads provided to scorer vary in length".into(),
+                    score => format!("Hamming Distance is {:.0}", 1.0 / score - 1.0),
+                },
+                parts: Vec::new(),
+            };
+            return Ok(hits.iter().map(reason).collect());
+        }
+        let deadline = self.deadline(view);
+        let has_passed = || deadline.check().is_err();
+        let search = Search {
+            hashes: Some(view.keys),
+            timed_out: Some(&has_passed),
+            ..self.matching(view)
+        };
+        let docs: Vec<_> = hits.iter().map(|hit| hit.doc).collect();
+        (view.index.reasons(query, &search, &docs, view.scratch)).map_err(|it| it.0)
     }
 }
 

@@ -46,13 +46,14 @@ pub(crate) fn write_hits(
     out.count(found.total);
     out.count(found.hits.len());
     let start = call.reply.len();
-    for hit in &found.hits {
+    let reasons = request.options.reasons(view, &query, &found.hits)?;
+    for (at, hit) in found.hits.iter().enumerate() {
         deadline.check()?;
         out.float(found.distance(hit.doc, 0).unwrap_or_default());
         out.float(hit.score);
         out.option(page.sort_value(view, &found, hit)?.as_ref(), Writer::value);
         let room = reply_bytes_max(view).saturating_sub(out.0.len());
-        let written = page.reply_hit(view, call, &found, hit, start + room);
+        let written = page.reply_hit(view, call, &found, (hit, reasons.get(at)), start + room);
         out.bytes(&call.reply[start..]);
         call.reply.truncate(start);
         written?;

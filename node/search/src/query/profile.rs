@@ -1,11 +1,15 @@
 //! What `FT.PROFILE` measures: the time of a query's phases, and the rows that each step passes on.
 
+use holdfast_aggregate::Result;
 use holdfast_engine::Call;
 use holdfast_engine::derived::Clock;
 use holdfast_index::Query;
 use holdfast_resp::Proto;
 
+use super::options::Options;
 use super::reply::label;
+use super::trees::Iterators;
+use crate::view::View;
 
 /// A query that is not profiled has the default, which reads no clock.
 #[derive(Default)]
@@ -19,6 +23,8 @@ pub(crate) struct Profile {
     searching_ms: f64,
     matches: usize,
     is_knn: bool,
+    pub is_limited: bool,
+    iterators: Option<Iterators>,
     steps: Vec<(&'static str, usize)>,
 }
 
@@ -62,6 +68,20 @@ impl Profile {
         self.step("Index", matches);
     }
 
+    /// Runs each part of the query by itself. That does not count towards the total time.
+    pub fn inspect(
+        &mut self,
+        view: &mut View<'_>,
+        options: &Options<'_>,
+        query: &Query,
+    ) -> Result<()> {
+        if let Some((clock, began_ns, last_ns)) = &mut self.clock {
+            self.iterators = Some(Iterators::of(view, options, query, self.is_limited)?);
+            *began_ns += clock.now_ns().saturating_sub(*last_ns);
+        }
+        Ok(())
+    }
+
     pub fn step(&mut self, name: &'static str, rows: usize) {
         if self.is_on() {
             self.steps.push((name, rows));
@@ -90,7 +110,10 @@ impl Profile {
         label(call, "None");
         list(call, "Iterators profile", 1);
         let kind = if self.is_knn { "VECTOR" } else { "QUERY" };
-        counter(call, kind, Some(self.searching_ms), self.matches);
+        match &self.iterators {
+            Some(iterators) => iterators.reply(call),
+            None => counter(call, kind, Some(self.searching_ms), self.matches),
+        }
         list(call, "Result processors profile", self.steps.len());
         for (name, rows) in &self.steps {
             counter(call, name, None, *rows);

@@ -50,6 +50,9 @@ impl<'a> Request<'a> {
                 return Err(args.unknown("<main>"));
             }
         }
+        if request.options.explains_scores && !request.scores {
+            return Err("EXPLAINSCORE must be accompanied with WITHSCORES".into());
+        }
         let filters = request.ranges.len() + request.circles.len();
         let markups = request.highlights.len() + request.summaries.len();
         if filters + markups + request.marked().len() > NAMES_MAX {
@@ -93,7 +96,7 @@ impl<'a> Request<'a> {
         } else if args.take("ADDSCORES") {
             return Err("ADDSCORES is not supported on FT.SEARCH".into());
         } else if args.take("EXPLAINSCORE") {
-            return Err("EXPLAINSCORE is not supported".into());
+            self.options.explains_scores = true;
         } else {
             return Ok(false);
         }

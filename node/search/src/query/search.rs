@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use holdfast_aggregate::{Result, Top, Value, compare_cells, format_general, shown};
 use holdfast_engine::Call;
-use holdfast_index::{Found, Hit, Index, Kind, Order, Query};
+use holdfast_index::{Found, Hit, Index, Kind, Order, Query, Reason};
 
 use super::markup::Markup;
 use super::options::{Deadline, Wanted};
@@ -12,6 +12,7 @@ use super::profile::Profile;
 use super::reader::{self, Cell, Format, Selector};
 use super::reply::{label, reply_value};
 use super::request::Request;
+use super::trees::reply_reason;
 use super::{distance_names, reply_bytes_max};
 use crate::source::Source;
 use crate::view::View;
@@ -66,15 +67,17 @@ pub(super) fn search(
     profile.planned();
     let found = page.find(view, &query, request.end(), deadline)?;
     profile.searched(found.total);
+    profile.inspect(view, &request.options, &query)?;
     let hits = found.hits.get(request.offset..).unwrap_or_default();
     profile.step("Sorter", found.hits.len());
     let frame = request.frame(found.total, hits.len(), page.format);
     let end_max = call.reply.len().saturating_add(reply_bytes_max(view));
     frame.open(call, profile);
-    for hit in hits {
+    let reasons = request.options.reasons(view, &query, hits)?;
+    for (at, hit) in hits.iter().enumerate() {
         deadline.check()?;
         frame.open_result(call);
-        page.reply_hit(view, call, &found, hit, end_max)?;
+        page.reply_hit(view, call, &found, (hit, reasons.get(at)), end_max)?;
         frame.close_result(call);
     }
     if !request.no_content {
@@ -189,6 +192,10 @@ impl<'a> Page<'a> {
         let descending = request.sort.is_some_and(|it| it.1);
         let ascending = !descending;
         let (limit, order) = match self.sort {
+            // As in valkey-search, whose clients rely on it.
+            None if query.knn().is_some() && !request.scores => {
+                (end, Order::Distance { at: 0, ascending })
+            }
             None => (end, Order::Score),
             Some(Column::Distance(at)) => (end, Order::Distance { at, ascending }),
             Some(Column::Sortable(field)) => (end, Order::Field { field, ascending }),
@@ -226,7 +233,7 @@ impl<'a> Page<'a> {
         view: &View<'_>,
         call: &mut Call<'_>,
         found: &Found,
-        hit: &Hit,
+        (hit, reason): (&Hit, Option<&Reason>),
         end_max: usize,
     ) -> Result<()> {
         let (request, key) = (self.request, self.index.key(hit.doc));
@@ -252,7 +259,9 @@ impl<'a> Page<'a> {
         call.reply_bulk(key);
         if request.scores {
             label(call, "score");
+            reason.inspect(|_| call.reply_array(2));
             call.reply_double(hit.score);
+            reason.inspect(|it| reply_reason(call, it));
         }
         if request.payloads {
             label(call, "payload");

@@ -36,7 +36,7 @@ pub(super) fn misspelled(view: &View<'_>, call: &Call<'_>) -> Result<Vec<Misspel
     }
     let query = options.query(view, call.arg(2))?;
     let (included, excluded) = (words(view, included)?, words(view, excluded)?);
-    Ok((view.index).spellcheck(&query, distance, &included, &excluded))
+    ((view.index).spellcheck(&query, distance, &included, &excluded)).map_err(|it| it.0)
 }
 
 /// Those of all these dictionaries.

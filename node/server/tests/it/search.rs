@@ -48,6 +48,17 @@ fn fill(c: &mut Client, count: usize) {
 }
 
 #[test]
+fn valkey_glide_gets_flat_replies_under_resp3() {
+    let (cluster, [node]) = alone(&[]);
+    let mut c = cluster.client(node);
+    define(&mut c);
+    c.run("HELLO 3");
+    c.ok("CLIENT SETINFO LIB-NAME GlidePy");
+    let found = c.run("FT.SEARCH shop shoe NOCONTENT SORTBY price");
+    assert_eq!(words(&found), BOTH);
+}
+
+#[test]
 fn definitions_are_in_rdb_files_and_can_be_restored() {
     let (mut cluster, [node, other]) = alone(&[]);
     let mut c = cluster.client(node);

@@ -95,7 +95,7 @@ pub fn run<'a>(
 ) -> Result<Outcome<'a>, Fault> {
     use Command::*;
     let read = Arguments::read(command, context, args)?;
-    if command == Set {
+    if command == Set || command == Merge && document.is_none() {
         return set(context, document, args, read.only);
     }
     let Some(present) = document else {

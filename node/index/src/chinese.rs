@@ -1,0 +1,76 @@
+//! Chinese has no spaces between words. So each character is indexed as a word, and a query's word becomes a phrase.
+
+use std::ops::Range;
+
+use crate::Language;
+use crate::words::split;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Class {
+    Ideograph,
+    Mark,
+    Other,
+}
+
+/// The class and the length of the first character.
+fn first(text: &[u8]) -> (Class, usize) {
+    let chunk = text[..text.len().min(4)].utf8_chunks().next();
+    let Some(letter) = chunk.and_then(|chunk| chunk.valid().chars().next()) else {
+        return (Class::Other, 1);
+    };
+    let class = match u32::from(letter) {
+        0x3400..=0x9fff | 0xf900..=0xfaff | 0x2_0000..=0x3_ffff => Class::Ideograph,
+        0x2000..=0x206f | 0x3000..=0x303f | 0xff00..=0xff65 if !letter.is_alphanumeric() => {
+            Class::Mark
+        }
+        _ => Class::Other,
+    };
+    (class, letter.len_utf8())
+}
+
+/// Takes the next ideograph, or run of other letters, from a part of a text.
+fn next_piece(text: &[u8], rest: &mut Range<usize>) -> Option<Range<usize>> {
+    let mut start = rest.start;
+    while rest.start < rest.end {
+        let (class, len) = first(&text[rest.clone()]);
+        if class != Class::Other && start < rest.start {
+            break;
+        }
+        rest.start += len;
+        match class {
+            Class::Ideograph => break,
+            Class::Mark => start = rest.start,
+            Class::Other => {}
+        }
+    }
+    (start < rest.start).then_some(start..rest.start)
+}
+
+/// The pieces of a query's word.
+pub(crate) fn pieces(word: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut rest = 0..word.len();
+    std::iter::from_fn(move || Some(&word[next_piece(word, &mut rest)?]))
+}
+
+impl Language {
+    pub(crate) fn is_chinese(self) -> bool {
+        self.name() == "chinese"
+    }
+
+    /// Where the words of a text are.
+    #[inline]
+    pub(crate) fn split(self, text: &[u8]) -> impl Iterator<Item = Range<usize>> {
+        let (is_chinese, mut words, mut rest) = (self.is_chinese(), split(text), 0..0);
+        std::iter::from_fn(move || {
+            if !is_chinese {
+                return words.next();
+            }
+            loop {
+                match next_piece(text, &mut rest) {
+                    Some(piece) => return Some(piece),
+                    None => rest = words.next()?,
+                }
+            }
+        })
+    }
+}
