@@ -349,8 +349,10 @@ impl Routing {
     /// Where a witness sends clients with commands that name no key, if it knows a node with slots: always to the same one,
     /// which scans and functions need. Clients that pick any node of the cluster for them follow that as with a key.
     pub fn from_witness(&self) -> Option<Route<'_>> {
-        let mut slots = (0..SLOTS).filter(|_| self.role == ShardRole::Witness);
-        slots.find_map(|slot| {
+        if self.role != ShardRole::Witness {
+            return None;
+        }
+        (0..SLOTS).find_map(|slot| {
             let owner = self.owner(slot).filter(|owner| !owner.is_nowhere())?;
             Some(Route::Moved(slot, owner))
         })

@@ -45,6 +45,7 @@ mod restore;
 mod scripts;
 mod search;
 mod search_applications;
+mod search_cluster;
 mod sentinel;
 mod sentinel_port;
 mod succession;

@@ -1,0 +1,254 @@
+//! Search in a cluster of several shards.
+
+use crate::harness::client::words;
+use crate::harness::{Client, Cluster, NodeRef};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+const CREATE: &str = "FT.CREATE items PREFIX 1 item: SCHEMA name TEXT colour TAG price NUMERIC \
+     v VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2";
+const ITEMS: usize = 60;
+/// That of the tag `{b}`, which every third key has.
+const SLOT: u16 = 3300;
+
+/// The commands that write the documents. Four letters are a vector of one number.
+fn items() -> impl Iterator<Item = String> {
+    (0..ITEMS).map(|n| {
+        let (tag, name) = [("{b}", "boot"), ("", "shoe"), ("", "sandal")][n % 3];
+        let (price, letter) = (n * 7 % ITEMS, char::from(b'0' + n as u8));
+        format!(
+            "HSET item:{tag}{n} name {name} colour c{} price {price} v 00{letter}A",
+            n % 4
+        )
+    })
+}
+
+fn fill(cluster: &Cluster) {
+    let mut router = cluster.router();
+    items().for_each(|line| assert_eq!(words(&router.run(&line)), "4"));
+}
+
+/// Two primaries with half of the slots each, and one with none.
+fn two_shards_and_a_spare(durability: &str) -> (Cluster, [NodeRef; 3]) {
+    let mut cluster = Cluster::new().common("cluster-allow-replica-migration no");
+    let nodes = [(); 3].map(|()| cluster.add_node(&[durability]));
+    cluster.start_all();
+    cluster.add_slots(nodes[0], 0, 8191);
+    cluster.add_slots(nodes[1], 8192, 16383);
+    cluster.meet_all();
+    cluster.wait_well();
+    cluster.client(nodes[1]).ok(CREATE);
+    fill(&cluster);
+    (cluster, nodes)
+}
+
+/// An underscore in the line stands for a space within an argument.
+fn say(c: &mut Client, line: &str) -> String {
+    let args = line.split_ascii_whitespace().map(|it| it.replace('_', " "));
+    let args: Vec<String> = args.collect();
+    let args: Vec<&[u8]> = args.iter().map(String::as_bytes).collect();
+    words(&c.try_call(&args).expect("a reply"))
+}
+
+fn calls(cluster: &Cluster, node: NodeRef) -> Option<String> {
+    let stats = cluster
+        .client(node)
+        .info("commandstats", "cmdstat_ft.tagvals");
+    stats.and_then(|it| it.split(',').next().map(str::to_owned))
+}
+
+#[test]
+fn every_node_answers_as_a_single_server() {
+    let (cluster, shards, _) = Cluster::durable_shards(2);
+    let mut alone = Cluster::new();
+    let server = alone.add_node(&["cluster-enabled no"]);
+    alone.start_all();
+    let mut single = alone.client(server);
+    let nodes = shards.concat();
+    let mut clients: Vec<Client> = nodes.iter().map(|it| cluster.client(*it)).collect();
+    fill(&cluster);
+    items().for_each(|line| drop(single.run(&line)));
+    let changes = [
+        CREATE,
+        CREATE,
+        "FT.ALTER items SCHEMA ADD size TAG",
+        "FT.ALIASADD shop items",
+        "FT.SYNUPDATE items feet shoe boot",
+        "FT.DICTADD brands acme zenith",
+        "FT.DICTDEL brands zenith",
+    ];
+    for (n, line) in changes.into_iter().enumerate() {
+        let c = &mut clients[n % nodes.len()];
+        assert_eq!(say(c, line), say(&mut single, line), "{line}");
+    }
+    let near = "PARAMS 2 q 00/A DIALECT 2";
+    for line in [
+        "FT.SEARCH shop shoe SORTBY price DESC LIMIT 3 5",
+        "FT.SEARCH items sandal LIMIT 0 0",
+        &format!("FT.SEARCH items *=>[KNN_5_@v_$q_AS_d] SORTBY d RETURN 1 d {near}"),
+        &format!("FT.SEARCH items boot=>[KNN_7_@v_$q] SORTBY price LIMIT 1 3 NOCONTENT {near}"),
+        "FT.AGGREGATE items * GROUPBY 1 @colour REDUCE SUM 1 @price AS s SORTBY 1 @colour",
+        "FT.AGGREGATE items * LOAD * FILTER @price>9 SORTBY 1 @price LIMIT 2 3",
+        &format!("FT.AGGREGATE items *=>[KNN_4_@v_$q_AS_d] LOAD 1 price {near}"),
+        "FT.TAGVALS items colour",
+        "FT.MGET items item:1 nothing item:{b}3 item:2",
+        "FT.SPELLCHECK items sandel_boot",
+        "FT.SYNDUMP items",
+        "FT.DICTDUMP brands",
+        "FT.SEARCH nothing *",
+    ] {
+        let expected = say(&mut single, line);
+        for c in &mut clients {
+            assert_eq!(say(c, line), expected, "{line}");
+        }
+    }
+    let c = &mut clients[1];
+    let hybrid = "FT.HYBRID items SEARCH nothing VSIM @v 00/A KNN 2 K 3 LOAD 1 @price";
+    let best = "total_results 3 results price 0 price 7 price 14 ";
+    assert!(say(c, hybrid).starts_with(best));
+    assert!(say(c, "FT.INFO items").contains(&format!(" num_docs {ITEMS} ")));
+    let page = say(
+        c,
+        "FT.AGGREGATE items * SORTBY 1 @price MAX 3 WITHCURSOR COUNT 2",
+    );
+    let cursor = page.strip_prefix("60 price 0 price 1 ").expect(&page);
+    assert!(say(c, &format!("FT.CURSOR READ items {cursor}")).ends_with(" price 2 0"));
+    c.ok("MULTI");
+    c.run("FT.SEARCH items *");
+    assert!(say(c, "EXEC").contains("needs all shards"));
+
+    let [primary, replica] = shards[1];
+    c.ok("READONLY");
+    let before = calls(&cluster, primary);
+    assert_eq!(say(c, "FT.TAGVALS items colour"), "c0 c1 c2 c3");
+    assert_eq!(calls(&cluster, primary), before);
+    assert_eq!(calls(&cluster, replica).as_deref(), Some("calls=2"));
+
+    for c in clients.iter_mut().chain([&mut single]) {
+        c.ok("ACL SETUSER reader on >secret ~item:1* +@all");
+    }
+    for c in [&mut clients[0], &mut single] {
+        c.ok("AUTH reader secret");
+        let found = say(c, "FT.SEARCH items * NOCONTENT SORTBY price LIMIT 1 3");
+        assert_eq!(found, "8 item:10 item:19 item:11");
+        assert!(c.error("FT.DROPINDEX items DD").starts_with("NOPERM"));
+    }
+    clients[2].ok("ACL SETUSER reader -ft.search");
+    assert!(clients[0].error("FT.SEARCH items *").starts_with("NOPERM"));
+
+    clients[3].ok("FT.DROPINDEX items DD");
+    for at in [0, 2] {
+        assert_eq!(clients[at].ask("DBSIZE"), "0");
+    }
+}
+
+fn move_at_once(cluster: &mut Cluster, (first, last): (u16, u16), from: NodeRef, to: NodeRef) {
+    let id = cluster.id(to);
+    let line = format!("CLUSTER MIGRATESLOTS SLOTSRANGE {first} {last} NODE {id}");
+    cluster.client(from).ok(&line);
+    let run = format!("{first} {last} 127.0.0.1 {}", cluster.port(to));
+    let knows = |it: &Cluster, node| words(&it.client(node).run("CLUSTER SLOTS")).contains(&run);
+    cluster.wait("the move", |it| it.nodes().all(|node| knows(it, node)));
+}
+
+fn each_document_is_found_once_while_slots_move(durability: &str) {
+    let (mut cluster, [a, b, spare]) = two_shards_and_a_spare(durability);
+    let (is_over, queries) = (
+        Arc::new(AtomicBool::new(false)),
+        Arc::new(AtomicUsize::new(0)),
+    );
+    let reader = std::thread::spawn({
+        let (mut c, is_over, queries) = (cluster.client(b), is_over.clone(), queries.clone());
+        move || {
+            while !is_over.load(Ordering::Relaxed) {
+                let found = say(&mut c, "FT.SEARCH items * NOCONTENT LIMIT 0 1000");
+                let keys = found.strip_prefix("60 ").expect(&found).split(' ');
+                assert_eq!(keys.clone().count(), ITEMS, "{found}");
+                assert_eq!(keys.collect::<BTreeSet<_>>().len(), ITEMS, "{found}");
+                queries.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+    });
+    let await_query = |cluster: &mut Cluster| {
+        let next = queries.load(Ordering::Relaxed) + 2;
+        let is_done = || queries.load(Ordering::Relaxed) >= next || reader.is_finished();
+        cluster.wait("a query", |_| is_done());
+    };
+    let (mut source, mut target) = (cluster.client(a), cluster.client(spare));
+    let (from, to) = (cluster.id(a), cluster.id(spare));
+    target.ok(&format!("CLUSTER SETSLOT {SLOT} IMPORTING {from}"));
+    source.ok(&format!("CLUSTER SETSLOT {SLOT} MIGRATING {to}"));
+    let keys = source.ask(&format!("CLUSTER COUNTKEYSINSLOT {SLOT}"));
+    assert_eq!(keys, "20");
+    for _ in 0..4 {
+        let keys = words(&source.run(&format!("CLUSTER GETKEYSINSLOT {SLOT} 5")));
+        let port = cluster.port(spare);
+        for key in keys.split(' ') {
+            source.ok(&format!("MIGRATE 127.0.0.1 {port} {key} 0 10000"));
+        }
+        await_query(&mut cluster);
+    }
+    for c in [&mut target, &mut source] {
+        c.ok(&format!("CLUSTER SETSLOT {SLOT} NODE {to}"));
+    }
+    await_query(&mut cluster);
+    move_at_once(&mut cluster, (8192, 16383), b, spare);
+    await_query(&mut cluster);
+    is_over.store(true, Ordering::Relaxed);
+    reader.join().expect("complete answers");
+}
+
+#[test]
+fn slots_move_between_durable_shards() {
+    each_document_is_found_once_while_slots_move("durability quorum");
+}
+
+#[test]
+fn slots_move_between_plain_shards() {
+    each_document_is_found_once_while_slots_move("durability async");
+}
+
+#[test]
+fn definitions_reach_new_shards_and_end_with_a_flush() {
+    let (mut cluster, [a, b, spare]) = two_shards_and_a_spare("durability async");
+    move_at_once(&mut cluster, (8192, 16383), b, spare);
+    let knows = |it: &mut Cluster| say(&mut it.client(spare), "FT.INFO items LOCAL");
+    cluster.wait("the index", |it| knows(it).starts_with("index_name items"));
+
+    let mut c = cluster.client(b);
+    for node in [spare, a] {
+        cluster.client(node).ok("FLUSHALL");
+        assert_eq!(words(&c.run("FT._LIST")), "");
+    }
+    let creators = [a, b, spare].map(|node| {
+        let (mut c, port) = (cluster.client(node), cluster.port(node));
+        std::thread::spawn(move || {
+            c.ok(&format!("FT.CREATE of{port} SCHEMA name TEXT"));
+            c.run(CREATE).is_ok()
+        })
+    });
+    let created = creators.map(|it| it.join().expect("no error"));
+    assert_eq!(created.iter().filter(|it| **it).count(), 1);
+    assert_eq!(words(&c.run("FT._LIST")).split(' ').count(), 4);
+}
+
+#[test]
+fn an_error_names_what_is_missing() {
+    let (mut cluster, [a, b, _]) = two_shards_and_a_spare("durability quorum");
+    let mut c = cluster.client(a);
+    let (here, port) = (c.ask("DBSIZE"), cluster.port(b));
+    let missing = format!("CLUSTERDOWN No answer for slots 8192-16383: 127.0.0.1:{port} ");
+    cluster.pause(b, true);
+    let error = c.error("FT.SEARCH items * TIMEOUT 500");
+    assert!(error.ends_with("does not answer in time"), "{error}");
+    cluster.kill(b);
+    assert_eq!(say(&mut c, "FT.SEARCH items * LIMIT 0 0 SOMESHARDS"), here);
+    c.ok("CONFIG SET durability-timeout 500");
+    for line in ["FT.SEARCH items *", "FT.DROPINDEX items"] {
+        assert_eq!(c.error(line), format!("{missing}cannot be reached"));
+    }
+    c.ok("CONFIG SET durability-timeout 30000");
+    cluster.start(b);
+    assert_eq!(say(&mut c, "FT.SEARCH items * LIMIT 0 0"), "60");
+}
