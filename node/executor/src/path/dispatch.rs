@@ -292,7 +292,7 @@ impl Executor {
             };
         }
         let flags = self.scripts.flags_of(&self.core, entry, argv);
-        let fans_out = !in_multi && self.fans_out(id, entry, argv);
+        let fans_out = !in_multi && self.fans_out(id, entry, argv, true);
         if fans_out && self.core.conns[id].awaits_primary() {
             return wait_for_answers(&mut self.core, id, argv);
         }

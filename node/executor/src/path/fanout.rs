@@ -12,13 +12,20 @@ use holdfast_engine::{Command, Flags, Group};
 use holdfast_ids::ShardRole;
 
 impl Executor {
-    /// Whether a client's command needs other nodes of the cluster.
+    /// Whether a client's command needs other nodes of the cluster. `may_wait`: it is in no
+    /// transaction or script.
     #[inline]
-    pub(crate) fn fans_out(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
+    pub(crate) fn fans_out(
+        &mut self,
+        id: ConnId,
+        entry: &Entry,
+        argv: &[&[u8]],
+        may_wait: bool,
+    ) -> bool {
         entry.spec.group == Group::Module
             && self.core.settings.cluster_enabled
             && self.concerns_all(id, entry, argv)
-            && self.needs_others(id, entry)
+            && self.needs_others(id, entry, may_wait)
     }
 
     fn concerns_all(&self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
@@ -26,10 +33,15 @@ impl Executor {
         is_client && (SPREAD.first()).is_some_and(|it| (it.concerns_all)(entry.spec, argv))
     }
 
-    fn needs_others(&mut self, id: ConnId, entry: &Entry) -> bool {
-        let routing = self.core.shard.routing.as_deref();
-        if routing.is_none_or(|it| it.role == ShardRole::Witness) {
+    fn needs_others(&mut self, id: ConnId, entry: &Entry, may_wait: bool) -> bool {
+        let routing = self.core.shard.routing.as_ref();
+        let Some(routing) = routing.filter(|it| it.role != ShardRole::Witness) else {
             return false;
+        };
+        // It may have got all slots a moment ago, from a shard that has the definitions.
+        let is_new = self.core.engine.catalog.of(Kind::Search).is_empty();
+        if may_wait && is_new && self.fan_outs.layout.shards(routing).len() > 1 {
+            return true;
         }
         let reads = !entry.spec.flags.has(Flags::WRITE);
         let client = self.core.conns.get(self.core.client_behind(id));
@@ -77,7 +89,7 @@ impl Executor {
         argv: &[&[u8]],
         may_block: bool,
     ) {
-        if self.fans_out(id, entry, argv) {
+        if self.fans_out(id, entry, argv, may_block) {
             if may_block {
                 return self.fan_out(id, entry, argv);
             }

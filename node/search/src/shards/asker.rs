@@ -159,7 +159,8 @@ impl Asker {
         Gathered { pieces, missing }: Gathered,
         at: &mut Progress<'_>,
     ) -> Result<()> {
-        if matches!(task, Task::Read(_) | Task::Check) && !self.agree(&pieces) {
+        let is_first = matches!(task, Task::Read(_) | Task::Check);
+        if is_first && !self.agree(&pieces) {
             if at.now_ms >= self.manner.end_ms {
                 return Err(UNSETTLED.into());
             }
@@ -168,6 +169,12 @@ impl Asker {
                 true => self.ask_primaries(engine),
                 false => self.ask(Task::Fetch(self.newest)),
             }
+            return Ok(());
+        }
+        // Definitions may be with a shard that has just given its last slots away.
+        let has_none = self.newest == Version::default() && !self.has_shared;
+        if is_first && has_none && at.shards.iter().any(|it| it.slots.is_empty()) {
+            self.ask(Task::Fetch(self.newest));
             return Ok(());
         }
         if let Some(failed) = pieces.iter().find(|it| it.has_failed) {

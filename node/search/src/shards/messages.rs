@@ -20,7 +20,8 @@ pub(super) enum Task {
     Delete,
     /// If it has slot 0 and at least this version: execute the change, which has this number.
     Change(Version, u64),
-    /// Send its definitions, if they have at least this version.
+    /// Send its definitions, if they have at least this version. For the least version, shards
+    /// without slots are asked, too.
     Fetch(Version),
     /// Take these definitions, unless it has newer ones. With whether they have just been changed.
     Install(Vec<u8>, bool),

@@ -11,6 +11,7 @@ use holdfast_engine::fanout::{Answer, Next, Progress, Question, Shard};
 use holdfast_ids::{NodeId, SlotSet};
 
 use super::messages::{Note, Piece, SlotKeys, Task};
+use super::version::Version;
 
 /// The pause between two attempts doubles up to this.
 const PAUSE_MS_MAX: u64 = 50;
@@ -64,6 +65,8 @@ struct Asked {
     /// It was a primary with slots.
     is_owner: bool,
     is_replica: bool,
+    /// It is a replica, or has no slots: the round can do without it.
+    is_dispensable: bool,
 }
 
 pub(super) struct Round {
@@ -158,10 +161,14 @@ impl Round {
                 address: shard.address.clone(),
                 is_owner: replica.is_none() && !shard.slots.is_empty(),
                 is_replica: replica.is_some(),
+                is_dispensable: replica.is_some()
+                    || shard.slots.is_empty() && shard.primary != at.me,
             }
         };
-        let is_asked =
-            |it: &&Shard| !it.slots.is_empty() || self.manner.asks_itself && it.primary == at.me;
+        let asks_all = matches!(self.task, Task::Fetch(it) if it == Version::default());
+        let is_asked = |it: &&Shard| {
+            asks_all || !it.slots.is_empty() || self.manner.asks_itself && it.primary == at.me
+        };
         self.asked = at.shards.iter().filter(is_asked).map(choose).collect();
         (self.stage, self.asked_ms) = (Stage::Owners, at.now_ms);
         self.problems.clear();
@@ -188,6 +195,7 @@ impl Round {
                 address: at.shards[shard].address.clone(),
                 is_owner: false,
                 is_replica: false,
+                is_dispensable: false,
             };
             questions.push(self.question(&asked, &keys));
             self.asked.push(asked);
@@ -202,7 +210,7 @@ impl Round {
             if !matches!(answer, Answer::Awaited) {
                 continue;
             }
-            let end_ms = match asked.is_replica {
+            let end_ms = match asked.is_dispensable {
                 true => self.manner.end_ms.min(self.asked_ms + at.patience_ms / 2),
                 false => self.manner.end_ms,
             };
@@ -225,7 +233,7 @@ impl Round {
                 Answer::Given(reply) if reply.starts_with(b"-") => {
                     let error = String::from_utf8_lossy(reply[1..].trim_ascii_end());
                     match error.split_once(' ').unwrap_or_default() {
-                        (code, _) if FINAL.contains(&code) && !asked.is_replica => {
+                        (code, _) if FINAL.contains(&code) && !asked.is_dispensable => {
                             return Err(error.into_owned());
                         }
                         ("TRYAGAIN", text) => text.to_owned(),

@@ -2,6 +2,7 @@
 
 use crate::harness::client::words;
 use crate::harness::{Client, Cluster, NodeRef};
+use holdfast_resp::reply::Reply;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -43,12 +44,18 @@ fn two_shards_and_a_spare(durability: &str) -> (Cluster, [NodeRef; 3]) {
     (cluster, nodes)
 }
 
-/// An underscore in the line stands for a space within an argument.
+/// The words of a reply that is no error. A `^` in the line stands for a space within an argument.
 fn say(c: &mut Client, line: &str) -> String {
-    let args = line.split_ascii_whitespace().map(|it| it.replace('_', " "));
+    let args = line.split_ascii_whitespace().map(|it| it.replace('^', " "));
     let args: Vec<String> = args.collect();
     let args: Vec<&[u8]> = args.iter().map(String::as_bytes).collect();
-    words(&c.try_call(&args).expect("a reply"))
+    let reply = c.try_call(&args).expect("a reply");
+    assert!(
+        !matches!(reply, Reply::Error(_)),
+        "{line}: {}",
+        words(&reply)
+    );
+    words(&reply)
 }
 
 fn calls(cluster: &Cluster, node: NodeRef) -> Option<String> {
@@ -71,7 +78,6 @@ fn every_node_answers_as_a_single_server() {
     items().for_each(|line| drop(single.run(&line)));
     let changes = [
         CREATE,
-        CREATE,
         "FT.ALTER items SCHEMA ADD size TAG",
         "FT.ALIASADD shop items",
         "FT.SYNUPDATE items feet shoe boot",
@@ -86,17 +92,16 @@ fn every_node_answers_as_a_single_server() {
     for line in [
         "FT.SEARCH shop shoe SORTBY price DESC LIMIT 3 5",
         "FT.SEARCH items sandal LIMIT 0 0",
-        &format!("FT.SEARCH items *=>[KNN_5_@v_$q_AS_d] SORTBY d RETURN 1 d {near}"),
-        &format!("FT.SEARCH items boot=>[KNN_7_@v_$q] SORTBY price LIMIT 1 3 NOCONTENT {near}"),
+        &format!("FT.SEARCH items *=>[KNN^5^@v^$q^AS^d] SORTBY d RETURN 1 d {near}"),
+        &format!("FT.SEARCH items boot=>[KNN^7^@v^$q] SORTBY price LIMIT 1 3 NOCONTENT {near}"),
         "FT.AGGREGATE items * GROUPBY 1 @colour REDUCE SUM 1 @price AS s SORTBY 1 @colour",
         "FT.AGGREGATE items * LOAD * FILTER @price>9 SORTBY 1 @price LIMIT 2 3",
-        &format!("FT.AGGREGATE items *=>[KNN_4_@v_$q_AS_d] LOAD 1 price {near}"),
+        &format!("FT.AGGREGATE items *=>[KNN^4^@v^$q^AS^d] LOAD 1 price {near}"),
         "FT.TAGVALS items colour",
         "FT.MGET items item:1 nothing item:{b}3 item:2",
-        "FT.SPELLCHECK items sandel_boot",
+        "FT.SPELLCHECK items sandel^boot",
         "FT.SYNDUMP items",
         "FT.DICTDUMP brands",
-        "FT.SEARCH nothing *",
     ] {
         let expected = say(&mut single, line);
         for c in &mut clients {
@@ -104,9 +109,12 @@ fn every_node_answers_as_a_single_server() {
         }
     }
     let c = &mut clients[1];
+    assert_eq!(c.error(CREATE), "Index already exists");
+    assert_eq!(c.error("FT.SEARCH nothing *"), "nothing: no such index");
     let hybrid = "FT.HYBRID items SEARCH nothing VSIM @v 00/A KNN 2 K 3 LOAD 1 @price";
     let best = "total_results 3 results price 0 price 7 price 14 ";
-    assert!(say(c, hybrid).starts_with(best));
+    let found = say(c, hybrid);
+    assert!(found.starts_with(best), "{found}");
     assert!(say(c, "FT.INFO items").contains(&format!(" num_docs {ITEMS} ")));
     let page = say(
         c,
@@ -213,7 +221,7 @@ fn slots_move_between_plain_shards() {
 fn definitions_reach_new_shards_and_end_with_a_flush() {
     let (mut cluster, [a, b, spare]) = two_shards_and_a_spare("durability async");
     move_at_once(&mut cluster, (8192, 16383), b, spare);
-    let knows = |it: &mut Cluster| say(&mut it.client(spare), "FT.INFO items LOCAL");
+    let knows = |it: &mut Cluster| words(&it.client(spare).run("FT.INFO items LOCAL"));
     cluster.wait("the index", |it| knows(it).starts_with("index_name items"));
 
     let mut c = cluster.client(b);
