@@ -8,11 +8,14 @@ use std::any::Any;
 use std::sync::{Arc, Mutex};
 
 use crate::boxed::{BoxedValue, SaveItems};
+use crate::call::{Call, Mode, Outcome};
 use crate::digest::ValueDigest;
+use crate::effects::Effects;
 use crate::engine::Engine;
 use crate::fanout::Part;
 use crate::keyspace::place;
 use crate::keyspace::terms::KeyFilter;
+use crate::rng::Rng;
 use crate::spec::CommandSpec;
 use crate::value::{Content, Value, ValueRef};
 
@@ -39,6 +42,12 @@ pub trait Derived: Any + Send {
 
     /// Whether a command should wait for further steps.
     fn holds_back(&mut self, engine: &Engine, command: Request<'_>, db: u16, now_ms: u64) -> bool;
+
+    /// On a primary: the next command that deletes something whose time has passed, and its database.
+    fn expired(&mut self, engine: &Engine, now_ms: u64) -> Option<(u16, Vec<Vec<u8>>)>;
+
+    /// Its sections of `INFO`: titles and lines.
+    fn sections(&self) -> Vec<(&'static str, String)>;
 
     /// The state with which the engine begins that replaces this one.
     fn successor(&self) -> Box<dyn Derived>;
@@ -102,6 +111,8 @@ impl States {
 pub struct Finding {
     /// The name of the caller's user.
     pub user: Vec<u8>,
+    /// The keys that this user may delete, unless that is all.
+    pub deletable: Option<KeyFilter>,
     pub clock: Clock,
     /// The command is executed for a shard of a cluster. It takes this.
     pub part: Option<Part>,
@@ -183,6 +194,45 @@ impl Engine {
             let steps = all.iter_mut().map(|it| it.step(engine, now_ms));
             steps.fold(false, |any, has_more| any | has_more)
         })
+    }
+
+    /// Executes at most `budget` commands of [`Derived::expired`]. Returns whether there may be more.
+    pub(crate) fn expire_derived_step(
+        &mut self,
+        now_ms: u64,
+        budget: usize,
+        fx: &mut Effects,
+    ) -> bool {
+        self.derives()
+            && (0..budget).all(|_| {
+                let due = self.with_states(|all, engine| {
+                    all.iter_mut().find_map(|it| it.expired(engine, now_ms))
+                });
+                let Some((db, words)) = due else {
+                    return false;
+                };
+                let argv: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+                let mut call = Call {
+                    argv: &argv,
+                    db,
+                    slot: None,
+                    proto: holdfast_resp::Proto::Resp2,
+                    now_ms,
+                    mode: Mode::Primary,
+                    may_block: false,
+                    rng: &mut Rng::new(now_ms),
+                    reply: &mut Vec::new(),
+                    blobs: None,
+                    fx,
+                };
+                Engine::command(argv[0]).map(|it| self.execute(it, &mut call))
+                    == Some(Outcome::Done)
+            })
+    }
+
+    /// [`Derived::sections`]
+    pub fn derived_sections(&self) -> impl Iterator<Item = (&'static str, String)> {
+        self.feed.derived.all.iter().flat_map(|it| it.sections())
     }
 
     /// [`Derived::holds_back`]

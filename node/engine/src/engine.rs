@@ -68,7 +68,20 @@ pub struct EngineConfig {
     pub bloom: BloomConfig,
     pub cuckoo: CuckooConfig,
     pub series: SeriesConfig,
+    /// The directives `search-…`, in the order of [`SEARCH_DIRECTIVES`], if there is a configuration.
+    pub search: Option<[i64; SEARCH_DIRECTIVES.len()]>,
 }
+
+/// Directives for queries, each with the name that `FT.CONFIG` has for it.
+pub const SEARCH_DIRECTIVES: [(&str, &str); 7] = [
+    ("search-cursor-max-idle", "CURSOR_MAX_IDLE"),
+    ("search-default-dialect", "DEFAULT_DIALECT"),
+    ("search-max-aggregate-results", "MAXAGGREGATERESULTS"),
+    ("search-max-prefix-expansions", "MAXEXPANSIONS"),
+    ("search-max-search-results", "MAXSEARCHRESULTS"),
+    ("search-min-prefix", "MINPREFIX"),
+    ("search-timeout", "TIMEOUT"),
+];
 
 /// What Bloom filters are made with if clients do not say it.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -149,6 +162,7 @@ impl Default for EngineConfig {
             json_depth_max: 128,
             bloom: BloomConfig::default(),
             cuckoo: CuckooConfig::default(),
+            search: None,
             series: SeriesConfig::default(),
         }
     }

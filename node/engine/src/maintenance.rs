@@ -67,7 +67,8 @@ impl Engine {
     pub fn active_expire_step(&mut self, now_ms: u64, budget: usize, fx: &mut Effects) -> bool {
         let more_keys = self.expire_keys_step(now_ms, budget, fx);
         let more_fields = self.expire_fields_step(now_ms, budget, fx);
-        more_keys || more_fields
+        let more_derived = self.expire_derived_step(now_ms, budget, fx);
+        more_keys || more_fields || more_derived
     }
 
     /// When the next key or field of a hash expires, or earlier, in Unix milliseconds. `None`: none

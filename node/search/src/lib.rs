@@ -9,6 +9,7 @@
 //! | `definitions.rs` | indexes, aliases, synonyms and dictionaries in the catalog |
 //! | `state.rs` | all indexes of an engine, kept in line with the catalog |
 //! | `live.rs`, `backlog.rs` | one index, and the keys that it has yet to read |
+//! | `lifetime.rs`, `figures.rs` | temporary indexes; the sections of `INFO` |
 //! | `source.rs`, `reader.rs` | hashes and JSON documents, and what an index takes from them |
 //! | `view.rs` | an up-to-date index for a query |
 //! | `commands`, `query`, `aggregate` | the commands |
@@ -20,6 +21,8 @@ mod aggregate;
 mod backlog;
 mod commands;
 mod definitions;
+mod figures;
+mod lifetime;
 mod live;
 mod query;
 mod reader;

@@ -2,11 +2,14 @@
 //!
 //! Work is counted in estimated microseconds, because the engine has no clock.
 
+use std::cell::Cell;
+
 use holdfast_engine::Engine;
 use holdfast_engine::derived::WalkCursor;
-use holdfast_index::{Algorithm, Document, Index, Kind, Rejected, Schema, Value};
+use holdfast_index::{Algorithm, DocId, Document, Index, Kind, Rejected, Schema, Value};
 
 use crate::backlog::{Expiring, Key, Pending};
+use crate::lifetime::Lifetime;
 use crate::reader::Reader;
 use crate::source::Source;
 
@@ -74,6 +77,9 @@ pub(crate) struct Live {
     pub field_failures: Vec<Failures>,
     /// Commands that have used it.
     pub uses: u64,
+    /// A bit for each dialect of a query.
+    pub dialects: Cell<u8>,
+    pub lifetime: Option<Lifetime>,
 }
 
 fn has_graph(kind: &Kind) -> bool {
@@ -101,6 +107,8 @@ impl Live {
         let mut live = Live {
             db,
             reader: Reader::new(&schema).ok()?,
+            lifetime: schema.temporary.map(Lifetime::new),
+            dialects: Cell::default(),
             index: Index::new(schema, seed),
             pending: Pending::default(),
             pending_max: 0,
@@ -194,8 +202,35 @@ impl Live {
         if let Some(overflow) = &mut self.overflow {
             overflow.may_fit = true;
         }
+        self.lifetime.iter_mut().for_each(Lifetime::renew);
         self.added += usize::from(self.pending.push(key));
         self.is_lost = self.pending.len() > OVERFLOW_KEYS || self.pending.bytes() > OVERFLOW_BYTES;
+    }
+
+    pub fn has_used(&self, dialect: u8) -> bool {
+        self.dialects.get() >> dialect & 1 == 1
+    }
+
+    /// Once a temporary index has ended: the command that deletes its next document, or else the index.
+    pub fn expired(&mut self, name: &[u8], engine: &Engine, now_ms: u64) -> Option<Vec<Vec<u8>>> {
+        // One shard of a cluster cannot decide this.
+        if !self.lifetime.as_mut()?.check(now_ms) || engine.config().cluster {
+            return None;
+        }
+        if self.index.is_empty() {
+            self.retry();
+        }
+        if !self.advance(engine, now_ms, &mut { GRAPH_US }) {
+            return None;
+        }
+        // Since it was last built, it may have the older keys that were to stay out of it.
+        let keeps_keys = self.index.schema().skip_initial_scan;
+        Some(
+            match self.index.docs(DocId(0)).next().filter(|_| !keeps_keys) {
+                Some(doc) => vec![b"UNLINK".to_vec(), self.index.key(doc).to_vec()],
+                None => vec![b"FT.DROPINDEX".to_vec(), name.to_vec()],
+            },
+        )
     }
 
     /// Any key may have changed.

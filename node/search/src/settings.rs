@@ -1,6 +1,8 @@
-//! `FT.CONFIG`: settings for queries. They belong to one node, and last until it stops.
+//! `FT.CONFIG`: settings for queries. They belong to one node, and last until it stops or their directive changes.
 
-use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine, Flags};
+use holdfast_engine::{
+    Call, CmdError, CmdResult, Command, DONE, Engine, EngineConfig, Flags, SEARCH_DIRECTIVES,
+};
 use holdfast_resp::{Proto, parse_i64};
 
 use crate::rows::row;
@@ -19,6 +21,23 @@ pub(crate) struct Settings {
     pub timeout_ms: u64,
     /// Whether the iterators of `FT.PROFILE` show their times.
     pub profiles_times: bool,
+    /// The values of the directives when they were last taken over.
+    configured: [Option<i64>; SEARCH_DIRECTIVES.len()],
+}
+
+impl Settings {
+    /// Takes over the directives that have changed.
+    pub fn follow(&mut self, config: &EngineConfig) {
+        for (at, number) in config.search.into_iter().flatten().enumerate() {
+            if self.configured[at].replace(number) != Some(number)
+                && let Some(setting) = SETTINGS
+                    .iter()
+                    .find(|it| it.name == SEARCH_DIRECTIVES[at].1)
+            {
+                *(setting.value)(self) = u64::try_from(number).unwrap_or(UNLIMITED);
+            }
+        }
+    }
 }
 
 /// Set as -1.
@@ -35,6 +54,7 @@ impl Default for Settings {
             cursor_max_idle_ms: 300_000,
             timeout_ms: 0,
             profiles_times: true,
+            configured: Default::default(),
         }
     }
 }

@@ -61,7 +61,13 @@ impl<'a> Fields<'a> {
 
 /// Paths mean the same on all nodes, whichever dialect their `JSON.` commands speak.
 pub(crate) fn parse_path(text: &[u8]) -> Result<Path, Fault> {
-    Path::parse(text, Dialect::Redis)
+    match text {
+        // RediSearch reads `$name` as `$.name`.
+        [b'$', first, ..] if first.is_ascii_alphabetic() => {
+            Path::parse(&[b"$.", &text[1..]].concat(), Dialect::Redis)
+        }
+        _ => Path::parse(text, Dialect::Redis),
+    }
 }
 
 /// The values that a path names.

@@ -84,6 +84,7 @@ impl State {
     pub fn with<R>(engine: &mut Engine, f: impl FnOnce(&mut State, &mut Engine) -> R) -> R {
         engine.with_derived(|state: &mut State, engine| {
             state.sync(engine);
+            state.settings.follow(engine.config());
             f(state, engine)
         })
     }
@@ -186,6 +187,22 @@ impl Derived for State {
         let name = argv.get(1).and_then(|name| definitions.resolve(name));
         let live = name.and_then(|name| self.indexes.get(db, &name));
         live.is_some_and(|live| live.is_behind(now_ms))
+    }
+
+    fn expired(&mut self, engine: &Engine, now_ms: u64) -> Option<(u16, Vec<Vec<u8>>)> {
+        self.sync(engine);
+        self.indexes.0.iter_mut().find_map(|(db, named)| {
+            let mut all = named.iter_mut();
+            Some((
+                *db,
+                all.find_map(|(name, it)| it.live.expired(name, engine, now_ms))?,
+            ))
+        })
+    }
+
+    fn sections(&self) -> Vec<(&'static str, String)> {
+        let all = self.indexes.0.values().flat_map(BTreeMap::values);
+        crate::figures::sections(&all.map(|it| &it.live).collect::<Vec<_>>())
     }
 
     fn successor(&self) -> Box<dyn Derived> {

@@ -1,13 +1,14 @@
 //! What a query works with: an index that has seen all earlier writes, and the keys behind it.
 
 use std::borrow::Cow;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 use holdfast_engine::{Call, CmdError, Engine, Mode};
 use holdfast_index::{DocId, Hashes, Index, Scratch};
 
 use crate::aggregate::Cursors;
 use crate::definitions::{Definitions, Name};
+use crate::lifetime::Lifetime;
 use crate::live::Live;
 use crate::settings::Settings;
 use crate::source::Source;
@@ -75,6 +76,8 @@ pub(crate) struct View<'a> {
     pub name: &'a [u8],
     /// The name of the caller's user.
     pub user: &'a [u8],
+    /// Those that its queries have used.
+    pub dialects: &'a Cell<u8>,
     pub settings: &'a Settings,
     pub cursors: &'a mut Cursors,
     pub scratch: &'a mut Scratch,
@@ -141,6 +144,7 @@ pub(crate) fn with_index<R>(
         .ok_or_else(|| CmdError::text([name, b": no such index"].concat()))?;
     State::with(engine, |state, engine| {
         let live = live(&mut state.indexes, db, &name)?;
+        live.lifetime.iter_mut().for_each(Lifetime::renew);
         // What a primary no longer shows, it deletes. The next primary's clock may be behind.
         let deletes = call.mode == Mode::Primary;
         for key in live.due(now_ms).filter(|_| deletes) {
@@ -166,6 +170,7 @@ pub(crate) fn with_index<R>(
             index: &live.index,
             name: &name,
             user: &engine.finding.user,
+            dialects: &live.dialects,
             settings: &state.settings,
             cursors: &mut state.cursors,
             scratch: &mut state.scratch,

@@ -35,7 +35,7 @@ fn add_has_the_effects_of_commands_for_hashes() {
         FT.ADD i a 1 FIELDS t blue -> (error) Document already exists
         FT.ADD i b 1 REPLACE NOCREATE FIELDS t blue -> (error) Document does not exist
         FT.ADD i a 1 REPLACE IF @n>1 FIELDS t blue -> NOADD
-        FT.ADD i a 1 REPLACE IF @other>1 FIELDS t blue -> NOADD
+        FT.ADD i a 1 REPLACE IF @other>1 FIELDS t blue -> (error) Property `other` not loaded nor in pipeline
         FT.ADD i a 0.5 REPLACE PARTIAL IF @n<2 FIELDS t blue -> OK
         FT.GET i a -> ["t" "blue" "n" "1"]
         FT.ADD i a 1 REPLACE FIELDS -> (error) ERR wrong number of arguments for 'ft.add' command
@@ -135,6 +135,15 @@ fn queries_of_valkey_search_are_understood() {
 }
 
 #[test]
+fn a_path_needs_no_dot_after_its_dollar() {
+    checked(
+        r#"FT.CREATE i ON JSON SCHEMA $t AS t TAG -> OK
+        JSON.SET a $ '{"t":"red"}' -> OK
+        FT.SEARCH i @t:{red} RETURN 1 t -> [1 "a" ["t" "red"]]"#,
+    );
+}
+
+#[test]
 fn scores_and_iterators_are_explained() {
     let mut node = checked(
         r#"FT.CREATE i SCHEMA t TEXT -> OK
@@ -163,4 +172,37 @@ fn sketches_of_groups_add_up_and_spellcheck_is_complete_or_fails() {
     assert!((850..1150).contains(&estimate), "{sum}");
     let refusal = node.run(&format!("FT.SPELLCHECK i '{}'", "word ".repeat(257)));
     assert_eq!(refusal, "(error) The query has more than 256 unknown words");
+}
+
+/// Lets time pass on a primary.
+fn wait(node: &mut Node, seconds: usize) {
+    for _ in 0..seconds {
+        node.now_ms += 1000;
+        while node.engine.active_expire_step(node.now_ms, 2, &mut node.fx) {}
+    }
+}
+
+#[test]
+fn a_temporary_index_ends_with_its_documents_when_nothing_uses_it() {
+    let mut node = checked(
+        "FT.CREATE i PREFIX 1 d TEMPORARY 4 SCHEMA t TEXT -> OK
+        HSET d1 t red -> 1
+        HSET other t red -> 1",
+    );
+    for command in ["HSET d2 t red -> 1", "FT.SEARCH i red LIMIT 0 0 -> [2]"] {
+        wait(&mut node, 4);
+        check(&mut node, command);
+    }
+    wait(&mut node, 4);
+    check(&mut node, "FT.DEBUG TTL i -> 1");
+    // A replica makes no such steps, and has not seen the queries of its primary.
+    node.now_ms += 60_000;
+    wait(&mut node, 4);
+    check(&mut node, "DBSIZE -> 3");
+    node.effects();
+    wait(&mut node, 2);
+    check(&mut node, "FT._LIST -> []\nKEYS * -> [\"other\"]");
+    let effects = node.effects();
+    assert_eq!(effects[..2], ["UNLINK d1", "UNLINK d2"]);
+    assert!(effects[2].starts_with("FT._DEFINE DELETE"), "{effects:?}");
 }

@@ -69,9 +69,11 @@ impl<'a> Call<'a> {
 impl Function {
     pub fn check_arity(&self, args: usize) -> Result<()> {
         let name = self.name;
-        match self.body {
+        match &self.body {
             _ if (self.arity.0..=self.arity.1).contains(&args) => Ok(()),
-            Body::Math(_) => Err(format!("Invalid number of arguments for {name}")),
+            body if matches!(body, Body::Math(_)) || name == "split" => {
+                Err(format!("Invalid number of arguments for {name}"))
+            }
             _ => Err(format!("Invalid arguments for function '{name}'")),
         }
     }

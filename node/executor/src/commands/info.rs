@@ -152,6 +152,26 @@ fn parts(ex: &Executor, wanted: &[String]) -> (String, Option<usize>) {
             let _ = write!(out, "{gap}# {title}\r\n{}", lines());
         }
     }
+    let is_wanted = |title: &str| {
+        all || wanted
+            .iter()
+            .any(|w| ["modules", "search", title].contains(&&**w))
+    };
+    if all
+        || wanted
+            .iter()
+            .any(|w| w == "modules" || w.starts_with("search"))
+    {
+        for (title, lines) in ex
+            .core
+            .engine
+            .derived_sections()
+            .filter(|it| is_wanted(it.0))
+        {
+            let gap = if out.is_empty() { "" } else { "\r\n" };
+            let _ = write!(out, "{gap}# {title}\r\n{lines}");
+        }
+    }
     (out, gap)
 }
 

@@ -2,7 +2,7 @@
 
 use holdfast_config::{Config, Settings, bloom, cuckoo, series};
 use holdfast_engine::types::TypeLimits;
-use holdfast_engine::{EngineConfig, Eviction};
+use holdfast_engine::{EngineConfig, Eviction, SEARCH_DIRECTIVES};
 
 /// How the engine is set up by the configuration.
 pub fn engine_config(c: &Config, settings: &Settings, hash_seed: [u64; 2]) -> EngineConfig {
@@ -32,6 +32,7 @@ pub fn engine_config(c: &Config, settings: &Settings, hash_seed: [u64; 2]) -> En
         bloom: bloom(c),
         cuckoo: cuckoo(c),
         series: series(c),
+        search: Some(SEARCH_DIRECTIVES.map(|(name, _)| c.int(name))),
         limits: TypeLimits {
             hash_entries: c.size("hash-max-listpack-entries"),
             hash_value: c.size("hash-max-listpack-value"),

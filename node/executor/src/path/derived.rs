@@ -4,7 +4,7 @@
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::table::{Entry, Special};
-use holdfast_engine::{CommandSpec, Group};
+use holdfast_engine::{CommandSpec, Group, Key};
 use smallvec::SmallVec;
 
 /// After so long a command is executed anyway, and tells its client how far the work is.
@@ -26,6 +26,10 @@ impl Executor {
         let permitted = self.access.users.permitted_keys(c.user, keys.flags);
         self.core.engine.show_only(permitted);
         let finding = &mut self.core.engine.finding;
+        finding.deletable = self
+            .access
+            .users
+            .permitted_keys(c.user, Key::RM.and(Key::DELETE));
         finding.clock = self.core.clock;
         let user = self.access.users.get(c.user);
         let name = user.map_or(&[][..], |user| user.name());

@@ -136,6 +136,9 @@ impl<'a> Parser<'a> {
         let form = if self.is_modern && self.peek(0) == Kind::Word {
             match Relation::parse(self.token().text) {
                 Some(relation) => self.shape(field, relation)?,
+                None if [self.peek(1), self.peek(2)] == [Kind::Param, Kind::Mark(b']')] => {
+                    return Err(self.unexpected());
+                }
                 None => Form::Near(Box::new(self.within(field)?)),
             }
         } else {

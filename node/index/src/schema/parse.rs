@@ -87,7 +87,13 @@ impl Schema {
             score: 1.0,
             ..Schema::default()
         };
+        // valkey-search has this option for all text fields, too.
+        let mut skips_stems = false;
         while !args.take("SCHEMA") {
+            if args.take("NOSTEM") {
+                skips_stems = true;
+                continue;
+            }
             let option = args.next().ok_or_else(|| Error::new("No schema found"))?;
             schema.read_option(option, &mut args)?;
         }
@@ -96,6 +102,11 @@ impl Schema {
         }
         schema.no_highlight |= schema.no_offsets;
         schema.fields = schema.parse_fields(args.0)?;
+        for field in &mut schema.fields {
+            if let Kind::Text { no_stem, .. } = &mut field.kind {
+                *no_stem |= skips_stems;
+            }
+        }
         Ok(schema)
     }
 
@@ -146,6 +157,9 @@ impl Schema {
             "NOFIELDS" => self.no_fields = true,
             "NOFREQS" => self.no_freqs = true,
             "SKIPINITIALSCAN" => self.skip_initial_scan = true,
+            // valkey-search has these two.
+            "NOSTOPWORDS" => self.stopwords = Some(Vec::new()),
+            "WITHOFFSETS" => self.no_offsets = false,
             // Old clients send these.
             "ASYNC" | "NOSCOREIDX" => {}
             _ => return Err(Error(format!("Unknown argument `{}`", shown(option)))),
@@ -287,6 +301,7 @@ fn read_field_option(field: &mut Field, args: &mut Args<'_>) -> Result<bool, Err
             None => return Err(Error::new("SEPARATOR requires an argument")),
         },
         _ if has_words && args.take("WITHSUFFIXTRIE") => field.suffix_trie = true,
+        _ if has_words && args.take("NOSUFFIXTRIE") => field.suffix_trie = false,
         _ if has_words && args.take("INDEXEMPTY") => field.index_empty = true,
         _ if args.take("INDEXMISSING") => field.index_missing = true,
         _ if !is_vector && args.take("NOINDEX") => field.no_index = true,

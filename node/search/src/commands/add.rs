@@ -64,12 +64,17 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Whether `IF` holds for a hash. It does not if it needs a field that the hash lacks.
+/// Whether `IF` holds for a hash. It does not if it needs a field of the schema that the hash lacks.
 fn holds(condition: &[u8], schema: &Schema, source: Option<Source<'_>>) -> Result<bool, String> {
     let expression = Expression::parse(condition)?;
     let Some(Source::Hash(fields)) = source else {
         return Ok(false);
     };
+    let is_unknown = |name: &&Vec<u8>| schema.field(name).is_none() && fields.get(name).is_none();
+    if let Some(name) = expression.properties().iter().find(is_unknown) {
+        let name = shown(name);
+        return Err(format!("Property `{name}` not loaded nor in pipeline"));
+    }
     let is_lacking = Cell::new(false);
     let property = |at: usize| {
         let name = &expression.properties()[at];

@@ -4,6 +4,7 @@ use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine, Flags};
 
 use super::UNKNOWN;
 use crate::definitions::Definitions;
+use crate::lifetime::Lifetime;
 use crate::live::Live;
 use crate::rows::row;
 use crate::state::State;
@@ -11,7 +12,35 @@ use crate::view::live;
 
 type Subcommand = fn(&mut Live, &mut Call<'_>) -> CmdResult;
 
-const SUBCOMMANDS: &[(&str, Subcommand)] = &[("GC_FORCEINVOKE", collect)];
+const SUBCOMMANDS: &[(&str, Subcommand)] = &[
+    ("GC_FORCEINVOKE", collect),
+    ("TTL", |live, call| {
+        call.reply_int((lifetime(live)?.left_ms(call.now_ms) / 1000) as i64);
+        DONE
+    }),
+    ("TTL_PAUSE", |live, call| {
+        if std::mem::replace(&mut lifetime(live)?.is_paused, true) {
+            return Err(CmdError::Static("Index does not have a timer"));
+        }
+        call.reply_ok();
+        DONE
+    }),
+    ("TTL_EXPIRE", |live, call| {
+        lifetime(live)?.is_over = true;
+        call.reply_ok();
+        DONE
+    }),
+];
+
+fn lifetime(live: &mut Live) -> Result<&mut Lifetime, CmdError> {
+    (live.lifetime.as_mut()).ok_or(CmdError::Static("Index is not temporary"))
+}
+
+const IDLE: [&str; 3] = [
+    "GC_WAIT_FOR_JOBS",
+    "GC_STOP_SCHEDULE",
+    "GC_CONTINUE_SCHEDULE",
+];
 
 /// Writes leave no garbage.
 fn collect(_: &mut Live, call: &mut Call<'_>) -> CmdResult {
@@ -23,6 +52,15 @@ fn debug(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     if call.arg_is(1, "HELP") {
         call.reply_array(SUBCOMMANDS.len());
         SUBCOMMANDS.iter().for_each(|it| call.reply_simple(it.0));
+        return DONE;
+    }
+    // There is no collector to stop, to start or to wait for.
+    if IDLE.iter().any(|name| call.arg_is(1, name)) {
+        call.reply_simple(if call.arg_is(1, IDLE[0]) {
+            "DONE"
+        } else {
+            "OK"
+        });
         return DONE;
     }
     let subcommand = SUBCOMMANDS.iter().find(|it| call.arg_is(1, it.0));
@@ -44,7 +82,7 @@ fn debug(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 pub(crate) const COMMANDS: &[Command] = &[row(
     ("ft.debug", -2),
     (Flags::ADMIN, &[]),
-    "(HELP | GC_FORCEINVOKE=index)<subcommand>",
+    "(HELP | GC_FORCEINVOKE=index | TTL=index | TTL_PAUSE=index | TTL_EXPIRE=index)<subcommand>",
     ("O(1)", "Helps with tests of an index."),
     debug,
 )];

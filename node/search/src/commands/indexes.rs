@@ -27,11 +27,35 @@ fn refused(error: holdfast_index::Error) -> CmdError {
     CmdError::text(error.0)
 }
 
+/// A pattern that allows the prefix alone, and with all bytes behind it, allows whatever follows.
+fn allows_prefix(prefix: &[u8], allows: impl Fn(&[u8]) -> bool) -> bool {
+    let longer: Vec<u8> = prefix.iter().copied().chain(0..=u8::MAX).collect();
+    allows(prefix) && allows(&longer)
+}
+
+/// A temporary index deletes its documents in the end.
+fn check_temporary(engine: &Engine, schema: &Schema) -> Result<(), CmdError> {
+    let deletable = |key: &[u8]| engine.finding.deletable.as_ref().is_none_or(|it| it(key));
+    if engine.config().cluster {
+        Err(CmdError::Static(
+            "ERR TEMPORARY is not supported in a cluster",
+        ))
+    } else if schema
+        .prefixes
+        .iter()
+        .all(|it| allows_prefix(it, deletable))
+    {
+        Ok(())
+    } else {
+        Err(CmdError::Static(
+            "NOPERM No permissions to delete all keys with the prefixes of the index",
+        ))
+    }
+}
+
 /// A client may only have an index read keys that it may read itself: the index's figures tell what is in them.
 fn require_prefix(engine: &Engine, call: &Call<'_>, prefix: &[u8]) -> Result<(), CmdError> {
-    // A pattern that allows the prefix alone, and with all bytes behind it, allows whatever follows.
-    let longer: Vec<u8> = prefix.iter().copied().chain(0..=u8::MAX).collect();
-    match call.mode == Mode::Apply || engine.user_may_use(prefix) && engine.user_may_use(&longer) {
+    match call.mode == Mode::Apply || allows_prefix(prefix, |key| engine.user_may_use(key)) {
         true => Ok(()),
         false => Err(CmdError::Static(
             "NOPERM No permissions to read all keys with the prefixes of the index",
@@ -69,7 +93,7 @@ fn create(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     let schema = Schema::parse(&call.argv[2..]).map_err(refused)?;
     if is_client && schema.temporary.is_some() {
-        return Err(CmdError::Static("ERR TEMPORARY is not supported"));
+        check_temporary(engine, &schema)?;
     }
     if is_client && definitions.list(&Name::indexes()).count() >= INDEXES_MAX {
         let text = format!("ERR A database can have at most {INDEXES_MAX} indexes");
@@ -235,7 +259,7 @@ fn define(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 const CREATE_ARGS: &str = "index [ON=(HASH | JSON)<data-type>] [PREFIX={numprefixes:int prefix...}<prefixes>] \
      [FILTER=expression] [LANGUAGE=default-language] [LANGUAGE_FIELD=language-field] [SCORE=default-score:double] \
      [SCORE_FIELD=score-field] [PAYLOAD_FIELD=payload-field] [MAXTEXTFIELDS] [NOOFFSETS] [NOHL] [NOFIELDS] [NOFREQS] \
-     [STOPWORDS={numstopwords:int stopword...}<stopwords>] [SKIPINITIALSCAN] [MAXMEMORY=bytes:int] \
+     [STOPWORDS={numstopwords:int stopword...}<stopwords>] [SKIPINITIALSCAN] [TEMPORARY=seconds:int] [MAXMEMORY=bytes:int] \
      SCHEMA={field [AS=alias] (TEXT | TAG | NUMERIC | GEO | GEOSHAPE | VECTOR={(FLAT | HNSW)<algorithm> numoptions:int option...}<vector>)<field-type> \
      [SORTABLE] [NOINDEX]}<fields>...";
 const ALTER_ARGS: &str = "index (MAXMEMORY=bytes:int | {[SKIPINITIALSCAN] SCHEMA ADD field \

@@ -77,12 +77,14 @@ impl Part<'_> {
 }
 
 fn options(schema: &Schema) -> Part<'_> {
+    let is_text = |field: &&Field| matches!(field.kind, Kind::Text { .. });
+    let is_wide = schema.fields.iter().filter(is_text).count() > 32;
     List(flags(&[
         (schema.no_freqs, "NOFREQS"),
         (schema.no_fields, "NOFIELDS"),
         (schema.no_offsets, "NOOFFSETS"),
         (schema.no_highlight, "NOHL"),
-        (schema.max_text_fields, "MAXTEXTFIELDS"),
+        (schema.max_text_fields || is_wide, "MAXTEXTFIELDS"),
     ]))
 }
 
@@ -190,6 +192,12 @@ fn sizes(live: &Live) -> Pairs<'_> {
     ]
 }
 
+fn dialects(live: &Live) -> Part<'_> {
+    let names = ["dialect_1", "dialect_2", "dialect_3", "dialect_4"].into_iter();
+    let used = (1..).map(|dialect| Count(live.has_used(dialect).into()));
+    Map(names.zip(used).collect())
+}
+
 fn errors<'a>(failures: &'a Failures, engine: &Engine) -> (&'static str, Part<'a>) {
     let last = failures.last.as_ref().filter(|it| engine.may_show(&it.1));
     let (message, key) = last.map_or(("N/A", &b"N/A"[..]), |it| (&it.0, &it.1));
@@ -249,6 +257,7 @@ fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             // A dropped index is freed elsewhere, and no other has anything to clean.
             ("cleaning", Count(0)),
             ("cursor_stats", Map(cursors)),
+            ("dialect_stats", dialects(live)),
         ]);
         pairs.extend(
             schema

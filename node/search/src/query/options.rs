@@ -154,7 +154,10 @@ impl<'a> Options<'a> {
             params: &self.params,
             no_stopwords: self.no_stopwords,
         };
-        let parse = |syntax: Syntax<'_>| Query::parse(view.index.schema(), text, &syntax);
+        let parse = |syntax: Syntax<'_>| {
+            let parsed = Query::parse(view.index.schema(), text, &syntax);
+            parsed.inspect(|_| view.dialects.set(view.dialects.get() | 1 << syntax.dialect))
+        };
         // Dialect 1 has no parameters. Clients of valkey-search name no dialect, since its default is 2.
         let is_open = self.dialect.is_none() && view.settings.default_dialect == 0;
         let mut query = match parse(syntax) {

@@ -107,6 +107,9 @@ fn figures(call: &mut Call<'_>, replies: &[&[u8]], documents: usize) -> Result<(
             | b"global_total"
             | b"index_total" => call.reply_int(numbers.sum::<f64>() as i64),
             b"indexing" | b"number_of_uses" => call.reply_int(numbers.fold(0.0, f64::max) as i64),
+            name if name.starts_with(b"dialect_") && name != b"dialect_stats" => {
+                call.reply_int(numbers.fold(0.0, f64::max) as i64);
+            }
             b"percent_indexed" | b"backfill_complete_percent" => {
                 call.reply_double(numbers.fold(1.0, f64::min));
             }
@@ -114,7 +117,9 @@ fn figures(call: &mut Call<'_>, replies: &[&[u8]], documents: usize) -> Result<(
             name if name.ends_with(b"_avg") => {
                 call.reply_double(numbers.sum::<f64>() / values.len() as f64);
             }
-            b"cursor_stats" | b"Index Errors" => figures(call, values, documents)?,
+            b"cursor_stats" | b"dialect_stats" | b"Index Errors" => {
+                figures(call, values, documents)?
+            }
             b"field statistics" => {
                 for field in columns(call, values)? {
                     figures(call, &field, documents)?;

@@ -59,6 +59,30 @@ fn valkey_glide_gets_flat_replies_under_resp3() {
 }
 
 #[test]
+fn arguments_of_the_module_and_directives_are_settings() {
+    let (cluster, [node]) = alone(&["loadmodule /opt/redisearch.so DEFAULT_DIALECT 2 MINPREFIX 3"]);
+    let mut c = cluster.client(node);
+    let setting = |c: &mut Client, name: &str| words(&c.run(&format!("FT.CONFIG GET {name}")));
+    assert_eq!(setting(&mut c, "DEFAULT_DIALECT"), "DEFAULT_DIALECT 2");
+    c.ok("FT.CONFIG SET MINPREFIX 1");
+    c.ok("CONFIG SET search-default-dialect 3");
+    assert_eq!(setting(&mut c, "DEFAULT_DIALECT"), "DEFAULT_DIALECT 3");
+    assert_eq!(setting(&mut c, "MINPREFIX"), "MINPREFIX 1");
+}
+
+#[test]
+fn a_temporary_index_needs_the_right_to_delete_its_documents() {
+    let (cluster, [node]) = alone(&[]);
+    let mut c = cluster.client(node);
+    c.ok("ACL SETUSER reader on >secret +@all %R~* ~own:*");
+    c.ok("AUTH reader secret");
+    c.error("FT.CREATE all TEMPORARY 100 SCHEMA name TEXT");
+    c.ok("FT.CREATE own PREFIX 1 own: TEMPORARY 100 SCHEMA name TEXT");
+    let count = c.info("search", "search_number_of_indexes");
+    assert_eq!(count.as_deref(), Some("1"));
+}
+
+#[test]
 fn definitions_are_in_rdb_files_and_can_be_restored() {
     let (mut cluster, [node, other]) = alone(&[]);
     let mut c = cluster.client(node);

@@ -1,0 +1,49 @@
+//! `TEMPORARY`: an index that is not used for some time is dropped, and its documents are deleted.
+//!
+//! Each node has its own timer, and only that of a primary runs. Copies get the deletions.
+
+/// After a longer pause between two checks the timer starts anew: the node may have been a replica, which has not seen
+/// the queries.
+const PAUSE_MAX_MS: u64 = 5000;
+
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Lifetime {
+    span_ms: u64,
+    /// When it ends, unless it has been used since the last check.
+    end_ms: Option<u64>,
+    checked_ms: u64,
+    pub is_paused: bool,
+    /// Its documents are being deleted.
+    pub is_over: bool,
+}
+
+impl Lifetime {
+    pub fn new(seconds: u64) -> Lifetime {
+        Lifetime {
+            span_ms: seconds.saturating_mul(1000),
+            ..Lifetime::default()
+        }
+    }
+
+    pub fn renew(&mut self) {
+        self.end_ms = None;
+    }
+
+    pub fn left_ms(&self, now_ms: u64) -> u64 {
+        self.end_ms
+            .map_or(self.span_ms, |it| it.saturating_sub(now_ms))
+    }
+
+    /// Lets the timer run. Returns whether it has ended.
+    pub fn check(&mut self, now_ms: u64) -> bool {
+        let pause_ms = now_ms.abs_diff(std::mem::replace(&mut self.checked_ms, now_ms));
+        if self.is_paused || pause_ms > PAUSE_MAX_MS {
+            self.renew();
+        }
+        let end_ms = *self
+            .end_ms
+            .get_or_insert(now_ms.saturating_add(self.span_ms));
+        self.is_over |= end_ms < now_ms;
+        self.is_over
+    }
+}
