@@ -1,4 +1,4 @@
-//! When each member was last heard to follow this leadership: what the leader's leases are made of.
+//! When each member was last heard to follow this term: what the leader's leases are made of.
 //!
 //! openraft's own `last_quorum_acked` will not do. In a stream of appends it credits an answer to every request
 //! under way that ends at or before the same entry, also to one that was sent after the answered one; a leader
@@ -25,9 +25,9 @@ pub const LONG: u64 = 9000;
 /// What a member has answered.
 #[derive(Clone, Copy, Debug)]
 struct Ack {
-    leadership: LeaderId,
+    leader_term: LeaderId,
     sent: Moment,
-    /// The shortest that it has given in this leadership.
+    /// The shortest that it has given in this term.
     promise: Duration,
 }
 
@@ -56,22 +56,22 @@ impl Acks {
             .unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// `member` has answered, as a follower, a request of `leadership` that was sent at `sent`. It elects nobody
+    /// `member` has answered, as a follower, a request of `leader_term` that was sent at `sent`. It elects nobody
     /// else for as long as its `promise`: members may be configured differently.
-    pub fn note(&self, member: MemberId, leadership: LeaderId, sent: Moment, promise: Duration) {
+    pub fn note(&self, member: MemberId, leader_term: LeaderId, sent: Moment, promise: Duration) {
         {
             let ack = Ack {
-                leadership,
+                leader_term,
                 sent,
                 promise,
             };
             let mut acks = self.lock();
             let known = acks.entry(member).or_insert(ack);
-            if known.leadership == leadership {
+            if known.leader_term == leader_term {
                 known.sent = known.sent.max(sent);
                 known.promise = known.promise.min(promise);
-            } else if known.leadership < leadership {
-                // Otherwise it is an answer to an earlier leadership that has come late.
+            } else if known.leader_term < leader_term {
+                // Otherwise it is an answer to an earlier term that has come late.
                 *known = ack;
             }
         }
@@ -174,26 +174,26 @@ impl Acks {
         self.followed.notified().await;
     }
 
-    /// When `member` was last known to follow `leadership`.
-    pub fn heard(&self, member: &MemberId, leadership: LeaderId) -> Option<Moment> {
+    /// When `member` was last known to follow `leader_term`.
+    pub fn heard(&self, member: &MemberId, leader_term: LeaderId) -> Option<Moment> {
         let acks = self.lock();
         acks.get(member)
-            .filter(|ack| ack.leadership == leadership)
+            .filter(|ack| ack.leader_term == leader_term)
             .map(|ack| ack.sent)
     }
 
-    /// The shortest promise of those who have ever followed `leadership`. It counts for all that [`Acks::quorum`] has said before.
-    pub fn promise(&self, leadership: LeaderId) -> Option<Duration> {
+    /// The shortest promise of those who have ever followed `leader_term`. It counts for all that [`Acks::quorum`] has said before.
+    pub fn promise(&self, leader_term: LeaderId) -> Option<Duration> {
         let acks = self.lock();
-        let following = acks.values().filter(|ack| ack.leadership == leadership);
+        let following = acks.values().filter(|ack| ack.leader_term == leader_term);
         following.map(|ack| ack.promise).min()
     }
 
     /// Since when nobody else can lead: in each of `configs` (two while the membership changes) a majority has
-    /// followed `leadership` at that moment or later. `me` follows itself at `now`.
+    /// followed `leader_term` at that moment or later. `me` follows itself at `now`.
     pub fn quorum(
         &self,
-        leadership: LeaderId,
+        leader_term: LeaderId,
         me: MemberId,
         now: Moment,
         configs: &[BTreeSet<MemberId>],
@@ -204,7 +204,7 @@ impl Acks {
                 .iter()
                 .filter_map(|voter| match acks.get(voter) {
                     _ if *voter == me => Some(now),
-                    Some(ack) if ack.leadership == leadership => Some(ack.sent),
+                    Some(ack) if ack.leader_term == leader_term => Some(ack.sent),
                     _ => None,
                 })
                 .collect();
@@ -218,7 +218,7 @@ impl Acks {
 /// A request under way.
 #[derive(Debug)]
 pub struct Asked {
-    pub leadership: LeaderId,
+    pub leader_term: LeaderId,
     /// When it was about to be sent.
     pub at: Moment,
     /// About how long it is.
@@ -247,10 +247,10 @@ impl UnderWay {
     }
 
     /// A request of about so many bytes is about to be sent, at `now`.
-    pub fn sent(&self, leadership: LeaderId, now: Moment, bytes: u64) {
+    pub fn sent(&self, leader_term: LeaderId, now: Moment, bytes: u64) {
         let at = now;
         self.lock().requests.push_back(Asked {
-            leadership,
+            leader_term,
             at,
             bytes,
         });
@@ -306,7 +306,7 @@ mod tests {
     #[test]
     fn a_majority_of_every_configuration() {
         let id = |n: u8| MemberId([n; 20]);
-        let leadership = |term| LeaderId {
+        let leader_term = |term| LeaderId {
             term,
             node_id: id(1),
         };
@@ -314,49 +314,49 @@ mod tests {
         let acks = Acks::default();
         let three = BTreeSet::from([id(1), id(2), id(3)]);
         let quorum = |acks: &Acks, configs: &[BTreeSet<MemberId>]| {
-            acks.quorum(leadership(5), id(1), at(100), configs)
+            acks.quorum(leader_term(5), id(1), at(100), configs)
         };
         assert_eq!(quorum(&acks, std::slice::from_ref(&three)), None);
-        acks.note(id(2), leadership(4), at(50), PROMISE);
+        acks.note(id(2), leader_term(4), at(50), PROMISE);
         assert_eq!(
             quorum(&acks, std::slice::from_ref(&three)),
             None,
-            "of another leadership"
+            "of another term"
         );
-        acks.note(id(2), leadership(5), at(60), PROMISE);
-        acks.note(id(2), leadership(5), at(55), PROMISE);
+        acks.note(id(2), leader_term(5), at(60), PROMISE);
+        acks.note(id(2), leader_term(5), at(55), PROMISE);
         // It has come late.
-        acks.note(id(2), leadership(4), at(50), PROMISE);
+        acks.note(id(2), leader_term(4), at(50), PROMISE);
         assert_eq!(quorum(&acks, std::slice::from_ref(&three)), Some(at(60)));
         let other = BTreeSet::from([id(1), id(3)]);
         assert_eq!(quorum(&acks, &[three.clone(), other.clone()]), None);
-        acks.note(id(3), leadership(5), at(40), PROMISE);
+        acks.note(id(3), leader_term(5), at(40), PROMISE);
         assert_eq!(quorum(&acks, &[three, other]), Some(at(40)));
         assert_eq!(quorum(&acks, &[]), None);
-        assert_eq!(acks.promise(leadership(5)), Some(PROMISE));
+        assert_eq!(acks.promise(leader_term(5)), Some(PROMISE));
         for promise in [PROMISE / 4, PROMISE] {
-            acks.note(id(3), leadership(5), at(70), promise);
-            assert_eq!(acks.promise(leadership(5)), Some(PROMISE / 4));
+            acks.note(id(3), leader_term(5), at(70), promise);
+            assert_eq!(acks.promise(leader_term(5)), Some(PROMISE / 4));
         }
-        assert_eq!(acks.promise(leadership(6)), None);
+        assert_eq!(acks.promise(leader_term(6)), None);
     }
 
     #[tokio::test]
     async fn only_what_is_waited_for_is_news() {
         let id = |n: u8| MemberId([n; 20]);
-        let leadership = LeaderId {
+        let leader_term = LeaderId {
             term: 1,
             node_id: id(1),
         };
         let at = |ms| Moment::default().after(Duration::from_millis(ms));
         let acks = Acks::default();
         let soon = Duration::from_millis(10);
-        acks.note(id(2), leadership, at(5), PROMISE);
+        acks.note(id(2), leader_term, at(5), PROMISE);
         acks.want(at(10));
         acks.asked().await;
-        acks.note(id(2), leadership, at(10), PROMISE);
+        acks.note(id(2), leader_term, at(10), PROMISE);
         assert!(tokio::time::timeout(soon, acks.news()).await.is_err());
-        acks.note(id(2), leadership, at(11), PROMISE);
+        acks.note(id(2), leader_term, at(11), PROMISE);
         acks.news().await;
         // Somebody else has begun to wait meanwhile.
         acks.want(at(20));
@@ -369,7 +369,7 @@ mod tests {
     #[tokio::test]
     async fn silent_is_who_owes_an_answer() {
         let (clock, patience) = (Clock::here(), Duration::from_millis(20));
-        let leadership = LeaderId {
+        let leader_term = LeaderId {
             term: 1,
             node_id: MemberId([1; 20]),
         };
@@ -379,7 +379,7 @@ mod tests {
             tokio::time::timeout(patience * 3, silence).await.is_ok()
         };
         assert!(!is_silent().await);
-        under_way.sent(leadership, clock.now(), 0);
+        under_way.sent(leader_term, clock.now(), 0);
         assert!(is_silent().await);
         under_way.answered(clock.now());
         assert!(!is_silent().await);

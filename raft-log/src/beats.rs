@@ -31,7 +31,7 @@ static PADDING: [u8; LONG as usize] = [0; LONG as usize];
 
 /// A heartbeat that is to be sent.
 struct Beat {
-    leadership: LeaderId,
+    leader_term: LeaderId,
     request: wire::AppendRequest,
 }
 
@@ -74,13 +74,17 @@ impl Heartbeats {
     }
 
     /// Sends one, and returns the first answer that tells something.
-    pub async fn beat(&mut self, leadership: LeaderId, mut request: wire::AppendRequest) -> Answer {
+    pub async fn beat(
+        &mut self,
+        leader_term: LeaderId,
+        mut request: wire::AppendRequest,
+    ) -> Answer {
         let asks = request.prev.is_some();
         if self.context.acks.is_doubted(&self.target) {
             request.padding = Bytes::from_static(&PADDING);
         }
         self.send(Beat {
-            leadership,
+            leader_term,
             request,
         });
         loop {
@@ -171,7 +175,7 @@ impl Carrier {
         let requests = stream::poll_fn(|cx| {
             let beat = ready!(beats.poll_recv(cx));
             match &beat {
-                Some(beat) => under_way.sent(beat.leadership, clock.now(), beat.bytes()),
+                Some(beat) => under_way.sent(beat.leader_term, clock.now(), beat.bytes()),
                 None => under_way.ended(clock.now()),
             }
             Poll::Ready(beat.map(|beat| beat.request))
@@ -211,7 +215,7 @@ impl Carrier {
             };
             let (this, mut client, failed) = (self.clone(), client.clone(), failed.clone());
             let under_way = UnderWay::default();
-            under_way.sent(beat.leadership, self.context.clock.now(), beat.bytes());
+            under_way.sent(beat.leader_term, self.context.clock.now(), beat.bytes());
             tokio::task::spawn(async move {
                 let call = client.append(beat.request);
                 match crate::net::within(this.context.election_max, call).await {

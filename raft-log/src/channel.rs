@@ -5,7 +5,7 @@
 //! record    length of the content 4, little-endian | content | tag 16
 //! ```
 //!
-//! Nobody vouches for a member's address. So a stranger may stand between two members and pass
+//! Nobody vouches for a member's address. So an attacker may stand between two members and pass
 //! their handshake on. It learns no key by that. It can only pass the records on as they are, or
 //! end the connection.
 //!
@@ -311,7 +311,7 @@ impl AsyncWrite for Channel {
 pub type AllSeal = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// A connection without TLS that is not sealed, since one end says that it is of an earlier
-/// version. A stranger may have said so. So the connection ends soon after the last member of such
+/// version. An attacker may have said so. So the connection ends soon after the last member of such
 /// a version was upgraded or removed.
 pub struct Unsealed {
     stream: Carried,
@@ -559,7 +559,7 @@ mod tests {
         }
     }
 
-    /// A stranger may have had it made, who says during an upgrade that a member is of an earlier
+    /// An attacker may have had it made, who says during an upgrade that a member is of an earlier
     /// version.
     #[test]
     fn an_unsealed_connection_ends_with_the_upgrade() {

@@ -1,4 +1,4 @@
-//! The tasks of a group: the office and its leases, the way of proposals into openraft, snapshots and
+//! The tasks of a group: the leadership and its leases, the way of proposals into openraft, snapshots and
 //! the cutting of the log, and a witness's short leaderships.
 
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use crate::rt;
 use crate::snapshots::{Stored, header_of};
 use crate::succeed::succeed;
 use crate::ticks::{self, Cadence};
-use crate::types::{Office, OfficeId, Role, SILENT};
+use crate::types::{Leadership, LeadershipId, Role, SILENT};
 
 /// How often things are looked at that are soon over.
 const POLL: Duration = Duration::from_millis(40);
@@ -59,7 +59,7 @@ const WITNESS_SEGMENTS: u64 = 2;
 /// Starts a group's tasks.
 pub fn spawn(core: &Arc<Core>, proposals: mpsc::UnboundedReceiver<Option<Pending>>) {
     rt::spawn(pump(core.clone(), proposals));
-    rt::spawn(office(core.clone()));
+    rt::spawn(leadership(core.clone()));
     rt::spawn(pace(core.clone()));
     rt::spawn(cut(core.clone()));
     rt::spawn(load(core.clone()));
@@ -78,7 +78,7 @@ pub fn spawn(core: &Arc<Core>, proposals: mpsc::UnboundedReceiver<Option<Pending
     }
 }
 
-/// Lets a data node stand for election once no promise of an earlier life can be broken by it.
+/// Lets a data node stand for election once no promise of an earlier incarnation can be broken by it.
 async fn unmute(core: Arc<Core>) {
     if let Some(until) = core.mute_until {
         let me = core.config.me;
@@ -98,7 +98,7 @@ async fn unmute(core: Arc<Core>) {
     core.wake.notify_one();
 }
 
-/// What earlier lives have promised is over some time.
+/// What earlier incarnations have promised is over some time.
 async fn forget_promises(core: Arc<Core>) {
     let Some(until) = core.mute_until else { return };
     sleep(until.saturating_duration_since(promised_now())).await;
@@ -135,7 +135,7 @@ async fn pace(core: Arc<Core>) {
             return;
         }
         let (now, tick) = (core.clock.now(), core.config.tick());
-        let leads = leadership(&core, &core.metrics()).is_some();
+        let leads = leader_term(&core, &core.metrics()).is_some();
         // openraft does nothing else while a vote is being written, which may take days where the
         // disk is full. Its clock would fill the queue of its own messages. It adds one itself once
         // the vote is there, and would wait for ever for room.
@@ -180,8 +180,8 @@ async fn load(core: Arc<Core>) {
 async fn pump(core: Arc<Core>, mut proposals: mpsc::UnboundedReceiver<Option<Pending>>) {
     while let Some(Some(pending)) = proposals.recv().await {
         wait_for_disk(&core, &pending.fence).await;
-        // openraft would refuse it without a lease, and the office would end. A slow disk or network
-        // is no reason for that: it is held back until the lease is renewed, or the office ends anyhow.
+        // openraft would refuse it without a lease, and the leadership would end. A slow disk or network
+        // is no reason for that: it is held back until the lease is renewed, or the leadership ends anyhow.
         while !core.writable.valid(pending.leader.term, core.clock.now())
             && !pending.fence.is_broken()
         {
@@ -218,7 +218,7 @@ async fn wait_for_disk(core: &Arc<Core>, fence: &Fence) {
         && !fence.is_broken()
         && !core.stopping.load(Ordering::Relaxed)
     {
-        // What is still to be proposed goes along with the office.
+        // What is still to be proposed goes along with the leadership.
         if SharedState::lock(&core.shared).leaving.is_some() {
             return;
         }
@@ -240,18 +240,18 @@ async fn wait_for_disk(core: &Arc<Core>, fence: &Fence) {
     }
 }
 
-/// Looks after the office: takes it, renews its leases, and gives it up.
+/// Looks after the leadership: takes it, renews its leases, and gives it up.
 ///
-/// openraft's metrics change several times with each entry; only what may change the office is looked at as soon
+/// openraft's metrics change several times with each entry; only what may change the leadership is looked at as soon
 /// as it does, the rest at each tick.
-async fn office(core: Arc<Core>) {
+async fn leadership(core: Arc<Core>) {
     let metrics = core.raft.metrics();
     let mut standing = core.raft.server_metrics();
     let mut applied = core.applied.index.subscribe();
     let mut failed = core.log.watch_failed();
     let mut absent = Absent::default();
     loop {
-        // Whoever has just been elected waits until the entry that opens the office is applied.
+        // Whoever has just been elected waits until the entry that opens the leadership is applied.
         let is_elected = standing.borrow_watched().state == ServerState::Leader;
         let waits = is_elected && SharedState::lock(&core.shared).seat.is_none();
         let began = core.clock.now();
@@ -298,23 +298,23 @@ struct Absent(Option<(LeaderId, Moment)>);
 
 impl Absent {
     fn look(&mut self, core: &Arc<Core>, metrics: &Metrics) {
-        let waits = |leadership: &LeaderId| {
+        let waits = |leader_term: &LeaderId| {
             core.config.role == Role::Data
                 // Before that it is the disks that take their time.
-                && metrics.local_committed.is_some_and(|id| id.leader_id == *leadership)
-                && core.applied.leadership_of(*leadership).is_none()
+                && metrics.local_committed.is_some_and(|id| id.leader_id == *leader_term)
+                && core.applied.first_index_of(*leader_term).is_none()
                 && SharedState::lock(&core.shared).leaving.is_none()
         };
-        let Some(leadership) = leadership(core, metrics).filter(waits) else {
+        let Some(leader_term) = leader_term(core, metrics).filter(waits) else {
             self.0 = None;
             return;
         };
         let now = core.clock.now();
         let since = match self.0 {
-            Some((of, since)) if of == leadership => since,
+            Some((of, since)) if of == leader_term => since,
             _ => now,
         };
-        self.0 = Some((leadership, since));
+        self.0 = Some((leader_term, since));
         if now.since(since) < core.config.election_max * ABSENT {
             return;
         }
@@ -343,18 +343,18 @@ fn note_end(core: &Core, metrics: &Metrics) {
     }
 }
 
-/// Ends the office, if there is one. The lease ends first: nobody reads under an office that is over.
+/// Ends the leadership, if there is one. The lease ends first: nobody reads under a leadership that is over.
 fn close(core: &Core, term: u64, leader: Option<NodeId>) {
     core.lease.revoke();
     if let Some(seat) = SharedState::lock(&core.shared).seat.take() {
         seat.fence.break_off();
         tracing::debug!(shard = %core.config.shard, term = seat.id.term, "leadership is over");
     }
-    core.office.set(Office::Follower { leader, term });
+    core.leadership.set(Leadership::Follower { leader, term });
 }
 
-/// Whether this node leads, and in which leadership.
-fn leadership(core: &Core, metrics: &Metrics) -> Option<LeaderId> {
+/// Whether this node leads, and in which term.
+fn leader_term(core: &Core, metrics: &Metrics) -> Option<LeaderId> {
     let leader = metrics.vote.leader_id;
     let leads = metrics.state == ServerState::Leader
         && metrics.vote.committed
@@ -376,11 +376,12 @@ fn look(core: &Arc<Core>, metrics: &Metrics) {
         .and_then(|leader| metrics.membership_config.membership().get_node(&leader))
         .map(|member| member.name);
     let term = metrics.current_term;
-    let leadership = leadership(core, metrics).filter(|_| core.log.watch_failed().get().is_none());
+    let leader_term =
+        leader_term(core, metrics).filter(|_| core.log.watch_failed().get().is_none());
     // Alone it needs no answers.
-    let with_answers = leadership.is_some() && !is_alone(core, metrics);
+    let with_answers = leader_term.is_some() && !is_alone(core, metrics);
     core.log.tell_with_answers(with_answers);
-    let Some(leadership) = leadership else {
+    let Some(leader_term) = leader_term else {
         core.writable.revoke();
         core.followed.revoke();
         core.speaks.store(true, Ordering::Relaxed);
@@ -391,18 +392,18 @@ fn look(core: &Arc<Core>, metrics: &Metrics) {
     };
     core.hearing.hear(core.clock.now(), SILENT);
     note_matched(core, metrics);
-    renew(core, metrics, leadership);
-    speak(core, leadership);
+    renew(core, metrics, leader_term);
+    speak(core, leader_term);
     let (seated, used, leaving) = {
         let shared = SharedState::lock(&core.shared);
         let seated = shared
             .seat
             .as_ref()
-            .map(|s| (s.leader == leadership, s.fence.is_broken()));
+            .map(|s| (s.leader == leader_term, s.fence.is_broken()));
         (
             seated,
-            shared.used == Some(leadership),
-            shared.leaving == Some(leadership),
+            shared.used == Some(leader_term),
+            shared.leaving == Some(leader_term),
         )
     };
     match seated {
@@ -411,71 +412,71 @@ fn look(core: &Arc<Core>, metrics: &Metrics) {
         None => {}
     }
     if leaving || core.config.role == Role::Witness {
-        core.office.set(Office::Follower {
+        core.leadership.set(Leadership::Follower {
             leader: Some(core.config.name),
             term,
         });
         return;
     }
     let first_index = match used {
-        // A proposal was refused in this leadership. Everything of it that did enter the log stands
+        // A proposal was refused in this term. Everything of it that did enter the log stands
         // before an entry written now.
-        true => next_opening(core, leadership),
-        false => core.applied.leadership_of(leadership),
+        true => next_opening(core, leader_term),
+        false => core.applied.first_index_of(leader_term),
     };
     let Some(first_index) = first_index else {
         return;
     };
-    let id = OfficeId {
-        term: leadership.term,
+    let id = LeadershipId {
+        term: leader_term.term,
         first_index,
     };
     let seat = Seat {
         id,
-        leader: leadership,
+        leader: leader_term,
         fence: Arc::new(Fence::default()),
         next: 0,
         backlog: Arc::default(),
     };
     {
         let mut shared = SharedState::lock(&core.shared);
-        if shared.leaving == Some(leadership) {
+        if shared.leaving == Some(leader_term) {
             // A transfer has begun while the entry was written. What was proposed now would be lost.
             return;
         }
         shared.seat = Some(seat);
-        shared.used = Some(leadership);
+        shared.used = Some(leader_term);
         shared.opening = None;
     }
     tracing::debug!(shard = %core.config.shard, term = id.term, first_index, "leads");
-    renew(core, metrics, leadership);
-    core.office.set(Office::Leader(id));
+    renew(core, metrics, leader_term);
+    core.leadership.set(Leadership::Leader(id));
 }
 
-/// The entry with which another seat of this leadership begins, once it is applied. Has it written.
+/// The entry with which another seat of this term begins, once it is applied. Has it written.
 ///
 /// That takes as long as the disks do. With a limit to each try, a leader would not serve again
 /// while they are slow.
-fn next_opening(core: &Arc<Core>, leadership: LeaderId) -> Option<u64> {
+fn next_opening(core: &Arc<Core>, leader_term: LeaderId) -> Option<u64> {
     let opening = SharedState::lock(&core.shared).opening;
-    if let Some((_, index)) = opening.filter(|(of, _)| *of == leadership) {
+    if let Some((_, index)) = opening.filter(|(of, _)| *of == leader_term) {
         return index;
     }
-    if !core.writable.valid(leadership.term, core.clock.now()) {
+    if !core.writable.valid(leader_term.term, core.clock.now()) {
         return None;
     }
-    SharedState::lock(&core.shared).opening = Some((leadership, None));
+    SharedState::lock(&core.shared).opening = Some((leader_term, None));
     let core = core.clone();
     rt::spawn(async move {
         let written = core.raft.write_blank().await;
         let written = written.ok().map(|written| written.log_id);
-        let index = written.filter(|id| id.leader_id == leadership);
+        let index = written.filter(|id| id.leader_id == leader_term);
         let index = index.map(|id| id.index);
         {
             let mut shared = SharedState::lock(&core.shared);
-            if shared.opening == Some((leadership, None)) {
+            if shared.opening == Some((leader_term, None)) {
                 // If it was refused, it is tried again.
-                shared.opening = index.map(|index| (leadership, Some(index)));
+                shared.opening = index.map(|index| (leader_term, Some(index)));
             }
         }
         if index.is_some() {
@@ -486,15 +487,15 @@ fn next_opening(core: &Arc<Core>, leadership: LeaderId) -> Option<u64> {
 }
 
 /// Renews the leases by what a quorum has acknowledged.
-fn renew(core: &Core, metrics: &Metrics, leadership: LeaderId) {
+fn renew(core: &Core, metrics: &Metrics, leader_term: LeaderId) {
     let now = core.clock.now();
     let trusts_itself = is_alone(core, metrics) && !core.changes.are_under_way();
     if trusts_itself {
-        core.writable.grant(leadership.term, now);
+        core.writable.grant(leader_term.term, now);
     } else if let Some(acked) = metrics.last_quorum_acked {
         // openraft has a lease of its own, by its own clock and reckoning.
         let age = promised_now().saturating_duration_since(*acked);
-        core.writable.grant(leadership.term, now.before(age));
+        core.writable.grant(leader_term.term, now.before(age));
     }
     let acked = if is_alone(core, metrics) {
         trusts_itself.then_some(now)
@@ -503,32 +504,32 @@ fn renew(core: &Core, metrics: &Metrics, leadership: LeaderId) {
         let configs = membership.get_joint_config();
         core.context
             .acks
-            .quorum(leadership, core.config.me, now, configs)
+            .quorum(leader_term, core.config.me, now, configs)
     };
     let Some(acked) = acked else { return };
-    core.followed.grant(leadership.term, acked);
+    core.followed.grant(leader_term.term, acked);
     let shared = SharedState::lock(&core.shared);
     let seated = shared
         .seat
         .as_ref()
-        .is_some_and(|s| s.leader == leadership && !s.fence.is_broken());
+        .is_some_and(|s| s.leader == leader_term && !s.fence.is_broken());
     // Under the lock of the shared state, where a handover is marked before the lease is revoked.
-    if seated && shared.leaving != Some(leadership) {
-        let promise = core.context.acks.promise(leadership);
+    if seated && shared.leaving != Some(leader_term) {
+        let promise = core.context.acks.promise(leader_term);
         core.lease.set_length(core.config.lease_under(promise));
-        core.lease.grant(leadership.term, acked);
+        core.lease.grant(leader_term.term, acked);
     }
 }
 
 /// Has heartbeats sent, or none for a while if no quorum follows.
-fn speak(core: &Core, leadership: LeaderId) {
+fn speak(core: &Core, leader_term: LeaderId) {
     let now = core.clock.now();
     let since = core
         .followed
-        .followed_since(leadership.term)
+        .followed_since(leader_term.term)
         .unwrap_or_else(|| {
             // A quorum has just elected it.
-            core.followed.grant(leadership.term, now);
+            core.followed.grant(leader_term.term, now);
             now
         });
     // Whoever did not run has heard nobody.
@@ -556,8 +557,8 @@ async fn confirm(core: Arc<Core>) {
                 return;
             }
             let metrics = core.metrics();
-            let Some(leadership) = leadership(&core, &metrics) else {
-                if matches!(core.office.get(), Office::Leader(_)) {
+            let Some(leader_term) = leader_term(&core, &metrics) else {
+                if matches!(core.leadership.get(), Leadership::Leader(_)) {
                     sleep(POLL).await;
                 } else {
                     // Whoever waits hears that the leadership is over.
@@ -565,8 +566,8 @@ async fn confirm(core: Arc<Core>) {
                 }
                 continue;
             };
-            renew(&core, &metrics, leadership);
-            let since = core.lease.followed_since(leadership.term);
+            renew(&core, &metrics, leader_term);
+            let since = core.lease.followed_since(leader_term.term);
             if since > Some(wanted) {
                 acks.done(wanted);
                 core.confirmed.set(since);
@@ -625,7 +626,7 @@ async fn witness(core: Arc<Core>) {
             return;
         }
         let metrics = core.metrics();
-        if leadership(&core, &metrics).is_some() {
+        if leader_term(&core, &metrics).is_some() {
             let meant = core.successor().map(|(member, _)| member);
             let level = level_data_nodes(&metrics, meant);
             if let Some(successor) = core.first_ready(&level).await {
@@ -853,7 +854,7 @@ async fn snapshot(core: &Core) -> Result<Stored, String> {
 /// cut, too.
 async fn give_to_witnesses(core: &Core, stored: &Stored) {
     let metrics = core.metrics();
-    if leadership(core, &metrics).is_none() || is_needless(core, stored) {
+    if leader_term(core, &metrics).is_none() || is_needless(core, stored) {
         return;
     }
     let membership = metrics.membership_config.membership();

@@ -40,14 +40,14 @@ pub enum StartError {
 }
 
 /// Why a proposal was not taken. In every case it has no effect, now or later, and neither has any
-/// further proposal of the same office.
+/// further proposal of the same leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// This office is over.
+    /// This leadership is over.
     #[error("no longer the leader of that term")]
     NotLeader,
     /// More than `backlog_bytes_max` wait to be committed, or this one alone has more than 64 MiB; the
-    /// office ends with this.
+    /// leadership ends with this.
     #[error("too much waits to be committed")]
     Backlog,
     /// The group was stopped, or its disk failed.

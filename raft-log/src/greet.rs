@@ -1,6 +1,6 @@
 //! A member that has started shows itself to the others, and asks whether it still is one.
 //!
-//! Until enough of them have answered it does not vote; see [`crate::lives`]. Then it tells them now and again how
+//! Until enough of them have answered it does not vote; see [`crate::incarnations`]. Then it tells them now and again how
 //! far its log reaches, so that they know an old copy of it.
 //!
 //! It asks all of them again every few seconds, and more often while no leader is heard. A node that was removed while
@@ -23,7 +23,7 @@ use tonic::Code;
 
 use crate::drive::is_alone;
 use crate::group::Core;
-use crate::lives::{Life, Mark, OLD_COPY, Shown, Stranger};
+use crate::incarnations::{Incarnation, Mark, OLD_COPY, Rejection, Shown};
 use crate::net::within;
 use crate::planted::planted;
 use crate::raft::{
@@ -45,7 +45,7 @@ const ASKED_AGAIN: Duration = Duration::from_secs(2);
 const SOUGHT: Duration = Duration::from_secs(5);
 /// How often what they say of theirs is written down.
 const MARKS_SAVED: Duration = Duration::from_secs(60);
-/// How long a member's earlier life may take to say that it runs. A later one waits for that, and
+/// How long a member's earlier incarnation may take to say that it runs. A later one waits for that, and
 /// is to have its own answer in twice this time. Both have longer where members are far from each
 /// other: see `Context::patience`.
 const STILL_RUNS: Duration = Duration::from_millis(500);
@@ -78,7 +78,7 @@ pub async fn greet(core: Arc<Core>) {
         let leaderless = led.elapsed() > core.config.election_max * 2;
         if saved_at.elapsed() > MARKS_SAVED {
             saved_at = Instant::now();
-            core.context.lives.settle().await;
+            core.context.incarnations.settle().await;
             // Members may live elsewhere by now, and copies of them where they were.
             core.context.kept.renew();
         }
@@ -194,8 +194,8 @@ async fn greeted(core: &Core, id: MemberId, name: NodeId) -> Answer {
         route: Some(core.context.route(Some(&id))),
         member: Some(member_to_wire(&core.config.me, &core.self_member())),
         membership: members.log_id().as_ref().map(log_id_to_wire),
-        past: core.context.lives.past().to_vec(),
-        started: Some(mark_to_wire(core.context.lives.started)),
+        past: core.context.incarnations.past().to_vec(),
+        started: Some(mark_to_wire(core.context.incarnations.started)),
         held: Some(mark_to_wire(core.held())),
         members: Some(membership_to_wire(members.membership())),
     };
@@ -242,7 +242,7 @@ impl Core {
 
     /// This directory is an old copy, or another process runs with a copy of it. For good.
     pub async fn end_as_copy(&self) {
-        self.context.lives.end(OLD_COPY).await;
+        self.context.incarnations.end(OLD_COPY).await;
         self.log.fail(OLD_COPY.into());
     }
 
@@ -259,31 +259,31 @@ impl Core {
         is_alone(self, &metrics) && elected == Some(self.config.me) && Some(leader) > since
     }
 
-    /// A member shows itself. A later life than the known one is refused while that one runs: it
+    /// A member shows itself. A later incarnation than the known one is refused while that one runs: it
     /// was made from a copy, however young.
     ///
     /// # Errors
-    /// [`Stranger::Superseded`].
+    /// [`Rejection::Superseded`].
     pub async fn meet(
         &self,
         member: MemberId,
-        life: Life,
+        incarnation: Incarnation,
         shown: Shown<'_>,
-    ) -> Result<(), Stranger> {
-        let lives = &self.context.lives;
-        if let Some(before) = lives.before(&member, life)
+    ) -> Result<(), Rejection> {
+        let incarnations = &self.context.incarnations;
+        if let Some(before) = incarnations.before(&member, incarnation)
             && self.still_runs(member, before).await
         {
-            return Err(Stranger::Superseded);
+            return Err(Rejection::Superseded);
         }
-        lives.meet(member, life, shown).await
+        incarnations.meet(member, incarnation, shown).await
     }
 
-    /// Whether a member answers as this life of it.
+    /// Whether a member answers as this incarnation of it.
     ///
     /// A process that has ended does not. So no member is refused because it was started again, and
     /// it waits only where nothing says that the earlier process is gone.
-    async fn still_runs(&self, member: MemberId, life: Life) -> bool {
+    async fn still_runs(&self, member: MemberId, incarnation: Incarnation) -> bool {
         let members = self.metrics().membership_config;
         let Some(name) = members.membership().get_node(&member).map(|it| it.name) else {
             return false;
@@ -296,7 +296,7 @@ impl Core {
         match answer {
             Ok(route) => {
                 self.context.kept.keep(member, client);
-                (route.life, route.nonce) == (life.count, life.nonce)
+                (route.incarnation, route.nonce) == (incarnation.count, incarnation.nonce)
             }
             Err(_) => {
                 self.context.kept.forget(&member);
@@ -305,7 +305,7 @@ impl Core {
         }
     }
 
-    /// Members that know of this life.
+    /// Members that know of this incarnation.
     fn met(&self) -> BTreeSet<MemberId> {
         self.met
             .lock()
@@ -342,7 +342,7 @@ impl Core {
         is_newer.then(|| heard.membership().clone())
     }
 
-    /// Whether so many voters know of this life that they are a majority with this node: by what its log says of the
+    /// Whether so many voters know of this incarnation that they are a majority with this node: by what its log says of the
     /// members, or by something newer.
     ///
     /// One that joins goes by its own log. A member's vote may have been taken while it was away, and it gets no entry

@@ -19,8 +19,8 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
 use crate::clock::{Clock, Moment, Promised};
+use crate::incarnations::Mark;
 use crate::lease::{Hearing, Lease, Punctuality};
-use crate::lives::Mark;
 use crate::log::LogStore;
 use crate::members::{Changes, Ends};
 use crate::net::{Context, known_level};
@@ -31,7 +31,7 @@ use crate::rebuild::Excluded;
 use crate::server::RaftServer;
 use crate::sm::{Applied, StateMachine};
 use crate::snapshots::{Snapshots, Stored};
-use crate::types::{Greeting, GroupConfig, Member, Office, Role};
+use crate::types::{Greeting, GroupConfig, Leadership, Member, Role};
 use crate::watch;
 use cuts::Cuts;
 pub use handle::Group;
@@ -49,11 +49,11 @@ pub(crate) struct Core {
     pub applied: Arc<Applied>,
     pub snapshots: Snapshots,
     pub context: Arc<Context>,
-    pub office: watch::Sender<Office>,
+    pub leadership: watch::Sender<Leadership>,
     pub shared: Arc<Mutex<SharedState>>,
     /// To the task that hands proposals to openraft. `None` ends it.
     pub pump: mpsc::UnboundedSender<Option<Pending>>,
-    /// Wakes the task that looks after the office.
+    /// Wakes the task that looks after the leadership.
     pub wake: Arc<Notify>,
     pub clock: Clock,
     /// For reads: shorter than the followers'.
@@ -133,9 +133,9 @@ pub(crate) struct Core {
 #[derive(Default)]
 pub(crate) struct SharedState {
     pub seat: Option<Seat>,
-    /// The leadership of which a seat was already taken: a new seat needs a new entry to begin with.
+    /// The term of which a seat was already taken: a new seat needs a new entry to begin with.
     pub used: Option<LeaderId>,
-    /// For which leadership such an entry is being written, and its index once it is applied.
+    /// For which term such an entry is being written, and its index once it is applied.
     pub opening: Option<(LeaderId, Option<u64>)>,
     /// The leadership that is being handed over.
     pub leaving: Option<LeaderId>,
@@ -275,7 +275,7 @@ impl Core {
             tracing::warn!("raft did not shut down: {e}");
         }
         // The directory may be another group's soon.
-        self.context.lives.close().await;
+        self.context.incarnations.close().await;
         self.snapshots.close().await;
         self.log.close().await;
     }

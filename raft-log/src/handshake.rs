@@ -20,18 +20,18 @@
 //! `key` is an X25519 key made for this connection. Both sides derive a *session* from what the keys have
 //! in common, from what they know (the shard's secret; a joining node: the password) and from all bytes
 //! so far. A proof is an HMAC under it. So a proof cannot be used again, and a listener learns
-//! nothing of secret or password. The caller proves first: a stranger who calls gets nothing that a
+//! nothing of secret or password. The caller proves first: an attacker who calls gets nothing that a
 //! password could be tried on.
 //!
-//! A stranger whom a joining node calls does: it knows the session but for the password, and can try as many
+//! An attacker whom a joining node calls does: it knows the session but for the password, and can try as many
 //! as it likes on the proof. A protocol without that hole would not help: where slots move, nodes send each
-//! other the same password by `AUTH`, as in Valkey. TLS keeps strangers out of both (`tls-cluster`,
+//! other the same password by `AUTH`, as in Valkey. TLS keeps attackers out of both (`tls-cluster`,
 //! `tls-replication`).
 //!
-//! A stranger can pass the words of two members on. For that it need not be on the way between
+//! An attacker can pass the words of two members on. For that it need not be on the way between
 //! them: the cluster bus believes whoever says that a node has moved. So what follows the
 //! handshake is sealed with keys that come from the session ([`crate::channel`]), unless TLS does
-//! so already. The stranger can cut the two off from each other, and no more.
+//! so already. The attacker can cut the two off from each other, and no more.
 //!
 //! # Earlier versions
 //!
@@ -45,7 +45,7 @@
 //! A member of a version before the level [`PASSWORDS`] knows no [`Purpose::Join`], and is asked by
 //! [`Purpose::Enroll`]. Once the shard has no such member, nobody is answered to that any more.
 //!
-//! Everything has a fixed, small size. The receiver allocates nothing for a stranger but the connection.
+//! Everything has a fixed, small size. The receiver allocates nothing for an attacker but the connection.
 
 use std::io;
 use std::net::IpAddr;
@@ -927,7 +927,7 @@ mod tests {
                     b.read_exact(&mut heard).await?;
                     Ok::<_, Failure>(heard)
                 };
-                let stranger = async move {
+                let intruder = async move {
                     pass(&mut to_a, &mut to_b, 4 + HELLO).await?;
                     pass(&mut to_b, &mut to_a, 33).await?;
                     pass(&mut to_a, &mut to_b, 32).await?;
@@ -939,7 +939,7 @@ mod tests {
                     // Nor are the caller's own words an answer.
                     to_a.write_all(&record).await
                 };
-                tokio::join!(caller, receiver, stranger)
+                tokio::join!(caller, receiver, intruder)
             });
             assert!(passed.is_ok(), "{what}");
             assert!(is_forged(&caller), "{what}: {caller:?}");

@@ -8,7 +8,7 @@ use crate::clock::Moment;
 /// For how long a leader may count on those who follow it. For any thread, free of locks.
 ///
 /// What is noted is since when a quorum is known to follow, and in which term. An answer for another term is none: an
-/// executor that has not heard yet of a lost leadership cannot take the lease of a later one for its own.
+/// executor that has not heard yet of a lost term cannot take the lease of a later one for its own.
 #[derive(Debug)]
 pub struct Lease {
     /// Nanoseconds.

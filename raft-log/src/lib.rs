@@ -10,24 +10,24 @@
 //!    [`App::apply`] with every entry known to be committed.
 //! 2. A fresh shard: [`Group::initialize`] on its first data node, once. Everybody else, witnesses
 //!    too: [`Group::join`] with the name of any member's node; it returns when the node votes.
-//! 3. Watch [`Group::office`]. **Leader**: from now on this node may serve, and [`Group::propose`] under
-//!    that [`OfficeId`]. Everything committed before was applied before. **Follower**: stop serving at
+//! 3. Watch [`Group::leadership`]. **Leader**: from now on this node may serve, and [`Group::propose`] under
+//!    that [`LeadershipId`]. Everything committed before was applied before. **Follower**: stop serving at
 //!    once; nothing proposed from now on enters the log.
-//! 4. Execute first, propose behind. Proposals of one office enter the log in the order of the calls,
-//!    without gaps: when one cannot be taken in, none after it is, and the office ends. It may be
-//!    followed by another office of this very node in the very same term; its [`OfficeId`] differs.
+//! 4. Execute first, propose behind. Proposals of one leadership enter the log in the order of the calls,
+//!    without gaps: when one cannot be taken in, none after it is, and the leadership ends. It may be
+//!    followed by another leadership of this very node in the very same term; its [`LeadershipId`] differs.
 //! 5. A proposal is durable on a quorum when it comes to [`App::apply`]. Whether an entry is a proposal
-//!    of the present office, [`OfficeId::proposed`] tells; the leader has executed those already, and
+//!    of the present leadership, [`LeadershipId::proposed`] tells; the leader has executed those already, and
 //!    only notes how far they are committed. Every other entry is to be executed, on
 //!    leader and follower alike.
 //! 6. A read is answered only if [`Group::lease_valid`] says so after it was executed. Without a valid lease answer
 //!    nothing yet: it may be renewed in a moment. Or it is answered once [`Group::followed_since`] is later than its
 //!    execution, for which [`Group::confirm`] need not wait for the next heartbeat: then no clock matters.
 //!
-//! ## After losing office
+//! ## After losing leadership
 //!
 //! What was executed but not committed must not be served from, ever. The order is: the lease ends,
-//! then the office is [`Office::Follower`]. The proposals still on their way either come to
+//! then the leadership is [`Leadership::Follower`]. The proposals still on their way either come to
 //! [`App::apply`] (they were committed, perhaps by the next leader) or never do. If all of them did,
 //! the state is good. If an entry arrives that is not the next one of this node's own proposals,
 //! while some of these are outstanding, the state has diverged: throw it away and build it again,
@@ -38,7 +38,7 @@
 //!   these are entries of the call at hand; [`ReadError::Purged`] says to begin again with the newest snapshot;
 //! - then the rest of the call at hand.
 //!
-//! A new office of this node opens only after an entry of its own was applied, so by then it is known
+//! A new leadership of this node opens only after an entry of its own was applied, so by then it is known
 //! which of the earlier proposals were committed: all those that were have come.
 //!
 //! ## Snapshots
@@ -49,7 +49,7 @@
 //! # What is inside
 //!
 //! - `log`: the log on disk; its module docs have the layout and the crash arguments.
-//! - `raft`: openraft's types; the [fence](OfficeId) that keeps proposals without gaps. `rt`: its runtime.
+//! - `raft`: openraft's types; the [fence](LeadershipId) that keeps proposals without gaps. `rt`: its runtime.
 //! - `sm`, `snapshots`: the state machine towards openraft, snapshot files.
 //! - `group`: the handle of a group, what its tasks share, and whether this node votes.
 //! - `net`, `server`: both sides of the RPC. Entries go over one stream a member, pipelined;
@@ -58,9 +58,9 @@
 //! - `handshake`, `connector`, `secret`: how members find each other and prove that they are members.
 //!   `channel`: nobody else takes part in what they say then.
 //! - `promises`: for how long a member that starts may be bound by what it promised before.
-//! - `lives`, `greet`: how a member is told from a copy of it, and learns that it was removed.
+//! - `incarnations`, `greet`: how a member is told from a copy of it, and learns that it was removed.
 //! - `rebuild`: what is done to a stopped node's files when a majority is gone for good.
-//! - `drive`: offices, leases, snapshots, the witness. `members`: joining, leaving, handing over.
+//! - `drive`: leaderships, leases, snapshots, the witness. `members`: joining, leaving, handing over.
 //!   `succeed`: elections after a leader whose process has died.
 //! - [`ticks`]: when all is done that is done again and again.
 //!
@@ -73,7 +73,7 @@
 //! after its start; a leader that hands over, which lets the others off their promise, ends its
 //! lease before it tells them, and lets nobody off a promise to a later leader; and members may
 //! have different settings, so each says with its answers how long its promise is, and remembers
-//! on its disk how long those of its last life were (`promises`).
+//! on its disk how long those of its last incarnation were (`promises`).
 //!
 //! Clocks can go wrong. What is dangerous is a leader's clock that counts too little, or a follower's that counts too
 //! much. So the two sides use different clocks of their machines:
@@ -141,9 +141,9 @@ mod greet;
 mod group;
 #[cfg(not(madsim))]
 mod handshake;
+mod incarnations;
 mod lease;
 mod links;
-mod lives;
 mod log;
 mod members;
 mod net;
@@ -179,6 +179,6 @@ pub use secret::{SECRET_FILE, hash_secret};
 pub use server::RaftServer;
 pub use skipped::{Skipped, read_entry};
 pub use types::{
-    Committed, EntryId, Greeting, GroupConfig, GroupStatus, Health, Member, MemberStatus, Office,
-    OfficeId, Role, SnapshotInfo,
+    Committed, EntryId, Greeting, GroupConfig, GroupStatus, Health, Leadership, LeadershipId,
+    Member, MemberStatus, Role, SnapshotInfo,
 };

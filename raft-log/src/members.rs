@@ -168,18 +168,18 @@ impl Core {
     fn speaks(&self) -> Result<(), ChangeError> {
         self.leads()?;
         let metrics = self.metrics();
-        let leadership = metrics.vote.leader_id;
+        let leader_term = metrics.vote.leader_id;
         let committed = metrics.local_committed;
-        if committed.is_none_or(|id| id.leader_id != leadership) {
+        if committed.is_none_or(|id| id.leader_id != leader_term) {
             return Err(ChangeError::Busy("the leader has just been elected".into()));
         }
-        if SharedState::lock(&self.shared).leaving == Some(leadership) {
+        if SharedState::lock(&self.shared).leaving == Some(leader_term) {
             return Err(ChangeError::Busy("another node is to lead".into()));
         }
         let length = self
             .config
-            .lease_under(self.context.acks.promise(leadership));
-        let since = self.followed.followed_since(leadership.term);
+            .lease_under(self.context.acks.promise(leader_term));
+        let since = self.followed.followed_since(leader_term.term);
         match since.is_some_and(|since| self.clock.now() < since.after(length)) {
             true => Ok(()),
             false => Err(ChangeError::Busy("no quorum answers".into())),
@@ -260,8 +260,8 @@ impl Core {
     async fn runs(&self, member: &MemberId) -> bool {
         let began = self.clock.now();
         while self.clock.now().since(began) < ALIVE {
-            let leadership = self.metrics().vote.leader_id;
-            if self.context.acks.heard(member, leadership) > Some(began) {
+            let leader_term = self.metrics().vote.leader_id;
+            if self.context.acks.heard(member, leader_term) > Some(began) {
                 return true;
             }
             sleep(PAUSE).await;
@@ -324,8 +324,10 @@ impl Core {
         let ready = membership
             .learner_ids()
             .find(|id| self.is_level(&metrics, id) && self.answers(&metrics, id));
-        let leadership = metrics.vote.leader_id;
-        let is_own = stored.log_id().is_some_and(|id| id.leader_id == leadership);
+        let leader_term = metrics.vote.leader_id;
+        let is_own = stored
+            .log_id()
+            .is_some_and(|id| id.leader_id == leader_term);
         let ready = ready.filter(|_| is_own || !planted("joining_left_unfinished"));
         let is_even = membership.voter_ids().count().is_multiple_of(2);
         if let Some(voter) = spare.filter(|_| is_even || ready.is_some()) {
@@ -357,7 +359,7 @@ impl Core {
         let deadline = Instant::now() + STEP;
         loop {
             let metrics = self.metrics();
-            let began = self.applied.leadership_of(metrics.vote.leader_id);
+            let began = self.applied.first_index_of(metrics.vote.leader_id);
             let held = Self::matched(&metrics, &learner);
             if self.cuts().are_held(held, began) {
                 return self.change(draft).await;
@@ -692,8 +694,8 @@ impl Core {
                 route: Some(self.context.route(None)),
                 member: Some(member_to_wire(&self.config.me, &self.self_member())),
                 has_log: self.log.last().is_some(),
-                past: self.context.lives.past().to_vec(),
-                started: Some(mark_to_wire(self.context.lives.started)),
+                past: self.context.incarnations.past().to_vec(),
+                started: Some(mark_to_wire(self.context.incarnations.started)),
                 committed: self.committed_membership(),
             };
             match client.join(request).await {

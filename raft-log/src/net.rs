@@ -34,10 +34,10 @@ use crate::clock::Clock;
 use crate::connector::{self, Connector};
 use crate::disk::Disk;
 use crate::frames::Line;
+use crate::incarnations::Incarnations;
 #[cfg(madsim)]
 use crate::links::Place;
 use crate::links::{Carried, Links, Speech};
-use crate::lives::Lives;
 use crate::log::LogStore;
 use crate::raft::{
     LogId, Malformed, Types, entry_to_wire, id_bytes, log_id_to_wire, opt_log_id, vote_from_wire,
@@ -89,7 +89,7 @@ pub struct Context {
     pub needed: Needed,
     pub kept: Kept,
     /// Which start of this node it is that speaks.
-    pub lives: Lives,
+    pub incarnations: Incarnations,
     /// openraft's view of the group, once it runs.
     pub metrics: OnceLock<WatchReceiverOf<Types, RaftMetrics<Types>>>,
 }
@@ -122,8 +122,8 @@ impl Context {
             group: Bytes::copy_from_slice(&self.shard.0),
             from: id_bytes(&self.me),
             to: to.map(id_bytes).unwrap_or_default(),
-            life: self.lives.own.count,
-            nonce: self.lives.own.nonce,
+            incarnation: self.incarnations.own.count,
+            nonce: self.incarnations.own.nonce,
         }
     }
 
@@ -359,7 +359,7 @@ impl Context {
             self.log.on_copied(upto.map(|id| id.index));
         }
         let Some(Asked {
-            leadership,
+            leader_term,
             at,
             bytes,
         }) = sent.answered(self.clock.now())
@@ -370,7 +370,7 @@ impl Context {
         match reply {
             Ok(_) | Err(StreamAppendError::Conflict(_)) => {
                 let promise = promise.unwrap_or(self.election_max);
-                self.acks.note(from, leadership, at, promise);
+                self.acks.note(from, leader_term, at, promise);
             }
             Err(StreamAppendError::HigherVote(_)) => {}
         }

@@ -27,7 +27,7 @@ pub struct Promises {
 }
 
 impl Promises {
-    /// To be called before this life promises anything: `own` is how long its promises are.
+    /// To be called before this incarnation promises anything: `own` is how long its promises are.
     ///
     /// # Errors
     /// The disk's, and a damaged file.
@@ -67,7 +67,7 @@ impl Promises {
         self.own.max(self.earlier)
     }
 
-    /// Those of earlier lives are over.
+    /// Those of earlier incarnations are over.
     ///
     /// # Errors
     /// The disk's.

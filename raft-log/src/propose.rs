@@ -10,11 +10,11 @@ use openraft::raft::ClientWriteResult;
 use tokio::sync::Notify;
 
 use crate::raft::{Fence, LeaderId, Types};
-use crate::types::OfficeId;
+use crate::types::LeadershipId;
 
-/// One office of this node: what it needs to propose.
+/// One leadership of this node: what it needs to propose.
 pub struct Seat {
-    pub id: OfficeId,
+    pub id: LeadershipId,
     pub leader: LeaderId,
     pub fence: Arc<Fence>,
     /// Number of the next proposal.
@@ -32,7 +32,7 @@ pub struct Pending {
 }
 
 /// Hears whether openraft took a proposal in. That it was committed is seen in the order of the log, by
-/// [`crate::App::apply`]; only a refusal matters here: it ends the office.
+/// [`crate::App::apply`]; only a refusal matters here: it ends the leadership.
 pub struct Responder {
     refused: Option<(Arc<Fence>, Arc<Notify>)>,
 }
@@ -53,7 +53,7 @@ impl<T: Send + 'static> openraft::raft::responder::Responder<Types, T> for Respo
         let result: &dyn Any = &result;
         let refused = match result.downcast_ref::<ClientWriteResult<Types>>() {
             Some(Err(ClientWriteError::ForwardToLeader(_))) => true,
-            // It was in the log; the office ended some other way.
+            // It was in the log; the leadership ended some other way.
             Some(Err(_)) | Some(Ok(_)) | None => false,
         };
         if refused {

@@ -11,7 +11,7 @@ use holdfast_proto::raft as wire;
 use openraft::entry::{RaftEntry, RaftPayload};
 use openraft::impls::leader_id_adv;
 
-use crate::lives::Mark;
+use crate::incarnations::Mark;
 use crate::types::{EntryId, Member, Role};
 
 #[derive(Debug, Clone, Copy, Default, Eq, PartialEq, Ord, PartialOrd)]
@@ -47,11 +47,11 @@ impl openraft::RaftTypeConfig for Types {
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
-/// What one office has put into the log.
+/// What one leadership has put into the log.
 ///
 /// openraft refuses a proposal when its lease has run out or while it hands over, and may take the
 /// next one. Effects of commands that were executed in one order must not enter the log with a gap.
-/// So each proposal carries its number within its office, and where openraft makes the entry, in the order
+/// So each proposal carries its number within its leadership, and where openraft makes the entry, in the order
 /// of the log ([`Entry::new`]), one that does not follow its predecessor turns into a blank entry.
 #[derive(Debug, Default)]
 pub struct Fence {
@@ -70,7 +70,7 @@ impl Fence {
         true
     }
 
-    /// Ends the office: nothing more of it enters the log.
+    /// Ends the leadership: nothing more of it enters the log.
     pub fn break_off(&self) {
         self.broken.store(true, Ordering::Release);
     }
@@ -80,7 +80,7 @@ impl Fence {
         self.next.load(Ordering::Acquire)
     }
 
-    /// A proposal was refused: the office is over.
+    /// A proposal was refused: the leadership is over.
     pub fn is_broken(&self) -> bool {
         self.broken.load(Ordering::Acquire)
     }
@@ -90,7 +90,7 @@ impl Fence {
 #[derive(Clone)]
 pub struct Proposal {
     pub data: Bytes,
-    /// Number within its office; only on the proposer, and only until the entry is made.
+    /// Number within its leadership; only on the proposer, and only until the entry is made.
     pub fence: Option<(Arc<Fence>, u64)>,
 }
 
@@ -373,7 +373,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gap_ends_the_office() {
+    fn a_gap_ends_the_leadership() {
         let fence = Arc::new(Fence::default());
         let me = MemberId([1; 20]);
         let mut index = 0;
@@ -391,7 +391,7 @@ mod tests {
         assert!(make(0));
         assert!(make(1));
         assert!(!make(3), "2 is missing");
-        assert!(!make(2), "never again in this office");
+        assert!(!make(2), "never again in this leadership");
         assert!(!make(4));
     }
 

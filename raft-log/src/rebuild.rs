@@ -27,7 +27,7 @@ use holdfast_ids::{MemberId, NodeId, ShardId};
 
 use crate::disk::{self, Disk};
 use crate::error::StartError;
-use crate::lives::{SUPERSEDED, why_ended};
+use crate::incarnations::{SUPERSEDED, why_ended};
 use crate::log::{Offline, Record};
 use crate::planted::planted;
 use crate::raft::{Entry, LeaderId, LogId, Membership, Payload, Vote, normal};
@@ -76,10 +76,10 @@ impl Survivor {
     /// Whether an entry is known to be committed that this log does not hold.
     pub fn lacks_committed(&self) -> bool {
         // One term can have several leaders, the later with the greater id.
-        let leadership = |id: EntryId| (id.term, id.leader);
+        let leader_term = |id: EntryId| (id.term, id.leader);
         self.committed.is_some_and(|committed| {
             self.last.is_none_or(|last| {
-                last.index < committed.index || leadership(last) < leadership(committed)
+                last.index < committed.index || leader_term(last) < leader_term(committed)
             })
         })
     }

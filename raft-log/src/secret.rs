@@ -2,7 +2,7 @@
 //!
 //! A shard that is rebuilt draws a new one. Whoever still has a former one was given up then, also if the survivor has
 //! never heard of it. The file goes on with the former ones. With them a member proves to those who were given up that
-//! the shard goes on without them. A stranger cannot.
+//! the shard goes on without them. An attacker cannot.
 //!
 //! A node that joins is told the former ones with the present one. Earlier builds tell only which lines have ended
 //! (`Secret::line`). These are noted in another file, since earlier builds read nothing but secrets in this one.
@@ -42,7 +42,7 @@ impl std::fmt::Debug for Secret {
 }
 
 impl Secret {
-    /// What shards formed before there were secrets go by. It keeps out strangers who do not know the
+    /// What shards formed before there were secrets go by. It keeps out attackers who do not know the
     /// shard's name, and no others.
     pub fn of_old_shard(shard: ShardId) -> Secret {
         let mut bytes = [0; 32];

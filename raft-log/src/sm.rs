@@ -37,7 +37,7 @@ pub struct Applied {
 struct AppliedState {
     last: Option<LogId>,
     /// The first applied entry of the newest leader seen.
-    leadership: Option<(LeaderId, u64)>,
+    leader_term: Option<(LeaderId, u64)>,
     /// Memberships in the order of the log; all since the last snapshot, at least the last one.
     memberships: VecDeque<StoredMembership>,
 }
@@ -63,9 +63,9 @@ impl Applied {
     }
 
     /// The index of the first entry that this leader committed, if it is applied.
-    pub fn leadership_of(&self, leader: LeaderId) -> Option<u64> {
+    pub fn first_index_of(&self, leader: LeaderId) -> Option<u64> {
         self.lock()
-            .leadership
+            .leader_term
             .filter(|(of, _)| *of == leader)
             .map(|(_, index)| index)
     }
@@ -180,11 +180,11 @@ impl StateMachine {
         let last = last.id;
         let mut entries = Vec::with_capacity(batch.len());
         let mut memberships = Vec::new();
-        let mut leadership = self.applied.lock().leadership;
+        let mut leader_term = self.applied.lock().leader_term;
         for (entry, _) in batch.iter() {
             let leader = entry.id.leader_id;
-            if leadership.is_none_or(|(of, _)| of != leader) {
-                leadership = Some((leader, entry.id.index));
+            if leader_term.is_none_or(|(of, _)| of != leader) {
+                leader_term = Some((leader, entry.id.index));
             }
             if let Payload::Membership(membership) = &entry.payload {
                 memberships.push(StoredMembership::new(Some(entry.id), membership.clone()));
@@ -209,7 +209,7 @@ impl StateMachine {
         {
             let mut state = self.applied.lock();
             state.last = Some(last);
-            state.leadership = leadership;
+            state.leader_term = leader_term;
             state.memberships.extend(memberships);
         }
         self.applied.index.set(Some(last.index));

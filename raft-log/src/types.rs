@@ -48,7 +48,7 @@ pub struct Committed {
     pub term: u64,
     /// Leader that proposed it.
     pub leader: MemberId,
-    /// What was proposed; `None` for an entry of the group's own (start of an office, membership).
+    /// What was proposed; `None` for an entry of the group's own (start of a leadership, membership).
     pub payload: Option<Bytes>,
 }
 
@@ -63,18 +63,18 @@ impl Committed {
     }
 }
 
-/// One stretch of time in which this node may propose. A node that loses its office and wins it
+/// One stretch of time in which this node may propose. A node that loses its leadership and wins it
 /// again has another one, with another id, even if that should be in the same term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct OfficeId {
+pub struct LeadershipId {
     pub term: u64,
-    /// Index of the entry that opened the office. All proposals of this office have higher indexes;
-    /// everything up to it was applied before the office was announced.
+    /// Index of the entry that opened the leadership. All proposals of this leadership have higher indexes;
+    /// everything up to it was applied before the leadership was announced.
     pub first_index: u64,
 }
 
-impl OfficeId {
-    /// Whether a committed entry is a proposal of this office, made by `me`.
+impl LeadershipId {
+    /// Whether a committed entry is a proposal of this leadership, made by `me`.
     pub fn proposed(&self, me: MemberId, entry: &Committed) -> bool {
         entry.term == self.term && entry.leader == me && entry.index > self.first_index
     }
@@ -82,9 +82,9 @@ impl OfficeId {
 
 /// Whether this node leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Office {
+pub enum Leadership {
     /// It does, and has applied everything committed before it did.
-    Leader(OfficeId),
+    Leader(LeadershipId),
     /// It does not, or no longer.
     Follower {
         /// Who does, where that is known. It may be a witness, which serves nobody.
@@ -94,9 +94,9 @@ pub enum Office {
     },
 }
 
-impl Default for Office {
-    fn default() -> Office {
-        Office::Follower {
+impl Default for Leadership {
+    fn default() -> Leadership {
+        Leadership::Follower {
             leader: None,
             term: 0,
         }
@@ -185,7 +185,7 @@ pub struct GroupConfig {
     /// that are further behind get theirs from the disk, where the system still caches them.
     pub cache_bytes: u64,
     /// Bytes that were proposed but not yet committed; beyond it proposals are refused, which ends
-    /// the office. Whoever proposes should slow down long before.
+    /// the leadership. Whoever proposes should slow down long before.
     pub backlog_bytes_max: u64,
 }
 
@@ -298,7 +298,7 @@ pub struct GroupStatus {
     /// Whether a quorum follows that leader, as far as this node hears.
     pub is_followed: bool,
     /// Whether this node may propose now.
-    pub office: Office,
+    pub leadership: Leadership,
     pub members: Vec<MemberStatus>,
     /// Index of the last entry in the log, durable or not.
     pub appended: Option<u64>,
@@ -361,9 +361,9 @@ impl GroupStatus {
     /// Only the leader knows which have failed already; on others all count as well. Without a leader
     /// none does.
     pub fn spare_voters(&self) -> usize {
-        let is_well = |member: &&MemberStatus| match self.office {
-            Office::Leader(_) => member.is_reachable() && member.keeps_up,
-            Office::Follower { .. } => self.leader.is_some(),
+        let is_well = |member: &&MemberStatus| match self.leadership {
+            Leadership::Leader(_) => member.is_reachable() && member.keeps_up,
+            Leadership::Follower { .. } => self.leader.is_some(),
         };
         let majority = self.all_voters().count() / 2 + 1;
         let well = self.all_voters().filter(is_well).count();
@@ -375,18 +375,18 @@ impl GroupStatus {
 
     /// On the leader: how many voters follow, itself included. 0 on others.
     pub fn reachable_voters(&self) -> usize {
-        match self.office {
-            Office::Leader(_) => self.all_voters().filter(|m| m.is_reachable()).count(),
-            Office::Follower { .. } => 0,
+        match self.leadership {
+            Leadership::Leader(_) => self.all_voters().filter(|m| m.is_reachable()).count(),
+            Leadership::Follower { .. } => 0,
         }
     }
 
     /// Whether a member is there. The leader knows at once, others hear of it within seconds.
     pub fn health(&self, member: &MemberStatus) -> Health {
-        let (is_up, keeps_up) = match self.office {
-            Office::Leader(_) => (member.is_reachable(), member.keeps_up),
-            Office::Follower { .. } if self.leader == Some(member.node) => (true, true),
-            Office::Follower { .. } => {
+        let (is_up, keeps_up) = match self.leadership {
+            Leadership::Leader(_) => (member.is_reachable(), member.keeps_up),
+            Leadership::Follower { .. } if self.leader == Some(member.node) => (true, true),
+            Leadership::Follower { .. } => {
                 let heard = member.greeted.filter(|it| it.silent < UNGREETED);
                 (
                     heard.is_some(),
@@ -448,13 +448,13 @@ mod tests {
                 keeps_up: *keeps_up,
                 greeted: None,
             };
-            let id = OfficeId {
+            let id = LeadershipId {
                 term: 1,
                 first_index: 0,
             };
             let status = GroupStatus {
                 leader: Some(ME),
-                office: Office::Leader(id),
+                leadership: Leadership::Leader(id),
                 members: voters.iter().map(member).collect(),
                 ..GroupStatus::default()
             };

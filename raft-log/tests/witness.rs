@@ -105,7 +105,7 @@ fn the_witness_brings_the_lagging_data_node_level() {
         machines[0]
             .on(async move { group.initialize().await.unwrap() })
             .await;
-        until("a leads", LONG, || a.office().is_some()).await;
+        until("a leads", LONG, || a.leadership().is_some()).await;
         let b = machines[1].start().await;
         let w = machines[2].start().await;
         for (machine, node) in [(&machines[1], &b), (&machines[2], &w)] {
@@ -136,7 +136,7 @@ fn the_witness_brings_the_lagging_data_node_level() {
         Handle::current().kill(machines[0].handle.id());
         net.unclog_node(machines[1].handle.id());
         let since = Instant::now();
-        until("b leads", LONG, || b.office().is_some()).await;
+        until("b leads", LONG, || b.leadership().is_some()).await;
         println!(
             "seed {}: b leads {:?} after it came back",
             seed(),
@@ -144,7 +144,7 @@ fn the_witness_brings_the_lagging_data_node_level() {
         );
         let expect: Vec<String> = (0..20).map(|i| format!("x{i}")).collect();
         assert_eq!(b.items(), expect, "everything that was acknowledged");
-        assert!(w.office().is_none() && w.items().is_empty());
+        assert!(w.leadership().is_none() && w.items().is_empty());
         let node = b.clone();
         assert!(machines[1].on(async move { node.write("y").await }).await);
 

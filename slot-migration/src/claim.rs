@@ -22,7 +22,7 @@ use crate::{Applied, Claim, JobOutcome, Limits, Now, SlotEpochs, SlotError, Slot
 pub enum ClaimAction {
     /// Have the source shard's primary export a job for the slots; then `on_exported`.
     RequestExport(ShardId),
-    /// Propose the record in this shard's log; then `on_applied` or `on_office_lost`.
+    /// Propose the record in this shard's log; then `on_applied` or `on_leadership_lost`.
     Propose(SlotRecord),
     /// Have the source shard's primary commit the hand-off; then `on_hand_off`.
     RequestHandOff(ShardId, JobId),
@@ -213,7 +213,7 @@ impl ClaimJob {
     }
 
     /// This node is no longer the primary of its shard: what became of the claim is not known here.
-    pub fn on_office_lost(&mut self) {
+    pub fn on_leadership_lost(&mut self) {
         if !self.is_over() {
             self.finish(Err("A failover occurred during the hand-off".into()));
         }

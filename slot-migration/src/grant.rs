@@ -160,7 +160,7 @@ impl GrantJob {
     }
 
     /// This node is no longer the primary of its shard.
-    pub fn on_office_lost(&mut self) {
+    pub fn on_leadership_lost(&mut self) {
         let refused = "A failover occurred during the hand-off".to_string();
         match self.state {
             State::Exporting => self

@@ -12,7 +12,7 @@
 //!   not replicated. When the primary changes they are thrown away, and the new primary brings to
 //!   an end what [`ShardSlots::unfinished`] lists (`SourceJob::recover`, `TargetJob::recover`).
 //! - [`ClaimJob`] and [`GrantJob`] are target and source of the older way (`SETSLOT … NODE`).
-//! - [`Migrations`] holds all of a node's jobs, takes office and loses it, answers other shards.
+//! - [`Migrations`] holds all of a node's jobs, takes leadership and loses it, answers other shards.
 //!   It is what a driver talks to.
 //! - [`PlainMigrations`] is the same for a node without a log (`durability async`). It keeps to
 //!   Valkey's rules.

@@ -1,7 +1,7 @@
 //! All jobs of one node, and what its primary says about them to other shards.
 //!
 //! [`Migrations`] keeps a mirror of the shard's [`ShardSlots`]: it is given the state when the node
-//! takes office, and every record that is applied after. So it answers questions from applied state
+//! takes leadership, and every record that is applied after. So it answers questions from applied state
 //! without asking anyone.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -105,7 +105,7 @@ pub struct Migrations {
 }
 
 impl Migrations {
-    /// No jobs, out of office. Keeps the `finished_max` newest finished jobs for display
+    /// No jobs, without leadership. Keeps the `finished_max` newest finished jobs for display
     /// (`cluster-slot-migration-log-max-len`).
     pub fn new(me: NodeId, limits: Limits, finished_max: usize) -> Self {
         Self {
@@ -138,8 +138,8 @@ impl Migrations {
 
     /// This node has become its shard's primary and has applied everything before its own term,
     /// with this result. What earlier primaries left is taken up.
-    pub fn on_office(&mut self, slots: ShardSlots, now: Now) {
-        self.on_office_lost(now);
+    pub fn on_leadership(&mut self, slots: ShardSlots, now: Now) {
+        self.on_leadership_lost(now);
         for unfinished in slots.unfinished() {
             match unfinished {
                 Unfinished::AbortExport(job) => {
@@ -173,18 +173,18 @@ impl Migrations {
     }
 
     /// This node is no longer its shard's primary, or can no longer know.
-    pub fn on_office_lost(&mut self, now: Now) {
+    pub fn on_leadership_lost(&mut self, now: Now) {
         for job in self.sources.values_mut() {
-            job.on_office_lost(now);
+            job.on_leadership_lost(now);
         }
         for job in self.targets.values_mut() {
-            job.on_office_lost(now);
+            job.on_leadership_lost(now);
         }
         for job in self.claims.values_mut() {
-            job.on_office_lost();
+            job.on_leadership_lost();
         }
         for job in self.grants.values_mut() {
-            job.on_office_lost();
+            job.on_leadership_lost();
         }
         self.collect(now);
         self.slots = None;
@@ -642,7 +642,7 @@ mod tests {
         let [source_shard, target_shard] = heard.map(|n| ShardId([n; 20]));
         let [mut source, mut target] = [1, 2].map(|n| {
             let mut node = Migrations::new(NodeId([n; 20]), Limits::default(), 10);
-            node.on_office(ShardSlots::new(ShardId([n; 20])), now);
+            node.on_leadership(ShardSlots::new(ShardId([n; 20])), now);
             node
         });
         let assign = SlotRecord::Assign {

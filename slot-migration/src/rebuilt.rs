@@ -101,7 +101,7 @@ mod tests {
     /// What a new primary with this state does first.
     fn first_actions(shard: ShardSlots) -> (Migrations, Vec<Action>) {
         let mut jobs = Migrations::new(NodeId([5; 20]), Limits::default(), 10);
-        jobs.on_office(shard, NOW);
+        jobs.on_leadership(shard, NOW);
         let actions = std::iter::from_fn(|| jobs.poll_action()).collect();
         (jobs, actions)
     }

@@ -26,7 +26,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SourceAction {
     /// Propose the record in this shard's log. The job hears of it by `on_applied`, or by
-    /// `on_office_lost` when this node is not the primary.
+    /// `on_leadership_lost` when this node is not the primary.
     Propose(SlotRecord),
     /// Open the link to the node's client port and authenticate; then `on_connected`.
     Connect(NodeId),
@@ -79,7 +79,7 @@ pub enum SourceState {
     /// `Abort` is proposed.
     Aborting(Ending),
     Ended(Ending),
-    /// This node lost its office; the shard's next primary goes on.
+    /// This node lost its leadership; the shard's next primary goes on.
     Abandoned,
 }
 
@@ -679,7 +679,7 @@ impl SourceJob {
     }
 
     /// This node is no longer the primary of its shard, or can no longer know.
-    pub fn on_office_lost(&mut self, now: Now) {
+    pub fn on_leadership_lost(&mut self, now: Now) {
         if self.is_over() {
             return;
         }

@@ -26,7 +26,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TargetAction {
     /// Propose the record in this shard's log. The job hears of it by `on_applied`, or by
-    /// `on_office_lost`. With `Abort` or `Staged` the link's data is executed no further.
+    /// `on_leadership_lost`. With `Abort` or `Staged` the link's data is executed no further.
     Propose(SlotRecord),
     /// Answer `ESTABLISH`: `+OK`, or an error with this text. The link's data is executed from here.
     ReplyEstablish(Result<(), String>),
@@ -67,7 +67,7 @@ pub enum TargetState {
     /// `Abort` is being committed.
     Aborting,
     Ended(Ending),
-    /// This node lost its office; the shard's next primary goes on.
+    /// This node lost its leadership; the shard's next primary goes on.
     Abandoned,
 }
 
@@ -535,7 +535,7 @@ impl TargetJob {
     }
 
     /// This node is no longer the primary of its shard, or can no longer know.
-    pub fn on_office_lost(&mut self, now: Now) {
+    pub fn on_leadership_lost(&mut self, now: Now) {
         if self.is_over() {
             return;
         }

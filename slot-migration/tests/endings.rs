@@ -62,7 +62,11 @@ fn whatever_ends_a_source_lets_writes_go_on() {
             |it| it.on_message(LinkMessage::FailoverGranted, at(1)),
             "aaaaaaaaa..",
         ),
-        ("no primary", |it| it.on_office_lost(at(1)), "xxxxxxxxxxx"),
+        (
+            "no primary",
+            |it| it.on_leadership_lost(at(1)),
+            "xxxxxxxxxxx",
+        ),
         // The target asked, and the log decided so.
         (
             "aborted",
@@ -159,7 +163,7 @@ fn a_target_gives_up_what_is_not_whole_and_asks_about_the_rest() {
             "....rA.",
         ),
         ("given up", |it| it.give_up("no", at(1)), "aaaaaaa"),
-        ("no primary", |it| it.on_office_lost(at(1)), "xxxxxxx"),
+        ("no primary", |it| it.on_leadership_lost(at(1)), "xxxxxxx"),
     ];
     for (name, event, expect) in events {
         let mut letters = String::new();
@@ -218,7 +222,7 @@ fn a_grant_answers_and_lets_writes_go_on_whatever_ends_it() {
             true,
             false,
         ),
-        ("no primary", &GrantJob::on_office_lost, true, false),
+        ("no primary", &GrantJob::on_leadership_lost, true, false),
         (
             "handed off",
             &|it| it.on_applied(&hand_off, &Ok(Applied::HandedOff(JOB, handed_off()))),
@@ -271,7 +275,7 @@ fn a_claim_ends_as_the_log_says() {
             &|it| it.on_applied(&ABORT, &applied(&ABORT)),
             Some(false),
         ),
-        ("no primary", &ClaimJob::on_office_lost, Some(false)),
+        ("no primary", &ClaimJob::on_leadership_lost, Some(false)),
         (
             "in doubt",
             &|it| it.on_hand_off(Err("gone".into()), at(1)),

@@ -65,7 +65,7 @@ fn primary(is_source: bool, log: &[SlotRecord]) -> Migrations {
         assert!(slots.apply(record).is_ok(), "{record:?}");
     }
     let mut it = Migrations::new(node, Limits::default(), 2);
-    it.on_office(slots, at(0));
+    it.on_leadership(slots, at(0));
     it
 }
 
@@ -345,7 +345,7 @@ fn who_has_asked_hears_that_this_node_leads_no_longer() {
         },
     );
     actions(&mut it);
-    it.on_office_lost(at(0));
+    it.on_leadership_lost(at(0));
     let mut told = replies(&mut it);
     told.sort_by_key(|(id, _)| *id);
     assert!(

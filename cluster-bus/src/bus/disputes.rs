@@ -387,7 +387,7 @@ impl Bus {
     /// Another node that may have slots of which this one does not know. Whoever takes slots that look
     /// free has to wait for it: the newer claim would count.
     pub fn awaited(&self, now: Now) -> Option<NodeId> {
-        let known = self.newcomer(now).or_else(|| self.stranger());
+        let known = self.newcomer(now).or_else(|| self.unknown_peer());
         known.or_else(|| self.first_greeted())
     }
 
@@ -409,7 +409,7 @@ impl Bus {
 
     /// Another node that has never been heard here, and may only be down for now. Nobody tells of
     /// its slots before this node claims them.
-    pub(super) fn stranger(&self) -> Option<NodeId> {
+    pub(super) fn unknown_peer(&self) -> Option<NodeId> {
         self.find_other(|node| !node.has(flags::HANDSHAKE) && node.shard_is_guessed)
     }
 

@@ -39,7 +39,7 @@ impl Bus {
     ///
     /// A new leader, and one that has gained slots, takes a config epoch above all that are known and tells everybody at
     /// once. Slots that `truth` no longer holds lose their owner, unless [`Bus::hand_over`] named the new one before.
-    /// While no leader is known, or only a witness that will hand its office over, this node goes on saying on the bus
+    /// While no leader is known, or only a witness that will hand its leadership over, this node goes on saying on the bus
     /// what it said before: a witness is nobody's primary there.
     pub fn set_self(&mut self, mut truth: ShardTruth, now: Now) {
         self.outranked = truth.outranked(&truth.slots, &self.claims);
@@ -392,7 +392,7 @@ impl Bus {
     fn awaits_owners(&self, now: Now) -> bool {
         let is_told = now.since(self.added_at) >= self.cfg.node_timeout_ms;
         let is_told = is_told && self.reaches_majority();
-        self.newcomer(now).is_some() || !is_told && self.stranger().is_some()
+        self.newcomer(now).is_some() || !is_told && self.unknown_peer().is_some()
     }
 
     /// Leaves slots without an owner in this node's view, whoever had them. Under `durability quorum` those

@@ -68,7 +68,7 @@ impl Bus {
     /// Whether the epochs of a message can be. All others would go above them, and the last one has
     /// none above it.
     ///
-    /// What this node has heard does not matter. Otherwise a stranger could raise the epochs of one
+    /// What this node has heard does not matter. Otherwise an unknown peer could raise the epochs of one
     /// node step by step, and the others would never hear that node again. The limit grows with the
     /// time. So others hear a node soon that has gone on from there.
     fn is_credible(&self, header: &Header<'_>, body: &Body<'_>, now: Now) -> bool {

@@ -336,7 +336,7 @@ impl Bus {
         }
     }
 
-    /// Asks our primary to hand its office to us: the message with which a Valkey replica begins a manual failover. False if
+    /// Asks our primary to hand its leadership to us: the message with which a Valkey replica begins a manual failover. False if
     /// there is no primary, or no link to it.
     pub fn request_failover(&mut self) -> bool {
         let link = self

@@ -419,7 +419,7 @@ fn slots_that_are_taken_again_have_a_greater_epoch() {
     assert_eq!(bus.draw_slot_epoch(), again);
 }
 
-/// The same, if its leader was without an office when the hand-off was committed. The shard would
+/// The same, if its leader was without a leadership when the hand-off was committed. The shard would
 /// take the slots for returned, and forget the hand-off. Then the other one would delete the keys.
 #[test]
 fn slots_that_left_between_two_terms_have_a_greater_epoch_when_they_are_taken_again() {
@@ -676,9 +676,9 @@ fn a_leader_that_has_yet_to_hear_of_a_rebuild_is_not_outlived_by_the_lost_nodes(
     assert_eq!(outlived, [false, true]);
 }
 
-/// The bus knows no passwords: a stranger can have a leader call it, and then speak for its shard.
+/// The bus knows no passwords: an unknown peer can have a leader call it, and then speak for its shard.
 #[test]
-fn nobody_gives_way_to_a_stranger() {
+fn nobody_gives_way_to_a_unknown_peer() {
     for lines in [vec![7], vec![7, 9]] {
         let mut world = World::new(2, quorum);
         world.meet(0, 1);
@@ -686,10 +686,10 @@ fn nobody_gives_way_to_a_stranger() {
         lead_line(&mut world, 0, &lines);
         let now = world.now;
         world.secrets[1] = vec![3];
-        let stranger = &mut world.buses[1];
-        stranger.set_lines(vec![3, 7]);
-        stranger.set_followed(true, now);
-        stranger.set_self(owning(0, 0, 16383, SETTLED), now);
+        let unknown_peer = &mut world.buses[1];
+        unknown_peer.set_lines(vec![3, 7]);
+        unknown_peer.set_followed(true, now);
+        unknown_peer.set_self(owning(0, 0, 16383, SETTLED), now);
         world.run(5000);
         let bus = &world.buses[0];
         assert!(!bus.is_outlived() && bus.rival().is_none() && bus.is_introduced());

@@ -50,7 +50,7 @@ fn all_hear_at_once_that_a_replica_has_its_data() {
 }
 
 #[test]
-fn a_replica_asks_its_leader_for_the_office() {
+fn a_replica_asks_its_leader_for_the_leadership() {
     let mut world = two_quorum_shards();
     assert!(world.buses[1].request_failover());
     assert!(!world.buses[0].request_failover(), "it has no primary");
@@ -134,7 +134,7 @@ fn a_member_is_listed_as_a_replica_before_it_says_so() {
 
 /// The new leader has not heard yet that the old one follows it; the request itself says so.
 #[test]
-fn an_old_leader_may_ask_for_the_office_at_once() {
+fn an_old_leader_may_ask_for_the_leadership_at_once() {
     let mut world = two_quorum_shards();
     let now = world.now;
     let mut truth = world.buses[0].truth().unwrap().clone();

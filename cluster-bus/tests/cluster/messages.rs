@@ -160,14 +160,14 @@ fn foreign_bytes_change_nothing() {
     let now = world.now;
     let link = world.buses[0].on_accepted("10.9.9.9", "127.0.0.1", now);
     let all = SlotSet::full();
-    let stranger = HeaderOut {
+    let unknown_peer = HeaderOut {
         sender: name(100),
         ..forged(1, &all)
     };
     for packet in [
-        encode_ping(MessageType::Ping, &stranger, &[], None),
-        encode_update(&stranger, &name(1), 1000, &all),
-        encode_bare(MessageType::FailoverAuthRequest, &stranger),
+        encode_ping(MessageType::Ping, &unknown_peer, &[], None),
+        encode_update(&unknown_peer, &name(1), 1000, &all),
+        encode_bare(MessageType::FailoverAuthRequest, &unknown_peer),
     ] {
         assert!(world.buses[0].on_packet(link, &packet, now).is_err());
     }
@@ -221,10 +221,10 @@ fn epochs_far_above_all_others_are_not_believed() {
     assert_eq!(world.buses[1].next_slot_epoch(), before);
 }
 
-/// A stranger raises the epochs of one node, in small steps or at once. The others would take that
+/// An unknown peer raises the epochs of one node, in small steps or at once. The others would take that
 /// node for failed for good.
 #[test]
-fn a_node_is_heard_whose_epochs_a_stranger_has_raised() {
+fn a_node_is_heard_whose_epochs_a_unknown_peer_has_raised() {
     let mut world = three_shards();
     let (now, none) = (world.now, SlotSet::new());
     let latest = now.unix_ms << 20;
@@ -310,7 +310,7 @@ fn forgotten(nodes: impl IntoIterator<Item = NodeId>, ttl_s: u64) -> Extensions 
     }
 }
 
-/// A stranger can say that on the cluster bus. An operator who has the nodes meet again would see
+/// An unknown peer can say that on the cluster bus. An operator who has the nodes meet again would see
 /// them part at once, for as long as one of them remembers it.
 #[test]
 fn no_node_is_forgotten_for_long_by_anothers_word() {

@@ -766,7 +766,7 @@ fn a_slot_is_open_again_when_the_other_shard_is_met_again() {
     assert_eq!(world.buses[0].migrating(), open.into());
 }
 
-/// The old leader gave it up, and then its office: nobody claims the slot, and the new leader can take it again.
+/// The old leader gave it up, and then its leadership: nobody claims the slot, and the new leader can take it again.
 #[test]
 fn a_slot_that_was_given_up_is_free_after_a_failover() {
     let mut world = two_quorum_shards();

@@ -32,7 +32,7 @@ pub struct EngineConfig {
     /// Keys are kept by slot.
     pub cluster: bool,
     pub databases: u16,
-    /// Secret seed of the key hash, so that strangers cannot make keys collide.
+    /// Secret seed of the key hash, so that unauthenticated peers cannot make keys collide.
     pub hash_seed: [u64; 2],
     /// A cursor of `SCAN` is good on every node that has this `hash_seed`, too.
     pub shares_cursors: bool,

@@ -10,6 +10,7 @@
 //!
 //! The driver may sleep until [`Executor::next_deadline_ms`].
 
+pub use crate::connection::batch::{Batch, Framed};
 pub use crate::connection::flow::{Flow, Trim};
 pub use crate::connection::held::Held;
 pub use crate::connection::large_argument::{
@@ -17,7 +18,6 @@ pub use crate::connection::large_argument::{
 };
 pub use crate::connection::memory::shrink_large;
 pub use crate::connection::output::{FIRST_CHUNK_BYTES, HeldKind, Output};
-pub use crate::connection::parcel::{Framed, Parcel};
 pub use crate::connection::query::{QUERY_BYTES_MIN, QUERY_KEEP_BYTES, shrink_query};
 pub use crate::connection::replies::Replies;
 pub use crate::connection::tracking::ClientTracking;

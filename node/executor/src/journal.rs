@@ -138,7 +138,7 @@ pub trait Journal: Send {
         None
     }
 
-    /// Logs more content of a unit. `false` if the unit is none of the present office.
+    /// Logs more content of a unit. `false` if the unit is none of the present leadership.
     fn append_part(&mut self, _unit: u64, _content: Vec<u8>) -> bool {
         false
     }

@@ -27,7 +27,7 @@ use crate::seam::ToExecutor;
 use bytes::Bytes;
 use holdfast_engine::{Engine, SnapshotId};
 use holdfast_ids::{JobId, NodeId, SlotRanges, SlotSet};
-use holdfast_raft_log::{Committed, Office};
+use holdfast_raft_log::{Committed, Leadership};
 use holdfast_rdb::{RdbSink, RdbVersion};
 use holdfast_resp::write;
 use holdfast_shard::replica::{RecordId, Replica};
@@ -160,11 +160,11 @@ requests! { ex:
         (have.is_some(), all_have.then(keys))
     }
 
-    // Slots that move. Terms are the numbers of `ExecEvent::Office`.
+    // Slots that move. Terms are the numbers of `ExecEvent::Leadership`.
 
     HearMigrations(events: Events) -> Vec<ImportNotice> {
         ex.migrate.connect(events);
-        ex.migrate_on_office();
+        ex.migrate_on_leadership();
         ex.known_imports()
     }
     PauseSlots(pause: PauseId, slots: SlotRanges) -> u64 { ex.pause_slots(pause, &slots) }
@@ -285,15 +285,15 @@ requests! { ex:
     ApplyAfterScript(group: GroupCell, entries: VecDeque<Committed>) -> Option<AppliedBatch> {
         Some(ex.of_group(&group)?.apply_committed(entries))
     }
-    TakeOffice(group: GroupCell, office: Office) -> Option<bool> {
-        Some(ex.of_group(&group)?.take_office(office))
+    TakeLeadership(group: GroupCell, leadership: Leadership) -> Option<bool> {
+        Some(ex.of_group(&group)?.take_leadership(leadership))
     }
-    EndScriptOfOtherOffice(group: GroupCell, office: Office) -> Option<()> {
-        ex.of_group(&group)?.end_script_of_other_office(office);
+    EndScriptOfOtherLeadership(group: GroupCell, leadership: Leadership) -> Option<()> {
+        ex.of_group(&group)?.end_script_of_other_leadership(leadership);
         Some(())
     }
-    EndScriptOfReplica(group: GroupCell, office: Office) -> Option<bool> {
-        Some(ex.of_group(&group)?.end_script_of_replica(office))
+    EndScriptOfReplica(group: GroupCell, leadership: Leadership) -> Option<bool> {
+        Some(ex.of_group(&group)?.end_script_of_replica(leadership))
     }
     Banish(group: GroupCell) -> Option<()> {
         ex.of_group(&group)?.banish();

@@ -62,7 +62,7 @@ pub fn as_redis(error: &str) -> Cow<'_, str> {
     }
 }
 
-/// To strangers, while no password is set.
+/// To unauthenticated peers, while no password is set.
 pub const PROTECTED_MODE: &[u8] = b"-DENIED Running in protected mode because protected mode is enabled and no password is set for the default user. \
 In this mode connections are only accepted from the loopback interface. \
 If you want to connect from external computers, you may adopt one of the following solutions: \

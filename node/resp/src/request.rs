@@ -14,7 +14,7 @@ pub const INLINE_MAX_BYTES: usize = 64 * 1024;
 pub struct Limits {
     /// The longest argument, in bytes (`proto-max-bulk-len`).
     pub bulk_bytes_max: usize,
-    /// Until a client has authenticated it may send ten arguments of 16 KiB, so that strangers cannot fill memory.
+    /// Until a client has authenticated it may send ten arguments of 16 KiB, so that unauthenticated peers cannot fill memory.
     pub authenticated: bool,
 }
 

@@ -11,7 +11,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 const OWN_FILES: u64 = 32;
 /// Kept free for what the node opens later: an eighth of all files, and between these.
 const SPARE_FILES: [u64; 2] = [32, 256];
-/// A large cluster has more links, and so may strangers at its port. With all clients there, they
+/// A large cluster has more links, and so may unauthenticated peers at its port. With all clients there, they
 /// would take the files that the log needs. So the system is asked for these as well. If it does
 /// not give them, no client has to go for that.
 const LINK_FILES: u64 = 10_000;

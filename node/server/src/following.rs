@@ -319,7 +319,7 @@ impl Session {
                 answer = self.line(stream).await?;
             }
             let meant = self.plan.primary.as_ref().filter(|_| what == WHO);
-            if let Some(meant) = meant.filter(|meant| is_stranger(&answer, meant)) {
+            if let Some(meant) = meant.filter(|meant| is_unrelated(&answer, meant)) {
                 let LinkPlan { host, port, .. } = &self.plan;
                 return Err(broken(format!(
                     "{host}:{port} is not the PRIMARY {meant} by what it says: {answer}"
@@ -718,7 +718,7 @@ impl Session {
 ///
 /// Some do not say it: the user of `primaryauth` may lack the right to ask. They count as the right
 /// one. One that is still starting does not. It says it soon, and may send its data before that.
-fn is_stranger(answer: &str, meant: &str) -> bool {
+fn is_unrelated(answer: &str, meant: &str) -> bool {
     match answer.starts_with('-') {
         true => answer == NOBODY || answer.starts_with("-LOADING "),
         false => answer != meant,
@@ -842,7 +842,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_a_stranger_if_it_says_so() {
+    fn a_server_is_unrelated_if_it_says_so() {
         let [meant, other] = ["a", "b"].map(|digit| digit.repeat(40));
         let known = [
             (&meant[..], false),
@@ -853,7 +853,7 @@ mod tests {
             ("-NOPERM this user has no permissions", false),
         ];
         for (answer, is_other) in known {
-            assert_eq!(is_stranger(answer, &meant), is_other, "{answer}");
+            assert_eq!(is_unrelated(answer, &meant), is_other, "{answer}");
         }
     }
 

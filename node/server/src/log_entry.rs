@@ -163,7 +163,8 @@ fn describe(entry: &Committed) -> String {
         entry.index, entry.term, entry.leader
     );
     let Some(payload) = &entry.payload else {
-        return out + "It is of the log's own: the start of an office, or a change of members.\n";
+        return out
+            + "It is of the log's own: the start of a leadership, or a change of members.\n";
     };
     let Entry {
         start,

@@ -293,7 +293,7 @@ mod tests {
             host: "::1".into(),
             port: 6379,
             reached: Reached::Part,
-            is_stranger: false,
+            is_unrelated: false,
         };
         for body in all_kinds() {
             for origin in [None, Some(None), Some(Some(followed.clone()))] {

@@ -47,7 +47,7 @@ pub struct Origin {
     /// How far the shard is with its data.
     pub reached: Reached,
     /// The shard has followed another server before, and has that one's data, as far as it knows.
-    pub is_stranger: bool,
+    pub is_unrelated: bool,
 }
 
 impl Origin {
@@ -57,7 +57,7 @@ impl Origin {
             host,
             port,
             reached,
-            is_stranger,
+            is_unrelated,
         }) = origin
         else {
             return pb::Origin::default();
@@ -79,7 +79,7 @@ impl Origin {
             offset,
             db,
             refused,
-            stranger: *is_stranger,
+            unrelated: *is_unrelated,
         }
     }
 
@@ -99,7 +99,7 @@ impl Origin {
             host: origin.host,
             port: number(origin.port),
             reached,
-            is_stranger: origin.stranger,
+            is_unrelated: origin.unrelated,
         })
     }
 
@@ -125,7 +125,7 @@ mod tests {
             db: 9,
             refused: 2,
         };
-        for (reached, is_stranger) in [
+        for (reached, is_unrelated) in [
             (Reached::Nothing, true),
             (Reached::Part, false),
             (place.clone(), false),
@@ -135,7 +135,7 @@ mod tests {
                 host: "10.0.0.1".into(),
                 port: 6379,
                 reached,
-                is_stranger,
+                is_unrelated,
             };
             assert_eq!(Origin::decode(&origin.encode()), Some(origin));
         }

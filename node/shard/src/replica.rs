@@ -11,13 +11,13 @@
 //! A primary executes first and proposes behind, so its memory is ahead of the commit by `pending`.
 //! The rules that keep that honest:
 //!
-//! 1. Proposals are made only while *serving*: in office, which the group announces once everything before it
-//!    is applied, and with nothing pending from an earlier office.
-//! 2. A committed entry of the pending office and my own hand is the front of `pending`, in order: the log keeps a
-//!    leader's order, and a proposal is never skipped (the group fences them to the office).
+//! 1. Proposals are made only while *serving*: as the leader, which the group announces once everything before it
+//!    is applied, and with nothing pending from an earlier leadership.
+//! 2. A committed entry of the pending leadership and my own hand is the front of `pending`, in order: the log keeps a
+//!    leader's order, and a proposal is never skipped (the group fences them to the leadership).
 //! 3. A committed entry of a later leader while `pending` is not empty says that the rest of `pending` never
 //!    commits: entries of one leader stand in the log before all of a later one. One term can have several leaders, the
-//!    later with the greater id. So does an office of my own that begins while something is pending. Memory then holds what no history contains, and is thrown
+//!    later with the greater id. So does a leadership of my own that begins while something is pending. Memory then holds what no history contains, and is thrown
 //!    away ([`Step::Rebuild`]).
 //!
 //! Slot records are not executed ahead: they take effect when applied, on the primary too.
@@ -31,7 +31,7 @@ use crate::JournalPos;
 use bytes::Bytes;
 use holdfast_ids::MemberId;
 use holdfast_raft_log::planted::planted;
-use holdfast_raft_log::{Committed, EntryId, Office, OfficeId};
+use holdfast_raft_log::{Committed, EntryId, Leadership, LeadershipId};
 use holdfast_slot_migration::{Applied, ShardSlots, SlotEpochs, SlotError, SlotRecord};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -53,7 +53,7 @@ enum PendingKind {
 
 #[derive(Debug)]
 struct Pending {
-    office: OfficeId,
+    leadership: LeadershipId,
     start: JournalPos,
     end: JournalPos,
     /// Length of the entry.
@@ -102,7 +102,7 @@ pub struct Replica {
     proposed: u64,
     settled: u64,
     next_record: u64,
-    office: Office,
+    leadership: Leadership,
     slots: ShardSlots,
     /// Whom the shard follows, and how far it is committed to be.
     origin: Option<Origin>,
@@ -113,7 +113,7 @@ pub struct Replica {
     /// The newest one that this node reads.
     knows: Level,
     units: OpenUnits,
-    /// Units that this node logs in the present office, and how much of each it has proposed.
+    /// Units that this node logs in the present leadership, and how much of each it has proposed.
     my_units: BTreeMap<u64, u64>,
     next_unit: u64,
     /// Bytes of all pending entries.
@@ -129,8 +129,8 @@ pub struct Replica {
 /// A proposal, ready for the group.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// The office that it is fenced to.
-    pub office: OfficeId,
+    /// The leadership that it is fenced to.
+    pub leadership: LeadershipId,
     pub payload: Bytes,
 }
 
@@ -213,7 +213,7 @@ impl Replica {
             proposed: 0,
             settled: 0,
             next_record: 0,
-            office: Office::Follower {
+            leadership: Leadership::Follower {
                 leader: None,
                 term: 0,
             },
@@ -358,15 +358,16 @@ impl Replica {
         self.pending.len()
     }
 
-    /// What the group says of this node's office.
-    pub fn office(&self) -> &Office {
-        &self.office
+    /// What the group says of this node's leadership.
+    pub fn leadership(&self) -> &Leadership {
+        &self.leadership
     }
 
     /// Whether this node takes itself for the leader, and the entry is a later one's.
     pub fn is_succeeded_by(&self, entry: &Committed) -> bool {
-        let leads = |office: &OfficeId| (entry.term, entry.leader) <= (office.term, self.me);
-        matches!(&self.office, Office::Leader(office) if !leads(office))
+        let leads =
+            |leadership: &LeadershipId| (entry.term, entry.leader) <= (leadership.term, self.me);
+        matches!(&self.leadership, Leadership::Leader(leadership) if !leads(leadership))
     }
 
     /// Whether the next committed entries are nothing but effects that this node has executed
@@ -375,47 +376,49 @@ impl Replica {
         let is_own = |(entry, own): (&Committed, &Pending)| {
             matches!(own.kind, PendingKind::Effects)
                 && entry.payload.is_some()
-                && own.office.proposed(self.me, entry)
+                && own.leadership.proposed(self.me, entry)
         };
         entries.len() <= self.pending.len() && entries.iter().zip(&self.pending).all(is_own)
     }
 
-    /// The office in which this node serves, if it does.
-    pub fn serving(&self) -> Option<OfficeId> {
-        match self.office {
-            Office::Leader(office) if self.pending.iter().all(|p| p.office == office) => {
-                Some(office)
+    /// The leadership in which this node serves, if it does.
+    pub fn serving(&self) -> Option<LeadershipId> {
+        match self.leadership {
+            Leadership::Leader(leadership)
+                if self.pending.iter().all(|p| p.leadership == leadership) =>
+            {
+                Some(leadership)
             }
-            Office::Leader(_) | Office::Follower { .. } => None,
+            Leadership::Leader(_) | Leadership::Follower { .. } => None,
         }
     }
 
     /// Takes the news of an election. Returns whether the memory is to be rebuilt before this node
-    /// can serve: what an earlier office left pending is lost.
+    /// can serve: what an earlier leadership left pending is lost.
     ///
     /// News that this node leads may come late. If an entry of a later leader is in memory already,
     /// this node follows.
     #[must_use]
-    pub fn on_office(&mut self, office: Office) -> bool {
-        let office = match (office, self.last) {
-            (Office::Leader(OfficeId { term, .. }), Some(last))
+    pub fn on_leadership(&mut self, leadership: Leadership) -> bool {
+        let leadership = match (leadership, self.last) {
+            (Leadership::Leader(LeadershipId { term, .. }), Some(last))
                 if (last.term, last.leader) > (term, self.me) =>
             {
                 let (leader, term) = (None, last.term);
-                Office::Follower { leader, term }
+                Leadership::Follower { leader, term }
             }
-            _ => office,
+            _ => leadership,
         };
-        if self.office != office {
-            // Those that are in the log are ended by the first entries of the office: `stale_units`.
+        if self.leadership != leadership {
+            // Those that are in the log are ended by the first entries of the leadership: `stale_units`.
             self.my_units.clear();
             self.next_origin = None;
         }
-        self.office = office;
-        if matches!(office, Office::Leader(_)) && self.serving().is_none() {
+        self.leadership = leadership;
+        if matches!(leadership, Leadership::Leader(_)) && self.serving().is_none() {
             let _ = self.drop_harmless() || self.forgets_to_rebuild();
         }
-        matches!(office, Office::Leader(_)) && self.serving().is_none()
+        matches!(leadership, Leadership::Leader(_)) && self.serving().is_none()
     }
 
     /// Gives up what is pending and will never commit, if nothing of it is in memory: parts of units, and what is about the log itself.
@@ -502,7 +505,7 @@ impl Replica {
     /// Makes an entry of more content of a unit. Returns where in the unit it begins, too.
     ///
     /// # Errors
-    /// This node does not serve, or the unit is not one of its office.
+    /// This node does not serve, or the unit is not one of its leadership.
     pub fn propose_part(
         &mut self,
         unit: u64,
@@ -519,7 +522,7 @@ impl Replica {
     /// Makes the entry with which a unit takes effect. Its effects have been executed.
     ///
     /// # Errors
-    /// This node does not serve, or the unit is not one of its office; the effects must not have been
+    /// This node does not serve, or the unit is not one of its leadership; the effects must not have been
     /// executed. Every member would stop at an entry that names what the log does not have.
     pub fn propose_unit(&mut self, unit: u64, pieces: Vec<Piece>) -> Result<Proposal, NotServing> {
         if !self.my_units.contains_key(&unit) {
@@ -547,7 +550,7 @@ impl Replica {
             .ok()
     }
 
-    /// Units that this node began in an earlier office of the same leadership. Nobody will end them but it.
+    /// Units that this node began in an earlier leadership of the same term. Nobody will end them but it.
     pub fn stale_units(&self) -> Vec<u64> {
         let mine = |unit: &u64| self.my_units.contains_key(unit);
         let aborted = self
@@ -562,7 +565,7 @@ impl Replica {
 
     /// Encodes an entry and notes that it is pending; it advances the position by `len`.
     fn propose(&mut self, body: Body, len: u64, kind: PendingKind) -> Result<Proposal, NotServing> {
-        let office = self.serving().ok_or(NotServing)?;
+        let leadership = self.serving().ok_or(NotServing)?;
         let start = self.position;
         let level = match &body {
             Body::Raise(level) => *level,
@@ -586,13 +589,16 @@ impl Replica {
             self.pending_part_bytes += payload.len() as u64;
         }
         self.pending.push_back(Pending {
-            office,
+            leadership,
             start,
             end,
             bytes: payload.len(),
             kind,
         });
-        Ok(Proposal { office, payload })
+        Ok(Proposal {
+            leadership,
+            payload,
+        })
     }
 
     /// A mark behind everything proposed so far; see [`Replica::is_settled`].
@@ -661,7 +667,7 @@ impl Replica {
             });
         }
         if let Some(front) = self.pending.front()
-            && (entry.term, entry.leader) > (front.office.term, self.me)
+            && (entry.term, entry.leader) > (front.leadership.term, self.me)
             && !self.drop_harmless()
             && !self.forgets_to_rebuild()
         {
@@ -686,7 +692,7 @@ impl Replica {
         }
 
         let mine = match self.pending.front() {
-            Some(front) if front.office.proposed(self.me, entry) => {
+            Some(front) if front.leadership.proposed(self.me, entry) => {
                 if front.start.0 != start {
                     return Err(Broken::NotMine {
                         index,

@@ -7,7 +7,7 @@ use super::unit::Piece;
 use crate::JournalPos;
 use bytes::Bytes;
 use holdfast_ids::{JobId, MemberId, NodeId, ShardId, SlotEpoch, SlotRanges};
-use holdfast_raft_log::{Committed, EntryId, Office, OfficeId};
+use holdfast_raft_log::{Committed, EntryId, Leadership, LeadershipId};
 use holdfast_slot_migration::{Applied, ShardSlots, SlotEpochs, SlotRecord};
 use proptest::prelude::*;
 use std::collections::VecDeque;
@@ -19,8 +19,8 @@ fn replica() -> Replica {
     Replica::new(ME, ShardSlots::new(ShardId([9; 20])))
 }
 
-fn office(term: u64, first_index: u64) -> Office {
-    Office::Leader(OfficeId { term, first_index })
+fn leadership(term: u64, first_index: u64) -> Leadership {
+    Leadership::Leader(LeadershipId { term, first_index })
 }
 
 fn entry(index: u64, term: u64, leader: MemberId, payload: Option<Bytes>) -> Committed {
@@ -38,10 +38,10 @@ fn effects(start: u64, bytes: &'static [u8]) -> Bytes {
         .unwrap()
 }
 
-/// In office in term 1 since index 0, with two proposals of 3 and 2 bytes.
+/// In leadership in term 1 since index 0, with two proposals of 3 and 2 bytes.
 fn leading() -> (Replica, Vec<Proposal>) {
     let mut replica = replica();
-    assert!(!replica.on_office(office(1, 0)));
+    assert!(!replica.on_leadership(leadership(1, 0)));
     assert!(matches!(
         replica.on_committed(&entry(0, 1, ME, None)),
         Ok(Step::Nothing)
@@ -129,7 +129,7 @@ fn a_skipped_proposal_is_not_survived() {
 #[test]
 fn what_turns_out_committed_is_kept_and_the_rest_is_rebuilt() {
     let (mut replica, proposals) = leading();
-    assert!(!replica.on_office(Office::Follower {
+    assert!(!replica.on_leadership(Leadership::Follower {
         leader: None,
         term: 2
     }));
@@ -159,7 +159,7 @@ fn a_later_leader_of_the_same_term_takes_over_as_well() {
 #[test]
 fn all_committed_means_nothing_to_rebuild() {
     let (mut replica, proposals) = leading();
-    assert!(!replica.on_office(Office::Follower {
+    assert!(!replica.on_leadership(Leadership::Follower {
         leader: None,
         term: 1
     }));
@@ -174,24 +174,24 @@ fn all_committed_means_nothing_to_rebuild() {
 }
 
 #[test]
-fn a_new_office_with_something_pending_serves_only_after_a_rebuild() {
+fn a_new_leadership_with_something_pending_serves_only_after_a_rebuild() {
     let (mut replica, _) = leading();
-    assert!(replica.on_office(office(1, 7)));
+    assert!(replica.on_leadership(leadership(1, 7)));
     assert_eq!(replica.serving(), None);
 }
 
 /// This node would execute writes that nobody logs, and answer no reads until somebody writes.
 #[test]
-fn news_of_an_office_that_a_later_leader_has_ended_is_too_late() {
+fn news_of_a_leadership_that_a_later_leader_has_ended_is_too_late() {
     for term in [1, 2] {
         let mut replica = replica();
         let first = replica.on_committed(&entry(3, term, OTHER, None));
         assert!(matches!(first, Ok(Step::Nothing)), "{first:?}");
-        assert!(!replica.on_office(office(1, 2)));
+        assert!(!replica.on_leadership(leadership(1, 2)));
         assert_eq!(replica.serving(), None);
         let (leader, term) = (None, term);
-        assert_eq!(*replica.office(), Office::Follower { leader, term });
-        assert!(!replica.on_office(office(3, 4)));
+        assert_eq!(*replica.leadership(), Leadership::Follower { leader, term });
+        assert!(!replica.on_leadership(leadership(3, 4)));
         assert!(replica.serving().is_some());
     }
 }
@@ -253,10 +253,10 @@ fn records_take_effect_when_committed() {
 
 fn leader(level: Level) -> Replica {
     let mut replica = replica().at_level(level);
-    assert!(!replica.on_office(office(1, 0)));
+    assert!(!replica.on_leadership(leadership(1, 0)));
     replica
         .on_committed(&entry(0, 1, ME, None))
-        .expect("the entry that opens the office");
+        .expect("the entry that opens the leadership");
     replica
 }
 
@@ -264,7 +264,7 @@ fn follower(level: Level) -> Replica {
     let mut replica = Replica::new(OTHER, ShardSlots::new(ShardId([9; 20]))).at_level(level);
     replica
         .on_committed(&entry(0, 1, ME, None))
-        .expect("the entry that opens the office");
+        .expect("the entry that opens the leadership");
     replica
 }
 
@@ -317,21 +317,21 @@ fn a_unit(leader: &mut Replica) -> Vec<Bytes> {
     let mut log = Vec::new();
     let (from, part) = leader
         .propose_part(unit, Bytes::from_static(b"0123"))
-        .expect("in office");
+        .expect("as the leader");
     assert_eq!(from, 0);
     log.push(part.payload);
     let between = leader.propose_effects(Bytes::from_static(b"between"));
-    log.push(between.expect("in office").payload);
+    log.push(between.expect("as the leader").payload);
     let (from, part) = leader
         .propose_part(unit, Bytes::from_static(b"4567"))
-        .expect("in office");
+        .expect("as the leader");
     assert_eq!(from, 4);
     log.push(part.payload);
     let pieces = vec![
         Piece::Literal(Bytes::from_static(b"SET ")),
         Piece::Logged { from: 2, len: 5 },
     ];
-    let end = leader.propose_unit(unit, pieces).expect("in office");
+    let end = leader.propose_unit(unit, pieces).expect("as the leader");
     log.push(end.payload);
     log
 }
@@ -358,7 +358,7 @@ fn a_unit_takes_effect_with_its_last_entry() {
 }
 
 #[test]
-fn another_leadership_leaves_nothing_of_a_unit() {
+fn another_term_leaves_nothing_of_a_unit() {
     let (mut leader, mut follower) = (leader(Level::UNITS), follower(Level::UNITS));
     let mut log = a_unit(&mut leader);
     let end = log.pop();
@@ -385,22 +385,22 @@ fn another_leadership_leaves_nothing_of_a_unit() {
 }
 
 #[test]
-fn a_later_office_of_the_same_leadership_ends_what_it_left_open() {
+fn a_later_leadership_of_the_same_term_ends_what_it_left_open() {
     let mut leader = leader(Level::UNITS);
     let unit = leader.begin_unit().expect("units are known");
     let part = leader.propose_part(unit, Bytes::from_static(b"x"));
-    let payload = part.expect("in office").1.payload;
+    let payload = part.expect("as the leader").1.payload;
     leader
         .on_committed(&entry(1, 1, ME, Some(payload)))
         .expect("its own entry");
     assert_eq!(leader.stale_units(), []);
-    assert!(!leader.on_office(Office::Follower {
+    assert!(!leader.on_leadership(Leadership::Follower {
         leader: None,
         term: 1
     }));
-    assert!(!leader.on_office(office(1, 2)));
+    assert!(!leader.on_leadership(leadership(1, 2)));
     assert_eq!(leader.stale_units(), [unit]);
-    let abort = leader.propose_abort(unit).expect("in office");
+    let abort = leader.propose_abort(unit).expect("as the leader");
     assert_eq!(leader.stale_units(), [], "once is enough");
     leader
         .on_committed(&entry(3, 1, ME, Some(abort.payload)))
@@ -415,12 +415,12 @@ fn a_later_office_of_the_same_leadership_ends_what_it_left_open() {
 
 /// Every member would stop at an entry that names parts which its log does not have.
 #[test]
-fn a_unit_of_an_earlier_office_takes_no_effect() {
+fn a_unit_of_an_earlier_leadership_takes_no_effect() {
     let mut leader = leader(Level::UNITS);
     let unit = leader.begin_unit().expect("units are known");
     let part = leader.propose_part(unit, Bytes::from_static(b"x"));
     assert!(part.is_ok());
-    assert!(!leader.on_office(office(1, 2)));
+    assert!(!leader.on_leadership(leadership(1, 2)));
     let pieces = vec![Piece::Logged { from: 0, len: 1 }];
     assert_eq!(leader.propose_unit(unit, pieces), Err(NotServing));
 }
@@ -442,10 +442,10 @@ fn lost_parts_do_no_harm() {
     assert!(deposed.is_settled(mark));
 
     let mut again = begun();
-    assert!(!again.on_office(office(1, 5)));
+    assert!(!again.on_leadership(leadership(1, 5)));
     assert!(again.serving().is_some());
     let effects = again.propose_effects(Bytes::from_static(b"abc"));
-    let payload = effects.expect("in office").payload;
+    let payload = effects.expect("as the leader").payload;
     let mine = again.on_committed(&entry(6, 1, ME, Some(payload)));
     assert!(matches!(mine, Ok(Step::Mine(JournalPos(3)))), "{mine:?}");
 }
@@ -524,13 +524,13 @@ fn the_place_in_a_primarys_stream_is_committed_with_the_effects() {
             db: 0,
             refused: 0,
         },
-        is_stranger: false,
+        is_unrelated: false,
     };
     let mut leader = leader(Level::NEWEST);
     let mut propose = |offset, effects: &'static [u8]| {
         leader.note_origin(Some(at(offset)));
         let proposal = leader.propose_effects(Bytes::from_static(effects));
-        proposal.expect("in office").payload
+        proposal.expect("as the leader").payload
     };
     let (first, second) = (propose(10, b"abc"), propose(20, b"de"));
     assert_eq!(leader.origin(), None);
@@ -546,7 +546,7 @@ fn the_place_in_a_primarys_stream_is_committed_with_the_effects() {
     let own = leader.propose_effects(Bytes::from_static(b"f"));
     leader.note_origin(None);
     let last = leader.propose_effects(Bytes::from_static(b"g"));
-    let [own, last] = [own, last].map(|proposal| proposal.expect("in office").payload);
+    let [own, last] = [own, last].map(|proposal| proposal.expect("as the leader").payload);
     for (index, payload, origin) in [
         (2, second, Some(at(20))),
         (3, own, Some(at(20))),
@@ -568,7 +568,7 @@ fn a_shard_takes_its_primarys_slots_and_stops_following_with_one_entry() {
         host: "primary".into(),
         port: 6379,
         reached: Reached::Nothing,
-        is_stranger: false,
+        is_unrelated: false,
     };
     let following = |replica: Replica| replica.following(Some(followed.clone()));
     let mut leader = following(leader(Level::NEWEST));
@@ -578,7 +578,7 @@ fn a_shard_takes_its_primarys_slots_and_stops_following_with_one_entry() {
         slots: SlotRanges::single(7),
         taken: 9,
     };
-    let (_, proposal) = leader.propose_record(record).expect("in office");
+    let (_, proposal) = leader.propose_record(record).expect("as the leader");
     let committed = entry(1, 1, ME, Some(proposal.payload));
     for replica in [&mut leader, &mut follower] {
         let step = replica.on_committed(&committed);
@@ -659,11 +659,11 @@ fn log_of(events: Vec<Event>) -> Vec<Committed> {
                 log.push(entry(log.len() as u64, term, ME, None));
                 let first_index = log.len() as u64 - 1;
                 let _ = leader.on_committed(&log[log.len() - 1]);
-                assert!(!leader.on_office(office(term, first_index)));
+                assert!(!leader.on_leadership(leadership(term, first_index)));
                 continue;
             }
         };
-        let payload = proposal.expect("in office").payload;
+        let payload = proposal.expect("as the leader").payload;
         log.push(entry(log.len() as u64, term, ME, Some(payload)));
         leader
             .on_committed(&log[log.len() - 1])
@@ -749,7 +749,7 @@ fn no_name_is_given_twice_also_by_who_takes_a_replicas_place() {
     let name = |replica: &mut Replica| {
         let slots = SlotRanges::single(1);
         let record = replica.propose_record(SlotRecord::Unassign { slots });
-        (replica.begin_unit(), record.expect("in office").0)
+        (replica.begin_unit(), record.expect("as the leader").0)
     };
     let mut before = leader(Level::NEWEST).knowing(Level::UNITS);
     let names = [name(&mut before), name(&mut before)];
@@ -777,7 +777,7 @@ fn a_leader_knows_the_entries_of_its_successors() {
         assert_eq!(replica.is_succeeded_by(&entry), is_later, "{term}");
     }
     let (leader, term) = (None, 1);
-    assert!(!replica.on_office(Office::Follower { leader, term }));
+    assert!(!replica.on_leadership(Leadership::Follower { leader, term }));
     assert!(!replica.is_succeeded_by(&entry(1, 2, OTHER, None)));
 }
 

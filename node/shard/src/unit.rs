@@ -12,7 +12,7 @@
 //!
 //! # Why a unit takes effect on all members alike, or on none
 //!
-//! 1. A unit belongs to one leadership. The first entry of a later one ends all open units, at the same place of the log
+//! 1. A unit belongs to one term. The first entry of a later one ends all open units, at the same place of the log
 //!    on every member. A node that leads again in the same term ends what it left open by [`Body::Abort`].
 //! 2. The entry that ends a unit names bytes of parts that stand before it in the log, by the same leader: a proposal is never
 //!    skipped (see `replica.rs`). So whoever has that entry has had the parts.
@@ -61,23 +61,23 @@ pub enum Span {
 struct Open {
     /// The entry before its first part.
     before: Option<EntryId>,
-    /// Its parts. Empty for units of this node's own leadership: it has executed, or will, from other memory.
+    /// Its parts. Empty for units of this node's own term: it has executed, or will, from other memory.
     parts: Vec<Bytes>,
 }
 
-/// The open units of the log's newest leadership, as far as the log is applied.
+/// The open units of the log's newest term, as far as the log is applied.
 #[derive(Debug, Default)]
 pub struct OpenUnits {
-    leadership: Option<(u64, MemberId)>,
+    leader_term: Option<(u64, MemberId)>,
     open: BTreeMap<u64, Open>,
 }
 
 impl OpenUnits {
-    /// An entry is being applied: units of an earlier leadership are over.
+    /// An entry is being applied: units of an earlier term are over.
     pub fn on_entry(&mut self, entry: &Committed) {
-        let leadership = Some((entry.term, entry.leader));
-        if self.leadership != leadership {
-            self.leadership = leadership;
+        let leader_term = Some((entry.term, entry.leader));
+        if self.leader_term != leader_term {
+            self.leader_term = leader_term;
             self.open.clear();
         }
     }

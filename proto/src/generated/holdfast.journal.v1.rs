@@ -69,7 +69,7 @@ pub struct Origin {
     /// The shard has followed another server before, and has that one's data, as far as it knows.
     /// Earlier versions pass this over, and let the shard lead with them.
     #[prost(bool, tag = "8")]
-    pub stranger: bool,
+    pub unrelated: bool,
 }
 /// A unit is known by its number, within one leadership. Entries of another leadership end it.
 #[allow(clippy::all)]

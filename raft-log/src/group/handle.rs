@@ -20,10 +20,12 @@ use crate::net::{Callee, MESSAGE_MAX};
 use crate::propose::Pending;
 use crate::secret::{Secret, Secrets};
 use crate::server::RaftServer;
-use crate::types::{Committed, GroupConfig, GroupStatus, Office, OfficeId, Role, SnapshotInfo};
+use crate::types::{
+    Committed, GroupConfig, GroupStatus, Leadership, LeadershipId, Role, SnapshotInfo,
+};
 use crate::watch;
 
-/// A longer proposal ends the office. Whoever proposes should split what is longer than a MiB or two: an entry is sent, written and
+/// A longer proposal ends the leadership. Whoever proposes should split what is longer than a MiB or two: an entry is sent, written and
 /// applied in one piece, and everything else waits for that.
 const PROPOSAL_MAX: u64 = 64 << 20;
 const _: () = assert!(PROPOSAL_MAX < MESSAGE_MAX as u64);
@@ -177,17 +179,17 @@ impl Group {
         self.core.until_ready(node, limit).await
     }
 
-    /// On the leader: waits until `node` is level and could be elected, then hands the office over.
+    /// On the leader: waits until `node` is level and could be elected, then hands the leadership over.
     /// Returns when another data node leads. What was proposed before is committed first; what is
     /// proposed meanwhile is refused.
     ///
     /// # Errors
-    /// [`ChangeError`]; after [`ChangeError::Busy`] this node may lead again, in another office.
+    /// [`ChangeError`]; after [`ChangeError::Busy`] this node may lead again, in another leadership.
     pub async fn transfer_to(&self, node: NodeId) -> Result<(), ChangeError> {
         self.core.transfer_to(node).await
     }
 
-    /// While this node leads: the data node that is best to have the office instead, if one answers.
+    /// While this node leads: the data node that is best to have the leadership instead, if one answers.
     /// Several are asked first whether they could be elected, which may take seconds.
     pub async fn next_leader(&self) -> Option<NodeId> {
         self.core.next_leader_name().await
@@ -204,19 +206,19 @@ impl Group {
         self.core.campaign(limit).await
     }
 
-    /// Appends `payload` to the log if `office` still lasts; does not wait. Proposals of one office
+    /// Appends `payload` to the log if `leadership` still lasts; does not wait. Proposals of one leadership
     /// enter the log in the order of the calls, and if one does not, none after it does.
     ///
     /// # Errors
     /// See [`ProposeError`]. That a proposal was taken promises nothing: it is in the log when it
     /// comes to [`App::apply`].
-    pub fn propose(&self, office: OfficeId, payload: Bytes) -> Result<(), ProposeError> {
+    pub fn propose(&self, leadership: LeadershipId, payload: Bytes) -> Result<(), ProposeError> {
         let core = &self.core;
         let mut shared = SharedState::lock(&core.shared);
         let seat = shared
             .seat
             .as_mut()
-            .filter(|seat| seat.id == office && !seat.fence.is_broken());
+            .filter(|seat| seat.id == leadership && !seat.fence.is_broken());
         let seat = seat.ok_or(ProposeError::NotLeader)?;
         let len = payload.len() as u64;
         let waiting = seat.backlog.load(Ordering::Relaxed).saturating_add(len);
@@ -285,13 +287,15 @@ impl Group {
             .map_or(0, |seat| seat.backlog.load(Ordering::Relaxed))
     }
 
-    /// Whether no other node can be leader now, nor have been since this node took `office`. To be asked after a
-    /// read was executed in that office. Cheap, and free of locks.
+    /// Whether no other node can be leader now, nor have been since this node took `leadership`. To be asked after a
+    /// read was executed in that leadership. Cheap, and free of locks.
     ///
     /// The lease is what a quorum has promised, counted from when it was asked, shortened by `lease_margin`. What it
     /// relies on stands in the crate's description, under "Why a lease is safe".
-    pub fn lease_valid(&self, office: OfficeId) -> bool {
-        self.core.lease.valid(office.term, self.core.clock.now())
+    pub fn lease_valid(&self, leadership: LeadershipId) -> bool {
+        self.core
+            .lease
+            .valid(leadership.term, self.core.clock.now())
     }
 
     /// Whether the shard was rebuilt from this node's log ([`crate::rebuild`]): it may lack what others had committed.
@@ -323,7 +327,7 @@ impl Group {
     /// Ends this node's part in the group, since another one serves the shard with another history. It does
     /// not start again with this directory before the shard is rebuilt from it.
     pub async fn give_way(&self, why: &str) {
-        self.core.context.lives.end(why).await;
+        self.core.context.incarnations.end(why).await;
         self.core.log.fail(why.to_owned());
     }
 
@@ -333,10 +337,10 @@ impl Group {
         self.core.note_removal();
     }
 
-    /// Since when a quorum is known to follow this node in `office`. What was read in that office before this moment
+    /// Since when a quorum is known to follow this node in `leadership`. What was read in that leadership before this moment
     /// was not out of date when it was read, whatever any clock says.
-    pub fn followed_since(&self, office: OfficeId) -> Option<Moment> {
-        self.core.lease.followed_since(office.term)
+    pub fn followed_since(&self, leadership: LeadershipId) -> Option<Moment> {
+        self.core.lease.followed_since(leadership.term)
     }
 
     /// This machine's clock, which [`Group::followed_since`] speaks of.
@@ -361,8 +365,8 @@ impl Group {
     }
 
     /// Whether this node leads.
-    pub fn office(&self) -> watch::Receiver<Office> {
-        self.core.office.subscribe()
+    pub fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.core.leadership.subscribe()
     }
 
     /// Index up to which this node's own log is durable.

@@ -63,7 +63,7 @@ impl Core {
             noted = ended.lines.len();
             secret::text_of_ended(&ended.lines)
         };
-        let written = self.context.lives.replace(secret::ENDED, text).await;
+        let written = self.context.incarnations.replace(secret::ENDED, text).await;
         match written {
             Ok(()) => self.ended().noted = noted,
             // The next answer of a member has it tried again.

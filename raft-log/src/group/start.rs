@@ -14,8 +14,8 @@ use crate::clock::{Clock, promised_now};
 use crate::disk::Disk;
 use crate::drive;
 use crate::error::StartError;
+use crate::incarnations::{self, Incarnations, Mark};
 use crate::lease::{Hearing, Lease, Punctuality};
-use crate::lives::{self, Lives, Mark};
 use crate::log::{Limits, LogStore, Owner};
 use crate::members::Changes;
 use crate::net::{Context, Factory, Kept, Needed};
@@ -26,7 +26,7 @@ use crate::secret::{self, Secret, SecretCell, Secrets};
 use crate::server::RaftServer;
 use crate::sm::{Applied, StateMachine};
 use crate::snapshots::Snapshots;
-use crate::types::{GroupConfig, Office, Role};
+use crate::types::{GroupConfig, Leadership, Role};
 use crate::watch;
 
 /// Commits that may wait for the App.
@@ -113,7 +113,7 @@ impl Group {
                 dir: config.dir.clone(),
             });
         }
-        lives::check_directory(&*disk, &config.dir).await?;
+        incarnations::check_directory(&*disk, &config.dir).await?;
         let raft_config = Arc::new(self::config(&config)?);
         let owner = Owner {
             dir: config.dir.clone(),
@@ -156,11 +156,12 @@ impl Group {
             end: log.durable().end.max(covered),
             ..log.durable()
         };
-        let lives = Lives::begin(disk.clone(), &config.dir, rand_u64(), started).await?;
+        let incarnations =
+            Incarnations::begin(disk.clone(), &config.dir, rand_u64(), started).await?;
         let promises = Promises::begin(disk.clone(), &config.dir, config.election_max).await?;
         let mut known = Secrets::read(&*disk, &config.dir).await?;
         if known.is_none() && log.last().is_some() {
-            if lives.own.count == 1 {
+            if incarnations.own.count == 1 {
                 // Written down, so that a secret that is missing later is known to be lost.
                 let old = Secrets::first(Secret::of_old_shard(config.shard));
                 old.write(&*disk, &config.dir).await?;
@@ -183,7 +184,7 @@ impl Group {
             unsealed_until: Arc::default(),
             needed: Needed::default(),
             kept: Kept::default(),
-            lives,
+            incarnations,
             metrics: OnceLock::new(),
             shard: config.shard,
             me: config.me,
@@ -224,7 +225,7 @@ impl Group {
         };
         // Nobody else sets it.
         let _ = context.metrics.set(raft.metrics());
-        let (office, _) = watch::channel(Office::Follower {
+        let (leadership, _) = watch::channel(Leadership::Follower {
             leader: None,
             term: 0,
         });
@@ -236,7 +237,7 @@ impl Group {
             applied,
             snapshots,
             context,
-            office,
+            leadership,
             shared,
             pump,
             wake: Arc::new(Notify::new()),

@@ -10,7 +10,7 @@ use openraft::ServerState;
 
 use super::{Core, Metrics, SharedState};
 use crate::clock::Moment;
-use crate::lives::Mark;
+use crate::incarnations::Mark;
 use crate::raft::{LogId, Membership};
 use crate::types::{Greeting, GroupStatus, MemberStatus};
 
@@ -121,7 +121,7 @@ impl Core {
             term: metrics.current_term,
             leader,
             is_followed: leader.is_some() && (leads || is_told),
-            office: self.office.get(),
+            leadership: self.leadership.get(),
             members: membership
                 .nodes()
                 .map(|(node, member)| MemberStatus {

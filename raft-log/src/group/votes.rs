@@ -9,7 +9,7 @@ use openraft::raft::VoteResponse;
 
 use super::Core;
 use crate::clock::{Moment, promised_now};
-use crate::lives::Mark;
+use crate::incarnations::Mark;
 use crate::raft::{LogId, Types};
 use crate::types::{Role, SILENT};
 
@@ -57,7 +57,7 @@ impl Core {
         now.since(heeded) < self.config.election_max / 2
     }
 
-    /// Whether a promise of an earlier life to a leader may still bind this node.
+    /// Whether a promise of an earlier incarnation to a leader may still bind this node.
     pub fn is_mute(&self) -> bool {
         self.mute_until.is_some_and(|until| promised_now() < until)
     }

@@ -21,7 +21,7 @@ use super::recover::{self, Opened, Owner, Segment};
 use super::writer::{self, Command, Writer};
 use crate::disk::{Disk, DiskFile};
 use crate::error::StartError;
-use crate::lives::Mark;
+use crate::incarnations::Mark;
 use crate::raft::{Entry, LeaderId, LogId, Types, Vote};
 use crate::watch;
 

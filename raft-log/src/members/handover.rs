@@ -12,7 +12,7 @@ use super::STEP;
 use crate::error::ChangeError;
 use crate::group::{Core, SharedState, rand_u64};
 use crate::raft::{LeaderId, LogId, Vote};
-use crate::types::{Office, Role};
+use crate::types::{Leadership, Role};
 
 impl Core {
     /// On the leader: the node that is best to lead instead. One that does not answer would only
@@ -111,7 +111,7 @@ impl Core {
     /// False: another transfer has begun while this one waited for its successor.
     async fn try_hand_over(&self, node: MemberId) -> Result<bool, ChangeError> {
         let start = self.metrics();
-        let leadership = start.vote.leader_id;
+        let leader_term = start.vote.leader_id;
         if node == self.config.me {
             return Ok(true);
         }
@@ -153,8 +153,8 @@ impl Core {
         self.until_ready(node, STEP).await?;
         // Nearly level while writes go on; then they stop.
         wait(false, STEP).await?;
-        if self.metrics().vote.leader_id != leadership {
-            // This node may lead again. The lease of that leadership would go on.
+        if self.metrics().vote.leader_id != leader_term {
+            // This node may lead again. The lease of that term would go on.
             return Err(ChangeError::Busy("this leadership is over".into()));
         }
         let fence = {
@@ -162,18 +162,19 @@ impl Core {
             if shared.leaving.is_some() {
                 return Ok(false);
             }
-            shared.leaving = Some(leadership);
+            shared.leaving = Some(leader_term);
             let seat = shared.seat.take();
             // Once members have been told to let go, there is no lease: it ends before, for good.
             self.lease.revoke();
             seat
         };
-        let term = leadership.term;
-        self.office.set(Office::Follower { leader: None, term });
+        let term = leader_term.term;
+        self.leadership
+            .set(Leadership::Follower { leader: None, term });
         let give_up = |e: ChangeError| {
-            // A new office in the same leadership begins with a new entry. In a later one another transfer may be under way.
+            // A new leadership in the same term begins with a new entry. In a later one another transfer may be under way.
             let mut shared = SharedState::lock(&self.shared);
-            shared.leaving.take_if(|of| *of == leadership);
+            shared.leaving.take_if(|of| *of == leader_term);
             drop(shared);
             self.wake.notify_one();
             Err(e)
@@ -193,7 +194,7 @@ impl Core {
         if let Err(e) = wait(true, self.config.election_max * 3).await {
             return give_up(e);
         }
-        if SharedState::lock(&self.shared).leaving != Some(leadership) {
+        if SharedState::lock(&self.shared).leaving != Some(leader_term) {
             return Err(ChangeError::Busy("this leadership is over".into()));
         }
         if self.raft.trigger().transfer_leader(node).await.is_err() {
@@ -204,7 +205,7 @@ impl Core {
             let now = self.metrics();
             let leader = now
                 .current_leader
-                .filter(|_| now.vote.leader_id != leadership);
+                .filter(|_| now.vote.leader_id != leader_term);
             if leader == Some(self.config.me) {
                 return Err(ChangeError::Busy("this node was elected again".into()));
             }
@@ -216,13 +217,13 @@ impl Core {
             }
             sleep(Duration::from_millis(5)).await;
         }
-        // openraft takes no more writes and sends no more heartbeats in this leadership. If the
+        // openraft takes no more writes and sends no more heartbeats in this term. If the
         // successor has died, nobody may be left to stand: a witness does not. So this node gives its vote
-        // for the next term to the successor, unasked, which ends the leadership, and is free to stand
+        // for the next term to the successor, unasked, which ends the term, and is free to stand
         // for the term after that.
-        if self.metrics().vote.leader_id == leadership {
+        if self.metrics().vote.leader_id == leader_term {
             let next = LeaderId {
-                term: leadership.term + 1,
+                term: leader_term.term + 1,
                 node_id: node,
             };
             let vote = Vote {
@@ -252,8 +253,8 @@ impl Core {
         let before = self.metrics().vote.leader_id;
         loop {
             let metrics = self.metrics();
-            let in_office = matches!(self.office.get(), Office::Leader(_));
-            if metrics.state == ServerState::Leader && in_office {
+            let leading = matches!(self.leadership.get(), Leadership::Leader(_));
+            if metrics.state == ServerState::Leader && leading {
                 return Ok(());
             }
             if let Some(other) = metrics
@@ -277,7 +278,7 @@ impl Core {
         }
     }
 
-    /// Whether a proposal of this office has not yet been taken in.
+    /// Whether a proposal of this leadership has not yet been taken in.
     fn log_lacks(&self, seat: &crate::propose::Seat) -> bool {
         seat.fence.admitted() < seat.next
     }

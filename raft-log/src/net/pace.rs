@@ -40,7 +40,7 @@ pub(super) struct Requests<'s, S> {
     input: S,
     log: &'s LogStore,
     clock: Clock,
-    /// The leadership that the stream belongs to.
+    /// The term that the stream belongs to.
     leader: Option<LeaderId>,
     /// Nobody reads at the member.
     unread: &'s AtomicBool,
@@ -148,7 +148,7 @@ where
         }
     }
 
-    /// openraft's next one; none once another leadership has begun.
+    /// openraft's next one; none once another term has begun.
     ///
     /// openraft ends the stream then, too, but may not have done so yet. It would look in the next
     /// leader's log for entries of its own, and find one that is shorter.

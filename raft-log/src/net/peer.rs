@@ -94,7 +94,7 @@ impl RaftNetworkFactory<Types> for Factory {
 /// One connection to one member.
 pub struct Peer {
     context: Arc<Context>,
-    /// The leadership for which openraft has asked for it.
+    /// The term for which openraft has asked for it.
     leader: Option<LeaderId>,
     /// No answer has come to the last stream of entries.
     unanswered: AtomicBool,
@@ -220,10 +220,10 @@ impl RaftNetworkV2<Types> for Peer {
                     let route = route.clone();
                     async move {
                         let rpc = input.next().await?;
-                        let leadership = rpc.vote.leader_id;
+                        let leader_term = rpc.vote.leader_id;
                         let request = append_to_wire(context, route, rpc);
                         let answer =
-                            match timeout(limit, heartbeats.beat(leadership, request)).await {
+                            match timeout(limit, heartbeats.beat(leader_term, request)).await {
                                 Ok(answer) => answer,
                                 Err(_) => Err(unreachable("no answer yet").into()),
                             };

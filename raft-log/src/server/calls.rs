@@ -12,7 +12,7 @@ use super::snapshot::{install, receive};
 use super::{Service, bad, stopped};
 use crate::error::ChangeError;
 use crate::group::Core;
-use crate::lives::Shown;
+use crate::incarnations::Shown;
 use crate::members::Standing;
 use crate::raft::{
     LogId, Malformed, Types, log_id_to_wire, mark_from_wire, member_from_wire, member_to_wire,

@@ -16,7 +16,7 @@ use crate::beats::HEARTBEATS_MAX;
 use crate::clock::promised_now;
 use crate::frames::BoxedRequests;
 use crate::group::Core;
-use crate::lives::Life;
+use crate::incarnations::Incarnation;
 use crate::log::gap_in;
 use crate::raft::{
     LogId, Malformed, Types, entry_from_wire, log_id_to_wire, opt_log_id, vote_from_wire,
@@ -72,8 +72,8 @@ impl Service {
                 Some(Err(status)) => return failed(status),
             };
             let route = first.route.clone().unwrap_or_default();
-            let life = Life {
-                count: route.life,
+            let incarnation = Incarnation {
+                count: route.incarnation,
                 nonce: route.nonce,
             };
             let (core, from) = match service.member(proven, Some(&route)).await {
@@ -95,7 +95,7 @@ impl Service {
             let replies = all.map(move |request: Result<wire::AppendRequest, Status>| {
                 let rpc = request.and_then(|request| {
                     // The member may run twice, and this be the one that the others have given up.
-                    if !core.context.lives.is_present(&from, life) {
+                    if !core.context.incarnations.is_present(&from, incarnation) {
                         return Err(superseded());
                     }
                     core.on_append(&request);
@@ -142,7 +142,7 @@ fn append_from_wire(
 ///
 /// openraft answers once everything that it has accepted is on the disk. A slow disk is no reason to take the lease from
 /// a leader that is followed: when the answer takes its time, the promise itself is looked at. It needs no disk, since a
-/// node that starts again votes for nobody until all promises of its earlier life are over.
+/// node that starts again votes for nobody until all promises of its earlier incarnation are over.
 ///
 /// There is one exception: a leader that hands over lets voters off their promises to it. Then the
 /// last vote on a voter's disk tells whether it has followed a later leader since. So a voter

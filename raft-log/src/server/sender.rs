@@ -8,7 +8,7 @@ use tonic::Status;
 
 use super::{Service, bad};
 use crate::group::Core;
-use crate::lives::{Life, Shown, Stranger};
+use crate::incarnations::{Incarnation, Rejection, Shown};
 use crate::raft::{Malformed, Vote};
 
 /// No term jumps this far: with the highest one there would be no election ever again.
@@ -44,8 +44,8 @@ impl Service {
     ) -> Result<(Arc<Core>, MemberId), Status> {
         let route = route.ok_or(Malformed("no route")).map_err(bad)?;
         let (core, from) = self.addressed(proven, route)?;
-        let life = Life {
-            count: route.life,
+        let incarnation = Incarnation {
+            count: route.incarnation,
             nonce: route.nonce,
         };
         let known = match shown {
@@ -63,18 +63,18 @@ impl Service {
                         started,
                         held,
                     };
-                    core.meet(from, life, shown).await
+                    core.meet(from, incarnation, shown).await
                 });
-                meeting.await.unwrap_or(Err(Stranger::Unintroduced))
+                meeting.await.unwrap_or(Err(Rejection::Unintroduced))
             }
-            None => core.context.lives.check(from, life).await,
+            None => core.context.incarnations.check(from, incarnation).await,
         };
         match known {
             Ok(()) => Ok((core, from)),
-            Err(Stranger::Unintroduced) => Err(Status::unavailable(
+            Err(Rejection::Unintroduced) => Err(Status::unavailable(
                 "this member has started again and has yet to show itself",
             )),
-            Err(Stranger::Superseded) => {
+            Err(Rejection::Superseded) => {
                 tracing::warn!(
                     shard = %core.config.shard, node = %core.name_of(&from), member = %from,
                     "refused a member that is an old copy of itself, or runs twice"

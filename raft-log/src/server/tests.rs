@@ -137,7 +137,7 @@ async fn a_late_successor_ends_no_promise_to_a_later_leader() {
                 group: Bytes::copy_from_slice(&shard.0),
                 from: id_bytes(&successor),
                 to: id_bytes(&me),
-                life: 1,
+                incarnation: 1,
                 nonce: 1,
             }),
             vote: Some(vote_to_wire(&vote(2, successor, false))),
@@ -263,7 +263,7 @@ async fn a_message_counts_in_its_own_shard_and_for_its_own_sender() {
             group: Bytes::copy_from_slice(&named.0),
             from: id_bytes(&from),
             to: id_bytes(&to),
-            life: 1,
+            incarnation: 1,
             nonce: 1,
         };
         let refused = service.addressed(proven, &route).err();
@@ -326,7 +326,7 @@ async fn a_voter_follows_nobody_before_its_disk_knows() {
             group: Bytes::copy_from_slice(&shard.0),
             from: id_bytes(&later),
             to: id_bytes(&me),
-            life: 1,
+            incarnation: 1,
             nonce: 1,
         }),
         vote: Some(vote_to_wire(&vote(2, later))),
@@ -821,7 +821,7 @@ async fn a_late_removal_is_not_that_of_a_later_member_of_the_name() {
                 group: Bytes::copy_from_slice(&shard.0),
                 from: id_bytes(&now),
                 to: id_bytes(&me),
-                life: 1,
+                incarnation: 1,
                 nonce: 1,
             }),
             name: Bytes::copy_from_slice(&other.0),
@@ -894,7 +894,7 @@ async fn an_old_copy_that_votes_alone_says_of_nobody_that_it_is_no_member() {
             group: Bytes::copy_from_slice(&shard.0),
             from: id_bytes(&other),
             to: Bytes::new(),
-            life: 1,
+            incarnation: 1,
             nonce: 1,
         });
         let mut join = tonic::Request::new(wire::JoinRequest {

@@ -304,6 +304,6 @@ impl Node {
     /// Begins a shard with this node alone, and waits until it leads.
     pub async fn begin_shard(&self) {
         self.group.initialize().await.unwrap();
-        until("the first node leads", LONG, || self.office().is_some()).await;
+        until("the first node leads", LONG, || self.leadership().is_some()).await;
     }
 }

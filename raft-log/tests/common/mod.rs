@@ -16,8 +16,8 @@ use bytes::Bytes;
 use holdfast_ids::{MemberId, NodeId, ShardId};
 use holdfast_raft_log::disk::{Disk, read_all};
 use holdfast_raft_log::{
-    Admission, App, Committed, Credentials, Dialing, EntryId, Group, GroupConfig, Links, Office,
-    OfficeId, Place, RaftServer, Role, SnapshotInfo, SnapshotTask, SnapshotWriter,
+    Admission, App, Committed, Credentials, Dialing, EntryId, Group, GroupConfig, Leadership,
+    LeadershipId, Links, Place, RaftServer, Role, SnapshotInfo, SnapshotTask, SnapshotWriter,
 };
 
 pub const SHARD: ShardId = ShardId([5; 20]);
@@ -194,21 +194,21 @@ impl Node {
         self.group.status().applied.map_or(0, |index| index + 1)
     }
 
-    pub fn office(&self) -> Option<OfficeId> {
-        match self.group.office().get() {
-            Office::Leader(id) => Some(id),
-            Office::Follower { .. } => None,
+    pub fn leadership(&self) -> Option<LeadershipId> {
+        match self.group.leadership().get() {
+            Leadership::Leader(id) => Some(id),
+            Leadership::Follower { .. } => None,
         }
     }
 
     /// Proposes, and waits until it is applied here.
     pub async fn write(&self, text: &str) -> bool {
-        let Some(office) = self.office() else {
+        let Some(leadership) = self.leadership() else {
             return false;
         };
         if self
             .group
-            .propose(office, Bytes::from(text.to_owned()))
+            .propose(leadership, Bytes::from(text.to_owned()))
             .is_err()
         {
             return false;
@@ -224,7 +224,7 @@ impl Node {
             {
                 return true;
             }
-            if self.office() != Some(office) {
+            if self.leadership() != Some(leadership) {
                 return false;
             }
             tokio::time::sleep(Duration::from_millis(1)).await;

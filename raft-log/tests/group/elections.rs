@@ -18,7 +18,7 @@ fn a_leader_is_replaced_though_the_witness_is_far_away() {
         let [a, b, c] = cluster.three(Role::Witness).await;
         assert!(a.write("x").await);
         a.stop().await;
-        until("b leads", LONG, || b.office().is_some()).await;
+        until("b leads", LONG, || b.leadership().is_some()).await;
         assert_eq!(b.items(), ["x"]);
         assert!(b.write("y").await);
         b.stop().await;
@@ -44,9 +44,9 @@ fn a_member_that_is_far_away_takes_part_again_after_a_restart() {
         b.stop().await;
         let b = cluster.start(1, Role::Data).await;
         // Without b there is no majority.
-        until("a leads", LONG, || a.office().is_some()).await;
-        let office = a.office().unwrap();
-        a.group.propose(office, Bytes::from("x")).unwrap();
+        until("a leads", LONG, || a.leadership().is_some()).await;
+        let leadership = a.leadership().unwrap();
+        a.group.propose(leadership, Bytes::from("x")).unwrap();
         until("b follows", LONG, || b.items() == ["x"]).await;
         a.stop().await;
         b.stop().await;
@@ -87,7 +87,11 @@ fn a_leader_is_replaced_though_all_disks_are_slow() {
     run(async {
         let [a, b, c] = three_on_slow_disks([200, 300, 400]).await;
         a.stop().await;
-        let leader = || [&b, &c].into_iter().find(|node| node.office().is_some());
+        let leader = || {
+            [&b, &c]
+                .into_iter()
+                .find(|node| node.leadership().is_some())
+        };
         until("another one leads", LONG, || leader().is_some()).await;
         assert!(leader().unwrap().write("y").await);
         b.stop().await;
@@ -100,10 +104,10 @@ fn a_leader_is_replaced_though_all_disks_are_slow() {
 fn one_election_is_enough_though_all_disks_are_slow() {
     run(async {
         let [a, b, c] = three_on_slow_disks([200, 400, 200]).await;
-        let before = a.office().unwrap().term;
+        let before = a.leadership().unwrap().term;
         assert_eq!(a.group.transfer_to(name(1)).await, Ok(()));
-        until("b leads", LONG, || b.office().is_some()).await;
-        assert_eq!(b.office().unwrap().term, before + 1);
+        until("b leads", LONG, || b.leadership().is_some()).await;
+        assert_eq!(b.leadership().unwrap().term, before + 1);
         for node in [a, b, c] {
             node.stop().await;
         }
@@ -116,7 +120,7 @@ fn a_voter_that_has_crashed_delays_no_election() {
         let [a, b, c] = three_on_slow_disks([200, 300, 400]).await;
         c.stop().await;
         assert_eq!(a.group.transfer_to(name(1)).await, Ok(()));
-        until("b leads", LONG, || b.office().is_some()).await;
+        until("b leads", LONG, || b.leadership().is_some()).await;
         assert!(b.write("y").await);
         a.stop().await;
         b.stop().await;
@@ -151,7 +155,10 @@ fn a_voter_whose_answer_is_lost_is_soon_asked_again() {
         tokio::time::sleep(Duration::from_millis(200)).await;
         silence();
         disk.hold_syncs(false);
-        until("b leads", Duration::from_secs(8), || b.office().is_some()).await;
+        until("b leads", Duration::from_secs(8), || {
+            b.leadership().is_some()
+        })
+        .await;
         b.stop().await;
         c.stop().await;
     });
@@ -217,9 +224,9 @@ fn a_busy_member_that_is_elected_has_another_one_lead() {
         let [a, b, c] = cluster.three(Role::Data).await;
         c.list.lock().unwrap().is_busy = true;
         assert!(a.write("x").await);
-        let term = a.office().unwrap().term;
+        let term = a.leadership().unwrap().term;
         assert_eq!(a.group.transfer_to(name(2)).await, Ok(()));
-        let serves = || a.office().or(b.office());
+        let serves = || a.leadership().or(b.leadership());
         until("another one leads", LONG, || serves().is_some()).await;
         assert!(
             serves().unwrap().term > term + 1,
@@ -250,14 +257,18 @@ fn a_leader_whose_disk_hangs_has_another_one_lead() {
         })
         .await;
         disk.hold_syncs(true);
-        let office = a.office().unwrap();
+        let leadership = a.leadership().unwrap();
         for i in 0..200 {
             let payload = Bytes::from(format!("{i:0100}"));
-            a.group.propose(office, payload).unwrap();
+            a.group.propose(leadership, payload).unwrap();
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         assert!(a.items().len() < 150, "the rest is held back");
-        let serves = || [&b, &c].into_iter().find(|node| node.office().is_some());
+        let serves = || {
+            [&b, &c]
+                .into_iter()
+                .find(|node| node.leadership().is_some())
+        };
         until("another one leads", LONG, || serves().is_some()).await;
         assert_eq!(serves().unwrap().items().len(), 200);
         disk.hold_syncs(false);
@@ -281,7 +292,7 @@ fn nobody_waits_longer_than_promised_for_a_leader_that_has_died() {
         a.stop().await;
         let usual = Duration::from_millis(7900);
         until("b leads", usual - Duration::from_secs(2), || {
-            b.office().is_some()
+            b.leadership().is_some()
         })
         .await;
         b.stop().await;
@@ -305,12 +316,12 @@ fn the_leader_dies_and_another_takes_over_with_everything() {
         let since = Instant::now();
         a.stop().await;
         until("another leads", LONG, || {
-            b.office().is_some() || c.office().is_some()
+            b.leadership().is_some() || c.leadership().is_some()
         })
         .await;
         let took = since.elapsed();
         assert!(took < Duration::from_secs(3), "took {took:?}");
-        let leader = if b.office().is_some() { &b } else { &c };
+        let leader = if b.leadership().is_some() { &b } else { &c };
         assert!(leader.write("after").await);
         let a = cluster.start(0, Role::Data).await;
         until("a catches up", LONG, || a.items().len() == 51).await;
@@ -331,10 +342,10 @@ fn a_campaign_does_not_wait_for_a_timeout_but_for_the_promises_to_a_living_leade
         let [a, b, c] = cluster.three(Role::Witness).await;
         assert!(a.write("x").await);
         until("b follows", LONG, || b.items().len() == 1).await;
-        let office = a.office();
+        let leadership = a.leadership();
         let alive = b.group.campaign(Duration::from_secs(1)).await;
         assert!(matches!(alive, Err(ChangeError::Busy(_))), "{alive:?}");
-        assert_eq!(a.office(), office, "a living leader was disturbed");
+        assert_eq!(a.leadership(), leadership, "a living leader was disturbed");
         let witness = c.group.campaign(Duration::from_secs(1)).await;
         assert!(
             matches!(witness, Err(ChangeError::Refused(_))),
@@ -347,7 +358,7 @@ fn a_campaign_does_not_wait_for_a_timeout_but_for_the_promises_to_a_living_leade
         let took = since.elapsed();
         // By itself it would stand after 7.6 s at the earliest.
         assert!(took < Duration::from_secs(7), "took {took:?}");
-        assert!(b.office().is_some() && b.write("y").await);
+        assert!(b.leadership().is_some() && b.write("y").await);
         for node in [b, c] {
             node.stop().await;
         }
@@ -355,14 +366,14 @@ fn a_campaign_does_not_wait_for_a_timeout_but_for_the_promises_to_a_living_leade
 }
 
 #[test]
-fn an_office_is_handed_over_and_members_come_and_go() {
+fn a_leadership_is_handed_over_and_members_come_and_go() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let [a, b, c] = cluster.three(Role::Witness).await;
-        let office = a.office().unwrap();
+        let leadership = a.leadership().unwrap();
         for i in 0..20 {
             a.group
-                .propose(office, Bytes::from(format!("{i}")))
+                .propose(leadership, Bytes::from(format!("{i}")))
                 .unwrap();
         }
         assert!(matches!(
@@ -370,9 +381,9 @@ fn an_office_is_handed_over_and_members_come_and_go() {
             Err(ChangeError::Refused(_))
         ));
         a.group.transfer_to(name(1)).await.unwrap();
-        assert!(!a.group.lease_valid(office));
-        assert!(a.group.propose(office, Bytes::new()).is_err());
-        until("b leads", LONG, || b.office().is_some()).await;
+        assert!(!a.group.lease_valid(leadership));
+        assert!(a.group.propose(leadership, Bytes::new()).is_err());
+        until("b leads", LONG, || b.leadership().is_some()).await;
         assert_eq!(b.items().len(), 20, "what was proposed before went along");
         assert!(b.write("b").await);
         let d = cluster.join(3, Role::Data).await;
@@ -383,7 +394,7 @@ fn an_office_is_handed_over_and_members_come_and_go() {
         a.stop().await;
         assert!(b.write("without a").await);
         b.group.leave().await.unwrap();
-        until("d leads", LONG, || d.office().is_some()).await;
+        until("d leads", LONG, || d.leadership().is_some()).await;
         assert!(d.write("without b").await);
         b.stop().await;
         for node in [c, d] {

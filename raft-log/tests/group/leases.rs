@@ -18,13 +18,13 @@ fn a_quorum_confirms_when_it_is_asked_to() {
             config.election_min = Duration::from_secs(4);
         });
         let [a, b, c] = cluster.three(Role::Witness).await;
-        let office = a.office().unwrap();
+        let leadership = a.leadership().unwrap();
         let mut rounds = a.group.confirmed();
         let mut took = Vec::new();
         for _ in 0..20 {
             let asked = a.group.clock().now();
             a.group.confirm(asked);
-            while a.group.followed_since(office) <= Some(asked) {
+            while a.group.followed_since(leadership) <= Some(asked) {
                 rounds.changed().await.unwrap();
             }
             took.push(a.group.clock().now().since(asked));
@@ -37,7 +37,7 @@ fn a_quorum_confirms_when_it_is_asked_to() {
         a.group.confirm(asked);
         let waits = tokio::time::timeout(Duration::from_millis(500), rounds.changed());
         assert!(waits.await.is_err(), "nobody is left to confirm");
-        assert!(a.group.followed_since(office) <= Some(asked));
+        assert!(a.group.followed_since(leadership) <= Some(asked));
     });
 }
 

@@ -85,18 +85,18 @@ fn what_is_being_applied_can_be_read_and_what_cannot_be_applied_ends_the_group()
             door,
             list,
         };
-        until("it leads", LONG, || node.office().is_some()).await;
-        let office = node.office().unwrap();
+        until("it leads", LONG, || node.leadership().is_some()).await;
+        let leadership = node.leadership().unwrap();
         for i in 0..100 {
             node.group
-                .propose(office, Bytes::from(format!("x{i}")))
+                .propose(leadership, Bytes::from(format!("x{i}")))
                 .unwrap();
         }
         until("all applied", LONG, || node.items().len() == 100).await;
         assert!(*reread.lock().unwrap() >= 100);
         assert_eq!(node.group.failed().get(), None);
         node.group
-            .propose(office, Bytes::from_static(b"poison"))
+            .propose(leadership, Bytes::from_static(b"poison"))
             .unwrap();
         until("the group says that it has failed", LONG, || {
             node.group
@@ -105,7 +105,10 @@ fn what_is_being_applied_can_be_read_and_what_cannot_be_applied_ends_the_group()
                 .is_some_and(|why| why.contains("refused"))
         })
         .await;
-        until("the office is over", LONG, || node.office().is_none()).await;
+        until("the leadership is over", LONG, || {
+            node.leadership().is_none()
+        })
+        .await;
         node.stop().await;
     });
 }
@@ -115,11 +118,11 @@ fn many_proposals_in_flight_keep_their_order() {
     run(async {
         let cluster = Cluster::new(|_| {});
         let [a, b, c] = cluster.three(Role::Witness).await;
-        let office = a.office().unwrap();
+        let leadership = a.leadership().unwrap();
         let since = Instant::now();
         for i in 0..5000 {
             a.group
-                .propose(office, Bytes::from(format!("{i}")))
+                .propose(leadership, Bytes::from(format!("{i}")))
                 .unwrap();
         }
         until("all applied", LONG, || a.items().len() == 5000).await;
@@ -128,7 +131,7 @@ fn many_proposals_in_flight_keep_their_order() {
         assert_eq!(a.items(), expect);
         until("b too", LONG, || b.items().len() == 5000).await;
         assert_eq!(b.items(), expect);
-        assert!(c.items().is_empty() && c.office().is_none());
+        assert!(c.items().is_empty() && c.leadership().is_none());
         assert_eq!(a.group.backlog_bytes(), 0);
         let big = "z".repeat(8 << 20);
         assert!(a.write(&big).await);
@@ -145,11 +148,11 @@ fn a_long_entry_reaches_a_member_behind_a_slow_network() {
         let a = cluster.one().await;
         let relay = cluster.relay(1, 1 << 20).await;
         let b = cluster.join(1, Role::Data).await;
-        let office = a.office().unwrap();
+        let leadership = a.leadership().unwrap();
         let long = Bytes::from("x".repeat(3 << 20));
-        a.group.propose(office, long).unwrap();
+        a.group.propose(leadership, long).unwrap();
         until("it is committed", LONG, || a.items().len() == 1).await;
-        assert_eq!(a.office(), Some(office));
+        assert_eq!(a.leadership(), Some(leadership));
         a.stop().await;
         b.stop().await;
         relay.abort();
@@ -169,7 +172,7 @@ fn a_leader_whose_entries_get_lost_is_replaced() {
         ];
         let a = apart.start(0, Role::Data).await;
         a.group.initialize().await.unwrap();
-        until("a leads", LONG, || a.office().is_some()).await;
+        until("a leads", LONG, || a.leadership().is_some()).await;
         let b = cluster.start(1, Role::Data).await;
         let c = cluster.start(2, Role::Data).await;
         for node in [&b, &c] {
@@ -177,10 +180,14 @@ fn a_leader_whose_entries_get_lost_is_replaced() {
         }
         narrow.into_iter().for_each(|narrow| narrow());
         assert!(a.write("short").await);
-        let office = a.office().unwrap();
+        let leadership = a.leadership().unwrap();
         let long = Bytes::from("x".repeat(100 << 10));
-        a.group.propose(office, long).unwrap();
-        let leader = || [&b, &c].into_iter().find(|node| node.office().is_some());
+        a.group.propose(leadership, long).unwrap();
+        let leader = || {
+            [&b, &c]
+                .into_iter()
+                .find(|node| node.leadership().is_some())
+        };
         until("another one leads", LONG, || leader().is_some()).await;
         assert!(leader().unwrap().write("y").await);
         for node in [a, b, c] {
@@ -190,17 +197,17 @@ fn a_leader_whose_entries_get_lost_is_replaced() {
 }
 
 #[test]
-fn a_refused_proposal_ends_the_office_and_leaves_no_gap() {
+fn a_refused_proposal_ends_the_leadership_and_leaves_no_gap() {
     run(async {
         let cluster = Cluster::new(|config| config.backlog_bytes_max = 10_000);
         let [a, b, c] = cluster.three(Role::Witness).await;
-        let office = a.office().unwrap();
+        let leadership = a.leadership().unwrap();
         let mut taken = 0;
         // Nothing is awaited: nothing is committed meanwhile.
         let refused = loop {
             match a
                 .group
-                .propose(office, Bytes::from(format!("{taken:0100}")))
+                .propose(leadership, Bytes::from(format!("{taken:0100}")))
             {
                 Ok(()) => taken += 1,
                 Err(e) => break e,
@@ -208,14 +215,14 @@ fn a_refused_proposal_ends_the_office_and_leaves_no_gap() {
         };
         assert_eq!(refused, ProposeError::Backlog);
         assert_eq!(taken, 100);
-        let again = a.group.propose(office, Bytes::from_static(b"after"));
+        let again = a.group.propose(leadership, Bytes::from_static(b"after"));
         assert_eq!(again, Err(ProposeError::NotLeader));
-        until("another office", LONG, || {
-            a.office().is_some_and(|next| next != office)
+        until("another leadership", LONG, || {
+            a.leadership().is_some_and(|next| next != leadership)
         })
         .await;
-        let next = a.office().unwrap();
-        assert!(next.first_index > office.first_index);
+        let next = a.leadership().unwrap();
+        assert!(next.first_index > leadership.first_index);
         assert!(a.write("next").await);
         let items = a.items();
         let before: Vec<String> = (0..items.len() - 1).map(|i| format!("{i:0100}")).collect();
@@ -234,19 +241,19 @@ fn a_refused_proposal_ends_the_office_and_leaves_no_gap() {
 
 /// The next one begins with an entry, which takes as long as the disk does.
 #[test]
-fn an_office_is_followed_by_another_one_though_the_disk_is_slow() {
+fn a_leadership_is_followed_by_another_one_though_the_disk_is_slow() {
     run(async {
         let cluster = Cluster::new(|config| config.backlog_bytes_max = 10_000);
         let disk = MemDisk::new();
         let a = cluster.start_on(&disk, 0, Role::Data, id(0)).await;
         let a = a.unwrap();
         a.begin_shard().await;
-        let office = a.office().unwrap();
+        let leadership = a.leadership().unwrap();
         disk.slow_syncs(Duration::from_secs(1));
-        let refused = a.group.propose(office, Bytes::from(vec![b'x'; 20_000]));
+        let refused = a.group.propose(leadership, Bytes::from(vec![b'x'; 20_000]));
         assert_eq!(refused, Err(ProposeError::Backlog));
-        until("another office", LONG, || {
-            a.office().is_some_and(|next| next != office)
+        until("another leadership", LONG, || {
+            a.leadership().is_some_and(|next| next != leadership)
         })
         .await;
         a.stop().await;

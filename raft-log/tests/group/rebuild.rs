@@ -16,10 +16,10 @@ fn a_shard_is_rebuilt_from_one_voter_whose_log_was_cut() {
     run(async {
         let cluster = Cluster::new(cut_early);
         let [a, b, c] = cluster.three(Role::Data).await;
-        let office = a.office().unwrap();
+        let leadership = a.leadership().unwrap();
         for i in 0..200 {
             let payload = format!("{i}:{}", "p".repeat(1000));
-            a.group.propose(office, Bytes::from(payload)).unwrap();
+            a.group.propose(leadership, Bytes::from(payload)).unwrap();
             if i % 20 == 0 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -60,17 +60,17 @@ fn a_shard_is_rebuilt_from_one_voter_whose_log_was_cut() {
         let a = cluster.start(0, Role::Data).await;
         let c = cluster.start(2, Role::Data).await;
         until("they elect one of themselves", LONG, || {
-            a.office().is_some() || c.office().is_some()
+            a.leadership().is_some() || c.leadership().is_some()
         })
         .await;
         let b = cluster.start(1, Role::Data).await;
-        until("b leads alone", LONG, || b.office().is_some()).await;
+        until("b leads alone", LONG, || b.leadership().is_some()).await;
         assert_eq!(b.items(), items);
         let status = b.group.status();
         assert!(status.term > term && status.members.len() == 1);
         assert!(b.write("after").await);
         tokio::time::sleep(Duration::from_secs(2)).await;
-        assert!(b.office().is_some() && b.write("and again").await);
+        assert!(b.leadership().is_some() && b.write("and again").await);
         for node in [&a, &c] {
             let refused = node.group.join(&[name(1)]).await;
             assert!(matches!(refused, Err(ChangeError::Removed)), "{refused:?}");
@@ -114,7 +114,7 @@ fn a_shard_is_rebuilt_from_one_voter_whose_log_was_cut() {
         assert!(c.group.status().removed);
         let a = cluster.start(0, Role::Data).await;
         tokio::time::sleep(Duration::from_secs(3)).await;
-        assert!(a.office().is_none());
+        assert!(a.leadership().is_none());
         for node in [a, c, e] {
             node.stop().await;
         }
@@ -138,10 +138,10 @@ fn who_was_given_up_follows_no_leader() {
         let a = ways_of_a.start(0, Role::Data).await;
         let c = ways_of_c.start(2, Role::Data).await;
         until("one of them leads", LONG, || {
-            a.office().is_some() || c.office().is_some()
+            a.leadership().is_some() || c.leadership().is_some()
         })
         .await;
-        let (leader, ways, follower) = match a.office() {
+        let (leader, ways, follower) = match a.leadership() {
             Some(_) => (&a, &ways_of_a, &c),
             None => (&c, &ways_of_c, &a),
         };
@@ -153,8 +153,8 @@ fn who_was_given_up_follows_no_leader() {
         })
         .await;
         until("the leader has no lease", LONG, || {
-            let office = leader.office();
-            office.is_none_or(|office| !leader.group.lease_valid(office))
+            let leadership = leader.leadership();
+            leadership.is_none_or(|leadership| !leader.group.lease_valid(leadership))
         })
         .await;
         for node in [a, b, c] {

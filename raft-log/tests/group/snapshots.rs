@@ -18,10 +18,10 @@ fn the_log_is_cut_and_a_newcomer_gets_a_snapshot() {
             config.cache_bytes = 4 << 10;
         });
         let [a, b, c] = cluster.three(Role::Witness).await;
-        let office = a.office().unwrap();
+        let leadership = a.leadership().unwrap();
         for i in 0..400 {
             a.group
-                .propose(office, Bytes::from(format!("{i}:{}", "p".repeat(1000))))
+                .propose(leadership, Bytes::from(format!("{i}:{}", "p".repeat(1000))))
                 .unwrap();
             if i % 100 == 99 {
                 // It is sent a snapshot if it is too far behind.
@@ -115,9 +115,9 @@ fn a_snapshot_gives_way_to_a_log_that_has_no_room() {
         a.group.request_snapshot();
         until("it is written", LONG, has_snapshot).await;
         disk.set_capacity(Some(0));
-        let office = a.office().unwrap();
+        let leadership = a.leadership().unwrap();
         let second = Bytes::from_static(b"second");
-        a.group.propose(office, second).unwrap();
+        a.group.propose(leadership, second).unwrap();
         let waits = || a.group.status().stalled.is_some();
         until("the log waits for room", LONG, waits).await;
         disk.hold_syncs(false);
@@ -178,10 +178,10 @@ fn a_damaged_snapshot_is_written_anew_and_given_to_nobody() {
     run(async {
         let cluster = Cluster::new(cut_early);
         let [a, b, c] = cluster.three(Role::Witness).await;
-        let office = a.office().unwrap();
+        let leadership = a.leadership().unwrap();
         for i in 0..400 {
             let payload = Bytes::from(format!("{i}:{}", "p".repeat(1000)));
-            a.group.propose(office, payload).unwrap();
+            a.group.propose(leadership, payload).unwrap();
         }
         until("all applied", LONG, || a.items().len() == 400).await;
         until("a's log is cut", LONG, || {
@@ -213,9 +213,9 @@ fn the_witness_keeps_a_snapshot_for_a_data_node_that_stays_away() {
         until("b follows", LONG, || b.items().len() == 1).await;
         b.stop().await;
         for i in 0..300 {
-            let office = a.office().unwrap();
+            let leadership = a.leadership().unwrap();
             a.group
-                .propose(office, Bytes::from(format!("{i}:{}", "p".repeat(1000))))
+                .propose(leadership, Bytes::from(format!("{i}:{}", "p".repeat(1000))))
                 .unwrap();
             if i % 10 == 0 {
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -233,7 +233,7 @@ fn the_witness_keeps_a_snapshot_for_a_data_node_that_stays_away() {
         let all = a.items();
         a.stop().await;
         let b = cluster.start(1, Role::Data).await;
-        until("b leads", LONG, || b.office().is_some()).await;
+        until("b leads", LONG, || b.leadership().is_some()).await;
         assert_eq!(b.items(), all, "snapshot and tail came from the witness");
         assert_eq!(b.list.lock().unwrap().installed, 1);
         assert!(b.write("on").await);
@@ -312,7 +312,7 @@ fn a_witness_with_a_full_disk_drops_a_snapshot_as_well() {
         });
         disk.set_capacity(Some(used.sum::<u64>() + 2000));
         let long = Bytes::from("y".repeat(8000));
-        a.group.propose(a.office().unwrap(), long).unwrap();
+        a.group.propose(a.leadership().unwrap(), long).unwrap();
         let waits = || c.group.status().stalled.is_some();
         until("the log waits for room", LONG, waits).await;
         let b = cluster.start(1, Role::Data).await;
@@ -450,13 +450,13 @@ fn a_witness_cuts_its_log_while_writes_go_on() {
     run(async {
         let cluster = Cluster::new(|config| config.segment_bytes = 4 << 10);
         let [a, b, w] = cluster.three(Role::Witness).await;
-        let office = a.office().unwrap();
+        let leadership = a.leadership().unwrap();
         let mut written = 0;
         until("the witness has cut its log", LONG, || {
             // Not one look at the log finds it as long as the last one did.
             written += 1;
             a.group
-                .propose(office, Bytes::from("p".repeat(100)))
+                .propose(leadership, Bytes::from("p".repeat(100)))
                 .unwrap();
             assert!(written < 5_000, "{:?}", w.group.status());
             w.group.status().purged.is_some()

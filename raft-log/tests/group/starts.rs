@@ -19,7 +19,7 @@ fn one_node_alone_writes_restarts_and_goes_on() {
         let a = cluster.start(0, Role::Data).await;
         assert!(!a.group.is_initialized());
         a.group.initialize().await.unwrap();
-        until("a leads", LONG, || a.office().is_some()).await;
+        until("a leads", LONG, || a.leadership().is_some()).await;
         assert!(matches!(
             a.group.initialize().await,
             Err(ChangeError::Refused(_))
@@ -27,23 +27,23 @@ fn one_node_alone_writes_restarts_and_goes_on() {
         for i in 0..10 {
             assert!(a.write(&format!("x{i}")).await);
         }
-        let office = a.office().unwrap();
-        assert!(a.group.lease_valid(office));
+        let leadership = a.leadership().unwrap();
+        assert!(a.group.lease_valid(leadership));
         let all = a
             .group
             .read_committed(0, a.applied_end(), 1 << 20)
             .await
             .unwrap();
-        let own = all.iter().filter(|e| office.proposed(id(0), e)).count();
+        let own = all.iter().filter(|e| leadership.proposed(id(0), e)).count();
         assert_eq!(own, 10);
         a.stop().await;
         let a = cluster.start(0, Role::Data).await;
         assert!(a.group.is_initialized());
-        until("a leads again", LONG, || a.office().is_some()).await;
+        until("a leads again", LONG, || a.leadership().is_some()).await;
         assert_eq!(
             a.items().len(),
             10,
-            "all is applied before the office is announced"
+            "all is applied before the leadership is announced"
         );
         assert!(a.write("y").await);
         a.stop().await;

@@ -15,13 +15,13 @@ fn all_members_go_on_in_log_files_with_a_salt() {
     run(async {
         let cluster = Cluster::new(|config| config.level = 4);
         let [a, b, w] = cluster.three(Role::Witness).await;
-        let office = a.office().unwrap();
+        let leadership = a.leadership().unwrap();
         for node in 0..3 {
             // Nothing else begins a second file so soon.
             let file = format!("/node{node}/{:016x}.log", 1);
             until(&file, LONG, || {
                 let one_more = Bytes::from_static(b"x");
-                a.group.propose(office, one_more).unwrap();
+                a.group.propose(leadership, one_more).unwrap();
                 cluster.disk.content(Path::new(&file)).is_some()
             })
             .await;
@@ -53,7 +53,7 @@ fn members_seal_their_connections_once_all_are_upgraded() {
                 levels.filter(|level| *level == 5).count() == upgraded
             };
             until("the log says so", LONG, || nodes.iter().all(says_so)).await;
-            let leader = || nodes.iter().find(|node| node.office().is_some());
+            let leader = || nodes.iter().find(|node| node.leadership().is_some());
             until("one leads", LONG, || leader().is_some()).await;
             let text = written.len().to_string();
             written.push(text.clone());
@@ -85,7 +85,7 @@ fn the_last_member_of_an_earlier_version_hears_that_it_was_removed() {
         cluster.older.lock().unwrap().insert(0);
         let [older, b, c] = cluster.three(Role::Data).await;
         older.group.transfer_to(name(1)).await.unwrap();
-        until("b leads", LONG, || b.office().is_some()).await;
+        until("b leads", LONG, || b.leadership().is_some()).await;
         b.group.remove_member(name(0)).await.unwrap();
         older.group.leave().await.unwrap();
         for node in [older, b, c] {

@@ -244,19 +244,19 @@ fn a_copy_from_before_the_others_came_does_not_end_their_leader() {
         let b = cluster.join(1, Role::Data).await;
         let c = cluster.join(2, Role::Witness).await;
         a.stop().await;
-        until("b leads", LONG, || b.office().is_some()).await;
-        let office = b.office();
+        until("b leads", LONG, || b.leadership().is_some()).await;
+        let leadership = b.leadership();
 
         // The others do not reach it before it leads.
         cluster.book.put(0, ([127, 0, 0, 1], 1).into());
         let a = cluster.start_on(&old, 0, Role::Data, id(9)).await.unwrap();
-        until("the copy leads", LONG, || a.office().is_some()).await;
+        until("the copy leads", LONG, || a.leadership().is_some()).await;
         let relay = cluster.relay(0, 50 << 20).await;
         let mut failure = a.group.failed();
         let failed = failure.wait_for(Option::is_some);
         let why = tokio::time::timeout(LONG, failed).await.unwrap().unwrap();
         assert!(why.unwrap().contains("old copy"));
-        assert_eq!(b.office(), office, "b leads on");
+        assert_eq!(b.leadership(), leadership, "b leads on");
         assert!(b.write("x").await);
         relay.abort();
         for node in [a, b, c] {

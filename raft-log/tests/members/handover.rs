@@ -20,14 +20,18 @@ fn a_leader_leaves_though_another_data_node_is_down() {
         // It is the first that comes to mind, and has everything.
         b.stop().await;
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let office = a.office();
+        let leadership = a.leadership();
         let refused = a.group.transfer_to(name(1)).await;
         assert!(matches!(refused, Err(ChangeError::Busy(_))));
-        assert_eq!(a.office(), office, "the shard was not stopped for that");
+        assert_eq!(
+            a.leadership(),
+            leadership,
+            "the shard was not stopped for that"
+        );
         let gone = tokio::time::timeout(LONG, w.group.remove_member(name(0))).await;
         assert_eq!(gone, Ok(Ok(())));
         assert_eq!(ids(&w), [id(1), id(2), id(3)]);
-        until("c leads", LONG, || c.office().is_some()).await;
+        until("c leads", LONG, || c.leadership().is_some()).await;
         assert!(c.write("y").await);
         for node in [a, c, w] {
             node.stop().await;
@@ -57,10 +61,10 @@ fn a_leader_serves_again_whose_successor_failed_while_nobody_waited_for_it() {
         let ([a, b, c], disk) = shard_with_a_slow_disk(&cluster).await;
         tokio::select! {
             biased;
-            () = until("a lets go", LONG, || a.office().is_none()) => {}
+            () = until("a lets go", LONG, || a.leadership().is_none()) => {}
             done = a.group.transfer_to(name(1)) => panic!("{done:?}"),
         }
-        until("a serves again", LONG, || a.office().is_some()).await;
+        until("a serves again", LONG, || a.leadership().is_some()).await;
         assert!(a.write("z").await);
         disk.hold_syncs(false);
         for node in [a, b, c] {
@@ -77,7 +81,7 @@ fn a_second_transfer_waits_for_the_first_one() {
         let ([a, b, c], disk) = shard_with_a_slow_disk(&cluster).await;
         let group = a.group.clone();
         let first = tokio::spawn(async move { group.transfer_to(name(1)).await });
-        until("a lets go", LONG, || a.office().is_none()).await;
+        until("a lets go", LONG, || a.leadership().is_none()).await;
         let release = async {
             tokio::time::sleep(Duration::from_millis(200)).await;
             disk.hold_syncs(false);
@@ -86,7 +90,7 @@ fn a_second_transfer_waits_for_the_first_one() {
         // On a busy machine the first one may have been given up.
         let is_over = matches!(second, Ok(()) | Err(ChangeError::NotLeader { .. }));
         assert!(is_over, "{second:?}");
-        until("b leads", LONG, || b.office().is_some()).await;
+        until("b leads", LONG, || b.leadership().is_some()).await;
         let _ = first.await;
         for node in [a, b, c] {
             node.stop().await;
@@ -101,7 +105,7 @@ fn of_two_transfers_that_begin_at_once_one_waits_for_the_other() {
         let cluster = Cluster::new(|_| {});
         let ([a, b, c], disk) = shard_with_a_slow_disk(&cluster).await;
         let release = async {
-            until("a lets go", LONG, || a.office().is_none()).await;
+            until("a lets go", LONG, || a.leadership().is_none()).await;
             tokio::time::sleep(Duration::from_millis(200)).await;
             disk.hold_syncs(false);
         };
@@ -109,7 +113,7 @@ fn of_two_transfers_that_begin_at_once_one_waits_for_the_other() {
         let (one, other, ()) = tokio::join!(to_b(), to_b(), release);
         let refused = Err(ChangeError::Busy("a transfer is under way".into()));
         assert!(one != refused && other != refused, "{one:?}, {other:?}");
-        until("b leads", LONG, || b.office().is_some()).await;
+        until("b leads", LONG, || b.leadership().is_some()).await;
         for node in [a, b, c] {
             node.stop().await;
         }
@@ -130,10 +134,14 @@ fn a_leader_stays_until_its_successor_can_be_elected() {
 
         relay.abort();
         let _ = relay.await;
-        let office = a.office();
+        let leadership = a.leadership();
         let refused = a.group.transfer_to(name(1)).await;
         assert!(matches!(refused, Err(ChangeError::Busy(_))), "{refused:?}");
-        assert_eq!(a.office(), office, "the shard was not stopped for that");
+        assert_eq!(
+            a.leadership(),
+            leadership,
+            "the shard was not stopped for that"
+        );
         assert!(a.write("y").await);
 
         // It waits for the successor, and lets go then.
@@ -143,7 +151,7 @@ fn a_leader_stays_until_its_successor_can_be_elected() {
         };
         let (handed_over, (relay,)) = tokio::join!(a.group.transfer_to(name(1)), back);
         assert_eq!(handed_over, Ok(()));
-        until("b leads", LONG, || b.office().is_some()).await;
+        until("b leads", LONG, || b.leadership().is_some()).await;
         assert_eq!(b.items(), ["x", "y"]);
         a.stop().await;
         b.stop().await;
@@ -179,7 +187,7 @@ fn a_leader_leaves_though_another_data_node_reaches_nobody() {
         }
         let left = tokio::time::timeout(LONG, a.group.leave()).await;
         assert_eq!(left, Ok(Ok(())));
-        until("b leads", LONG, || b.office().is_some()).await;
+        until("b leads", LONG, || b.leadership().is_some()).await;
         assert!(b.write("y").await);
         for node in [a, b, c] {
             node.stop().await;

@@ -39,7 +39,7 @@ fn a_node_that_lost_its_log_joins_as_a_new_member() {
         .await;
         // It counts: without b, the two of them commit.
         b.stop().await;
-        until("a leads", LONG, || a.office().is_some()).await;
+        until("a leads", LONG, || a.leadership().is_some()).await;
         assert!(a.write("z").await);
         a.stop().await;
         c.stop().await;

@@ -29,7 +29,7 @@ fn a_member_that_was_removed_while_it_was_away_learns_of_it() {
         // With a gone its log is no longer the longest but one: it must not come to lead.
         a.stop().await;
         tokio::time::sleep(std::time::Duration::from_secs(2)).await;
-        assert!(b.office().is_none() && c.office().is_none());
+        assert!(b.leadership().is_none() && c.leadership().is_none());
         b.stop().await;
         c.stop().await;
     });
@@ -86,7 +86,7 @@ fn a_member_that_was_removed_learns_of_it_from_those_that_came_later() {
             gone.group.leave().await.unwrap();
             gone.stop().await;
         }
-        until("d leads", LONG, || d.office().is_some()).await;
+        until("d leads", LONG, || d.leadership().is_some()).await;
         cluster.book.known.lock().unwrap().push(name(3));
         let b = cluster.start(1, Role::Data).await;
         until("b knows", LONG, || b.group.status().removed).await;
@@ -118,7 +118,7 @@ fn a_leader_that_was_removed_while_it_was_cut_off_learns_of_it() {
             let _ = relay.await;
         }
         until("another one leads", LONG, || {
-            b.office().is_some() || c.office().is_some()
+            b.leadership().is_some() || c.leadership().is_some()
         })
         .await;
         b.group.remove_member(name(0)).await.unwrap();
@@ -128,8 +128,8 @@ fn a_leader_that_was_removed_while_it_was_cut_off_learns_of_it() {
             gone.group.leave().await.unwrap();
             gone.stop().await;
         }
-        until("d leads", LONG, || d.office().is_some()).await;
-        assert!(a.office().is_some(), "nobody has told it");
+        until("d leads", LONG, || d.leadership().is_some()).await;
+        assert!(a.leadership().is_some(), "nobody has told it");
         until("a names no leader", LONG, || {
             a.group.status().leader.is_none()
         })

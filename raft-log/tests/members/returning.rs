@@ -38,7 +38,7 @@ fn a_member_that_lost_the_secret_learns_it_again() {
         cluster.disk.remove(secret).await.unwrap();
         let b = cluster.start(1, Role::Data).await;
         c.stop().await;
-        until("a leads", LONG, || a.office().is_some()).await;
+        until("a leads", LONG, || a.leadership().is_some()).await;
         assert!(a.write("x").await, "the two of them are a majority");
         assert!(cluster.disk.stat(secret).await.unwrap().is_some());
         a.stop().await;
@@ -59,7 +59,7 @@ fn a_member_votes_that_missed_a_change_and_of_whose_members_none_is_left() {
         a.stop().await;
         b.stop().await;
         let c = cluster.start(2, Role::Witness).await;
-        until("d leads", LONG, || d.office().is_some()).await;
+        until("d leads", LONG, || d.leadership().is_some()).await;
         assert!(d.write("z").await);
         assert_eq!(d.items(), ["x", "y", "z"]);
         assert_eq!(ids(&c), [id(0), id(2), id(3)]);
@@ -116,7 +116,7 @@ fn a_shard_outlives_the_node_that_came_in_the_place_of_a_lost_one() {
         })
         .await;
         b.stop().await;
-        until("a leads", LONG, || a.office().is_some()).await;
+        until("a leads", LONG, || a.leadership().is_some()).await;
         assert!(a.write("y").await, "four would need three");
         a.stop().await;
         c.stop().await;
@@ -174,7 +174,7 @@ fn a_member_that_is_away_has_a_vote_where_only_two_others_have_one() {
         a.stop().await;
         b.stop().await;
         let c = cluster.start(2, Role::Witness).await;
-        until("d leads", LONG, || d.office().is_some()).await;
+        until("d leads", LONG, || d.leadership().is_some()).await;
         assert!(d.write("y").await);
         assert_eq!(d.items(), ["x", "y"]);
         c.stop().await;

@@ -38,7 +38,7 @@ fn a_node_that_missed_its_promotion_gets_from_the_witness_what_it_lacks() {
         assert!(a.write("x").await);
         a.stop().await;
         let b = cluster.start(1, Role::Data).await;
-        until("b leads", LONG, || b.office().is_some()).await;
+        until("b leads", LONG, || b.leadership().is_some()).await;
         assert_eq!(b.items(), ["x"]);
         b.stop().await;
         w.stop().await;
@@ -56,7 +56,7 @@ fn a_node_votes_that_all_stopped_before_it_heard_of_its_vote() {
         let a = cluster.start(0, Role::Data).await;
         let b = cluster.start(1, Role::Data).await;
         until("one of them leads", LONG, || {
-            a.office().or(b.office()).is_some()
+            a.leadership().or(b.leadership()).is_some()
         })
         .await;
         until("b votes", LONG, || {

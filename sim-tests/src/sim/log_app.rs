@@ -1,8 +1,8 @@
 //! A small write-behind store on one replicated log: what the node does, without all that is around it.
 //!
 //! It executes at once on `speculative`, proposes what it did, and answers when that is committed. What it serves
-//! from when it takes office is `committed`, which only [`App::apply`] changes; so what was executed and never
-//! committed is forgotten with the office.
+//! from when it takes leadership is `committed`, which only [`App::apply`] changes; so what was executed and never
+//! committed is forgotten with the leadership.
 
 use super::world::{Machine, World};
 use crate::check::model::{Op, Ret, State};
@@ -14,7 +14,8 @@ use holdfast_ids::MemberId;
 use holdfast_raft_log::disk::{Disk, OpenMode};
 use holdfast_raft_log::planted::planted;
 use holdfast_raft_log::{
-    App, Committed, EntryId, Group, Office, OfficeId, SnapshotInfo, SnapshotTask, SnapshotWriter,
+    App, Committed, EntryId, Group, Leadership, LeadershipId, SnapshotInfo, SnapshotTask,
+    SnapshotWriter,
 };
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -164,8 +165,8 @@ pub struct Server {
     ledger: Ledger,
     applied: Applied,
     speculative: States,
-    office: Option<OfficeId>,
-    /// Proposals of this office: made, and committed.
+    leadership: Option<LeadershipId>,
+    /// Proposals of this leadership: made, and committed.
     proposed: u64,
     committed: u64,
     /// The last proposal that touched an object.
@@ -202,7 +203,7 @@ impl Server {
             }
         };
         let Some(group) = group else { return };
-        let mut office = group.office();
+        let mut leadership = group.leadership();
         let mut server = Server {
             world,
             machine,
@@ -211,13 +212,13 @@ impl Server {
             ledger,
             applied: replayed,
             speculative: States::new(),
-            office: None,
+            leadership: None,
             proposed: 0,
             committed: 0,
             touched: BTreeMap::new(),
             waiting: VecDeque::new(),
         };
-        server.on_office(office.get());
+        server.on_leadership(leadership.get());
         loop {
             tokio::select! {
                 biased;
@@ -225,8 +226,8 @@ impl Server {
                     Some(event) => server.on_event(event),
                     None => return,
                 },
-                changed = office.changed() => match changed {
-                    Ok(office) => server.on_office(office),
+                changed = leadership.changed() => match changed {
+                    Ok(leadership) => server.on_leadership(leadership),
                     Err(_) => return,
                 },
                 request = requests.recv() => {
@@ -241,13 +242,13 @@ impl Server {
         }
     }
 
-    fn on_office(&mut self, office: Office) {
+    fn on_leadership(&mut self, leadership: Leadership) {
         // Answers that still wait are open now: dropping them says so.
         self.waiting.clear();
         (self.proposed, self.committed) = (0, 0);
         self.touched.clear();
-        match office {
-            Office::Leader(id) => {
+        match leadership {
+            Leadership::Leader(id) => {
                 self.world.note(format_args!(
                     "n{} leads term {} from {}",
                     self.machine.index, id.term, id.first_index
@@ -255,14 +256,14 @@ impl Server {
                 if !planted("deposed_keeps_memory") || self.speculative.is_empty() {
                     self.speculative = self.applied.states.clone();
                 }
-                self.office = Some(id);
+                self.leadership = Some(id);
             }
-            Office::Follower { .. } => self.office = None,
+            Leadership::Follower { .. } => self.leadership = None,
         }
     }
 
     fn turn(&mut self, turn: Vec<Request>) {
-        let Some(office) = self.office else {
+        let Some(leadership) = self.leadership else {
             turn.into_iter()
                 .for_each(|r| drop(r.reply.send(Outcome::Refused)));
             return;
@@ -282,9 +283,13 @@ impl Server {
             answers.push((ret, request));
         }
         if !payload.is_empty() {
-            if self.group.propose(office, Bytes::from(payload)).is_err() {
-                // Nothing of this turn has an effect; the memory is wrong now, and the office is over.
-                self.office = None;
+            if self
+                .group
+                .propose(leadership, Bytes::from(payload))
+                .is_err()
+            {
+                // Nothing of this turn has an effect; the memory is wrong now, and the leadership is over.
+                self.leadership = None;
                 answers
                     .into_iter()
                     .for_each(|(_, r)| drop(r.reply.send(Outcome::Refused)));
@@ -292,7 +297,7 @@ impl Server {
             }
             self.proposed += 1;
         }
-        let lease = planted("read_without_lease") || self.group.lease_valid(office);
+        let lease = planted("read_without_lease") || self.group.lease_valid(leadership);
         for (ret, request) in answers {
             let proposal = self.touched.get(&request.object).copied().unwrap_or(0);
             if request.op.is_read() && !lease {
@@ -312,7 +317,7 @@ impl Server {
     fn on_event(&mut self, event: Event) {
         if let Event::Apply(entries, _) = &event {
             for entry in entries {
-                let ours = self.office.is_some_and(|o| o.proposed(self.me, entry));
+                let ours = self.leadership.is_some_and(|o| o.proposed(self.me, entry));
                 self.committed += u64::from(ours && entry.payload.is_some());
             }
         }

@@ -11,8 +11,8 @@ use crate::rng::Rng;
 use holdfast_ids::{MemberId, NodeId, ShardId};
 use holdfast_raft_log::disk::Disk;
 use holdfast_raft_log::{
-    Admission, Credentials, Dialing, Group, GroupConfig, Links, NoApp, Office, Place, RaftServer,
-    Role, StartError,
+    Admission, Credentials, Dialing, Group, GroupConfig, Leadership, Links, NoApp, Place,
+    RaftServer, Role, StartError,
 };
 use madsim::time::{sleep, timeout};
 use std::collections::BTreeMap;
@@ -85,7 +85,7 @@ impl Doors {
     /// A node that leads, by its own word.
     fn leader(&self, world: &World) -> Option<(usize, Group)> {
         let leads = |(index, group): &(usize, Group)| {
-            world.is_up(*index) && matches!(group.office().get(), Office::Leader(_))
+            world.is_up(*index) && matches!(group.leadership().get(), Leadership::Leader(_))
         };
         self.groups().into_iter().find(leads)
     }
@@ -297,10 +297,10 @@ async fn watch_leases(world: World, doors: Doors) {
     loop {
         sleep(Duration::from_millis(1)).await;
         let up = |(i, g): &(usize, Group)| {
-            let Office::Leader(office) = g.office().get() else {
+            let Leadership::Leader(leadership) = g.leadership().get() else {
                 return false;
             };
-            world.is_up(*i) && g.lease_valid(office)
+            world.is_up(*i) && g.lease_valid(leadership)
         };
         let holders: Vec<usize> = doors
             .groups()

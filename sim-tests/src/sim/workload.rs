@@ -70,7 +70,7 @@ impl Kind {
 }
 
 /// What a client is after for a while. One that only reads stays with a node for as long as that answers, also with one
-/// that has lost its office; one that writes now and then would wait there, and go elsewhere.
+/// that has lost its leadership; one that writes now and then would wait there, and go elsewhere.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mood {
     Mixed,

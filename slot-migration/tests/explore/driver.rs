@@ -174,7 +174,7 @@ impl World {
         self.figures.failovers += 1;
         let now = self.now();
         if self.chance(50) {
-            self.shards[shard].migrations.on_office_lost(now);
+            self.shards[shard].migrations.on_leadership_lost(now);
             self.drive(shard);
         }
         // A primary that goes before it answers: the connection's end is an error.
@@ -219,7 +219,7 @@ impl World {
         }
     }
 
-    /// A new primary takes office once everything before its term is applied.
+    /// A new primary takes leadership once everything before its term is applied.
     pub fn elect(&mut self, shard: usize) {
         let now = self.now();
         while self.shards[shard].committed < self.shards[shard].log.len() {
@@ -231,7 +231,7 @@ impl World {
         s.up = true;
         s.log.push(Entry::Blank);
         s.committed += 1;
-        s.migrations.on_office(s.slots.clone(), now);
+        s.migrations.on_leadership(s.slots.clone(), now);
         self.drive(shard);
     }
 

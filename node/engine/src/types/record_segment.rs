@@ -51,7 +51,7 @@ static CHOSEN: Mutex<[u64; 3]> = Mutex::new(PUBLIC);
 /// What this process makes them with. It stays: what was hashed is to be found again.
 static FACTORS: OnceLock<[u64; 3]> = OnceLock::new();
 
-/// Has the hashes of members and fields be made with numbers that strangers do not know. Otherwise
+/// Has the hashes of members and fields be made with numbers that unauthenticated peers do not know. Otherwise
 /// anybody can choose members that all have one hash, and each is compared with all others. The last
 /// call before the first hash counts. Later ones change nothing.
 pub fn hash_with_secret(factors: [u64; 3]) {

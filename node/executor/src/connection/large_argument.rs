@@ -289,8 +289,8 @@ impl<'a> Intake<'a> {
 mod tests {
     use super::*;
     use crate::connection::Close;
+    use crate::connection::batch::Batch;
     use crate::connection::id::ConnId;
-    use crate::connection::parcel::Parcel;
     use crate::core::Ending;
     use crate::tests::Test;
     use proptest::prelude::*;
@@ -555,10 +555,10 @@ mod tests {
         assert!(usage < 100_200, "{usage}");
     }
 
-    /// A parcel whose first command has a large argument.
-    fn parcel(value: &Arc<Vec<u8>>) -> Parcel {
+    /// A batch whose first command has a large argument.
+    fn batch(value: &Arc<Vec<u8>>) -> Batch {
         let head = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${}\r\n", value.len());
-        let mut parcel = Parcel::default();
+        let mut batch = Batch::default();
         let (at, data) = (head.len(), head + "*2\r\n$6\r\nSTRLEN\r\n$1\r\nk\r\n");
         let table = crate::table::Table::shared();
         for (spans, end) in [
@@ -567,24 +567,24 @@ mod tests {
         ] {
             let argv: Vec<&[u8]> = spans.into_iter().map(|s| &data.as_bytes()[s]).collect();
             let argv = if end == at { &argv[..] } else { &argv[..2] };
-            parcel.push(data.as_bytes(), argv, table.find(argv), end);
+            batch.push(data.as_bytes(), argv, table.find(argv), end);
         }
-        parcel.bytes = data.into_bytes();
+        batch.bytes = data.into_bytes();
         let bytes = value.clone();
-        parcel.large = vec![LargeArgument {
+        batch.large = vec![LargeArgument {
             place: 2,
             at,
             bytes,
         }];
-        parcel
+        batch
     }
 
     #[test]
-    fn parcels_bring_them_along() {
+    fn batches_bring_them_along() {
         let value = Arc::new(vec![b'v'; 50_000]);
         let mut t = Test::new(false);
         let (id, other) = (t.connect(), t.connect());
-        t.ex.on_requests(id, &mut parcel(&value));
+        t.ex.on_requests(id, &mut batch(&value));
         assert_eq!(t.read(id), "+OK\n:50000\n");
         t.send(id, "GET k\n");
         assert_eq!(shared_at(&t, id, 50_000), Some(value.as_ptr()));
@@ -592,7 +592,7 @@ mod tests {
         // The client waits.
         t.send(other, "DEL k\nBLPOP list 0\n");
         t.read(other);
-        t.ex.on_requests(other, &mut parcel(&value));
+        t.ex.on_requests(other, &mut batch(&value));
         assert_eq!(t.read(other), "");
         t.send(id, "LPUSH list x\n");
         t.pass(1);
@@ -600,7 +600,7 @@ mod tests {
         // Nothing is executed now.
         t.read(id);
         t.ex.core.ending = Ending::Stopping;
-        t.ex.on_requests(id, &mut parcel(&value));
+        t.ex.on_requests(id, &mut batch(&value));
         t.ex.core.ending = Ending::Running;
         assert_eq!(t.read(id), "");
         t.ex.resume(id);

@@ -1,5 +1,6 @@
 //! One client's state: what it has sent, what it is to be sent, and what it has chosen.
 
+pub(crate) mod batch;
 pub(crate) mod choices;
 pub(crate) mod dirty;
 pub(crate) mod flow;
@@ -10,7 +11,6 @@ pub(crate) mod in_turn;
 pub(crate) mod large_argument;
 pub(crate) mod memory;
 pub(crate) mod output;
-pub(crate) mod parcel;
 pub(crate) mod passed;
 pub(crate) mod passing;
 pub(crate) mod query;
@@ -201,7 +201,7 @@ pub struct Connection {
     /// The most bytes that were in there, or passed by it, since the last look at its size.
     pub(crate) query_peak: usize,
     /// What its commands take while they are executed, which are not in `query` then.
-    pub parcel_bytes: usize,
+    pub batch_bytes: usize,
     /// Finds the next command in them.
     pub parser: RequestParser,
     /// Bytes to be sent.
@@ -323,7 +323,7 @@ impl Connection {
             info,
             query: Vec::new(),
             large: None,
-            parcel_bytes: 0,
+            batch_bytes: 0,
             query_peak: 0,
             parser: RequestParser::new(),
             out: Output::default(),
@@ -426,7 +426,7 @@ impl Connection {
     pub(crate) fn query_capacity(&self) -> usize {
         let elsewhere = self.out.elsewhere_query().map_or(0, |(_, n)| n);
         let large = self.large.as_ref().map_or(0, |l| l.capacity());
-        self.query.capacity() + large + self.parcel_bytes + elsewhere
+        self.query.capacity() + large + self.batch_bytes + elsewhere
     }
 
     /// Bytes of the arguments of a command that waits.

@@ -20,7 +20,7 @@ impl Executor {
     /// The keys that are here, with writes to their slots waiting from now on.
     ///
     /// # Errors
-    /// This node has lost its office since the command came: the pause would outlast the writes of
+    /// This node has lost its leadership since the command came: the pause would outlast the writes of
     /// others. Or another node may lead by now: that one may have sent newer keys. Or writes have
     /// begun to wait since. Another `MIGRATE` may be sending the keys: clients may have changed
     /// them on the other side by the time that they came there once more. Or their slots have

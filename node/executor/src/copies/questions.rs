@@ -50,15 +50,15 @@ impl Executor {
     }
 
     /// Whether this node surely leads, so that collected keys may still be sent. `None`: it has lost
-    /// its office since they were collected.
+    /// its leadership since they were collected.
     pub fn sends_keys(&self, token: DeferredToken) -> Option<bool> {
         self.migrate.sends_keys(&self.core, &self.following, token)
     }
 
-    /// Whether what the control thread knows of the shard's slots is all that was decided. `office`
+    /// Whether what the control thread knows of the shard's slots is all that was decided. `leadership`
     /// is the number of the one of which it has heard last.
-    pub fn speaks_for(&self, office: Option<u64>) -> bool {
-        self.migrate.speaks_for(&self.core, office)
+    pub fn speaks_for(&self, leadership: Option<u64>) -> bool {
+        self.migrate.speaks_for(&self.core, leadership)
     }
 
     /// All hidden keys. `None` while memory is loaded or rebuilt: it may be empty then, and nobody

@@ -9,7 +9,7 @@ use crate::migrate::stream::KeyForm;
 use holdfast_engine::catalog::Kind;
 use holdfast_engine::key_slot;
 use holdfast_ids::{JobId, NodeId, SETTLED, ShardRole, SlotRanges, SlotSet};
-use holdfast_raft_log::Office;
+use holdfast_raft_log::Leadership;
 use holdfast_raft_log::planted::planted;
 use holdfast_shard::apply::AppliedRecord;
 use holdfast_shard::entry::Level;
@@ -69,14 +69,14 @@ impl Executor {
         if let Some(id) = self.propose_record(record) {
             return Ok(Proposed::As(id));
         }
-        let office = self
+        let leadership = self
             .core
             .shard
             .journal
             .quorum()
-            .map(|journal| journal.replica().office());
-        Ok(match office {
-            Some(Office::Follower { leader: None, .. }) => Proposed::Unled,
+            .map(|journal| journal.replica().leadership());
+        Ok(match leadership {
+            Some(Leadership::Follower { leader: None, .. }) => Proposed::Unled,
             _ => Proposed::NotLeading,
         })
     }
@@ -173,28 +173,28 @@ impl Executor {
         self.flush_effects();
         may_end_shard(&self.core, with_slots)?;
         self.pause_slots(PauseId::End, &SlotRanges::all());
-        self.migrate_on_office();
+        self.migrate_on_leadership();
         Ok(())
     }
 
-    /// The office may have changed. Told when it has.
-    pub fn migrate_on_office(&mut self) {
+    /// The leadership may have changed. Told when it has.
+    pub fn migrate_on_leadership(&mut self) {
         if !self.migrate.is_connected() {
             return;
         }
         let now = self.migrate.serving_slots(&self.core, &self.following);
-        let office = now.as_ref().map(|(office, _)| *office);
-        if office == self.migrate.office() {
+        let leadership = now.as_ref().map(|(leadership, _)| *leadership);
+        if leadership == self.migrate.leadership() {
             return;
         }
-        if self.migrate.office().is_some() {
+        if self.migrate.leadership().is_some() {
             self.drop_migrations();
-            self.migrate.tell(ExecEvent::Office(None));
+            self.migrate.tell(ExecEvent::Leadership(None));
         }
-        self.migrate.begin_office(&self.core, now);
+        self.migrate.begin_leadership(&self.core, now);
     }
 
-    /// Everything of an office that is over: its successor begins anew.
+    /// Everything of a leadership that is over: its successor begins anew.
     pub(crate) fn drop_migrations(&mut self) {
         self.migrate.drop_jobs(&mut self.core);
         self.encode_effects();
@@ -321,7 +321,7 @@ impl Executor {
     pub fn resume_slots(&mut self, id: PauseId) {
         if self.migrate.remove_pause(id) {
             if id == PauseId::End {
-                self.migrate_on_office();
+                self.migrate_on_leadership();
             }
             self.show_pauses();
         }
@@ -349,7 +349,7 @@ impl Executor {
             let known = known.and_then(Result::err);
             return Some(known.unwrap_or(SlotError::HoldsKeys(slot)));
         }
-        // If this node has lost its office, the job hears of that by itself.
+        // If this node has lost its leadership, the job hears of that by itself.
         self.propose_slots(record);
         None
     }

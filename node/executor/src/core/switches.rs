@@ -18,7 +18,7 @@ pub struct Switches {
     pub resizes_replies: bool,
     /// Set by `DEBUG SET-SKIP-CHECKSUM-VALIDATION 1`.
     pub ignore_checksums: bool,
-    /// Set by `DEBUG CLIENT-ENFORCE-REPLY-LIST`: any reply counts as more than a stranger may be owed.
+    /// Set by `DEBUG CLIENT-ENFORCE-REPLY-LIST`: any reply counts as more than an unauthenticated peer may be owed.
     pub unauthenticated_get_nothing: bool,
     /// `DEBUG RESTART`: the program is to begin anew so long after its end.
     pub restart_after: Option<Duration>,

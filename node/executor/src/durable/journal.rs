@@ -11,7 +11,7 @@ use holdfast_ids::{MemberId, NodeId};
 #[cfg(not(test))]
 use holdfast_raft_log::Group;
 use holdfast_raft_log::planted::planted;
-use holdfast_raft_log::{GroupStatus, Moment, Office, OfficeId, ProposeError, Role};
+use holdfast_raft_log::{GroupStatus, Leadership, LeadershipId, Moment, ProposeError, Role};
 use holdfast_shard::entry::Level;
 use holdfast_shard::origin::{Origin, Reached};
 use holdfast_shard::replica::{Proposal, RecordId, Replica};
@@ -23,7 +23,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tracing::warn;
 
-/// Bytes proposed and not yet committed beyond which writes are refused. Well below what ends the office
+/// Bytes proposed and not yet committed beyond which writes are refused. Well below what ends the leadership
 /// (`GroupConfig::backlog_bytes_max`): one command that shows its length only while it is executed must fit behind it.
 pub const BACKLOG_BYTES_MAX: u64 = 256 << 20;
 
@@ -64,8 +64,8 @@ pub struct QuorumJournal {
     loading: bool,
     /// See [`QuorumJournal::forming`].
     is_formed: Option<Arc<AtomicBool>>,
-    /// The round of confirmations that was asked for last, and in which office.
-    round: Option<(OfficeId, Moment)>,
+    /// The round of confirmations that was asked for last, and in which leadership.
+    round: Option<(LeadershipId, Moment)>,
 }
 
 impl QuorumJournal {
@@ -91,21 +91,23 @@ impl QuorumJournal {
         &mut self.replica
     }
 
-    /// Takes the news of an election: see [`Replica::on_office`].
+    /// Takes the news of an election: see [`Replica::on_leadership`].
     ///
     /// The executor may have been busy, or rebuilding its memory, for longer than this node led.
     /// What it executed now would be lost. So it leads only while the group says so. The news of
     /// what has come next is on its way.
     #[must_use]
-    pub fn on_office(&mut self, office: Office) -> bool {
-        let now = self.group.get().map(|group| group.office().get());
-        let office = match office {
-            Office::Leader(OfficeId { term, .. }) if now.is_some_and(|now| now != office) => {
-                Office::Follower { leader: None, term }
+    pub fn on_leadership(&mut self, leadership: Leadership) -> bool {
+        let now = self.group.get().map(|group| group.leadership().get());
+        let leadership = match leadership {
+            Leadership::Leader(LeadershipId { term, .. })
+                if now.is_some_and(|now| now != leadership) =>
+            {
+                Leadership::Follower { leader: None, term }
             }
-            _ => office,
+            _ => leadership,
         };
-        self.replica.on_office(office)
+        self.replica.on_leadership(leadership)
     }
 
     /// The shard's group, once started.
@@ -216,19 +218,23 @@ impl QuorumJournal {
     }
 
     fn send(&self, proposal: Proposal) {
-        // A refusal ends the office, now and for everything behind it; the entries stay pending until a later
-        // office shows that they are lost.
-        if let Err(error) = propose(&self.group, proposal.office, proposal.payload) {
+        // A refusal ends the leadership, now and for everything behind it; the entries stay pending until a later
+        // leadership shows that they are lost.
+        if let Err(error) = propose(&self.group, proposal.leadership, proposal.payload) {
             warn!("the log refused an entry: {error}");
         }
     }
 }
 
-fn propose(group: &GroupCell, office: OfficeId, payload: Bytes) -> Result<(), ProposeError> {
+fn propose(
+    group: &GroupCell,
+    leadership: LeadershipId,
+    payload: Bytes,
+) -> Result<(), ProposeError> {
     group
         .get()
         .ok_or(ProposeError::Stopped)?
-        .propose(office, payload)
+        .propose(leadership, payload)
 }
 
 /// Content of a unit on its way into parts.
@@ -267,7 +273,7 @@ impl Parts<'_> {
     }
 }
 
-/// Effects are executed in office only, and the office changes between turns.
+/// Effects are executed as the leader only, and the leadership changes between turns.
 const NOT_SERVING: &str = "effects were executed on a node that does not serve its shard";
 
 impl Journal for QuorumJournal {
@@ -337,7 +343,7 @@ impl Journal for QuorumJournal {
     }
 
     fn abort_unit(&mut self, unit: u64) {
-        // Without an office it ends by itself.
+        // Without a leadership it ends by itself.
         if let Ok(proposal) = self.replica.propose_abort(unit) {
             self.send(proposal);
         }
@@ -406,21 +412,21 @@ impl Journal for QuorumJournal {
             return true;
         }
         match (self.group.get(), self.replica.serving()) {
-            (Some(group), Some(office)) => group.lease_valid(office),
+            (Some(group), Some(leadership)) => group.lease_valid(leadership),
             _ => false,
         }
     }
 
     fn followed_since(&self) -> Option<Moment> {
-        let (group, office) = (self.group.get()?, self.replica.serving()?);
-        group.followed_since(office)
+        let (group, leadership) = (self.group.get()?, self.replica.serving()?);
+        group.followed_since(leadership)
     }
 
     fn begin_round(&mut self) {
-        if let (Some(group), Some(office)) = (self.group.get(), self.replica.serving()) {
+        if let (Some(group), Some(leadership)) = (self.group.get(), self.replica.serving()) {
             let now = group.clock().now();
             group.confirm(now);
-            self.round = Some((office, now));
+            self.round = Some((leadership, now));
         }
     }
 
@@ -429,8 +435,9 @@ impl Journal for QuorumJournal {
             return true;
         }
         match (self.group.get(), self.round) {
-            (Some(group), Some((office, begun))) => {
-                self.replica.serving() == Some(office) && group.followed_since(office) > Some(begun)
+            (Some(group), Some((leadership, begun))) => {
+                self.replica.serving() == Some(leadership)
+                    && group.followed_since(leadership) > Some(begun)
             }
             _ => false,
         }
@@ -443,8 +450,8 @@ impl Journal for QuorumJournal {
     fn serving(&self) -> Option<u64> {
         // Others that the shard has gone on without may follow this node still. It does not speak
         // for the shard: it knows nothing of what has been decided since.
-        let office = self.replica.serving().filter(|_| !self.banished);
-        office.map(|office| office.term)
+        let leadership = self.replica.serving().filter(|_| !self.banished);
+        leadership.map(|leadership| leadership.term)
     }
 
     fn propose_slots(&mut self, record: SlotRecord) -> bool {
@@ -574,10 +581,10 @@ impl QuorumJournal {
         Some(self.group.get()?.status())
     }
 
-    /// The data node that leads the shard, if it is another one and known. A witness hands its office over at once, and
-    /// so does this node if it leads without an office.
+    /// The data node that leads the shard, if it is another one and known. A witness hands its leadership over at once, and
+    /// so does this node if it leads without a leadership.
     pub fn leader(&self) -> Option<NodeId> {
-        let Office::Follower { leader, .. } = self.replica.office() else {
+        let Leadership::Follower { leader, .. } = self.replica.leadership() else {
             return None;
         };
         let status = self.group.get()?.status();
@@ -626,7 +633,7 @@ fn describe(mut status: GroupStatus, me: MemberId, out: &mut String) {
     );
     line("voters", &voters.len());
     line("voters_to_spare", &status.spare_voters());
-    if matches!(status.office, Office::Leader(_)) {
+    if matches!(status.leadership, Leadership::Leader(_)) {
         line("voters_reachable", &status.reachable_voters());
     }
     line("witnesses", &witnesses);

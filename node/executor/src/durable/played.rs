@@ -8,8 +8,8 @@
 use bytes::Bytes;
 use holdfast_ids::{MemberId, NodeId, ShardId};
 use holdfast_raft_log::{
-    Clock, GroupStatus, Member, MemberStatus, Moment, Office, OfficeId, ProposeError, SnapshotInfo,
-    watch,
+    Clock, GroupStatus, Leadership, LeadershipId, Member, MemberStatus, Moment, ProposeError,
+    SnapshotInfo, watch,
 };
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -21,9 +21,9 @@ pub const OTHER: MemberId = MemberId([2; 20]);
 /// What the test decides.
 #[derive(Debug)]
 pub struct Play {
-    /// What the group says of this node's office.
-    pub office: Office,
-    /// What it has taken in the present office, and what the test has not committed yet.
+    /// What the group says of this node's leadership.
+    pub leadership: Leadership,
+    /// What it has taken in the present leadership, and what the test has not committed yet.
     pub proposed: Vec<Bytes>,
     /// The term of which this node has a lease.
     pub lease: Option<u64>,
@@ -34,10 +34,10 @@ pub struct Play {
 }
 
 impl Play {
-    /// The office ends, or another node is known to lead. What is not committed is lost.
+    /// The leadership ends, or another node is known to lead. What is not committed is lost.
     pub fn follow(&mut self, leader: Option<MemberId>, term: u64) {
         let leader = leader.map(|node| NodeId(node.0));
-        self.office = Office::Follower { leader, term };
+        self.leadership = Leadership::Follower { leader, term };
         self.proposed.clear();
         (self.lease, self.followed) = (None, None);
     }
@@ -59,7 +59,7 @@ impl Default for Group {
     fn default() -> Group {
         let (leader, term) = (None, 0);
         Group(Arc::new(Mutex::new(Play {
-            office: Office::Follower { leader, term },
+            leadership: Leadership::Follower { leader, term },
             proposed: Vec::new(),
             lease: None,
             followed: None,
@@ -89,18 +89,18 @@ impl Group {
         Duration::from_millis(400)
     }
 
-    pub fn propose(&self, office: OfficeId, payload: Bytes) -> Result<(), ProposeError> {
+    pub fn propose(&self, leadership: LeadershipId, payload: Bytes) -> Result<(), ProposeError> {
         let mut play = self.play();
-        if play.office != Office::Leader(office) {
+        if play.leadership != Leadership::Leader(leadership) {
             return Err(ProposeError::NotLeader);
         }
         play.proposed.push(payload);
         Ok(())
     }
 
-    pub fn office(&self) -> watch::Receiver<Office> {
-        let (_, office) = watch::channel(self.play().office);
-        office
+    pub fn leadership(&self) -> watch::Receiver<Leadership> {
+        let (_, leadership) = watch::channel(self.play().leadership);
+        leadership
     }
 
     pub fn level(&self, in_force: u32, newest: u32) -> u32 {
@@ -117,13 +117,13 @@ impl Group {
         true
     }
 
-    pub fn lease_valid(&self, office: OfficeId) -> bool {
-        self.play().lease == Some(office.term)
+    pub fn lease_valid(&self, leadership: LeadershipId) -> bool {
+        self.play().lease == Some(leadership.term)
     }
 
-    pub fn followed_since(&self, office: OfficeId) -> Option<Moment> {
+    pub fn followed_since(&self, leadership: LeadershipId) -> Option<Moment> {
         let followed = self.play().followed;
-        let (_, since) = followed.filter(|(term, _)| *term == office.term)?;
+        let (_, since) = followed.filter(|(term, _)| *term == leadership.term)?;
         Some(since)
     }
 
@@ -146,13 +146,13 @@ impl Group {
     }
 
     pub fn status(&self) -> GroupStatus {
-        let (office, commits) = {
+        let (leadership, commits) = {
             let play = self.play();
-            (play.office, play.commits)
+            (play.leadership, play.commits)
         };
-        let (leader, term) = match office {
-            Office::Leader(office) => (Some(ME), office.term),
-            Office::Follower { leader, term } => (leader.map(|_| OTHER), term),
+        let (leader, term) = match leadership {
+            Leadership::Leader(leadership) => (Some(ME), leadership.term),
+            Leadership::Follower { leader, term } => (leader.map(|_| OTHER), term),
         };
         let member = |node: MemberId| MemberStatus {
             node,
@@ -170,7 +170,7 @@ impl Group {
         GroupStatus {
             term,
             leader,
-            office,
+            leadership,
             members: [ME, OTHER].map(member).into(),
             appended: last,
             flushed: last,

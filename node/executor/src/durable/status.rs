@@ -38,11 +38,11 @@ pub fn line(status: &GroupStatus, place: impl Fn(&NodeId) -> String) -> String {
 mod tests {
     use super::*;
     use holdfast_ids::MemberId;
-    use holdfast_raft_log::{Greeting, Member, MemberStatus, Office, OfficeId};
+    use holdfast_raft_log::{Greeting, Leadership, LeadershipId, Member, MemberStatus};
     use std::time::Duration;
 
     /// The first of three members leads, and the third is a witness.
-    fn seen(office: Office, greeted: [Option<(u64, u64)>; 3]) -> GroupStatus {
+    fn seen(leadership: Leadership, greeted: [Option<(u64, u64)>; 3]) -> GroupStatus {
         let member = |(n, greeted): (u8, Option<(u64, u64)>)| {
             let greeting = |(silent_s, lacked)| Greeting {
                 silent: Duration::from_secs(silent_s),
@@ -66,7 +66,7 @@ mod tests {
         GroupStatus {
             leader: Some(MemberId([1; 20])),
             is_followed: true,
-            office,
+            leadership,
             members: (1..).zip(greeted).map(member).collect(),
             ..GroupStatus::default()
         }
@@ -74,17 +74,17 @@ mod tests {
 
     #[test]
     fn every_member_says_who_is_there() {
-        let leader = Office::Leader(OfficeId {
+        let leader = Leadership::Leader(LeadershipId {
             term: 1,
             first_index: 0,
         });
-        let follower = Office::Follower {
+        let follower = Leadership::Follower {
             leader: None,
             term: 1,
         };
         let place = |node: &NodeId| format!("m{}:6379", node.0[0]);
-        for office in [leader, follower] {
-            let text = |greeted| line(&seen(office, greeted), place);
+        for leadership in [leader, follower] {
+            let text = |greeted| line(&seen(leadership, greeted), place);
             assert_eq!(
                 text([Some((0, 0)), Some((1, 0)), Some((1, 0))]),
                 "quorum=yes,primary=m1:6379,m1:6379=up,m2:6379=up,m3:6379=up"

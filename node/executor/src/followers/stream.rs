@@ -121,7 +121,7 @@ impl Followers {
     /// has the one with the most take over. So what is here of another history counts as nothing.
     pub(crate) fn shown_offset(&self, core: &Core, following: &Following) -> u64 {
         let up = following.primary();
-        let is_its = self.is_active() && up.is_some_and(|up| !up.is_stranger());
+        let is_its = self.is_active() && up.is_some_and(|up| !up.is_unrelated());
         match core.settings.quorum || is_its {
             true => following.stream_offset(core),
             false => 0,

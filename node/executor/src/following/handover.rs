@@ -1,4 +1,4 @@
-//! `FAILOVER`: a primary under `durability async` gives its office to one of its followers, and
+//! `FAILOVER`: a primary under `durability async` gives its leadership to one of its followers, and
 //! follows that from then on. Nothing is lost: writes wait until the follower has everything.
 
 use super::Following;

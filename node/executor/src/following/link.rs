@@ -180,7 +180,7 @@ impl Following {
         let next = core.shard.journal.position().0 as i64 + 1;
 
         let is_logged = core.settings.quorum;
-        // To the primary of a durable shard this node is a stranger.
+        // To the primary of a durable shard this node is an unrelated server.
         let routing = core.shard.routing.as_deref().filter(|_| !is_logged);
         let up = self.upstream.as_deref_mut().filter(|up| up.link == link)?;
         up.stage = Stage::Connecting;
@@ -290,7 +290,7 @@ impl Following {
         if let Some(up) = self.linked(link) {
             up.down_since_ms = None;
             up.takes_over = false;
-            up.is_stranger = false;
+            up.is_unrelated = false;
         }
     }
 
@@ -300,7 +300,7 @@ impl Following {
         core: &Core,
         link: u64,
         total: Option<u64>,
-        is_stranger: bool,
+        is_unrelated: bool,
     ) -> Option<FileCount> {
         let now_ms = core.now.mono_ms();
         let up = self.linked(link)?;
@@ -309,7 +309,7 @@ impl Following {
         up.total = total;
         up.received = Arc::default();
         up.takes_over = false;
-        up.is_stranger = is_stranger;
+        up.is_unrelated = is_unrelated;
         let file = up.received.clone();
         let all = core.stats.files_in.clone();
         Some(FileCount { file, all })

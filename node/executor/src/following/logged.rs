@@ -39,7 +39,7 @@ use std::path::PathBuf;
 /// Bytes that are proposed and not committed beyond which nothing more is taken from the primary.
 const IN_FLIGHT_BYTES_MAX: u64 = if cfg!(madsim) { 32 << 10 } else { 8 << 20 };
 /// A longer value of the primary's file is logged in parts. In one go it could be more than the log
-/// takes in flight: the office would end, and the next leader begin anew, with the same file.
+/// takes in flight: the leadership would end, and the next leader begin anew, with the same file.
 const LONG_BYTES: usize = MIB;
 /// Where the primary's file is while it comes and is read.
 const FILE: &str = "primary.rdb";
@@ -136,7 +136,7 @@ impl Upstream {
             host: self.host.clone(),
             port: self.port,
             reached: self.reached.clone(),
-            is_stranger: self.is_stranger,
+            is_unrelated: self.is_unrelated,
         }
     }
 
@@ -155,7 +155,7 @@ impl Following {
         host: Option<&str>,
         kept_from_flushes: Option<&'static str>,
     ) -> Option<&'static str> {
-        // Clients that have waited for a rebuild go on a moment before the office begins. Then the
+        // Clients that have waited for a rebuild go on a moment before the leadership begins. Then the
         // node would follow whom the log says, and that is not committed yet.
         let leads = core.leads();
         if !leads || core.shard.journal.serving().is_none() {
@@ -214,7 +214,7 @@ impl Following {
         match up.reached {
             Reached::Nothing | Reached::Part => Some(NOT_COPIED),
             // The data are of another history, or the primary has yet to say whether they are.
-            _ if up.is_stranger || up.stage == Stage::Handshake => Some(NOT_COPIED),
+            _ if up.is_unrelated || up.stage == Stage::Handshake => Some(NOT_COPIED),
             Reached::Place { refused: 1.., .. } => Some(NOT_EQUAL),
             Reached::Place { .. } => has_keys_of_others(core).then_some(NOT_SHOWN),
         }
@@ -305,7 +305,7 @@ impl Following {
             host,
             port,
             reached,
-            is_stranger,
+            is_unrelated,
         } = origin;
         self.links += 1;
         let mut up = Upstream::new(host, port, self.links, core.now.mono_ms());
@@ -314,7 +314,7 @@ impl Following {
         }
         up.journaled = reached.offset();
         up.reached = reached;
-        up.is_stranger = is_stranger;
+        up.is_unrelated = is_unrelated;
         self.upstream = Some(Box::new(up));
         self.show_upstream(core);
     }
@@ -495,7 +495,7 @@ impl Following {
         }
     }
 
-    /// The office is another one, maybe of the same term. The units that were begun before are over,
+    /// The leadership is another one, maybe of the same term. The units that were begun before are over,
     /// and no member could apply an entry that names them.
     pub(crate) fn restart_long_keys(&mut self) {
         let up = self.upstream.as_deref_mut();
@@ -573,7 +573,7 @@ pub(super) fn logged_file(core: &Core) -> PathBuf {
 
 /// Has the log take a key's text, as far as there is room. Returns its unit when that was all.
 pub(crate) fn log_long_key(core: &mut Core, key: &mut LongKey) -> Option<u64> {
-    // Without one the office has ended, and the news of it is on its way.
+    // Without one the leadership has ended, and the news of it is on its way.
     key.unit = key.unit.or_else(|| core.shard.journal.begin_unit());
     let unit = key.unit?;
     while has_room_in_log(core) {

@@ -208,7 +208,7 @@ impl Following {
         let was_primary = self.upstream.is_none();
         let before = self.upstream.as_deref();
         let down_since_ms = before.and_then(|up| up.down_since_ms);
-        let is_stranger = before.is_some_and(|up| up.is_stranger);
+        let is_unrelated = before.is_some_and(|up| up.is_unrelated);
         // If it is the same stream, the selection of its database may have come already.
         let mut stream = Incoming::default();
         let selected = self.streamed_db().or(selected);
@@ -216,7 +216,7 @@ impl Following {
         self.links += 1;
         self.upstream = Some(Box::new(Upstream {
             down_since_ms,
-            is_stranger,
+            is_unrelated,
             stream,
             takes_over: self.handover.is_some(),
             begins_in_unit: was_primary && core.fx.is_in_unit(),
@@ -318,7 +318,7 @@ pub(crate) struct Upstream {
     named_from: JournalPos,
     /// It sends its file, since the data that are here are not of its stream. Under `durability
     /// quorum` also until it has said whether they are, if another server was followed before.
-    is_stranger: bool,
+    is_unrelated: bool,
     /// What it was last asked for: a stream, and the offset of the next byte.
     asked: Option<(String, i64)>,
     /// A transaction under way has made this node a replica. What it writes is of the history that
@@ -354,7 +354,7 @@ impl Upstream {
             garbled_at: None,
             is_garbled: false,
             named_from: JournalPos::default(),
-            is_stranger: false,
+            is_unrelated: false,
             asked: None,
             begins_in_unit: false,
             is_redis: false,
@@ -365,7 +365,7 @@ impl Upstream {
     fn note_file(&mut self) {
         self.has_renewed |= std::mem::take(&mut self.lacks_script);
         (self.garbled_at, self.is_garbled) = (None, false);
-        self.is_stranger = false;
+        self.is_unrelated = false;
     }
 
     /// Behind this offset its stream makes no sense. It may have been damaged on its way.
@@ -404,8 +404,8 @@ impl Upstream {
     }
 
     /// Whether the data that are here may be of another stream than its own.
-    pub fn is_stranger(&self) -> bool {
-        self.is_stranger
+    pub fn is_unrelated(&self) -> bool {
+        self.is_unrelated
     }
 
     /// Whether its file was asked for once, since it called a script that was not here.

@@ -249,7 +249,7 @@ impl Following {
     /// A script of the stream was cut off, since this node leads its shard no more.
     pub(crate) fn cut_off(&mut self) {
         if let Some(up) = self.upstream.as_deref_mut() {
-            // What the link has asked for meanwhile comes before the news of the office. The
+            // What the link has asked for meanwhile comes before the news of the leadership. The
             // script would begin anew, and nobody would end it a second time.
             up.stage = Stage::Connect;
         }

@@ -116,7 +116,7 @@ pub struct Dumped {
 /// Why `MIGRATE` does not send keys now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hindrance {
-    /// This node has lost its office, or another one may lead by now.
+    /// This node has lost its leadership, or another one may lead by now.
     NotLeading,
     /// Writes to the keys wait. Another `MIGRATE` may be sending them.
     Paused,
@@ -126,15 +126,15 @@ pub enum Hindrance {
 
 impl ExecMigrations {
     /// Whether this node surely leads, so that collected keys may still be sent. `None`: it has lost
-    /// its office since they were collected.
+    /// its leadership since they were collected.
     pub(crate) fn sends_keys(
         &self,
         core: &Core,
         following: &Following,
         token: DeferredToken,
     ) -> Option<bool> {
-        let is_in_office = self.is_paused_for(PauseId::Command(token)) && !following.is_copy(core);
-        is_in_office.then(|| core.shard.journal.lease_valid())
+        let is_leading = self.is_paused_for(PauseId::Command(token)) && !following.is_copy(core);
+        is_leading.then(|| core.shard.journal.lease_valid())
     }
 }
 

@@ -24,9 +24,9 @@ use tokio::sync::mpsc;
 /// What the executor tells the control thread.
 #[derive(Debug)]
 pub enum ExecEvent {
-    /// This node serves its shard from now on, in the office of this number and with these slots
+    /// This node serves its shard from now on, in the leadership of this number and with these slots
     /// applied; or it no longer does.
-    Office(Option<(u64, Box<ShardSlots>)>),
+    Leadership(Option<(u64, Box<ShardSlots>)>),
     /// A slot record was applied while this node serves.
     Record(SlotRecord),
     /// A source said something on its link, behind so many executed bytes of data.
@@ -176,11 +176,11 @@ pub struct MigrationFigures {
 pub struct ExecMigrations {
     events: Option<Events>,
     /// The term in which this node serves.
-    pub(super) office: Option<u64>,
-    /// How many offices the control thread was told of. One term may have several: a hand-over may
+    pub(super) leadership: Option<u64>,
+    /// How many leaderships the control thread was told of. One term may have several: a hand-over may
     /// come to nothing.
-    offices: u64,
-    /// Jobs from this shard that have begun in this office, and are not decided.
+    leaderships: u64,
+    /// Jobs from this shard that have begun in this leadership, and are not decided.
     begun: BTreeSet<JobId>,
     exports: BTreeMap<JobId, Export>,
     pub(super) imports: BTreeMap<ConnId, Import>,
@@ -216,11 +216,11 @@ const STEP_US: u64 = 300;
 const STEP_US_BUSY: u64 = 75;
 
 impl ExecMigrations {
-    /// Events go here from now on. They are bounded by what causes them: committed records, changes of office, and for
+    /// Events go here from now on. They are bounded by what causes them: committed records, changes of leadership, and for
     /// each link one figure a turn and what its source, which waits for answers, says.
     pub fn connect(&mut self, events: Events) {
         self.events = Some(events);
-        self.office = None;
+        self.leadership = None;
     }
 
     /// What is under way.
@@ -281,8 +281,8 @@ impl ExecMigrations {
     }
 
     /// The term in which this node serves.
-    pub(crate) fn office(&self) -> Option<u64> {
-        self.office
+    pub(crate) fn leadership(&self) -> Option<u64> {
+        self.leadership
     }
 
     /// Under `durability async`: slots that come in.
@@ -315,33 +315,33 @@ impl ExecMigrations {
     }
 
     /// This node serves in this term and with these slots from now on, or in none.
-    pub(crate) fn begin_office(&mut self, core: &Core, now: Option<(u64, ShardSlots)>) {
-        self.office = now.as_ref().map(|(office, _)| *office);
+    pub(crate) fn begin_leadership(&mut self, core: &Core, now: Option<(u64, ShardSlots)>) {
+        self.leadership = now.as_ref().map(|(leadership, _)| *leadership);
         if let Some((_, slots)) = now {
             let leaving = slots.handed_off().iter();
             let leaving = leaving.map(|(job, h)| (*job, leaving_now(core, &h.slots)));
             self.leaving = leaving.collect();
-            self.offices += 1;
-            let told = Some((self.offices, Box::new(slots)));
-            self.tell(ExecEvent::Office(told));
+            self.leaderships += 1;
+            let told = Some((self.leaderships, Box::new(slots)));
+            self.tell(ExecEvent::Leadership(told));
         }
     }
 
-    /// Whether what the control thread knows of the shard's slots is all that was decided. `office`
+    /// Whether what the control thread knows of the shard's slots is all that was decided. `leadership`
     /// is the number of the one of which it has heard last.
     ///
     /// It may have yet to hear of a later one. Another node has led the shard in between then.
-    pub(crate) fn speaks_for(&self, core: &Core, office: Option<u64>) -> bool {
-        self.serves_in(office) && core.shard.journal.lease_valid()
+    pub(crate) fn speaks_for(&self, core: &Core, leadership: Option<u64>) -> bool {
+        self.serves_in(leadership) && core.shard.journal.lease_valid()
     }
 
-    /// Whether the office of which the control thread has heard last is the present one.
+    /// Whether the leadership of which the control thread has heard last is the present one.
     ///
     /// It proposes nothing in another one. When it hears of that, it gives its jobs up, and goes on
     /// with those that were in the log then. Nobody would end one that has begun in between. Its
     /// slots could not move until another node leads.
-    pub(crate) fn serves_in(&self, office: Option<u64>) -> bool {
-        self.office.is_some() && office == Some(self.offices)
+    pub(crate) fn serves_in(&self, leadership: Option<u64>) -> bool {
+        self.leadership.is_some() && leadership == Some(self.leaderships)
     }
 
     /// Ends all exports, imports and pauses.
@@ -355,7 +355,7 @@ impl ExecMigrations {
         for conn in links {
             core.close_client(conn, Close::Now);
         }
-        // A shard that ends does so whatever becomes of this node's office meanwhile.
+        // A shard that ends does so whatever becomes of this node's leadership meanwhile.
         self.paused.retain(|id, _| *id == PauseId::End);
         self.leaving.clear();
         self.begun.clear();
@@ -368,7 +368,7 @@ impl ExecMigrations {
         record: &SlotRecord,
         outcome: &Result<Applied, SlotError>,
     ) -> bool {
-        if self.office.is_none() {
+        if self.leadership.is_none() {
             return false;
         }
         let mut has_ended = false;
@@ -404,7 +404,7 @@ impl ExecMigrations {
 
     /// Whether slots may move to or from this node.
     pub(crate) fn may_move(&self, core: &Core) -> bool {
-        self.office.is_some() || moves_plainly(core)
+        self.leadership.is_some() || moves_plainly(core)
     }
 
     /// Begins a job's snapshot and its tap. Returns the number of keys.
@@ -624,7 +624,7 @@ impl ExecMigrations {
                 }
             }
             // The decision is for paused writes only, and for what the target has. A job of an
-            // earlier office is given up: once the control thread hears that the office is over, it
+            // earlier leadership is given up: once the control thread hears that the leadership is over, it
             // lets the writes go on. Behind the decision they would be lost.
             SlotRecord::HandOff { job } => {
                 let paused = self.is_paused_for(PauseId::Job(job));

@@ -218,7 +218,7 @@ impl ExecMigrations {
         argv: &[&[u8]],
     ) -> Option<JobId> {
         if core.shard.leadership.role() == ShardRole::Replica {
-            // It has waited until the office was over. Nobody would log it, and the link is about
+            // It has waited until the leadership was over. Nobody would log it, and the link is about
             // to be closed.
             return None;
         }

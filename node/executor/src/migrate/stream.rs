@@ -378,15 +378,15 @@ impl Target<'_> {
         }
         // `PFCOUNT` keeps its estimate with the key.
         let changes = Flags::WRITE.and(Flags::MAY_REPLICATE);
-        let mut stranger = !spec.flags.has_any(changes);
+        let mut is_outside = !spec.flags.has_any(changes);
         let mut keys = 0;
         // Arguments that fit no rule are refused by the command itself, but for those of `PFMERGE`
         // without sources.
         let _ = spec.each_key(argv, &mut |i, _| {
             keys += 1;
-            stranger |= argv.get(i).is_none_or(|key| !slots.contains(key_slot(key)));
+            is_outside |= argv.get(i).is_none_or(|key| !slots.contains(key_slot(key)));
         });
-        if stranger || keys == 0 {
+        if is_outside || keys == 0 {
             return Err(format!("'{}' is not a write to the job's slots", shown()));
         }
         let mut reply = Vec::new();

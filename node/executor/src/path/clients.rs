@@ -118,13 +118,13 @@ impl Executor {
         let limit = limit_of(&self.core.settings, c);
         // Unauthenticated clients are not worth much memory.
         let pending = c.out.pending_bytes();
-        let stranger = !c.was_authenticated
+        let unauthenticated = !c.was_authenticated
             && (pending > UNAUTHENTICATED_OUTPUT_BYTES_MAX
                 || self.core.switches.unauthenticated_get_nothing && pending > 0);
         let over = limit.hard_bytes > 0
             && counted_bytes(c) > limit.hard_bytes
             && !(c.follows && self.followers.is_fed(id));
-        if !over && !stranger {
+        if !over && !unauthenticated {
             return false;
         }
         self.core.stats.output_limit_disconnections += 1;

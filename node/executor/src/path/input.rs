@@ -1,7 +1,7 @@
 //! Connections come, send bytes and go.
 
+use crate::connection::batch::Batch;
 use crate::connection::large_argument::LargeArgument;
-use crate::connection::parcel::Parcel;
 use crate::connection::query::QUERY_KEEP_BYTES;
 use crate::connection::{AcceptInfo, Close, ConnId, Connection, State};
 use crate::executor::Executor;
@@ -300,50 +300,50 @@ impl Executor {
     }
 
     /// Commands have come that another thread has found in the bytes of a connection.
-    pub fn on_requests(&mut self, id: ConnId, parcel: &mut Parcel) {
+    pub fn on_requests(&mut self, id: ConnId, batch: &mut Batch) {
         let mono_ms = self.core.now.mono_ms();
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
         // Unauthenticated clients' limits are the parser's.
-        if parcel.commands.is_empty() || !c.query.is_empty() || !c.is_ready() || !c.authenticated {
-            return self.on_bytes(id, &parcel.all_bytes());
+        if batch.commands.is_empty() || !c.query.is_empty() || !c.is_ready() || !c.authenticated {
+            return self.on_bytes(id, &batch.all_bytes());
         }
-        let large: usize = parcel.large.iter().map(LargeArgument::wire_bytes).sum();
-        let bytes = parcel.bytes.len() + large;
+        let large: usize = batch.large.iter().map(LargeArgument::wire_bytes).sum();
+        let bytes = batch.bytes.len() + large;
         c.last_seen_ms = mono_ms;
         c.bytes_in += bytes as u64;
         self.core.stats.bytes_in += bytes as u64;
         self.core.stats.reads += 1;
-        c.parcel_bytes = parcel.bytes.capacity() + large;
-        c.out.use_room(&mut parcel.replies);
-        let used = self.process_found(id, parcel);
+        c.batch_bytes = batch.bytes.capacity() + large;
+        c.out.use_room(&mut batch.replies);
+        let used = self.process_found(id, batch);
         if let Some(c) = self.core.conns.get_mut(id) {
-            c.parcel_bytes = 0;
+            c.batch_bytes = 0;
         }
-        if used < parcel.bytes.len()
+        if used < batch.bytes.len()
             && let Some(c) = self.core.conns.get_mut(id)
         {
             match used {
-                0 => c.query.extend_from_slice(&parcel.all_bytes()),
-                _ => c.query.extend_from_slice(&parcel.bytes[used..]),
+                0 => c.query.extend_from_slice(&batch.all_bytes()),
+                _ => c.query.extend_from_slice(&batch.bytes[used..]),
             }
             self.resume(id);
             self.check_query_limit(id);
         }
     }
 
-    /// Executes the commands of a parcel and returns how many of its bytes they took.
-    fn process_found(&mut self, id: ConnId, parcel: &Parcel) -> usize {
+    /// Executes the commands of a batch and returns how many of its bytes they took.
+    fn process_found(&mut self, id: ConnId, batch: &Batch) -> usize {
         let mut at = 0;
         let mut argv: SmallVec<[&[u8]; 16]> = SmallVec::new();
         self.core.observer.start_batch();
-        for (i, command) in parcel.commands.iter().enumerate() {
-            if i > 0 && i % AHEAD_MAX == 0 && parcel.commands.len() - i > 1 {
+        for (i, command) in batch.commands.iter().enumerate() {
+            if i > 0 && i % AHEAD_MAX == 0 && batch.commands.len() - i > 1 {
                 let db = self.core.conns.get(id).map(|c| c.db);
-                let many = parcel.commands.len().min(i + AHEAD_MAX);
+                let many = batch.commands.len().min(i + AHEAD_MAX);
                 let mut keys = Keys::new();
-                (i..many).for_each(|i| keys.add_of(parcel, i));
+                (i..many).for_each(|i| keys.add_of(batch, i));
                 let mut keys = self.fetch_found(&keys, db);
                 self.core.engine.prefetch_entries(&mut keys);
                 self.core.engine.prefetch_values(&keys);
@@ -355,11 +355,11 @@ impl Executor {
             self.core.observer.request_bytes = end - at;
             at = end;
             argv.clear();
-            argv.extend(parcel.argv(i));
-            if i == 0 && !parcel.large.is_empty() {
-                let bytes = parcel.large.iter().map(LargeArgument::wire_bytes);
+            argv.extend(batch.argv(i));
+            if i == 0 && !batch.large.is_empty() {
+                let bytes = batch.large.iter().map(LargeArgument::wire_bytes);
                 self.core.observer.request_bytes += bytes.sum::<usize>();
-                self.offer(&parcel.large);
+                self.offer(&batch.large);
             }
             self.dispatch_found(id, command.entry, &argv);
             if i == 0 {
@@ -373,19 +373,19 @@ impl Executor {
             .get(id)
             .is_some_and(|c| c.close != Close::Open)
         {
-            at = parcel.bytes.len();
+            at = batch.bytes.len();
         }
         self.core.mark_dirty(id);
         at
     }
 
     /// [`Executor::on_requests`] for several connections, in steps as [`Executor::on_reads`] makes them.
-    pub fn on_parcels(&mut self, batch: &mut [(ConnId, Box<Parcel>)]) {
+    pub fn on_batches(&mut self, arrived: &mut [(ConnId, Box<Batch>)]) {
         let mut groups: [(Range<usize>, Prefetch); STEPS] = Default::default();
         let (mut from, mut count) = (0, 0);
         for step in 0.. {
-            if from < batch.len() {
-                groups[step % STEPS] = self.begin_parcels(batch, from);
+            if from < arrived.len() {
+                groups[step % STEPS] = self.begin_batches(arrived, from);
                 from = groups[step % STEPS].0.end;
                 count += 1;
             }
@@ -396,34 +396,34 @@ impl Executor {
                 let Some(n) = before(step, 2, count) else {
                     return;
                 };
-                let (parcels, keys) = std::mem::take(&mut groups[n % STEPS]);
+                let (batches, keys) = std::mem::take(&mut groups[n % STEPS]);
                 self.core.engine.prefetch_values(&keys);
-                for (id, parcel) in &mut batch[parcels] {
-                    self.on_requests(*id, parcel);
+                for (id, batch) in &mut arrived[batches] {
+                    self.on_requests(*id, batch);
                 }
             }
         }
     }
 
-    /// The next group of parcels, and the keys of its first commands, whose memory is being fetched.
-    fn begin_parcels(
+    /// The next group of batches, and the keys of its first commands, whose memory is being fetched.
+    fn begin_batches(
         &mut self,
-        batch: &[(ConnId, Box<Parcel>)],
+        arrived: &[(ConnId, Box<Batch>)],
         from: usize,
     ) -> (Range<usize>, Prefetch) {
         let mut keys = Keys::new();
         let mut first_db = None;
         let (mut end, mut commands) = (from, 0);
-        while let Some((id, parcel)) = batch.get(end)
+        while let Some((id, batch)) = arrived.get(end)
             && commands < GROUP_MAX
         {
             end += 1;
-            let first = parcel.commands.len().min(AHEAD_MAX);
+            let first = batch.commands.len().min(AHEAD_MAX);
             commands += first.max(1);
             if let Some(c) = self.core.conns.get(*id)
                 && *first_db.get_or_insert(c.db) == c.db
             {
-                (0..first).for_each(|i| keys.add_of(parcel, i));
+                (0..first).for_each(|i| keys.add_of(batch, i));
             }
         }
         (from..end, self.fetch_found(&keys, first_db))
@@ -449,7 +449,7 @@ impl Executor {
         let large = c.large.as_mut().map(|large| large.take_whole());
         let large = large.unwrap_or_default();
         let large_bytes: usize = large.iter().map(|a| a.bytes.capacity()).sum();
-        c.parcel_bytes = query.capacity() + large_bytes;
+        c.batch_bytes = query.capacity() + large_bytes;
         let used = self.process(id, &query, &large, &mut Ahead::default(), None);
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
@@ -461,7 +461,7 @@ impl Executor {
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
-        c.parcel_bytes = 0;
+        c.batch_bytes = 0;
         // Commands do not touch their own connection's query buffer.
         c.query = query;
         if let Some(kept) = &mut c.large {

@@ -2,8 +2,8 @@
 //! can be fetched at once.
 
 use crate::connection::ConnId;
+use crate::connection::batch::Batch;
 use crate::connection::large_argument::LargeArgument;
-use crate::connection::parcel::Parcel;
 use crate::table::{Entry, Table};
 use holdfast_engine::{Engine, Prefetch};
 use holdfast_resp::{Limits, Parse, ProtocolError, RequestParser};
@@ -179,14 +179,14 @@ impl<'a> Keys<'a> {
             .each_key(argv, &mut |i, _| self.push(argv.get(i)));
     }
 
-    /// [`Keys::add`] for a command of a parcel.
-    pub(crate) fn add_of(&mut self, parcel: &'a Parcel, i: usize) {
-        match parcel.commands[i].entry {
+    /// [`Keys::add`] for a command of a batch.
+    pub(crate) fn add_of(&mut self, batch: &'a Batch, i: usize) {
+        match batch.commands[i].entry {
             Some(Entry {
                 only_key: Some(at), ..
-            }) => self.push(parcel.argv(i).nth(usize::from(*at)).as_ref()),
+            }) => self.push(batch.argv(i).nth(usize::from(*at)).as_ref()),
             entry => {
-                let argv: SmallVec<[&[u8]; 16]> = parcel.argv(i).collect();
+                let argv: SmallVec<[&[u8]; 16]> = batch.argv(i).collect();
                 self.add(entry, &argv);
             }
         }

@@ -12,7 +12,7 @@ use holdfast_slot_migration::{ImportNotice, SlotError};
 const DROPPED_AT_ONCE: usize = 500;
 
 impl Executor {
-    /// A connection is a job's link from now on: what it sends is data. Not if this node has lost its office meanwhile, which
+    /// A connection is a job's link from now on: what it sends is data. Not if this node has lost its leadership meanwhile, which
     /// the control thread may not know yet.
     pub fn begin_import(&mut self, conn: ConnId, job: JobId, slots: &SlotRanges) -> bool {
         if !self.migrate.begin_import(&mut self.core, conn, job, slots) {

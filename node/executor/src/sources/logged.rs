@@ -35,8 +35,8 @@ impl Executor {
     }
 
     /// `REPLICAOF host port`. What the shard has of an earlier primary may be of use with this one.
-    /// `is_stranger`: nobody knows yet whether it is.
-    pub(super) fn follow_by_log(&mut self, host: String, port: u16, is_stranger: bool) {
+    /// `is_unrelated`: nobody knows yet whether it is.
+    pub(super) fn follow_by_log(&mut self, host: String, port: u16, is_unrelated: bool) {
         self.following.drop_long_keys(&mut self.core);
         self.flush_effects();
         let reached = self.following.take_reached();
@@ -44,11 +44,11 @@ impl Executor {
             host,
             port,
             reached,
-            is_stranger,
+            is_unrelated,
         });
         self.unblock_for_replica();
         self.log_origin();
-        self.migrate_on_office();
+        self.migrate_on_leadership();
     }
 
     /// `REPLICAOF NO ONE`: the shard goes on with what it has. Returns whether it followed a primary.
@@ -66,7 +66,7 @@ impl Executor {
         self.log_origin();
         self.following.show_upstream(&mut self.core);
         self.show_role();
-        self.migrate_on_office();
+        self.migrate_on_leadership();
         self.retry_parked();
         true
     }
@@ -118,8 +118,8 @@ impl Executor {
             tracing::info!("The primary at {}:{} leads no more", from.0, from.1);
             tracing::info!("This shard follows the primary at {host}:{port}");
             // It has the same data as the one before.
-            let is_stranger = self.following.primary().is_some_and(Upstream::is_stranger);
-            self.follow_by_log(host, port, is_stranger);
+            let is_unrelated = self.following.primary().is_some_and(Upstream::is_unrelated);
+            self.follow_by_log(host, port, is_unrelated);
         }
     }
 
@@ -188,7 +188,7 @@ impl Executor {
         };
         self.following.show_upstream(&mut self.core);
         self.show_role();
-        self.migrate_on_office();
+        self.migrate_on_leadership();
         Ok(Some(proposed))
     }
 

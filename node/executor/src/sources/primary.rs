@@ -220,7 +220,7 @@ impl Executor {
         start: &StreamStart,
     ) -> Option<FileCount> {
         self.following.link(link)?;
-        let is_stranger = start.id != self.followers.stream_id(&self.core);
+        let is_unrelated = start.id != self.followers.stream_id(&self.core);
         if self.following.is_target_behind(&self.core, start.offset) {
             self.abort_handover(
                 "The target has started anew, and lacks writes. Have it follow this server",
@@ -229,7 +229,7 @@ impl Executor {
         }
         let count = self
             .following
-            .begin_sync(&self.core, link, total, is_stranger)?;
+            .begin_sync(&self.core, link, total, is_unrelated)?;
         self.on_handed_over();
         Some(count)
     }

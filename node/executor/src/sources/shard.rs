@@ -8,7 +8,7 @@ use crate::gate::Gate;
 use crate::migrate::exec::PauseId;
 use holdfast_engine::{ApplyState, Engine, EngineConfig};
 use holdfast_ids::ShardRole;
-use holdfast_raft_log::{Committed, Office};
+use holdfast_raft_log::{Committed, Leadership};
 use holdfast_shard::apply;
 use holdfast_shard::apply::Effect;
 use holdfast_shard::replica::Replica;
@@ -40,7 +40,7 @@ impl Executor {
         self.follow_as_logged();
         self.followers.end_committed_stream(&mut self.core);
         self.show_role();
-        self.migrate_on_office();
+        self.migrate_on_leadership();
         // Nor will it hear what others change.
         self.listeners.caching.invalidate_replaced(&mut self.core);
         if let Some(text) = self.core.shard.journal.refusal(false) {
@@ -63,15 +63,17 @@ impl Executor {
             if self.scripts.is_paused() {
                 return Err(entries);
             }
-            // They may end the office in which the turn so far was executed.
+            // They may end the leadership in which the turn so far was executed.
             self.flush_effects();
         }
         Ok(self.apply_committed(entries))
     }
 
-    /// Another office is news: a script that was begun in the old one is not to go on.
-    pub fn end_script_of_other_office(&mut self, office: Office) {
-        let is_other = self.replica().is_some_and(|r| *r.office() != office);
+    /// Another leadership is news: a script that was begun in the old one is not to go on.
+    pub fn end_script_of_other_leadership(&mut self, leadership: Leadership) {
+        let is_other = self
+            .replica()
+            .is_some_and(|r| *r.leadership() != leadership);
         if is_other && self.core.leads() {
             self.scripts.kill_paused();
         }
@@ -79,13 +81,16 @@ impl Executor {
 
     /// This node was elected. While a script runs that a client of the replica has sent, nothing is
     /// applied, and the node does not serve. So the script ends. It has written nothing. Returns
-    /// whether the node serves in `office`: it may not have heard of that yet.
-    pub fn end_script_of_replica(&mut self, office: Office) -> bool {
+    /// whether the node serves in `leadership`: it may not have heard of that yet.
+    pub fn end_script_of_replica(&mut self, leadership: Leadership) -> bool {
         let serves = self.core.leads();
         if !serves {
             self.scripts.kill_paused();
         }
-        serves && self.replica().is_some_and(|r| *r.office() == office)
+        serves
+            && self
+                .replica()
+                .is_some_and(|r| *r.leadership() == leadership)
     }
 
     /// Applies committed entries in order.
@@ -101,7 +106,7 @@ impl Executor {
                 // The news of it is on its way. Nothing may be executed under the old leadership: who waits for a key
                 // that this entry brings would take it here, in vain, and all memory with it would have to be rebuilt.
                 let (leader, term) = (None, entry.term);
-                self.take_office(Office::Follower { leader, term });
+                self.take_leadership(Leadership::Follower { leader, term });
             }
             let waits = !self.listeners.waiting.is_empty();
             let Some(journal) = self.core.shard.journal.quorum_mut() else {
@@ -172,13 +177,13 @@ impl Executor {
     }
 
     /// Takes the news of an election. Returns whether the memory must be rebuilt before this node can serve.
-    pub fn take_office(&mut self, office: Office) -> bool {
+    pub fn take_leadership(&mut self, leadership: Leadership) -> bool {
         let Some(journal) = self.core.shard.journal.quorum_mut() else {
             return false;
         };
-        let before = *journal.replica().office();
-        let rebuild = journal.on_office(office);
-        let is_new = *journal.replica().office() != before;
+        let before = *journal.replica().leadership();
+        let rebuild = journal.on_leadership(leadership);
+        let is_new = *journal.replica().leadership() != before;
         if rebuild {
             journal.distrust();
         }
@@ -189,22 +194,22 @@ impl Executor {
             self.following.restart_long_keys();
             self.core.abandon_round();
         }
-        self.show_office();
+        self.show_leadership();
         if is_new {
             self.retry_parked();
         }
         rebuild
     }
 
-    fn show_office(&mut self) {
+    fn show_leadership(&mut self) {
         self.core.shard.journal.tend();
         let Some(replica) = self.replica() else {
             return;
         };
-        let (role, term) = match (replica.serving(), replica.office()) {
-            (Some(office), _) => (ShardRole::Primary, office.term),
-            (None, Office::Leader(office)) => (ShardRole::Replica, office.term),
-            (None, Office::Follower { term, .. }) => (ShardRole::Replica, *term),
+        let (role, term) = match (replica.serving(), replica.leadership()) {
+            (Some(leadership), _) => (ShardRole::Primary, leadership.term),
+            (None, Leadership::Leader(leadership)) => (ShardRole::Replica, leadership.term),
+            (None, Leadership::Follower { term, .. }) => (ShardRole::Replica, *term),
         };
         let leader = self
             .core
@@ -214,15 +219,15 @@ impl Executor {
             .and_then(|journal| journal.leader());
         self.core.note_leader(role == ShardRole::Primary, leader);
         self.on_role(role, term);
-        self.migrate_on_office();
+        self.migrate_on_leadership();
     }
 
     /// Makes this node a member of a shard of which it holds nothing yet. The old engine is dropped here: it is empty,
     /// or the process has just started.
     pub fn enter_shard(&mut self, mut journal: QuorumJournal, engine: Engine) {
-        // The news that the old shard's office is over may not have come. Clients go on below, when
+        // The news that the old shard's leadership is over may not have come. Clients go on below, when
         // their replies fail, and must not write in it.
-        self.take_office(Office::Follower {
+        self.take_leadership(Leadership::Follower {
             leader: None,
             term: 0,
         });
@@ -240,7 +245,7 @@ impl Executor {
         self.replace_engine_as_configured(engine);
         self.set_journal(Box::new(journal));
         self.show_slots();
-        self.show_office();
+        self.show_leadership();
         self.resume_slots(PauseId::End);
     }
 
@@ -294,11 +299,11 @@ impl Executor {
     /// Replaces the state of this node, after a rebuild or by a snapshot. Returns the old engine, to be dropped
     /// elsewhere: that takes long when it is large.
     pub fn install_state(&mut self, engine: Engine, mut replica: Replica) -> Option<Engine> {
-        let office = *self.core.shard.journal.quorum()?.replica().office();
+        let leadership = *self.core.shard.journal.quorum()?.replica().leadership();
         if self.core.leads() {
-            // A later leader's snapshot may come before the news of its office. Clients go on
+            // A later leader's snapshot may come before the news of its leadership. Clients go on
             // below, and must not write in the old one: no log would take that.
-            self.take_office(Office::Follower {
+            self.take_leadership(Leadership::Follower {
                 leader: None,
                 term: 0,
             });
@@ -314,7 +319,7 @@ impl Executor {
         self.core.shard.gate.clear();
         self.snapshot.forget();
         let mut journal = QuorumJournal::new(replica, group).loading(loading);
-        let rebuild = journal.on_office(office);
+        let rebuild = journal.on_leadership(leadership);
         debug_assert!(!rebuild, "a replica without proposals has nothing to lose");
         if banished {
             journal.banish();
@@ -322,7 +327,7 @@ impl Executor {
         self.set_journal(Box::new(journal));
         let old = self.replace_engine_as_configured(engine);
         self.show_slots();
-        self.show_office();
+        self.show_leadership();
         // Those who wait for keys may find them in the new state.
         self.listeners
             .waiting

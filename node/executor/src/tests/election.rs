@@ -178,7 +178,7 @@ fn who_waits_for_a_key_waits_no_longer_because_of_an_election() {
     assert_eq!(t.read(worker), "*-1\n");
 }
 
-/// Others may list this node as the new leader before it has taken its office.
+/// Others may list this node as the new leader before it has taken its leadership.
 #[test]
 fn a_write_without_keys_waits_for_the_new_leader() {
     let mut t = Test::new(true);

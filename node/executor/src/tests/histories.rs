@@ -1,4 +1,4 @@
-//! A member of a durable shard loses its office and wins it again, while several clients do
+//! A member of a durable shard loses its leadership and wins it again, while several clients do
 //! whatever clients may do.
 //!
 //! The test is the rest of the shard, and the control thread. It has the log, and decides what is
@@ -18,14 +18,14 @@ use crate::durable::journal::{GroupCell, QuorumJournal};
 use crate::durable::played::{Group, ME, OTHER};
 use crate::executor::Executor;
 use crate::migrate::exec::PauseId;
-use crate::requests::{ApplyEntries, Ask, EndHandOver, EndScriptOfOtherOffice};
+use crate::requests::{ApplyEntries, Ask, EndHandOver, EndScriptOfOtherLeadership};
 use crate::routing::Routing;
 use crate::seam::ToExecutor;
 use crate::sessions::large_writes::Lengths;
 use bytes::Bytes;
 use holdfast_engine::{ApplyState, Engine, EngineConfig, Group as CommandGroup, Rng, Type};
 use holdfast_ids::{MemberId, ShardId, SlotRanges};
-use holdfast_raft_log::{Committed, Office, OfficeId};
+use holdfast_raft_log::{Committed, Leadership, LeadershipId};
 use holdfast_rdb::DumpCodec;
 use holdfast_resp::{parse_i64, write};
 use holdfast_shard::entry::{Body, Entry, Level};
@@ -139,11 +139,11 @@ enum Quorum {
     IsSilent,
 }
 
-/// The news of an office on its way to the executor.
+/// The news of a leadership on its way to the executor.
 enum News {
     Nothing,
     /// The control thread has it.
-    Comes(Office),
+    Comes(Leadership),
     /// The executor says whether it has to build its memory anew.
     Told(Receiver<bool>),
     Rebuild,
@@ -215,18 +215,18 @@ struct World {
     /// The same as data.
     copy: Member,
     term: u64,
-    /// The office in which this node can have something committed. `None`: the other one leads.
-    office: Option<OfficeId>,
+    /// The leadership in which this node can have something committed. `None`: the other one leads.
+    leadership: Option<LeadershipId>,
     quorum: Quorum,
     /// So many entries are committed as far as this node's group knows,
     heard: usize,
     /// and so many were given to the executor.
     given: usize,
-    /// The last office that the control thread has noticed.
-    noticed: Office,
+    /// The last leadership that the control thread has noticed.
+    noticed: Leadership,
     news: News,
     work: Work,
-    /// Writes wait while the office is handed over.
+    /// Writes wait while the leadership is handed over.
     hands_over: bool,
     /// The process waits for another leader.
     awaits_successor: bool,
@@ -274,7 +274,7 @@ impl World {
             hash_seed: [seed, 17],
             ..EngineConfig::default()
         };
-        let noticed = group.play().office;
+        let noticed = group.play().leadership;
         let mut world = World {
             words: Words::new(seed),
             diary: Diary::new(seed),
@@ -287,7 +287,7 @@ impl World {
             log: Vec::new(),
             copy: Member::new(Engine::new(config, Box::new(DumpCodec::default()))),
             term: 0,
-            office: None,
+            leadership: None,
             quorum: Quorum::Answers,
             heard: 0,
             given: 0,
@@ -365,11 +365,11 @@ impl World {
     /// Something happens to the shard, whatever this node is doing.
     fn decide(&mut self) {
         let roll = self.below(100);
-        match self.office {
+        match self.leadership {
             Some(_) => match roll {
                 0..4 => self.elect_other_node(),
                 4 | 5 => self.elect_this_node(self.term + 1),
-                // A proposal was refused. The leader of a term may have several offices.
+                // A proposal was refused. The leader of a term may have several leaderships.
                 6 | 7 => self.elect_this_node(self.term),
                 8..14 => {
                     let states = [Quorum::Answers, Quorum::AnswersLate, Quorum::IsSilent];
@@ -398,7 +398,7 @@ impl World {
     /// memory.
     fn elect_this_node(&mut self, term: u64) {
         self.note(format!("this node is elected in term {term}"));
-        if self.office.is_some() {
+        if self.leadership.is_some() {
             // Nobody else has led since. What has reached its log is committed with the new term.
             self.commit_some();
         }
@@ -406,7 +406,7 @@ impl World {
         self.term = term;
         self.quorum = Quorum::Answers;
         let first_index = self.append(ME, None);
-        self.office = Some(OfficeId { term, first_index });
+        self.leadership = Some(LeadershipId { term, first_index });
         self.learn();
     }
 
@@ -416,7 +416,7 @@ impl World {
         let heard = self.heard;
         self.commit_some();
         self.heard = heard;
-        self.office = None;
+        self.leadership = None;
         self.term += 1;
         self.note(format!("the other node is elected in term {}", self.term));
         let mut play = self.group.play();
@@ -477,12 +477,12 @@ impl World {
     /// The quorum answers this node, if it leads.
     fn answer(&self) {
         let mut play = self.group.play();
-        if let Some(office) = self.office
-            && play.office == Office::Leader(office)
+        if let Some(leadership) = self.leadership
+            && play.leadership == Leadership::Leader(leadership)
         {
-            play.lease = (self.quorum == Quorum::Answers).then_some(office.term);
+            play.lease = (self.quorum == Quorum::Answers).then_some(leadership.term);
             if self.quorum != Quorum::IsSilent {
-                play.answer(office.term);
+                play.answer(leadership.term);
             }
         }
     }
@@ -520,8 +520,8 @@ impl World {
     /// The control thread does something.
     fn control(&mut self) {
         match self.below(20) {
-            0..5 => self.tell_office(),
-            5..8 => self.open_office(),
+            0..5 => self.tell_leadership(),
+            5..8 => self.open_leadership(),
             8 | 9 => self.show_table(),
             10 => self.hand_over(),
             // `busy-reply-threshold` is over.
@@ -563,7 +563,7 @@ impl World {
 
     /// Clients are sent to whom the bus knows as the leader.
     fn show_table(&mut self) {
-        let table = usize::from(self.office.is_none());
+        let table = usize::from(self.leadership.is_none());
         if self.shown_table != Some(table) {
             self.note(format!("the bus names node {}", table + 1));
             self.shown_table = Some(table);
@@ -572,7 +572,7 @@ impl World {
         }
     }
 
-    /// Writes wait while the office is handed over. That may fail.
+    /// Writes wait while the leadership is handed over. That may fail.
     fn hand_over(&mut self) {
         self.hands_over = !self.hands_over;
         if self.hands_over {
@@ -580,15 +580,15 @@ impl World {
             self.run(|ex| ex.pause_slots(PauseId::HandOver, &SlotRanges::all()));
             return;
         }
-        if self.office.is_some() && self.below(2) == 0 {
-            self.give_office_away();
+        if self.leadership.is_some() && self.below(2) == 0 {
+            self.give_leadership_away();
         }
         self.note("writes wait no longer".into());
         self.run(|ex| ex.resume_slots(PauseId::HandOver));
     }
 
     /// The other node has all that this one has proposed.
-    fn give_office_away(&mut self) {
+    fn give_leadership_away(&mut self) {
         let proposed = self.group.play().proposed.len();
         self.commit(proposed);
         self.elect_other_node();
@@ -597,46 +597,46 @@ impl World {
     /// The process may end.
     fn end_hand_over(&mut self) {
         self.awaits_successor = false;
-        if self.office.is_some() {
-            self.give_office_away();
+        if self.leadership.is_some() {
+            self.give_leadership_away();
         }
         self.do_now(EndHandOver());
     }
 
-    /// The group opens an office once everything before it is applied.
-    fn open_office(&mut self) {
-        let Some(id) = self.office else {
+    /// The group opens a leadership once everything before it is applied.
+    fn open_leadership(&mut self) {
+        let Some(id) = self.leadership else {
             return;
         };
         let is_applied = self.given as u64 > id.first_index && matches!(self.work, Work::Nothing);
-        let office = Office::Leader(id);
-        if is_applied && self.group.play().office != office {
+        let leadership = Leadership::Leader(id);
+        if is_applied && self.group.play().leadership != leadership {
             self.note(format!("this node may serve in term {}", id.term));
-            self.group.play().office = office;
+            self.group.play().leadership = leadership;
             self.answer();
         }
     }
 
-    /// The executor is told of the group's newest office, which may be over when it hears of it.
-    fn tell_office(&mut self) {
+    /// The executor is told of the group's newest leadership, which may be over when it hears of it.
+    fn tell_leadership(&mut self) {
         self.news = match std::mem::replace(&mut self.news, News::Nothing) {
             News::Nothing => {
-                let office = self.group.play().office;
-                if office == self.noticed {
+                let leadership = self.group.play().leadership;
+                if leadership == self.noticed {
                     return;
                 }
-                self.noticed = office;
+                self.noticed = leadership;
                 let group = self.group_cell();
-                self.do_now(EndScriptOfOtherOffice(group, office));
-                News::Comes(office)
+                self.do_now(EndScriptOfOtherLeadership(group, leadership));
+                News::Comes(leadership)
             }
-            News::Comes(office) => {
-                self.note(format!("the executor is told of {office:?}"));
-                News::Told(self.run(move |ex| ex.take_office(office)))
+            News::Comes(leadership) => {
+                self.note(format!("the executor is told of {leadership:?}"));
+                News::Told(self.run(move |ex| ex.take_leadership(leadership)))
             }
             News::Told(answer) => match answer.try_recv() {
                 // Another node is to lead, which has all data in memory.
-                Ok(true) if self.office.is_some() && self.below(4) == 0 => {
+                Ok(true) if self.leadership.is_some() && self.below(4) == 0 => {
                     self.elect_other_node();
                     News::Nothing
                 }
@@ -685,7 +685,7 @@ impl World {
             Work::Drops(old, end) => match old.try_recv() {
                 Ok(_) => {
                     // A snapshot that covers more may have come from the other leader.
-                    let more = match self.office.is_none() && self.below(4) == 0 {
+                    let more = match self.leadership.is_none() && self.below(4) == 0 {
                         true => self.words.rng.index(self.heard - end + 1),
                         false => 0,
                     };
@@ -721,8 +721,8 @@ impl World {
     /// The executor is given the next entries, or a snapshot in their place.
     fn give_entries(&mut self) {
         let behind = self.heard - self.given;
-        let is_follower = matches!(self.group.play().office, Office::Follower { .. });
-        if self.office.is_none() && is_follower && behind > 0 && self.below(3) == 0 {
+        let is_follower = matches!(self.group.play().leadership, Leadership::Follower { .. });
+        if self.leadership.is_none() && is_follower && behind > 0 && self.below(3) == 0 {
             self.replaced += 1;
             self.work = Work::Loads {
                 upto: self.given + 1 + self.words.rng.index(behind),
@@ -1003,14 +1003,14 @@ impl World {
             self.hand_over();
         }
         self.quorum = Quorum::Answers;
-        match (self.office, self.below(2) == 0) {
+        match (self.leadership, self.below(2) == 0) {
             (None, true) => self.elect_this_node(self.term + 1),
             (Some(_), false) => self.elect_other_node(),
             _ => {}
         }
         for turn in 0..QUIET_TURNS + LAST_TURNS {
             self.begin_turn(if turn < QUIET_TURNS { 100 } else { 3 });
-            match self.office {
+            match self.leadership {
                 Some(_) => {
                     let proposed = self.group.play().proposed.len();
                     self.commit(proposed);
@@ -1022,8 +1022,8 @@ impl World {
             }
             self.show_table();
             for _ in 0..6 {
-                self.tell_office();
-                self.open_office();
+                self.tell_leadership();
+                self.open_leadership();
                 self.work();
             }
             self.end_turn();

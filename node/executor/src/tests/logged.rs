@@ -12,7 +12,7 @@ use crate::persist::load::SyncEnd;
 use crate::routing::{Endpoint, Routing};
 use holdfast_engine::{LoadBatch, LoadHead};
 use holdfast_ids::{JobId, MemberId, NodeId, ShardId, SlotRanges};
-use holdfast_raft_log::{Committed, Office, OfficeId};
+use holdfast_raft_log::{Committed, Leadership, LeadershipId};
 use holdfast_rdb::DumpCodec;
 use holdfast_shard::entry::{Body, Entry, Level};
 use holdfast_shard::origin::{Origin, Reached};
@@ -41,7 +41,7 @@ fn lead_with(t: &mut Test, slots: ShardSlots, level: Level, term: u64) {
     let journal = QuorumJournal::new(replica, Default::default());
     t.ex.set_journal(Box::new(journal));
     let first_index = 0;
-    t.ex.take_office(Office::Leader(OfficeId { term, first_index }));
+    t.ex.take_leadership(Leadership::Leader(LeadershipId { term, first_index }));
 }
 
 /// The leader of a shard of a cluster, which has these slots and nothing else.
@@ -65,7 +65,7 @@ fn next_leader(origin: Origin) -> Test {
     let journal = QuorumJournal::new(replica.following(Some(origin)), Default::default());
     t.ex.set_journal(Box::new(journal));
     let (term, first_index) = (2, 0);
-    t.ex.take_office(Office::Leader(OfficeId { term, first_index }));
+    t.ex.take_leadership(Leadership::Leader(LeadershipId { term, first_index }));
     t
 }
 
@@ -127,7 +127,7 @@ fn a_durable_shard_takes_the_data_of_a_primary_and_no_writes() {
 
     // The next leader goes on.
     let (leader, term) = (None, 2);
-    t.ex.take_office(Office::Follower { leader, term });
+    t.ex.take_leadership(Leadership::Follower { leader, term });
     assert_eq!(t.ex.apply_stream(LINK, INCR), None);
     let taken = take(&mut t, Loaded::Accepted);
     assert!(matches!(taken, Taken::End(SyncEnd::GivenUp)), "{taken:?}");
@@ -144,7 +144,7 @@ fn no_key_is_made_for_tests_in_a_shard_that_follows_a_primary() {
     assert!(refused.starts_with("-READONLY "), "{refused}");
 }
 
-/// The office would end if more came at once than the log takes in flight. The next leader would
+/// The leadership would end if more came at once than the log takes in flight. The next leader would
 /// get the same file.
 #[test]
 fn a_long_value_of_a_file_is_logged_as_fast_as_it_is_committed() {
@@ -163,7 +163,7 @@ fn a_long_value_of_a_file_is_logged_as_fast_as_it_is_committed() {
 /// The log refused something, and this node leads on in the same term. What the log has of the value
 /// counts no longer. The copy would never come to an end.
 #[test]
-fn a_long_value_is_logged_anew_in_another_office() {
+fn a_long_value_is_logged_anew_in_another_leadership() {
     let mut t = leader(Level::NEWEST);
     ask(&mut t, "REPLICAOF primary 6379\n");
     let starts = [0, t.ex.core.shard.journal.position().0];
@@ -188,12 +188,15 @@ fn a_long_value_is_logged_anew_in_another_office() {
     };
     assert!(logs(&mut t));
     let (term, first_index) = (1, 9);
-    let office = Office::Leader(OfficeId { term, first_index });
-    assert!(!t.ex.take_office(office), "nothing is to be rebuilt");
+    let leadership = Leadership::Leader(LeadershipId { term, first_index });
+    assert!(
+        !t.ex.take_leadership(leadership),
+        "nothing is to be rebuilt"
+    );
     assert!(logs(&mut t));
 }
 
-/// The office would end before the log has any of it, and the next leader would get the same.
+/// The leadership would end before the log has any of it, and the next leader would get the same.
 #[test]
 fn a_piece_of_the_stream_that_takes_long_is_executed_little_by_little() {
     let mut t = leader(Level::NEWEST);
@@ -300,7 +303,7 @@ fn a_script_of_the_primary_is_logged_as_what_it_writes() {
 
 /// Whoever leads next asks the primary for it again.
 #[test]
-fn a_script_that_is_cut_off_with_the_office_does_not_count() {
+fn a_script_that_is_cut_off_with_the_leadership_does_not_count() {
     let mut t = leader(Level::NEWEST);
     ask(&mut t, "REPLICAOF primary 6379\n");
     take(&mut t, Loaded::Accepted);
@@ -312,11 +315,11 @@ fn a_script_that_is_cut_off_with_the_office_does_not_count() {
     let begun = t.ex.apply_stream(LINK, &eval).expect("the link is wanted");
     assert!(t.ex.scripts.is_paused());
     let (leader, term) = (None, 2);
-    let office = Office::Follower { leader, term };
-    t.ex.end_script_of_other_office(office);
+    let leadership = Leadership::Follower { leader, term };
+    t.ex.end_script_of_other_leadership(leadership);
     t.finish_scripts();
     assert!(!t.ex.core.key_exists(0, b"b"));
-    // Nor does it begin anew before the executor hears of the office.
+    // Nor does it begin anew before the executor hears of the leadership.
     assert_eq!(t.ex.apply_stream(LINK, b""), None);
     assert!(!t.ex.scripts.is_paused());
     assert_eq!(t.ex.following.executed_offset(&t.ex.core), begun.executed);
@@ -603,7 +606,7 @@ fn a_shard_follows_once_its_log_says_so() {
         host: "primary".into(),
         port: 6379,
         reached: Reached::Nothing,
-        is_stranger: false,
+        is_unrelated: false,
     };
     for (origin, follows) in [(None, false), (Some(origin), true)] {
         let shard = ShardSlots::new(ShardId([9; 20]));
@@ -623,8 +626,11 @@ fn nobody_has_a_shard_follow_before_its_leader_serves() {
     ask(&mut t, "SET k v\n");
     t.ex.flush_effects();
     let (term, first_index) = (2, 0);
-    let office = Office::Leader(OfficeId { term, first_index });
-    assert!(t.ex.take_office(office), "what it has written is lost");
+    let leadership = Leadership::Leader(LeadershipId { term, first_index });
+    assert!(
+        t.ex.take_leadership(leadership),
+        "what it has written is lost"
+    );
     let client = t.connect();
     let words = [&b"REPLICAOF"[..], b"other", b"6379"].map(Box::<[u8]>::from);
     t.ex.park(client, words.into());
@@ -648,7 +654,7 @@ fn a_leader_that_was_removed_follows_nobody() {
         host: "primary".into(),
         port: 6379,
         reached: Reached::Nothing,
-        is_stranger: false,
+        is_unrelated: false,
     });
     assert!(t.ex.following.has_primary());
     t.ex.banish();
@@ -658,7 +664,7 @@ fn a_leader_that_was_removed_follows_nobody() {
         "the log says the same"
     );
     let (term, first_index) = (3, 0);
-    t.ex.take_office(Office::Leader(OfficeId { term, first_index }));
+    t.ex.take_leadership(Leadership::Leader(LeadershipId { term, first_index }));
     assert!(!t.ex.following.has_primary(), "it is elected again");
     for line in ["REPLICAOF other 6379\n", "REPLICAOF NO ONE\n"] {
         let refused = ask(&mut t, line);
@@ -689,7 +695,7 @@ fn a_primary_is_not_told_how_far_the_one_before_it_was() {
         host: "primary".into(),
         port: 6379,
         reached,
-        is_stranger: false,
+        is_unrelated: false,
     });
     take(&mut t, Loaded::Accepted);
     take(&mut t, Loaded::End);

@@ -1,4 +1,4 @@
-//! `MIGRATE`: what it sends and deletes while the office, the slots and other commands change.
+//! `MIGRATE`: what it sends and deletes while the leadership, the slots and other commands change.
 
 use super::Test;
 use crate::connection::State;
@@ -24,7 +24,7 @@ fn a_key_that_has_been_given_to_another_node_is_not_deleted_by_a_migrate() {
     t.journal().slots = Some(ShardSlots::new(ShardId([2; 20])));
     let (out, _sent) = tokio::sync::mpsc::unbounded_channel();
     t.ex.migrate.connect(Box::new(drop));
-    t.ex.migrate_on_office();
+    t.ex.migrate_on_leadership();
     t.ex.pause_slots(PauseId::Command(token), &slots);
     assert_eq!(
         t.ex.begin_export(job, &slots, KeyForm::Single, out, Arc::default()),
@@ -43,19 +43,19 @@ fn a_key_that_has_been_given_to_another_node_is_not_deleted_by_a_migrate() {
     );
 }
 
-/// A `MIGRATE` whose turn comes when this node has just lost its office. What others write until it has it again stays.
+/// A `MIGRATE` whose turn comes when this node has just lost its leadership. What others write until it has it again stays.
 #[test]
-fn a_migrate_that_began_out_of_office_deletes_nothing() {
+fn a_migrate_that_began_without_leadership_deletes_nothing() {
     let mut t = Test::new(true);
     let a = t.connect();
     t.send(a, "SET k v\n");
-    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
-    t.take_office(None);
+    t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.take_leadership(None);
     let token = DeferredToken { conn: a, seq: 7 };
     let keys = [b"k".to_vec()];
     let sent = t.ex.collect_keys(token, 0, &keys);
     assert_eq!(sent, Err(Hindrance::NotLeading));
-    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     t.entries();
     t.ex.finish_migrate(token, 0, &keys, b"+OK\r\n");
     t.pass(1);
@@ -148,7 +148,7 @@ fn a_migrate_sends_no_key_whose_slot_has_moved() {
     let mut t = Test::new(true);
     let a = t.connect();
     t.send(a, "SET k v\n");
-    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     t.ex.core.shard.routing = Some(Arc::new(Routing::empty(NodeId([1; 20]))));
     let token = DeferredToken { conn: a, seq: 7 };
     let sent = t.ex.collect_keys(token, 0, &[b"k".to_vec()]);
@@ -157,21 +157,21 @@ fn a_migrate_sends_no_key_whose_slot_has_moved() {
 
 /// Others may have changed the key since, and what is on its way would come late.
 #[test]
-fn a_migrate_hears_that_its_office_is_over() {
+fn a_migrate_hears_that_its_leadership_is_over() {
     let mut t = Test::new(true);
     let a = t.connect();
     t.send(a, "SET k v\n");
     let shard = || Some(ShardSlots::new(ShardId([2; 20])));
-    t.take_office(shard());
+    t.take_leadership(shard());
     let token = DeferredToken { conn: a, seq: 7 };
     assert!(t.ex.collect_keys(token, 0, &[b"k".to_vec()]).is_ok());
     assert_eq!(t.ex.sends_keys(token), Some(true));
     t.lease.store(false, Ordering::Relaxed);
     assert_eq!(t.ex.sends_keys(token), Some(false));
     t.lease.store(true, Ordering::Relaxed);
-    t.take_office(None);
+    t.take_leadership(None);
     assert_eq!(t.ex.sends_keys(token), None);
-    t.take_office(shard());
+    t.take_leadership(shard());
     assert_eq!(
         t.ex.sends_keys(token),
         None,
@@ -200,7 +200,7 @@ fn a_migrate_finds_no_key_once_its_deletion_is_committed() {
 fn no_data_is_taken_and_no_key_deleted_while_a_shard_is_handed_over() {
     let mut t = Test::new(true);
     let (link, client) = (t.connect(), t.connect());
-    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     t.send(client, "SET sent v\n");
     t.commit_all();
     assert_eq!(t.read(client), "+OK\n");

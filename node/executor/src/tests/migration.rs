@@ -16,7 +16,7 @@ use crate::routing::{Endpoint, Routing};
 use crate::seam::ToExecutor;
 use holdfast_engine::{ApplyState, SlotFilter, key_slot};
 use holdfast_ids::{JobId, MemberId, NodeId, ShardId, SlotEpoch, SlotRanges};
-use holdfast_raft_log::{Committed, Office as LogOffice, OfficeId};
+use holdfast_raft_log::{Committed, Leadership as LogLeadership, LeadershipId};
 use holdfast_rdb::{DumpCodec, RdbSink, RdbVersion};
 use holdfast_shard::apply::AppliedRecord;
 use holdfast_shard::entry::{Body, Entry, Level};
@@ -33,7 +33,7 @@ fn what_was_flushed_is_not_staged() {
     let (link, client) = (t.connect(), t.connect());
     let (job, slots) = (JobId([1; 20]), SlotRanges::single(7));
     let staged = SlotRecord::Staged { job, position: 0 };
-    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     assert!(t.ex.begin_import(link, job, &slots));
     t.ex.propose_slots(staged.clone());
     t.send(client, "FLUSHALL\n");
@@ -100,7 +100,7 @@ fn nothing_expires_in_a_slot_that_is_about_to_be_handed_over() {
 fn no_key_is_made_for_tests_in_a_slot_that_is_about_to_be_handed_over() {
     let mut t = Test::with(true, &[("enable-debug-command", "yes")]);
     let client = t.connect();
-    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     let job = PauseId::Job(JobId([1; 20]));
     t.ex.pause_slots(job, &SlotRanges::all());
     t.entries();
@@ -119,7 +119,7 @@ fn a_command_moves_as_what_it_is_whatever_clients_call_by_its_name() {
     let config = config::from_args(&words.concat()).expect("commands that there are");
     let mut t = Test::of(true, config);
     let client = t.connect();
-    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     let (job, slots) = (JobId([1; 20]), SlotRanges::single(key_slot(b"k")));
     let (out, mut sent) = tokio::sync::mpsc::unbounded_channel();
     let begun =
@@ -142,7 +142,7 @@ fn records_of_a_new_shard_have_new_names() {
         let engine = t.ex.core.empty_engine(Box::new(DumpCodec::default()));
         t.ex.enter_shard(journal, engine);
         let (term, first_index) = (1, 0);
-        t.ex.take_office(LogOffice::Leader(OfficeId { term, first_index }));
+        t.ex.take_leadership(LogLeadership::Leader(LeadershipId { term, first_index }));
         t.ex.propose_record(SlotRecord::SetStable { slot: 1 })
     };
     let first = propose(1);
@@ -152,16 +152,16 @@ fn records_of_a_new_shard_have_new_names() {
 /// The control thread answers other shards from what it has heard. It may have yet to hear that
 /// another node has led the shard, and that this one leads again.
 #[test]
-fn what_was_known_in_an_earlier_office_is_no_answer() {
+fn what_was_known_in_an_earlier_leadership_is_no_answer() {
     let mut t = Test::new(true);
-    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     let (tx, events) = std::sync::mpsc::channel();
     let tell = move |event: ExecEvent| drop(tx.send(event));
     t.ex.migrate.connect(Box::new(tell));
     let told = |t: &mut Test| {
-        t.ex.migrate_on_office();
+        t.ex.migrate_on_leadership();
         events.try_iter().find_map(|event| match event {
-            ExecEvent::Office(Some((number, _))) => Some(number),
+            ExecEvent::Leadership(Some((number, _))) => Some(number),
             _ => None,
         })
     };
@@ -180,7 +180,7 @@ fn what_was_known_in_an_earlier_office_is_no_answer() {
     assert!(t.ex.migrate.serves_in(again) && !t.ex.migrate.serves_in(after));
     t.lease.store(false, Ordering::Relaxed);
     assert!(!t.ex.speaks_for(again), "another node may lead by now");
-    t.take_office(None);
+    t.take_leadership(None);
     assert!(!t.ex.migrate.serves_in(None), "it has none");
 }
 
@@ -192,19 +192,19 @@ fn a_leader_that_was_removed_speaks_for_no_migration() {
     let (tx, events) = std::sync::mpsc::channel();
     let tell = move |event: ExecEvent| drop(tx.send(event));
     t.ex.migrate.connect(Box::new(tell));
-    t.ex.migrate_on_office();
+    t.ex.migrate_on_leadership();
     let leads = || {
-        let offices = events.try_iter().filter_map(|event| match event {
-            ExecEvent::Office(office) => Some(office.is_some()),
+        let leaderships = events.try_iter().filter_map(|event| match event {
+            ExecEvent::Leadership(leadership) => Some(leadership.is_some()),
             _ => None,
         });
-        offices.last()
+        leaderships.last()
     };
     assert_eq!(leads(), Some(true));
     t.ex.banish();
     assert_eq!(leads(), Some(false));
     let (term, first_index) = (2, 0);
-    t.ex.take_office(LogOffice::Leader(OfficeId { term, first_index }));
+    t.ex.take_leadership(LogLeadership::Leader(LeadershipId { term, first_index }));
     assert_eq!(leads(), None, "it is elected again");
 }
 
@@ -254,16 +254,16 @@ fn nothing_is_evicted_on_a_leader_that_was_removed() {
 
 /// The news that this node leads no longer is on its way to the control thread, which has the link's data taken.
 #[test]
-fn no_data_is_taken_out_of_office() {
+fn no_data_is_taken_without_leadership() {
     let mut t = Test::new(false);
     let replica = Replica::new(MemberId([1; 20]), ShardSlots::new(ShardId([9; 20])));
     let journal = QuorumJournal::new(replica, Default::default());
     t.ex.set_journal(Box::new(journal));
     t.ex.migrate.connect(Box::new(drop));
     let (term, first_index) = (1, 0);
-    t.ex.take_office(LogOffice::Leader(OfficeId { term, first_index }));
+    t.ex.take_leadership(LogLeadership::Leader(LeadershipId { term, first_index }));
     let (leader, term) = (None, 2);
-    t.ex.take_office(LogOffice::Follower { leader, term });
+    t.ex.take_leadership(LogLeadership::Follower { leader, term });
     let link = t.connect();
     let slots = SlotRanges::single(key_slot(b"k"));
     t.ex.begin_import(link, JobId([1; 20]), &slots);
@@ -273,7 +273,7 @@ fn no_data_is_taken_out_of_office() {
 
 /// It has waited for the end of a script. So has the news that this node leads no longer.
 #[test]
-fn data_that_has_waited_is_not_taken_out_of_office() {
+fn data_that_has_waited_is_not_taken_without_leadership() {
     let mut t = leader_of(ShardSlots::new(ShardId([9; 20])));
     let (link, client) = (t.connect(), t.connect());
     let slots = SlotRanges::single(key_slot(b"k"));
@@ -284,7 +284,7 @@ fn data_that_has_waited_is_not_taken_out_of_office() {
     assert!(t.ex.scripts.is_paused());
     let lost = Box::new(|ex: &mut Executor| {
         let (leader, term) = (None, 2);
-        ex.take_office(LogOffice::Follower { leader, term });
+        ex.take_leadership(LogLeadership::Follower { leader, term });
     });
     t.ex.on_message(ToExecutor::Visit(lost));
     t.finish_scripts();
@@ -296,7 +296,7 @@ fn data_that_has_waited_is_not_taken_out_of_office() {
 fn an_import_ends_where_memory_does() {
     let mut t = Test::new(true);
     let (link, client) = (t.connect(), t.connect());
-    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     let slots = SlotRanges::single(key_slot(b"k"));
     assert!(t.ex.begin_import(link, JobId([1; 20]), &slots));
     t.send(link, "SET k v\n");
@@ -319,7 +319,7 @@ fn keys_that_come_at_once_are_logged_as_all_who_follow_read_them() {
         let directives = [("cluster-enabled", "yes"), ("durability", "quorum")];
         let mut t = Test::with(true, &directives);
         let (link, follower) = (t.connect(), t.connect());
-        t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+        t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
         t.journal().level = logs_keys.then_some(Level::KEYS);
         if is_followed {
             t.send(follower, "PSYNC ? -1\n");
@@ -368,11 +368,11 @@ fn watches_break_when_a_slot_comes_from_another_shard() {
 fn data_that_is_not_logged_yet_is_not_committed() {
     let mut t = Test::new(true);
     let link = t.connect();
-    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     let (tx, events) = std::sync::mpsc::channel();
     let tell = move |event: ExecEvent| drop(tx.send(event));
     t.ex.migrate.connect(Box::new(tell));
-    t.ex.migrate_on_office();
+    t.ex.migrate_on_leadership();
     let slots = SlotRanges::single(key_slot(b"k"));
     assert!(t.ex.begin_import(link, JobId([1; 20]), &slots));
     let is_committed = || {
@@ -398,11 +398,11 @@ fn data_that_is_not_logged_yet_is_not_committed() {
 fn a_long_command_of_a_link_is_heard_of_while_it_comes() {
     let mut t = Test::new(true);
     let link = t.connect();
-    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     let (tx, events) = std::sync::mpsc::channel();
     let tell = move |event: ExecEvent| drop(tx.send(event));
     t.ex.migrate.connect(Box::new(tell));
-    t.ex.migrate_on_office();
+    t.ex.migrate_on_leadership();
     let slots = SlotRanges::single(key_slot(b"k"));
     assert!(t.ex.begin_import(link, JobId([1; 20]), &slots));
     let is_heard = || {
@@ -426,7 +426,7 @@ fn a_long_command_of_a_link_is_heard_of_while_it_comes() {
 fn a_link_is_no_idle_client() {
     let mut t = Test::with(true, &[("timeout", "1")]);
     let (link, idle) = (t.connect(), t.connect());
-    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     let slots = SlotRanges::single(key_slot(b"k"));
     assert!(t.ex.begin_import(link, JobId([1; 20]), &slots));
     (0..3).for_each(|_| t.pass(1000));
@@ -439,7 +439,7 @@ fn a_link_is_no_idle_client() {
 fn a_link_waits_while_much_of_its_data_is_not_committed() {
     let mut t = Test::new(true);
     let link = t.connect();
-    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     let slots = SlotRanges::single(key_slot(b"k"));
     assert!(t.ex.begin_import(link, JobId([1; 20]), &slots));
     let line = format!("SET k {}\n", "v".repeat(50_000));
@@ -468,7 +468,7 @@ fn leader_of(shard: ShardSlots) -> Test {
     t.ex.set_journal(Box::new(journal));
     t.ex.migrate.connect(Box::new(drop));
     let (term, first_index) = (1, 0);
-    t.ex.take_office(LogOffice::Leader(OfficeId { term, first_index }));
+    t.ex.take_leadership(LogLeadership::Leader(LeadershipId { term, first_index }));
     t
 }
 
@@ -521,10 +521,10 @@ fn leader_with_an_open_slot() -> Test {
     leader_of(shard)
 }
 
-/// The control thread may have yet to hear that the office is over. When it does, it lets writes go
+/// The control thread may have yet to hear that the leadership is over. When it does, it lets writes go
 /// on. Behind the decision they would be lost.
 #[test]
-fn a_job_of_an_earlier_office_is_not_handed_off() {
+fn a_job_of_an_earlier_leadership_is_not_handed_off() {
     for is_over in [false, true] {
         let mut shard = ShardSlots::new(ShardId([9; 20]));
         let (slots, taken) = (SlotRanges::all(), 1);
@@ -540,7 +540,7 @@ fn a_job_of_an_earlier_office_is_not_handed_off() {
         commit_together(&mut t, [export]);
         if is_over {
             let (term, first_index) = (2, 2);
-            t.ex.take_office(LogOffice::Leader(OfficeId { term, first_index }));
+            t.ex.take_leadership(LogLeadership::Leader(LeadershipId { term, first_index }));
         }
         let hand_off = SlotRecord::HandOff { job };
         let proposed = t.ex.propose_hand_off_if_empty(job, hand_off, &slots);
@@ -782,15 +782,15 @@ fn a_migration_to_a_slot_with_keys_is_told_why_they_are_there() {
     }
 }
 
-/// Whatever becomes of its office meanwhile.
+/// Whatever becomes of its leadership meanwhile.
 #[test]
 fn a_shard_that_ends_takes_no_writes() {
     let mut t = Test::new(true);
     let client = t.connect();
-    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     assert_eq!(t.ex.end_shard(true), Ok(()));
-    t.take_office(None);
-    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.take_leadership(None);
+    t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     t.send(client, "SET k v\n");
     assert_eq!(t.entries(), Vec::<String>::new());
 }
@@ -800,7 +800,7 @@ fn a_shard_that_ends_takes_no_writes() {
 fn a_shard_that_ends_takes_no_slots() {
     let mut t = Test::new(true);
     let link = t.connect();
-    t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+    t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
     let (job, slots) = (JobId([1; 20]), SlotRanges::single(key_slot(b"k")));
     assert!(t.ex.begin_import(link, job, &slots));
     assert_eq!(t.ex.end_shard(true), Ok(()));
@@ -920,7 +920,7 @@ fn keys_that_are_kept_for_the_owner_of_their_slot_are_not_flushed() {
             assert!(shard.apply(record).is_ok());
         }
         let mut t = Test::with(true, &[("cluster-enabled", "yes")]);
-        t.take_office(Some(shard));
+        t.take_leadership(Some(shard));
         show_owners(&mut t, &[]);
         assert!(t.ex.core.execute_quietly(0, &[b"SET", b"k", b"v"]));
         let client = t.connect();

@@ -11,13 +11,13 @@ mod histories;
 mod input;
 mod introspection;
 mod large_write;
+mod leadership;
 mod limits;
 mod listeners;
 mod logged;
 mod migrate;
 mod migration;
 mod modules;
-mod office;
 mod output;
 mod passing;
 mod plain_import;
@@ -294,7 +294,7 @@ impl Test {
     }
 
     /// This node leads its shard, which has these slots, or leads it no longer.
-    pub fn take_office(&mut self, slots: Option<ShardSlots>) {
+    pub fn take_leadership(&mut self, slots: Option<ShardSlots>) {
         let role = match slots {
             Some(_) => ShardRole::Primary,
             None => ShardRole::Replica,
@@ -304,7 +304,7 @@ impl Test {
         }
         self.journal().slots = slots;
         self.ex.on_role(role, 1);
-        self.ex.migrate_on_office();
+        self.ex.migrate_on_leadership();
     }
 
     pub fn journal(&mut self) -> &mut ManualJournal {

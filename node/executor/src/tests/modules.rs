@@ -97,11 +97,11 @@ fn slots_with_documents_come_once_all_members_know_them() {
             let directives = [("cluster-enabled", "yes"), ("durability", "quorum")];
             let mut t = Test::with(true, &directives);
             let link = t.connect();
-            t.take_office(Some(ShardSlots::new(ShardId([2; 20]))));
+            t.take_leadership(Some(ShardSlots::new(ShardId([2; 20]))));
             let (tx, events) = std::sync::mpsc::channel();
             let tell = move |event: ExecEvent| drop(tx.send(event));
             t.ex.migrate.connect(Box::new(tell));
-            t.ex.migrate_on_office();
+            t.ex.migrate_on_leadership();
             t.journal().lacks_modules = lacks_modules;
             let slots = SlotRanges::single(key_slot(b"d"));
             assert!(t.ex.begin_import(link, JobId([1; 20]), &slots));

@@ -529,7 +529,7 @@ fn a_client_without_replies_is_told_once_that_a_write_may_be_lost() {
 
 /// It says so before it is gone: whatever it has not begun goes to the next one, writes too.
 #[test]
-fn a_primary_that_gives_its_office_away_says_what_it_has_begun() {
+fn a_primary_that_gives_its_leadership_away_says_what_it_has_begun() {
     let mut server = Server::new();
     let (a, b, c) = (server.connect(1), server.connect(1), server.connect(2));
     server.ask(a, "BLPOP l 10\n");

@@ -9,7 +9,7 @@ use crate::routing::{NO_QUORUM, NO_QUORUM_READ};
 use crate::seam::ToExecutor;
 use holdfast_engine::ApplyState;
 use holdfast_ids::{MemberId, NodeId, SLOTS, ShardId, ShardRole};
-use holdfast_raft_log::{Committed, Moment, Office as LogOffice, OfficeId};
+use holdfast_raft_log::{Committed, Leadership as LogLeadership, LeadershipId, Moment};
 use holdfast_resp::write;
 use holdfast_shard::entry::{Body, Entry, Level};
 use holdfast_shard::replica::Replica;
@@ -142,7 +142,7 @@ fn nobody_is_served_by_a_leader_whose_successor_has_written() {
     let journal = QuorumJournal::new(replica, Default::default());
     t.ex.set_journal(Box::new(journal));
     let (term, first_index) = (1, 0);
-    t.ex.take_office(LogOffice::Leader(OfficeId { term, first_index }));
+    t.ex.take_leadership(LogLeadership::Leader(LeadershipId { term, first_index }));
     let a = t.connect();
     t.send(a, "BLPOP l 0\n");
     let push = b"*3\r\n$5\r\nRPUSH\r\n$1\r\nl\r\n$1\r\nv\r\n";
@@ -173,11 +173,11 @@ fn a_former_leader_does_not_show_its_last_functions() {
     let journal = QuorumJournal::new(replica, Default::default());
     t.ex.set_journal(Box::new(journal));
     let (term, first_index) = (1, 0);
-    t.ex.take_office(LogOffice::Leader(OfficeId { term, first_index }));
+    t.ex.take_leadership(LogLeadership::Leader(LeadershipId { term, first_index }));
     let (a, b) = (t.connect(), t.connect());
     t.send(a, "FUNCTION FLUSH\n");
     let (leader, term) = (None, 2);
-    t.ex.take_office(LogOffice::Follower { leader, term });
+    t.ex.take_leadership(LogLeadership::Follower { leader, term });
     for command in ["LIST", "DUMP", "STATS"] {
         t.send(b, &format!("FUNCTION {command}\n"));
         let told = t.read(b);
@@ -786,7 +786,7 @@ fn without_a_lease_reads_wait_for_the_next_answer_of_the_quorum() {
 }
 
 #[test]
-fn losing_office_fails_reads_and_keeps_writes_waiting() {
+fn losing_leadership_fails_reads_and_keeps_writes_waiting() {
     let mut t = Test::new(true);
     let (a, b) = (t.connect(), t.connect());
     t.send(a, "SET k v\n");

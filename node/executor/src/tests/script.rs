@@ -517,7 +517,7 @@ fn whatever_a_script_does_it_can_be_ended() {
 fn a_script_of_a_replica_ends_when_the_node_is_elected() {
     let leader_in = |term| {
         let first_index = 0;
-        durable::Office::Leader(durable::OfficeId { term, first_index })
+        durable::Leadership::Leader(durable::LeadershipId { term, first_index })
     };
     for leads in [true, false] {
         let mut t = logged::leader(Level::NEWEST);
@@ -526,7 +526,7 @@ fn a_script_of_a_replica_ends_when_the_node_is_elected() {
         t.slice_scripts();
         if !leads {
             let (leader, term) = (None, 2);
-            t.ex.take_office(durable::Office::Follower { leader, term });
+            t.ex.take_leadership(durable::Leadership::Follower { leader, term });
         }
         let a = t.connect();
         eval(&mut t, a, LONG, "0");

@@ -12,7 +12,7 @@ use crate::migrate::stream::KeyForm;
 use crate::persist::save::is_full;
 use holdfast_engine::{SlotFilter, SnapshotProgress, StrValue, Value, key_slot};
 use holdfast_ids::{JobId, MemberId, ShardId, SlotRanges};
-use holdfast_raft_log::{Committed, EntryId, Office as LogOffice, OfficeId};
+use holdfast_raft_log::{Committed, EntryId, Leadership as LogLeadership, LeadershipId};
 use holdfast_rdb::{Draft, RdbSink, RdbVersion};
 use holdfast_resp::write;
 use holdfast_shard::entry::{Body, Entry, Level};
@@ -154,7 +154,7 @@ fn shard_leader(directives: &[(&str, &str)]) -> Test {
     t.ex.set_journal(Box::new(journal));
     t.ex.migrate.connect(Box::new(drop));
     let first_index = 1;
-    t.ex.take_office(LogOffice::Leader(OfficeId { term, first_index }));
+    t.ex.take_leadership(LogLeadership::Leader(LeadershipId { term, first_index }));
     t
 }
 

@@ -31,15 +31,15 @@ const READ_BYTES_MIN: usize = 4 << 10;
 /// The same while a long message comes.
 const READ_BYTES_MAX: usize = 64 << 10;
 /// Until a node is known, its messages may not be longer: what a greeting needs in a cluster of thousands.
-const STRANGERS_MESSAGE_MAX: usize = 1 << 20;
+const UNKNOWN_PEERS_MESSAGE_MAX: usize = 1 << 20;
 /// What is kept of such a message without further ado.
-const STRANGERS_BYTES: usize = 64 << 10;
-/// Strangers that may send a longer one at the same time.
+const UNKNOWN_PEERS_BYTES: usize = 64 << 10;
+/// Unknown peers that may send a longer one at the same time.
 const LONG_WINDED_MAX: usize = 16;
 /// Connections at one time that have yet to show what they are. Of more the oldest is closed.
-pub(super) const STRANGERS_MAX: usize = 256;
+pub(super) const UNKNOWN_PEERS_MAX: usize = 256;
 /// How long one may take for that.
-const STRANGER_LIMIT: Duration = Duration::from_secs(10);
+const UNKNOWN_PEER_LIMIT: Duration = Duration::from_secs(10);
 /// A pause after an accept that failed (no more file descriptors, say), so that the loop does not spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -60,10 +60,10 @@ pub(super) struct LinkTask {
     task: JoinHandle<()>,
     inbound: bool,
     /// Since when somebody who is not known is at the other end.
-    stranger_since: Option<Instant>,
+    unknown_peer_since: Option<Instant>,
 }
 
-/// Lets few strangers at a time send long messages.
+/// Lets few unknown peers at a time send long messages.
 #[derive(Clone, Debug)]
 pub(super) struct Patience(Arc<Semaphore>);
 
@@ -164,7 +164,7 @@ impl LinkTask {
             trusted,
             task,
             inbound,
-            stranger_since: inbound.then(Instant::now),
+            unknown_peer_since: inbound.then(Instant::now),
         }
     }
 
@@ -181,7 +181,7 @@ impl LinkTask {
     /// Long messages are taken from now on.
     pub fn trust(&mut self) {
         self.trusted.store(true, Ordering::Relaxed);
-        self.stranger_since = None;
+        self.unknown_peer_since = None;
     }
 
     pub fn queued(&self) -> u64 {
@@ -193,8 +193,8 @@ impl LinkTask {
     }
 
     /// Since when somebody who is not known is at the other end.
-    pub fn stranger_since(&self) -> Option<Instant> {
-        self.stranger_since
+    pub fn unknown_peer_since(&self) -> Option<Instant> {
+        self.unknown_peer_since
     }
 }
 
@@ -271,7 +271,7 @@ async fn read<R: tokio::io::AsyncRead + Unpin>(
             // The buffer grows with what has come, never by what a header promises.
             room = buffer.len().clamp(READ_BYTES_MIN, READ_BYTES_MAX);
         } else {
-            if buffer.len() > STRANGERS_BYTES && long_winded.is_none() {
+            if buffer.len() > UNKNOWN_PEERS_BYTES && long_winded.is_none() {
                 long_winded = match patience.0.try_acquire() {
                     Ok(permit) => Some(permit),
                     // A node will try again.
@@ -295,7 +295,7 @@ async fn read<R: tokio::io::AsyncRead + Unpin>(
 /// Cuts the first message off, if it is whole.
 fn take_packet(buffer: &mut BytesMut, trusted: &AtomicBool) -> Result<Option<Bytes>, DropReason> {
     Ok(match frame_len(buffer)? {
-        Some(len) if len > STRANGERS_MESSAGE_MAX && !trusted.load(Ordering::Relaxed) => {
+        Some(len) if len > UNKNOWN_PEERS_MESSAGE_MAX && !trusted.load(Ordering::Relaxed) => {
             return Err(DropReason::BadLength);
         }
         Some(len) if buffer.len() >= len => Some(buffer.split_to(len).freeze()),
@@ -400,19 +400,20 @@ pub(super) async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
 
 /// Takes connections in until the bus ends.
 pub(super) async fn accept(listener: TcpListener, door: Door) {
-    let mut strangers: VecDeque<JoinHandle<()>> = VecDeque::new();
+    let mut unknown_peers: VecDeque<JoinHandle<()>> = VecDeque::new();
     loop {
         match listener.accept().await {
             Ok((stream, peer)) => {
-                strangers.retain(|task| !task.is_finished());
-                if strangers.len() >= STRANGERS_MAX
-                    && let Some(oldest) = strangers.pop_front()
+                unknown_peers.retain(|task| !task.is_finished());
+                if unknown_peers.len() >= UNKNOWN_PEERS_MAX
+                    && let Some(oldest) = unknown_peers.pop_front()
                 {
                     oldest.abort();
                 }
                 let door = door.clone();
-                strangers.push_back(tokio::task::spawn(async move {
-                    let opened = tokio::time::timeout(STRANGER_LIMIT, door.open(stream, peer.ip()));
+                unknown_peers.push_back(tokio::task::spawn(async move {
+                    let opened =
+                        tokio::time::timeout(UNKNOWN_PEER_LIMIT, door.open(stream, peer.ip()));
                     // Valkey says so at this level, too: anybody can connect as often as they like.
                     match opened.await {
                         Ok(Ok(())) => {}

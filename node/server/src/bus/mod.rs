@@ -35,7 +35,7 @@ use holdfast_cluster_bus::{Action, Bus, BusConfig, LinkId, NodesConf, Now};
 use holdfast_ids::{NodeId, ShardId, SlotSet};
 use holdfast_raft_log::disk::{self, Disk};
 use holdfast_raft_log::{Clock, Moment, RaftServer, ticks};
-use link::{Door, LinkTask, Patience, STRANGERS_MAX};
+use link::{Door, LinkTask, Patience, UNKNOWN_PEERS_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
@@ -63,7 +63,7 @@ pub const LINK_QUEUE_MAX_BYTES: u64 = 1 << 30;
 /// one before it asks again. One with news of all nodes of the largest cluster is shorter.
 const ANSWERS_MAX_BYTES: u64 = 4 << 20;
 /// The same for somebody who is not known, and may ask again and again without reading.
-const STRANGERS_ANSWERS_MAX_BYTES: u64 = 1 << 20;
+const UNKNOWN_PEERS_ANSWERS_MAX_BYTES: u64 = 1 << 20;
 /// A dropped message of each reason is logged so often at most.
 const DROP_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// That `nodes.conf` cannot be written is explained so often at most.
@@ -392,7 +392,7 @@ impl BusNode {
                     self.end_link(id);
                     self.bus.on_disconnected(id, now);
                 }
-                while let Some((id, since)) = self.strangers().0
+                while let Some((id, since)) = self.unknown_peers().0
                     && since.elapsed() > UNKNOWN_LIMIT
                 {
                     self.end_link(id);
@@ -405,7 +405,7 @@ impl BusNode {
             }
             BusEvent::Accepted(accepted) => {
                 // Whoever opens connections and stays unknown must not keep nodes out.
-                if let (Some((oldest, _)), STRANGERS_MAX..) = self.strangers() {
+                if let (Some((oldest, _)), UNKNOWN_PEERS_MAX..) = self.unknown_peers() {
                     self.end_link(oldest);
                     self.bus.on_disconnected(oldest, now);
                 }
@@ -474,13 +474,13 @@ impl BusNode {
     }
 
     /// Of the accepted links to nodes that are not known: the oldest, and how many there are.
-    fn strangers(&self) -> (Option<(LinkId, Instant)>, usize) {
+    fn unknown_peers(&self) -> (Option<(LinkId, Instant)>, usize) {
         let mut count = 0;
-        let strangers = self.links.iter().filter(|(_, link)| link.inbound());
-        let strangers = strangers
-            .filter_map(|(id, link)| Some((*id, link.stranger_since()?)))
+        let unknown_peers = self.links.iter().filter(|(_, link)| link.inbound());
+        let unknown_peers = unknown_peers
+            .filter_map(|(id, link)| Some((*id, link.unknown_peer_since()?)))
             .inspect(|_| count += 1);
-        let oldest = strangers.min_by_key(|(_, since)| *since);
+        let oldest = unknown_peers.min_by_key(|(_, since)| *since);
         (oldest, count)
     }
 
@@ -681,10 +681,10 @@ impl BusNode {
 
 /// How many bytes may wait to be sent on a link.
 fn queue_max(link: &LinkTask) -> u64 {
-    match (link.inbound(), link.stranger_since()) {
+    match (link.inbound(), link.unknown_peer_since()) {
         (false, _) => LINK_QUEUE_MAX_BYTES,
         (true, None) => ANSWERS_MAX_BYTES,
-        (true, Some(_)) => STRANGERS_ANSWERS_MAX_BYTES,
+        (true, Some(_)) => UNKNOWN_PEERS_ANSWERS_MAX_BYTES,
     }
 }
 
@@ -902,8 +902,8 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;
         let listener = listener.expect("a port");
         let address = listener.local_addr().expect("an address");
-        let stranger = tokio::net::TcpStream::connect(address).await;
-        let stranger = stranger.expect("a connection");
+        let unknown_peer = tokio::net::TcpStream::connect(address).await;
+        let unknown_peer = unknown_peer.expect("a connection");
         let (stream, peer) = listener.accept().await.expect("the same");
         let accepted = Accepted {
             stream: stream.into(),
@@ -918,12 +918,12 @@ mod tests {
         };
         let id = link(&node).expect("it is taken in");
         for is_kept in [true, false] {
-            let answer = vec![0_u8; STRANGERS_ANSWERS_MAX_BYTES as usize];
+            let answer = vec![0_u8; UNKNOWN_PEERS_ANSWERS_MAX_BYTES as usize];
             node.send(id, answer.into());
             node.on_event(BusEvent::Tick);
             assert_eq!(link(&node).is_some(), is_kept);
         }
-        drop(stranger);
+        drop(unknown_peer);
     }
 
     /// The same if its process was stopped. What it hears first may be as old.

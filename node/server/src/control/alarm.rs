@@ -1,6 +1,6 @@
 //! Says in the log when a shard comes near to losing its quorum, when it has lost it, and when it has it again.
 
-use holdfast_raft_log::{Group, MemberStatus, Office, ticks};
+use holdfast_raft_log::{Group, Leadership, MemberStatus, ticks};
 use std::time::Duration;
 use tracing::{info, warn};
 
@@ -64,7 +64,7 @@ pub async fn watch(group: Group) {
     let mut unled = 0;
     while !group.is_stopping() {
         ticks::doze(LOOK).await;
-        if !matches!(group.office().get(), Office::Leader(_)) {
+        if !matches!(group.leadership().get(), Leadership::Leader(_)) {
             // Whoever leads tells.
             (told, last) = (Reserve::Some, Reserve::Some);
             let status = group.status();

@@ -16,7 +16,7 @@ use crate::requests::AwaitServer;
 use holdfast_cluster_bus::{Bus, Membership, NodeView};
 use holdfast_engine::sha1::sha1;
 use holdfast_ids::{NodeId, SLOTS, ShardId, SlotSet};
-use holdfast_raft_log::{Group, MemberStatus, Office};
+use holdfast_raft_log::{Group, Leadership, MemberStatus};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -412,9 +412,9 @@ impl Control {
         match is_said {
             _ if has_others => Standing::Member,
             true if !truth.slots.is_empty() => Standing::Member,
-            true if !matches!(self.office, Office::Leader(_)) => Standing::Starting,
+            true if !matches!(self.leadership, Leadership::Leader(_)) => Standing::Starting,
             // What is known of its data may be of the time before it had read its log.
-            true if self.truth_heard < self.truth_of_office => Standing::Starting,
+            true if self.truth_heard < self.truth_of_leadership => Standing::Starting,
             true if self.has_data => Standing::Alone,
             true => Standing::Free,
             false => Standing::Starting,

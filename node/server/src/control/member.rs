@@ -5,15 +5,15 @@ use crate::durable::app::{Coming, Shard, ShardApp};
 use crate::durable::journal::{GroupCell, QuorumJournal};
 use crate::durable::news::News;
 use crate::requests::{
-    Banish, EndLogRead, EndScriptOfOtherOffice, EndScriptOfReplica, EnterShard, TakeOffice,
+    Banish, EndLogRead, EndScriptOfOtherLeadership, EndScriptOfReplica, EnterShard, TakeLeadership,
 };
 use crate::seam::{ExecutorGone, ExecutorHandle};
 use holdfast_ids::{MemberId, NodeId, ShardId};
 use holdfast_raft_log::disk::{Disk, GONE};
 use holdfast_raft_log::planted::planted;
 use holdfast_raft_log::{
-    ChangeError, Group, GroupConfig, NoApp, Office, RaftServer, Role, Skipped, StartError, spawn,
-    ticks,
+    ChangeError, Group, GroupConfig, Leadership, NoApp, RaftServer, Role, Skipped, StartError,
+    spawn, ticks,
 };
 use holdfast_shard::entry::Level;
 use holdfast_shard::replica::Replica;
@@ -34,7 +34,7 @@ const JOIN_RETRY: Duration = Duration::from_millis(300);
 const WITNESS_RETRY: Duration = Duration::from_secs(5);
 const WITNESS_RETRY_MAX: Duration = Duration::from_secs(600);
 
-/// So much data is loaded faster than another node takes the office.
+/// So much data is loaded faster than another node takes the leadership.
 const REBUILD_BYTES_MAX: u64 = 64 << 20;
 
 /// How often it is looked whether this node was elected and has yet to serve.
@@ -68,8 +68,8 @@ pub struct Context {
 
 /// What the control thread hears of its groups.
 pub enum MemberEvent {
-    /// The office of the data group. If this node leads, its executor knows it already.
-    Office(ShardId, Office),
+    /// The leadership of the data group. If this node leads, its executor knows it already.
+    Leadership(ShardId, Leadership),
     /// The shard has gone on without this node.
     Removed(ShardId),
     /// A group has failed: its disk, or its data contradicts the log. A data node must stop.
@@ -242,7 +242,7 @@ impl Context {
         let _ = cell.set(group.clone());
         self.executor.run(EndLogRead()).await?;
         let watchers = [
-            spawn(watch_office(
+            spawn(watch_leadership(
                 state.clone(),
                 group.clone(),
                 self.events.clone(),
@@ -454,9 +454,9 @@ fn is_member(group: &Group) -> bool {
 
 /// Returns once this node leads the group.
 pub async fn until_elected(group: &Group) {
-    let mut office = group.office();
-    while !matches!(office.get(), Office::Leader(_)) {
-        if office.changed().await.is_err() {
+    let mut leadership = group.leadership();
+    while !matches!(leadership.get(), Leadership::Leader(_)) {
+        if leadership.changed().await.is_err() {
             return std::future::pending().await;
         }
     }
@@ -514,13 +514,13 @@ async fn watch_rounds(group: Group, executor: ExecutorHandle) {
 /// It also ends those for which too much waits, or a snapshot. The shard would be without this member
 /// otherwise, and its log could not be cut until the disk is full.
 async fn watch_scripts(state: Shard, group: Group) {
-    // In this office the executor serves. It need not be woken up again.
+    // In this leadership the executor serves. It need not be woken up again.
     let mut serves_in = None;
     let mut was_awaited = false;
     while !group.is_stopping() {
         ticks::doze(ELECTION_LOOK).await;
-        let office = group.office().get();
-        let is_awaited = serves_in != Some(office) && {
+        let leadership = group.leadership().get();
+        let is_awaited = serves_in != Some(leadership) && {
             let status = group.status();
             status.leader == Some(group.me())
                 || status.snapshot_waits
@@ -530,9 +530,9 @@ async fn watch_scripts(state: Shard, group: Group) {
         if !std::mem::replace(&mut was_awaited, is_awaited) || !is_awaited {
             continue;
         }
-        let ended = state.run_now(|group| EndScriptOfReplica(group, office));
+        let ended = state.run_now(|group| EndScriptOfReplica(group, leadership));
         match ended.await {
-            Ok(serves) => serves_in = serves.then_some(office),
+            Ok(serves) => serves_in = serves.then_some(leadership),
             // The executor has ended, or this node has gone to another shard.
             Err(_) => return,
         }
@@ -547,11 +547,11 @@ fn is_far_behind(committed: Option<u64>, applied: Option<u64>) -> bool {
 
 /// This node leads, and has to load all of its data before it can serve. Whether another one leads instead: not if there is
 /// little to load, which is done sooner.
-async fn has_handed_over(state: &Shard, group: &Group, office: Office) -> bool {
+async fn has_handed_over(state: &Shard, group: &Group, leadership: Leadership) -> bool {
     let used = state.read(|executor| executor.core.used_memory()).await;
-    let is_much = match office {
+    let is_much = match leadership {
         // The simulator has little data, and is to see both.
-        Office::Leader(office) if cfg!(madsim) => office.term.is_multiple_of(2),
+        Leadership::Leader(leadership) if cfg!(madsim) => leadership.term.is_multiple_of(2),
         _ => used.is_ok_and(|used| used > REBUILD_BYTES_MAX),
     };
     if !is_much {
@@ -570,27 +570,27 @@ async fn has_handed_over(state: &Shard, group: &Group, office: Office) -> bool {
     false
 }
 
-/// Shows each change of office to the executor, then to the control thread.
-async fn watch_office(state: Shard, group: Group, events: mpsc::Sender<MemberEvent>) {
-    let mut offices = group.office();
-    let mut office = offices.get();
+/// Shows each change of leadership to the executor, then to the control thread.
+async fn watch_leadership(state: Shard, group: Group, events: mpsc::Sender<MemberEvent>) {
+    let mut leaderships = group.leadership();
+    let mut leadership = leaderships.get();
     loop {
         // The control loop hears first that this node leads no longer, and last that it does: the
         // executor may be busy for long.
-        let leads = matches!(office, Office::Leader(_));
-        let event = MemberEvent::Office(group.shard(), office);
+        let leads = matches!(leadership, Leadership::Leader(_));
+        let event = MemberEvent::Leadership(group.shard(), leadership);
         if !leads && events.send(event).await.is_err() {
             return;
         }
-        let ended = state.run_now(|group| EndScriptOfOtherOffice(group, office));
+        let ended = state.run_now(|group| EndScriptOfOtherLeadership(group, leadership));
         if ended.await.is_err() {
             return;
         }
-        let taken = state.run(|group| TakeOffice(group, office));
+        let taken = state.run(|group| TakeLeadership(group, leadership));
         match taken.await {
             Ok(false) => {}
             // Another member has all of it in memory, and the next leader's first entry has this one rebuild.
-            Ok(true) if has_handed_over(&state, &group, office).await => {}
+            Ok(true) if has_handed_over(&state, &group, leadership).await => {}
             Ok(true) => {
                 if let Err(e) = state.rebuild().await {
                     error!("The keyspace cannot be rebuilt: {e}");
@@ -602,22 +602,24 @@ async fn watch_office(state: Shard, group: Group, events: mpsc::Sender<MemberEve
             // The executor has ended, or this node has gone to another shard.
             Err(_) => return,
         }
-        // All that may have taken longer than the office has lasted. What came next is told below.
-        let leads = leads && offices.get() == office;
-        let event = MemberEvent::Office(group.shard(), office);
+        // All that may have taken longer than the leadership has lasted. What came next is told below.
+        let leads = leads && leaderships.get() == leadership;
+        let event = MemberEvent::Leadership(group.shard(), leadership);
         if leads && events.send(event).await.is_err() {
             return;
         }
-        office = match offices.changed().await {
-            Ok(office) => office,
+        leadership = match leaderships.changed().await {
+            Ok(leadership) => leadership,
             Err(_) => {
                 warn!("The log of shard {} has stopped", group.shard());
-                let lost = Office::Follower {
+                let lost = Leadership::Follower {
                     leader: None,
                     term: 0,
                 };
-                let _ = state.run(|group| TakeOffice(group, lost)).await;
-                let _ = events.send(MemberEvent::Office(group.shard(), lost)).await;
+                let _ = state.run(|group| TakeLeadership(group, lost)).await;
+                let _ = events
+                    .send(MemberEvent::Leadership(group.shard(), lost))
+                    .await;
                 return;
             }
         };

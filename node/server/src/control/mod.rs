@@ -55,7 +55,7 @@ use holdfast_cluster_bus::Bus;
 use holdfast_ids::{JobId, SLOTS, ShardId};
 use holdfast_raft_log as raft;
 use holdfast_raft_log::disk::Disk;
-use holdfast_raft_log::{Group, Office};
+use holdfast_raft_log::{Group, Leadership};
 use inbox::Inbox;
 pub use links::NodeLinks;
 use member::{Context, Member, MemberEvent};
@@ -73,7 +73,7 @@ use tokio::sync::{Mutex, mpsc};
 use tracing::{info, warn};
 use truth::{Spoken, Truth};
 
-/// How long a stopping primary tries to hand its office over.
+/// How long a stopping primary tries to hand its leadership over.
 const HANDOVER_LIMIT: Duration = Duration::from_secs(2);
 /// How long a log may take to be closed when the process ends.
 const CLOSE_LIMIT: Duration = Duration::from_secs(10);
@@ -217,7 +217,7 @@ struct Control {
     member: Option<Member>,
     /// The group of `member` while a task has that, which changes this node's shard.
     changing: Option<Group>,
-    office: Office,
+    leadership: Leadership,
     /// The shard has gone on without this node.
     removed: bool,
     /// The node may have another name. It is noted beside the logs once `nodes.conf` has it.
@@ -250,7 +250,7 @@ struct Control {
     forming: Option<Forming>,
     /// This node's shard has keys or functions, as the executor has said last.
     has_data: bool,
-    /// The last answer of the executor that was true of the office of then.
+    /// The last answer of the executor that was true of the leadership of then.
     truth_heard: u64,
     /// On a node of a durable server: it passes clients' commands on to the primary.
     passing: Option<Passing>,
@@ -274,8 +274,8 @@ struct Control {
     completions: mpsc::Receiver<Completion>,
     completed: mpsc::Sender<Completion>,
     truth: Truth,
-    /// The first answer that is true of the present office.
-    truth_of_office: u64,
+    /// The first answer that is true of the present leadership.
+    truth_of_leadership: u64,
     /// Outcomes to be answered once the bus knows what has changed with them, and by which answer it does.
     unanswered: Vec<(u64, Outcome)>,
     /// The executor has not answered for so long.
@@ -372,10 +372,10 @@ impl Control {
         for (_, outcome) in &due {
             self.answer(outcome);
         }
-        // What it said before the office began may be what only an earlier leader's slots were.
+        // What it said before the leadership began may be what only an earlier leader's slots were.
         let shard = self.own_group().map(Group::shard);
         let ours = shard.is_some() && spoken.shard == shard;
-        if ours && number >= self.truth_of_office {
+        if ours && number >= self.truth_of_leadership {
             let owned = spoken.owned.len();
             if self.forming.is_some() && owned != 0 && owned != usize::from(SLOTS) {
                 // It would serve all keys if it were elected.
@@ -502,7 +502,7 @@ impl Control {
         data.chain(self.witness.values()).cloned().collect()
     }
 
-    /// Hands the office over if there is somebody to take it, so that the shard need not wait for an election.
+    /// Hands the leadership over if there is somebody to take it, so that the shard need not wait for an election.
     /// Mostly that has been done before: see [`ToControl::HandOver`].
     async fn shut_down(&mut self) {
         if let Some(group) = self.own_group().cloned() {

@@ -6,7 +6,7 @@ use super::truth::Spoken;
 use super::{Control, ControlError};
 use crate::cluster::{ShardError, Token};
 use holdfast_ids::ShardId;
-use holdfast_raft_log::Office;
+use holdfast_raft_log::Leadership;
 
 /// An outcome whose part in this process is done.
 pub(super) struct Outcome {
@@ -56,9 +56,9 @@ impl Control {
         self.replace_failed()?;
         let exchanged = member.is_some();
         if let Some(member) = member {
-            self.office = member.group.office().get();
+            self.leadership = member.group.leadership().get();
             self.removed = member.group.status().removed;
-            self.shard.leads = matches!(self.office, Office::Leader(_));
+            self.shard.leads = matches!(self.leadership, Leadership::Leader(_));
             self.member = Some(member);
             self.changing = None;
         }
@@ -74,7 +74,7 @@ impl Control {
         if self.member.is_some() {
             let number = self.truth.ask();
             if exchanged {
-                self.truth_of_office = number;
+                self.truth_of_leadership = number;
             }
             self.unanswered.push((number, outcome));
             return Ok(());

@@ -10,7 +10,7 @@ use crate::requests::{EndShard, PauseSlots, ProposeByCommand, ResumeSlots};
 use crate::seam::ExecutorHandle;
 use holdfast_ids::{NodeId, ShardId, SlotRanges, SlotSet};
 use holdfast_raft_log as raft;
-use holdfast_raft_log::{ChangeError, Group, MemberStatus, Office};
+use holdfast_raft_log::{ChangeError, Group, Leadership, MemberStatus};
 use holdfast_shard::replica::RecordId;
 use holdfast_slot_migration::SlotRecord;
 use std::collections::VecDeque;
@@ -655,7 +655,7 @@ async fn until_ready(group: &Group, to: NodeId) -> Result<(), ChangeError> {
         let successor = status.members.iter().find(|m| m.member.name == to);
         let matched = successor.and_then(|m| m.matched);
         // Whoever does not lead is told so by the group.
-        !matches!(status.office, Office::Leader(_))
+        !matches!(status.leadership, Leadership::Leader(_))
             || matched.is_some_and(|matched| matched + NEAR >= status.appended.unwrap_or_default())
     };
     let began = Instant::now();

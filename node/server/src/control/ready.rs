@@ -3,7 +3,7 @@
 
 use crate::requests::{BeginCatchingUp, EndCatchingUp};
 use crate::seam::ExecutorHandle;
-use holdfast_raft_log::{Group, Office};
+use holdfast_raft_log::{Group, Leadership};
 use std::time::{Duration, Instant};
 use tracing::warn;
 
@@ -45,7 +45,7 @@ fn has_caught_up(group: &Group) -> bool {
     let applied = status.applied.map_or(0, |last| last + 1);
     let has_all = |(_, commits)| applied >= commits && !status.snapshot_waits;
     // A leader had all of it when it was elected. A node that was removed gets no more.
-    matches!(group.office().get(), Office::Leader(_))
+    matches!(group.leadership().get(), Leadership::Leader(_))
         || status.removed
         || group.is_stopping()
         || group.told_commits().is_some_and(has_all)

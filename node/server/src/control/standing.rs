@@ -5,7 +5,7 @@ use super::truth::Spoken;
 use super::{Control, ControlError};
 use holdfast_cluster_bus::ShardTruth;
 use holdfast_ids::{NodeId, ShardRole};
-use holdfast_raft_log::{Group, Office, Role, spawn};
+use holdfast_raft_log::{Group, Leadership, Role, spawn};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tracing::{info, warn};
@@ -53,30 +53,33 @@ impl Control {
                 }
                 return Ok(());
             }
-            MemberEvent::Office(shard, office) => {
+            MemberEvent::Leadership(shard, leadership) => {
                 if self.own_group().is_none_or(|group| group.shard() != shard) {
                     return Ok(());
                 }
                 // Each attempt at an election has a new term, which is no news.
-                let is_known = match (&self.office, &office) {
-                    (Office::Follower { leader: a, .. }, Office::Follower { leader: b, .. }) => {
-                        a == b
-                    }
+                let is_known = match (&self.leadership, &leadership) {
+                    (
+                        Leadership::Follower { leader: a, .. },
+                        Leadership::Follower { leader: b, .. },
+                    ) => a == b,
                     (before, now) => before == now,
                 };
-                match office {
+                match leadership {
                     _ if is_known => {}
-                    Office::Leader(id) => info!("Leading shard {shard} in term {}", id.term),
-                    Office::Follower {
+                    Leadership::Leader(id) => info!("Leading shard {shard} in term {}", id.term),
+                    Leadership::Follower {
                         leader: Some(leader),
                         term,
                     } => {
                         info!("Following {leader} in shard {shard}, term {term}");
                     }
-                    Office::Follower { leader: None, .. } => info!("Shard {shard} has no leader"),
+                    Leadership::Follower { leader: None, .. } => {
+                        info!("Shard {shard} has no leader")
+                    }
                 }
-                self.office = office;
-                self.shard.leads = matches!(office, Office::Leader(_));
+                self.leadership = leadership;
+                self.shard.leads = matches!(leadership, Leadership::Leader(_));
                 // The executor may be busy for long: that may be why another node leads.
                 let role = self.role();
                 if let ((ShardRole::Replica, leader), Some(host)) = (role, &mut self.host) {
@@ -91,7 +94,7 @@ impl Control {
             }
         }
         if self.own_group().is_some() {
-            self.truth_of_office = self.truth.ask();
+            self.truth_of_leadership = self.truth.ask();
         }
         Ok(())
     }
@@ -106,7 +109,7 @@ impl Control {
         replaced.map_err(ControlError::Failed)
     }
 
-    /// The executor stands still: whoever can serve shall have the office. Without a log others
+    /// The executor stands still: whoever can serve shall have the leadership. Without a log others
     /// elect a replica of this node once it is silent.
     pub(super) fn on_silence(&mut self, silent: Duration) {
         if !self.settings.quorum {
@@ -204,11 +207,11 @@ impl Control {
 
     /// What this node is to its shard, and the primary if that is another node and known.
     fn role(&self) -> (ShardRole, Option<NodeId>) {
-        match self.office {
+        match self.leadership {
             _ if self.settings.witness => (ShardRole::Witness, None),
             _ if self.removed => (ShardRole::Removed, None),
-            Office::Leader(_) => (ShardRole::Primary, None),
-            Office::Follower { leader, .. } => {
+            Leadership::Leader(_) => (ShardRole::Primary, None),
+            Leadership::Follower { leader, .. } => {
                 let is_witness =
                     |id: &NodeId| self.own_group().is_some_and(|group| has_witness(group, id));
                 (ShardRole::Replica, leader.filter(|id| !is_witness(id)))
@@ -218,8 +221,8 @@ impl Control {
 
     /// The bus tells others whether a quorum follows this node. It does so with whatever it sends next.
     pub(super) fn show_standing(&mut self) {
-        let followed = match (self.own_group(), self.office) {
-            (Some(group), Office::Leader(office)) => group.lease_valid(office),
+        let followed = match (self.own_group(), self.leadership) {
+            (Some(group), Leadership::Leader(leadership)) => group.lease_valid(leadership),
             _ => false,
         };
         if let Some(host) = &mut self.host {

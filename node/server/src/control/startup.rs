@@ -21,7 +21,7 @@ use crate::sentinel::Sentinel;
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_raft_log as raft;
 use holdfast_raft_log::disk::{self, Disk};
-use holdfast_raft_log::{Office, RaftServer};
+use holdfast_raft_log::{Leadership, RaftServer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
@@ -144,7 +144,7 @@ impl Control {
         }
         let mut control = Control {
             truth: Truth::new(executor.clone()),
-            truth_of_office: 0,
+            truth_of_leadership: 0,
             unanswered: Vec::new(),
             silence,
             silence_limit,
@@ -156,7 +156,7 @@ impl Control {
             shard: QuorumShard::default(),
             member: None,
             changing: None,
-            office: Office::Follower {
+            leadership: Leadership::Follower {
                 leader: None,
                 term: 0,
             },

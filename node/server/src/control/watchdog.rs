@@ -1,5 +1,5 @@
 //! Whether the executor still answers. A primary whose executor stands still serves nobody, although
-//! its Raft group, on another thread, keeps the office: another node must have it. Without a log it
+//! its Raft group, on another thread, keeps the leadership: another node must have it. Without a log it
 //! is the bus that would go on to say that all is well. A Valkey says nothing then, and its replica
 //! is elected.
 //!

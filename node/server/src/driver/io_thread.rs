@@ -1,6 +1,6 @@
 //! An I/O thread: it reads its connections, finds the commands in what has come, and writes replies. It executes nothing.
 //!
-//! Of each connection at most one parcel is on its way to the executor; until it is back, nothing more is read. When the queue to the
+//! Of each connection at most one batch is on its way to the executor; until it is back, nothing more is read. When the queue to the
 //! executor is full, what has been read stays here, and nothing more is read. Nothing to do means sleeping in `epoll`, without a time-out,
 //! after a moment's wait for replies if some are due.
 
@@ -22,7 +22,7 @@ const READ_BYTES: usize = 64 * 1024;
 const WRITE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Messages of the executor that are looked at before sockets are.
 const MESSAGES_MAX: usize = 256;
-/// After so many parcels the executor is woken, if it sleeps; the others come while it works.
+/// After so many batches the executor is woken, if it sleeps; the others come while it works.
 const WAKE_EVERY: usize = 8;
 
 /// How long it stays awake for replies to what it has sent. The executor takes less than a microsecond for most commands: while it is at work, they are
@@ -112,9 +112,9 @@ pub(super) struct IoThread {
     unwritten: Vec<u32>,
     /// Messages for which there was no room. Connections that are in here are not read.
     unsent: Vec<FromIo>,
-    /// Parcels since the executor was woken.
+    /// Batches since the executor was woken.
     quiet: usize,
-    /// Parcels that are about to come back, about.
+    /// Batches that are about to come back, about.
     expected: usize,
     buffer: Box<[u8]>,
     framing: Framing,
@@ -299,7 +299,7 @@ impl IoThread {
             ToIo::Adopt(wire) => self.adopt(wire),
             ToIo::Replies {
                 conn,
-                mut parcel,
+                mut batch,
                 own,
                 raw,
                 close,
@@ -312,12 +312,12 @@ impl IoThread {
                     return;
                 }
                 wire.close = wire.close.max(close);
-                let replies = std::mem::take(&mut parcel.replies);
+                let replies = std::mem::take(&mut batch.replies);
                 let to_write = !replies.is_empty();
                 if own {
                     self.expected = self.expected.saturating_sub(1);
                     wire.raw = raw;
-                    wire.take_back(parcel);
+                    wire.take_back(batch);
                 }
                 match wire.out.back_mut() {
                     _ if !to_write => {}
@@ -403,7 +403,7 @@ impl IoThread {
     fn list(&mut self, index: u32) {
         if let Some(Some(wire)) = self.wires.get_mut(index as usize)
             && wire.readable
-            && wire.parcel.is_some()
+            && wire.batch.is_some()
             && wire.close == Close::Open
             && !wire.listed
         {
@@ -433,7 +433,7 @@ impl IoThread {
             return;
         };
         wire.listed = false;
-        if wire.parcel.is_none() || wire.close != Close::Open {
+        if wire.batch.is_none() || wire.close != Close::Open {
             return;
         }
         let (read, room) = wire.read(&mut self.buffer);
@@ -465,12 +465,12 @@ impl IoThread {
             }
         };
         if wire.frame(&self.buffer[..n], &self.framing)
-            && let Some(parcel) = wire.parcel.take()
+            && let Some(batch) = wire.batch.take()
         {
             let conn = wire.conn;
             self.seen.reads.fetch_add(1, Ordering::Relaxed);
             self.expected += 1;
-            self.send(FromIo::Requests(conn, parcel));
+            self.send(FromIo::Requests(conn, batch));
         } else {
             let (conn, grown) = (wire.conn, wire.has_grown());
             self.list(index);

@@ -38,7 +38,7 @@ const READ_ALIGN: usize = 64;
 const EVENTS_MAX: usize = 1024;
 /// A turn reads from further connections, and executes what they have sent, for so long. Thousands
 /// may send without a pause. The control thread's messages wait for the next turn, and a node that
-/// says nothing for long loses its office.
+/// says nothing for long loses its leadership.
 const READING_US_MAX: u64 = 100_000;
 /// Written to one connection in one turn at most, so that one slow reader of a huge reply does not hold up the rest.
 const WRITE_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -51,7 +51,7 @@ const ACCEPT_PAUSE_MS: u64 = 100;
 /// While I/O threads keep it busy, sockets of its own are looked at once in so many turns.
 const TURNS_UNPOLLED_MAX: u32 = 16;
 /// But with the next turn if that was so long ago. The control thread's messages wait as well:
-/// writers hear of no commit, and a node that says nothing for long loses its office.
+/// writers hear of no commit, and a node that says nothing for long loses its leadership.
 const UNPOLLED_US_MAX: u64 = 1000;
 
 struct Socket {
@@ -424,7 +424,7 @@ impl MioDriver {
         let conn = match self.executor.on_accept(info) {
             Ok(conn) => conn,
             Err(text) => {
-                // If the buffer has no room the stranger learns nothing.
+                // If the buffer has no room the unauthenticated peer learns nothing.
                 let _ = stream.write(text);
                 return;
             }

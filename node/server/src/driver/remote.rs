@@ -3,7 +3,7 @@
 use super::io_thread::{IoThread, Seen, Sleeper};
 use super::stream::Stream;
 use super::wire::{Framing, FromIo, ToIo, Wire};
-use crate::executor::{Close, ConnId, Executor, Flow, IoThreadStats, Parcel, READS_MAX};
+use crate::executor::{Batch, Close, ConnId, Executor, Flow, IoThreadStats, READS_MAX};
 use holdfast_queue::{Consumer, Producer, ring};
 use std::collections::VecDeque;
 use std::io;
@@ -13,8 +13,8 @@ use std::thread::JoinHandle;
 
 /// Room of a queue in each direction.
 const QUEUE_ROOM: usize = 4096;
-/// Parcels of one thread that are executed in one turn.
-const TURN_PARCELS: usize = 128;
+/// Batches of one thread that are executed in one turn.
+const TURN_BATCHES: usize = 128;
 /// With so many bytes of a connection on their way to be written, no more are handed over.
 const IN_FLIGHT_MAX: usize = 256 * 1024;
 /// After so many messages a sleeping thread is woken, if there are more.
@@ -26,8 +26,8 @@ struct Remote {
     conn: ConnId,
     thread: usize,
     flow: Arc<Flow>,
-    /// Its parcel, while it may not be read.
-    parcel: Option<Box<Parcel>>,
+    /// Its batch, while it may not be read.
+    batch: Option<Box<Batch>>,
     /// It has been told to close it; nothing more is sent.
     closing: bool,
     /// It is on its way back from there.
@@ -82,7 +82,7 @@ pub(super) struct Remotes {
     /// Connections that may not be read.
     stalled: Vec<ConnId>,
     /// What came in the turn under way. Between turns: what the last one had no time for.
-    batch: Vec<(ConnId, Box<Parcel>)>,
+    arrived: Vec<(ConnId, Box<Batch>)>,
 }
 
 /// What else an I/O thread has said.
@@ -101,7 +101,7 @@ impl Remotes {
             next: 0,
             conns: Vec::new(),
             stalled: Vec::new(),
-            batch: Vec::new(),
+            arrived: Vec::new(),
         }
     }
 
@@ -187,7 +187,7 @@ impl Remotes {
             conn,
             thread,
             flow: flow.clone(),
-            parcel: None,
+            batch: None,
             closing: false,
             leaving: false,
             stalled: false,
@@ -238,7 +238,7 @@ impl Remotes {
 
     /// Whether there is something to be executed.
     pub fn has_work(&mut self) -> bool {
-        !self.batch.is_empty() || self.threads.iter_mut().any(|t| !t.from.is_empty())
+        !self.arrived.is_empty() || self.threads.iter_mut().any(|t| !t.from.is_empty())
     }
 
     /// Whether a queue is full that something waits for.
@@ -254,16 +254,16 @@ impl Remotes {
         events: &mut Vec<Event>,
         is_late: impl Fn() -> bool,
     ) -> bool {
-        let mut batch = std::mem::take(&mut self.batch);
+        let mut arrived = std::mem::take(&mut self.arrived);
         // Nothing overtakes what was left.
-        let is_new = batch.is_empty();
+        let is_new = arrived.is_empty();
         for t in self.threads.iter_mut().filter(|_| is_new) {
-            let full = batch.len() + TURN_PARCELS;
-            while batch.len() < full {
+            let full = arrived.len() + TURN_BATCHES;
+            while arrived.len() < full {
                 match t.from.pop() {
-                    Some(FromIo::Requests(conn, parcel)) => batch.push((conn, parcel)),
+                    Some(FromIo::Requests(conn, batch)) => arrived.push((conn, batch)),
                     Some(FromIo::InputOver(conn)) => events.push(Event::InputOver(conn)),
-                    // What it sent before is in the batch, and executed first.
+                    // What it sent before is in `arrived`, and executed first.
                     Some(FromIo::Closed(conn)) => events.push(Event::Closed(conn)),
                     Some(FromIo::Look(conn)) => executor.core.mark_dirty(conn),
                     Some(FromIo::Released(wire)) => events.push(Event::Released(wire)),
@@ -272,21 +272,21 @@ impl Remotes {
             }
         }
         let mut done = 0;
-        while done < batch.len() && (done == 0 || !is_late()) {
-            let end = batch.len().min(done + READS_MAX);
-            executor.on_parcels(&mut batch[done..end]);
+        while done < arrived.len() && (done == 0 || !is_late()) {
+            let end = arrived.len().min(done + READS_MAX);
+            executor.on_batches(&mut arrived[done..end]);
             done = end;
         }
-        for (conn, mut parcel) in batch.drain(..done) {
+        for (conn, mut batch) in arrived.drain(..done) {
             // What has become a value is nobody else's from now on.
-            parcel.large.clear();
+            batch.large.clear();
             if let Some(remote) = self.get_mut(conn) {
-                remote.parcel = Some(parcel);
+                remote.batch = Some(batch);
                 executor.core.mark_dirty(conn);
             }
         }
-        self.batch = batch;
-        self.batch.is_empty()
+        self.arrived = arrived;
+        self.arrived.is_empty()
     }
 
     fn get_mut(&mut self, conn: ConnId) -> Option<&mut Remote> {
@@ -347,10 +347,10 @@ impl Remotes {
         };
         let raw = !(c.authenticated && c.query.is_empty());
         let mut own = false;
-        let mut parcel = None;
-        if remote.parcel.is_some() {
+        let mut batch = None;
+        if remote.batch.is_some() {
             if executor.wants_bytes(conn) {
-                (own, parcel) = (true, remote.parcel.take());
+                (own, batch) = (true, remote.batch.take());
             } else if !remote.stalled {
                 remote.stalled = true;
                 self.stalled.push(conn);
@@ -360,7 +360,7 @@ impl Remotes {
             return;
         };
         let mut written = 0;
-        let mut vessel = parcel;
+        let mut vessel = batch;
         if ready && room {
             let vessel = vessel.get_or_insert_default();
             written = c.out.hand_over(&mut vessel.replies);
@@ -375,10 +375,10 @@ impl Remotes {
             executor.core.stats.writes += 1;
         }
         if own || written > 0 || remote.closing {
-            let parcel = vessel.unwrap_or_default();
+            let batch = vessel.unwrap_or_default();
             thread.send(ToIo::Replies {
                 conn,
-                parcel,
+                batch,
                 own,
                 raw,
                 close,

@@ -1,12 +1,12 @@
 //! A connection as an I/O thread has it, and what that thread and the executor tell each other.
 //!
-//! Such a connection has one [`Parcel`]. It goes to the executor with what has been read, and comes back, with the replies,
+//! Such a connection has one [`Batch`]. It goes to the executor with what has been read, and comes back, with the replies,
 //! when more may be read: so the commands of a connection stay in order, and no more than one buffer of each is on the way.
 
 use super::stream::Stream;
 use crate::commands::Table;
 use crate::executor::{
-    Close, ConnId, Flow, Intake, LargeArgument, LargeArguments, Parcel, QUERY_BYTES_MIN,
+    Batch, Close, ConnId, Flow, Intake, LargeArgument, LargeArguments, QUERY_BYTES_MIN,
     QUERY_KEEP_BYTES, Replies, Trim, shrink_large, shrink_query, told_query_len,
 };
 use holdfast_resp::{Limits, Parse, RequestParser};
@@ -18,7 +18,7 @@ use std::sync::Arc;
 /// What I/O threads tell the executor.
 #[derive(Debug)]
 pub enum FromIo {
-    Requests(ConnId, Box<Parcel>),
+    Requests(ConnId, Box<Batch>),
     /// The peer has closed its sending side. Everything that it has sent has gone to the executor.
     InputOver(ConnId),
     /// The peer is gone, or the connection was closed as told.
@@ -36,8 +36,8 @@ pub enum ToIo {
     Adopt(Box<Wire>),
     Replies {
         conn: ConnId,
-        parcel: Box<Parcel>,
-        /// The parcel is the connection's own: read on.
+        batch: Box<Batch>,
+        /// The batch is the connection's own: read on.
         own: bool,
         /// What is read is not to be looked at, since what came before has not been executed.
         raw: bool,
@@ -65,7 +65,7 @@ pub struct Wire {
     pub(super) query: Vec<u8>,
     /// The most bytes that were in there, or passed by it, since the last look at its size.
     query_peak: usize,
-    /// The parcel has taken the query buffer along.
+    /// The batch has taken the query buffer along.
     lent_query: bool,
     /// Large arguments of it, which lie elsewhere.
     pub(super) large: Option<Box<LargeArguments>>,
@@ -73,7 +73,7 @@ pub struct Wire {
     /// What that took when the executor was last told.
     pub(super) told_bytes: usize,
     /// Its own, while nothing of it waits for the executor.
-    pub(super) parcel: Option<Box<Parcel>>,
+    pub(super) batch: Option<Box<Batch>>,
     pub(super) raw: bool,
     /// What is to be written.
     pub(super) out: VecDeque<Replies>,
@@ -121,7 +121,7 @@ impl Wire {
             large: None,
             parser: RequestParser::new(),
             told_bytes: 0,
-            parcel: Some(Box::default()),
+            batch: Some(Box::default()),
             raw,
             out: VecDeque::new(),
             close: Close::Open,
@@ -147,26 +147,26 @@ impl Wire {
         }
     }
 
-    /// Looks at what was read. Returns whether the parcel has something for the executor.
+    /// Looks at what was read. Returns whether the batch has something for the executor.
     ///
     /// `fresh` are bytes behind those that are there; they are empty if what was read has been put there.
     pub(super) fn frame(&mut self, fresh: &[u8], framing: &Framing) -> bool {
-        let Some(mut parcel) = self.parcel.take() else {
+        let Some(mut batch) = self.batch.take() else {
             return false;
         };
-        parcel.clear();
-        self.frame_into(&mut parcel, fresh, framing);
+        batch.clear();
+        self.frame_into(&mut batch, fresh, framing);
         self.note_query();
-        let any = !parcel.bytes.is_empty();
-        self.parcel = Some(parcel);
+        let any = !batch.bytes.is_empty();
+        self.batch = Some(batch);
         any
     }
 
-    fn frame_into(&mut self, parcel: &mut Parcel, fresh: &[u8], framing: &Framing) {
+    fn frame_into(&mut self, batch: &mut Batch, fresh: &[u8], framing: &Framing) {
         if self.raw {
             self.intake().put_together();
-            parcel.bytes.append(&mut self.query);
-            parcel.bytes.extend_from_slice(fresh);
+            batch.bytes.append(&mut self.query);
+            batch.bytes.extend_from_slice(fresh);
             return;
         }
         let in_query = !self.query.is_empty();
@@ -185,7 +185,7 @@ impl Wire {
                     argv.clear();
                     argv.extend((0..self.parser.argc()).map(|i| self.parser.span(rest, i)));
                     at += consumed;
-                    parcel.push(data, &argv, framing.table.find(&argv), at);
+                    batch.push(data, &argv, framing.table.find(&argv), at);
                 }
                 Ok(Parse::Incomplete { .. }) => break,
                 // Whatever it is, the executor's parser will say.
@@ -197,8 +197,8 @@ impl Wire {
         let apart = large.as_ref().map_or(0, |large| large.wire_bytes());
         whole |= data.len() - at + if at == 0 { apart } else { 0 } > framing.query_bytes_max;
         if let Some(large) = large.filter(|_| at > 0) {
-            parcel.large = large.take_whole();
-            let last = parcel.large.last().map_or(0, LargeArgument::wire_bytes);
+            batch.large = large.take_whole();
+            let last = batch.large.last().map_or(0, LargeArgument::wire_bytes);
             large.make_spare(last, None);
         }
         self.query_peak = self.query_peak.max(data.len());
@@ -209,11 +209,11 @@ impl Wire {
             end = self.query.len().max(fresh.len() * usize::from(!in_query));
         }
         if !in_query {
-            parcel.bytes.extend_from_slice(&fresh[..end]);
+            batch.bytes.extend_from_slice(&fresh[..end]);
             self.intake().keep(&fresh[end..]);
         } else if end > 0 && end < QUERY_BYTES_MIN {
             // The buffer stays, for the next one that does not come in one piece.
-            parcel.bytes.extend_from_slice(&self.query[..end]);
+            batch.bytes.extend_from_slice(&self.query[..end]);
             self.query.drain(..end);
         } else if end > 0 {
             let mut rest = Vec::new();
@@ -222,7 +222,7 @@ impl Wire {
                 rest.extend_from_slice(&self.query[end..]);
                 self.query.truncate(end);
             }
-            std::mem::swap(&mut parcel.bytes, &mut self.query);
+            std::mem::swap(&mut batch.bytes, &mut self.query);
             self.query = rest;
             self.lent_query = true;
         }
@@ -233,36 +233,36 @@ impl Wire {
         self.flow.note_query(len, self.gathered_capacity());
     }
 
-    /// Takes the parcel back.
-    pub(super) fn take_back(&mut self, mut parcel: Box<Parcel>) {
+    /// Takes the batch back.
+    pub(super) fn take_back(&mut self, mut batch: Box<Batch>) {
         if std::mem::take(&mut self.lent_query)
             && self.query.is_empty()
-            && parcel.bytes.capacity() <= QUERY_KEEP_BYTES
+            && batch.bytes.capacity() <= QUERY_KEEP_BYTES
         {
-            parcel.bytes.clear();
-            std::mem::swap(&mut parcel.bytes, &mut self.query);
+            batch.bytes.clear();
+            std::mem::swap(&mut batch.bytes, &mut self.query);
             self.note_query();
         }
-        parcel.clear();
-        self.parcel = Some(parcel);
+        batch.clear();
+        self.batch = Some(batch);
         self.note_reply_room();
     }
 
     /// Keeps a buffer that has been written for the next replies, if it has more room than the one that is there.
     pub(super) fn keep_replies(&mut self, mut replies: Replies, keep_bytes: usize) {
-        if let Some(parcel) = &mut self.parcel
-            && parcel.replies.buf.capacity() < replies.buf.capacity()
+        if let Some(batch) = &mut self.batch
+            && batch.replies.buf.capacity() < replies.buf.capacity()
             && replies.buf.capacity() <= keep_bytes
         {
             replies.clear(keep_bytes);
-            parcel.replies = replies;
+            batch.replies = replies;
             self.note_reply_room();
         }
     }
 
     fn note_reply_room(&self) {
-        if let Some(parcel) = &self.parcel {
-            self.flow.note_reply_room(parcel.replies.buf.capacity());
+        if let Some(batch) = &self.batch {
+            self.flow.note_reply_room(batch.replies.buf.capacity());
         }
     }
 
@@ -274,14 +274,14 @@ impl Wire {
         shrink_large(&mut self.large, idle_ms);
         self.note_query();
         // While it is with the executor, it is used.
-        let (Some(room), Some(parcel)) = (trim.reply_room, &mut self.parcel) else {
+        let (Some(room), Some(batch)) = (trim.reply_room, &mut self.batch) else {
             return;
         };
         if room == 0 {
-            **parcel = Parcel::default();
+            **batch = Batch::default();
             self.parser.give_back();
         } else {
-            parcel.replies.buf = Vec::with_capacity(room as usize);
+            batch.replies.buf = Vec::with_capacity(room as usize);
         }
         self.note_reply_room();
     }
@@ -377,12 +377,12 @@ mod tests {
                 } else {
                     w.frame(now, &framing)
                 };
-                let parcel = w.parcel.as_mut().expect("it is here");
+                let batch = w.batch.as_mut().expect("it is here");
                 if sent {
-                    for i in 0..parcel.commands.len() {
-                        found.push(parcel.argv(i).map(<[u8]>::to_vec).collect::<Vec<_>>());
+                    for i in 0..batch.commands.len() {
+                        found.push(batch.argv(i).map(<[u8]>::to_vec).collect::<Vec<_>>());
                     }
-                    bytes.extend(&parcel.bytes);
+                    bytes.extend(&batch.bytes);
                 }
             }
             prop_assert!(w.query.is_empty());
@@ -407,12 +407,12 @@ mod tests {
             for (piece, raw) in pieces.iter().zip(raw) {
                 w.raw = raw;
                 if w.frame(piece, &framing) {
-                    let parcel = w.parcel.as_ref().expect("it is here");
-                    for (i, command) in parcel.commands.iter().enumerate() {
-                        prop_assert!(command.end as usize <= parcel.bytes.len());
-                        prop_assert!(parcel.argv(i).count() > 0);
+                    let batch = w.batch.as_ref().expect("it is here");
+                    for (i, command) in batch.commands.iter().enumerate() {
+                        prop_assert!(command.end as usize <= batch.bytes.len());
+                        prop_assert!(batch.argv(i).count() > 0);
                     }
-                    bytes.extend(&parcel.bytes);
+                    bytes.extend(&batch.bytes);
                 }
             }
             bytes.extend(&w.query);
@@ -452,16 +452,16 @@ mod tests {
     }
 
     #[test]
-    fn a_large_query_buffer_comes_back_with_the_parcel() {
+    fn a_large_query_buffer_comes_back_with_the_batch() {
         let (mut w, framing) = (wire(), framing());
         let all = command(&vec![vec![b'x'; 10_000]; 10]);
         let (first, second) = all.split_at(60_000);
         assert!(!w.frame(first, &framing));
         assert!(w.frame(second, &framing));
-        let parcel = w.parcel.take().expect("it has a command");
-        let was = (parcel.bytes.as_ptr(), parcel.bytes.capacity());
+        let batch = w.batch.take().expect("it has a command");
+        let was = (batch.bytes.as_ptr(), batch.bytes.capacity());
         assert!(was.1 >= all.len());
-        w.take_back(parcel);
+        w.take_back(batch);
         assert_eq!((w.query.as_ptr(), w.flow.query().1), was);
         // What is used is small now.
         assert!(w.frame(b"*1\r\n$4\r\nPING\r\n", &framing));
@@ -499,11 +499,11 @@ mod tests {
         w.trim(idle(10, Some(2000)));
         assert_eq!(w.flow.reply_room(), 2000);
         w.trim(idle(5000, Some(0)));
-        let parcel = w.parcel.as_ref().expect("it is here");
-        let left = parcel.bytes.capacity() + parcel.commands.capacity();
+        let batch = w.batch.as_ref().expect("it is here");
+        let left = batch.bytes.capacity() + batch.commands.capacity();
         assert_eq!((w.flow.reply_room(), left), (0, 0));
     }
-    /// Gives a wire bytes as they come from a socket, to where it wants them. Returns whether the parcel has something.
+    /// Gives a wire bytes as they come from a socket, to where it wants them. Returns whether the batch has something.
     fn come(w: &mut Wire, bytes: &mut &[u8], most: usize, framing: &Framing) -> bool {
         let n = most.min(bytes.len());
         let Some(room) = w.intake().room() else {
@@ -539,13 +539,13 @@ mod tests {
             let (mut turns, mut apart) = (cuts.iter().cycle(), 0);
             while !rest.is_empty() {
                 let sent = come(&mut w, &mut rest, *turns.next().expect("endless"), &framing);
-                let parcel = w.parcel.as_mut().expect("it is here");
+                let batch = w.batch.as_mut().expect("it is here");
                 if sent {
-                    for i in 0..parcel.commands.len() {
-                        found.push(parcel.argv(i).map(<[u8]>::to_vec).collect::<Vec<_>>());
+                    for i in 0..batch.commands.len() {
+                        found.push(batch.argv(i).map(<[u8]>::to_vec).collect::<Vec<_>>());
                     }
-                    bytes.extend(&parcel.all_bytes()[..]);
-                    apart += parcel.large.len();
+                    bytes.extend(&batch.all_bytes()[..]);
+                    apart += batch.large.len();
                 }
             }
             let longest = cuts.iter().max().copied().unwrap_or_default();
@@ -590,7 +590,7 @@ mod tests {
                     false => come(&mut w, &mut rest, *cut, &framing),
                 };
                 if sent {
-                    bytes.extend(&w.parcel.as_ref().expect("it is here").all_bytes()[..]);
+                    bytes.extend(&w.batch.as_ref().expect("it is here").all_bytes()[..]);
                 }
             }
             bytes.extend(w.into_parts().2);

@@ -292,7 +292,7 @@ impl Shard {
     /// meanwhile that covers more: the log takes it in while the executor is left alone with a batch.
     async fn rebuild_before(&self, end: u64) -> io::Result<u64> {
         info!(
-            "rebuilding the keyspace: this node lost its office with writes that were never committed"
+            "rebuilding the keyspace: this node lost its leadership with writes that were never committed"
         );
         let group = self
             .group
@@ -347,7 +347,7 @@ impl Shard {
         }
     }
 
-    /// Rebuilds the state up to the last entry applied: for an office that begins on memory that is not to be trusted.
+    /// Rebuilds the state up to the last entry applied: for a leadership that begins on memory that is not to be trusted.
     ///
     /// # Errors
     /// Disk and log errors.
@@ -473,7 +473,7 @@ impl App for ShardApp {
             };
         }
         let mut turn = self.shard.take_turn().await?;
-        // An entry of the group's own may open an office, for which everything before must be part
+        // An entry of the group's own may open a leadership, for which everything before must be part
         // of the state.
         let is_proposal = |entry: &Committed| entry.payload.is_some();
         let bytes: usize = entries.iter().map(payload_bytes).sum();

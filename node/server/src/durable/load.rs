@@ -204,7 +204,7 @@ mod tests {
     use holdfast_raft_log::disk::MemDisk;
     use std::task::{Context, Waker};
 
-    /// Otherwise a node that has lost its office would end, if strangers hold all descriptors.
+    /// Otherwise a node that has lost its leadership would end, if unauthenticated peers hold all descriptors.
     #[tokio::test]
     async fn a_snapshot_waits_for_a_file_descriptor() {
         let (disk, path) = (MemDisk::new(), Path::new("/snapshot"));

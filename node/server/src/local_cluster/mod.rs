@@ -454,7 +454,7 @@ impl LocalCluster {
         self.progress.step(&format!("{what}; {next}"));
     }
 
-    /// A node whose folder is gone comes back as a stranger: voting under its old id could undo what was promised.
+    /// A node whose folder is gone comes back as an unrelated server: voting under its old id could undo what was promised.
     fn explain_replacement(&self, new: &NodePlan) {
         // Another one may be down, or as new as this one.
         let (mut known, mut lost) = (None, Vec::new());

@@ -1,7 +1,7 @@
 //! `MIGRATE`: keys sent to another server and deleted here once it has them, durably.
 //!
 //! Valkey stops for the time that it takes; here only writes to the slots of the keys wait. A key is deleted only if no
-//! write can have come between: when the pause has ended early, because this node lost its office, the keys stay on
+//! write can have come between: when the pause has ended early, because this node lost its leadership, the keys stay on
 //! both sides and the command fails.
 
 use super::peer::{Credentials, connect_from_any, read_reply};
@@ -115,7 +115,7 @@ async fn while_leading(
     }
 }
 
-/// Returns once this node has lost its office, or has been without a lease for a second.
+/// Returns once this node has lost its leadership, or has been without a lease for a second.
 async fn until_replaced(executor: &ExecutorHandle, token: DeferredToken) {
     let mut tries = 0;
     while tries < LEASE_TRIES {
@@ -123,7 +123,7 @@ async fn until_replaced(executor: &ExecutorHandle, token: DeferredToken) {
         match executor.read_now(move |ex| ex.sends_keys(token)).await {
             Ok(Some(true)) => tries = 0,
             Ok(Some(false)) => tries += 1,
-            // Without an executor there is no office either.
+            // Without an executor there is no leadership either.
             Ok(None) | Err(_) => return,
         }
     }
@@ -244,7 +244,7 @@ mod tests {
 
     /// The other side would execute the command once the network lets it through.
     #[tokio::test]
-    async fn keys_are_not_sent_out_of_office() {
+    async fn keys_are_not_sent_without_leadership() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let port = listener.local_addr().expect("bound").port().to_string();
         let argv = ["migrate", "127.0.0.1", &port, "k", "0", "60000"];

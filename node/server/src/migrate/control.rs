@@ -142,8 +142,8 @@ struct Task {
     cx: MigrationContext,
     tx: Outcomes,
     jobs: Migrations,
-    /// The number of the office in which this node serves its shard, as far as `jobs` know.
-    office: Option<u64>,
+    /// The number of the leadership in which this node serves its shard, as far as `jobs` know.
+    leadership: Option<u64>,
     started: Instant,
     running: BTreeMap<JobId, Running>,
     /// Commands about nodes that have not told yet whether they have a log. One a client at most.
@@ -155,7 +155,7 @@ struct Task {
     asking: BTreeMap<RequestId, (DeferredToken, Option<JobId>)>,
     taking: BTreeMap<ClaimId, oneshot::Sender<Result<(), String>>>,
     claim_sources: BTreeMap<ClaimId, NodeId>,
-    /// Stagings that were there when this node took office.
+    /// Stagings that were there when this node took leadership.
     inherited: BTreeSet<JobId>,
     next_request: u64,
 }
@@ -177,7 +177,7 @@ impl Task {
             jobs: Migrations::new(cx.me, cx.limits, cx.log_max),
             cx,
             tx: Outcomes(tx.downgrade()),
-            office: None,
+            leadership: None,
             started: Instant::now(),
             running: BTreeMap::new(),
             unheard: Vec::new(),
@@ -315,14 +315,14 @@ impl Task {
     fn on_exec(&mut self, event: ExecEvent) {
         let now = self.now();
         match event {
-            ExecEvent::Office(Some((number, slots))) => {
-                self.office = Some(number);
+            ExecEvent::Leadership(Some((number, slots))) => {
+                self.leadership = Some(number);
                 self.inherited = slots.stagings().keys().copied().collect();
-                self.jobs.on_office(*slots, now);
+                self.jobs.on_leadership(*slots, now);
             }
-            ExecEvent::Office(None) => {
-                self.office = None;
-                self.jobs.on_office_lost(now);
+            ExecEvent::Leadership(None) => {
+                self.leadership = None;
+                self.jobs.on_leadership_lost(now);
             }
             ExecEvent::Record(record) => self.jobs.on_record(&record, now),
             ExecEvent::Message(job, message, executed) => {
@@ -385,14 +385,14 @@ impl Task {
         }
     }
 
-    /// Proposes a record. If this node has lost its office, the jobs hear of that by itself.
+    /// Proposes a record. If this node has lost its leadership, the jobs hear of that by itself.
     async fn propose(&self, record: SlotRecord) {
-        self.in_office(ProposeSlots(self.office, record)).await;
+        self.leading(ProposeSlots(self.leadership, record)).await;
     }
 
-    /// Has the executor do something in the office of which `jobs` know. `None`: that is over.
-    async fn in_office<T>(&self, ask: impl Ask<Answer = Option<T>>) -> Option<T> {
-        // Without an executor there is no office either.
+    /// Has the executor do something in the leadership of which `jobs` know. `None`: that is over.
+    async fn leading<T>(&self, ask: impl Ask<Answer = Option<T>>) -> Option<T> {
+        // Without an executor there is no leadership either.
         self.cx.executor.run(ask).await.ok().flatten()
     }
 
@@ -485,7 +485,7 @@ mod tests {
         };
         assert!(slots.apply(&all).is_ok());
         let now = task.now();
-        task.jobs.on_office(slots, now);
+        task.jobs.on_leadership(slots, now);
 
         let line = format!("CLUSTER MIGRATESLOTS SLOTSRANGE 0 5 NODE {other}");
         for (has_log, until_ms, expect) in [

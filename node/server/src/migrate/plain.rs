@@ -416,7 +416,7 @@ impl Task {
             ExecEvent::Notice(notice) => self.on_notice(notice, now),
             ExecEvent::Resynced => self.jobs.on_resync(now),
             // There is no log.
-            ExecEvent::Office(_) | ExecEvent::Record(_) => {}
+            ExecEvent::Leadership(_) | ExecEvent::Record(_) => {}
         }
     }
 

@@ -330,7 +330,7 @@ mod tests {
 
     #[test]
     fn a_node_of_a_durable_server_names_its_primary() {
-        let leader = |office: &str| {
+        let leader = |leadership: &str| {
             let info = format!(
                 "redis_version:7.2.4\r\nholdfast_version:0.1.0\r\nrole:slave\r\nmaster_host:10.0.0.1\r\n\
                  master_port:7\r\ndurability_mode:quorum\r\ndurability_office:{office}\r\n"

@@ -278,7 +278,7 @@ fn a_client_that_closes_its_sending_side_gets_all_replies() {
     }
 }
 
-/// Together they would keep the node from all else, and a primary would lose its office for that.
+/// Together they would keep the node from all else, and a primary would lose its leadership for that.
 #[test]
 fn many_clients_with_slow_commands_are_served_in_several_turns() {
     for threads in ["io-threads 1", "io-threads 3"] {

@@ -773,7 +773,7 @@ fn wait_counts_the_voters_that_have_the_write() {
     let copies = client.receive().expect("a reply");
     assert_eq!(crate::harness::client::text(&copies).as_deref(), Some("2"));
 
-    // An office that ends takes those who wait with it.
+    // A leadership that ends takes those who wait with it.
     cluster.kill(witness);
     client.ok("SET k 4");
     client.send(&[b"WAIT", b"2", b"0"]).expect("sent");
@@ -791,9 +791,9 @@ fn wait_counts_the_voters_that_have_the_write() {
     );
 }
 
-/// A primary whose executor stands still gives its office up, although the rest of its process is well.
+/// A primary whose executor stands still gives its leadership up, although the rest of its process is well.
 #[test]
-fn a_primary_that_executes_nothing_hands_its_office_over() {
+fn a_primary_that_executes_nothing_hands_its_leadership_over() {
     let parent = std::env::temp_dir();
     let mut cluster = Cluster::in_dir(&parent)
         .common("raft-election-timeout 1000")

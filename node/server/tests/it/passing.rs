@@ -207,7 +207,7 @@ fn the_primary_is_killed_while_clients_of_all_nodes_write() {
     kill_primaries(cluster, |cluster, _| cluster.primary());
 }
 
-/// As whoever restarts nodes one by one does. Nothing is under way when the office changes hands.
+/// As whoever restarts nodes one by one does. Nothing is under way when the leadership changes hands.
 #[test]
 fn clients_do_not_notice_a_failover_that_was_asked_for() {
     let (mut cluster, nodes) = Cluster::durable_server();

@@ -100,7 +100,7 @@ fn a_script_that_never_ends_is_not_there_once_its_primary_is_gone() {
         "others to be told",
         |_| matches!(other.run("GET before"), Reply::Error(text) if text.starts_with(b"BUSY")),
     );
-    // For longer than others give a node that does not answer: it keeps its office.
+    // For longer than others give a node that does not answer: it keeps its leadership.
     let since = Instant::now();
     while since.elapsed() < Duration::from_secs(4) {
         assert!(other.error("GET before").starts_with("BUSY"));

@@ -12,7 +12,7 @@ pub struct Route {
     pub to: ::prost::bytes::Bytes,
     /// Counts the starts of the sender with its directory, from 1 on.
     #[prost(uint64, tag = "4")]
-    pub life: u64,
+    pub incarnation: u64,
     /// Drawn at each start: two processes with copies of one directory differ in it.
     #[prost(uint64, tag = "5")]
     pub nonce: u64,

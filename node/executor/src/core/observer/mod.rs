@@ -304,7 +304,7 @@ pub(crate) fn secret_arguments(entry: &Entry, argv: &[&[u8]]) -> Vec<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::connection::parcel::Parcel;
+    use crate::connection::batch::Batch;
     use crate::followers::Stage;
     use crate::following::{self, FileStream, StreamStart};
     use crate::tests::Test;
@@ -374,8 +374,8 @@ mod tests {
     }
 
     /// These commands as an I/O thread sends them.
-    fn parcel(t: &Test, lines: &[&str]) -> Parcel {
-        let (data, mut parcel, mut at) = (wire(lines), Parcel::default(), 0);
+    fn batch(t: &Test, lines: &[&str]) -> Batch {
+        let (data, mut batch, mut at) = (wire(lines), Batch::default(), 0);
         let mut parser = RequestParser::new();
         while at < data.len() {
             let rest = &data[at..];
@@ -384,10 +384,10 @@ mod tests {
             };
             let argv: Vec<&[u8]> = parser.args(rest).collect();
             at += consumed;
-            parcel.push(&data, &argv, t.ex.core.table.find(&argv), at);
+            batch.push(&data, &argv, t.ex.core.table.find(&argv), at);
         }
-        parcel.bytes = data;
-        parcel
+        batch.bytes = data;
+        batch
     }
 
     #[test]
@@ -397,8 +397,8 @@ mod tests {
         let send = |t: &mut Test, lines: &[&str]| {
             // Time in which nothing happens.
             looks.fetch_add(5000, Ordering::Relaxed);
-            let mut parcel = parcel(t, lines);
-            t.ex.on_requests(id, &mut parcel);
+            let mut batch = batch(t, lines);
+            t.ex.on_requests(id, &mut batch);
         };
         send(&mut t, &["GET k"; 16]);
         assert_eq!(figures(&t, "get"), (16, 2 * 8 * 12));

@@ -38,7 +38,7 @@ impl Task {
     /// Answers another primary, if a lease says that what was applied here is all that was decided.
     /// `job` is the one of which it asks what has become of it.
     ///
-    /// The lease has to be of the office in which the answer was found. Another node may have led
+    /// The lease has to be of the leadership in which the answer was found. Another node may have led
     /// in between, and this task has yet to hear that. A job of that time is unknown here. Its
     /// source would forget it as adopted, or its target drop the only keys as given up.
     pub(super) async fn answer_peer(
@@ -47,7 +47,7 @@ impl Task {
         job: Option<JobId>,
         answer: Result<Answer, String>,
     ) {
-        let office = self.office;
+        let leadership = self.leadership;
         // Whoever hears that a job was given up drops its keys. A shard that was rebuilt from an old log
         // would say so of jobs that another node goes on with. It hears of that node before it is introduced.
         let is_outcome = matches!(answer, Ok(Answer::Outcome(_)));
@@ -70,7 +70,7 @@ impl Task {
                 .routing
                 .as_ref()
                 .is_some_and(|it| it.introduced);
-            if !ex.speaks_for(office) {
+            if !ex.speaks_for(leadership) {
                 return b"-NOTPRIMARY This node holds no lease of its office\r\n".to_vec();
             }
             if is_outcome && !is_introduced {

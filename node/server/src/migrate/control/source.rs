@@ -38,7 +38,7 @@ impl Task {
                         let _ = self.cx.executor.run(ReleaseHandedOff(job, node)).await;
                     }
                 }
-                let proposed = self.in_office(ProposeSlots(self.office, record)).await;
+                let proposed = self.leading(ProposeSlots(self.leadership, record)).await;
                 if decides && proposed != Some(true) {
                     self.jobs.source(job, now, |it| {
                         it.on_refused("The hand-off could not be proposed", now)

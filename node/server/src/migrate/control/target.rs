@@ -97,8 +97,8 @@ impl Task {
         if let Ok(info) = info.await {
             warn_of_one_voter(job, &info);
         }
-        let propose = ProposeStage(self.office, record.clone());
-        let found = self.in_office(propose).await;
+        let propose = ProposeStage(self.leadership, record.clone());
+        let found = self.leading(propose).await;
         if let Some(Some(why)) = found {
             let now = self.now();
             let refused = Err(why);
@@ -158,7 +158,7 @@ impl Task {
         answer: Result<JobOutcome, String>,
     ) -> Result<JobOutcome, String> {
         let staging = self.jobs.slots().and_then(|log| log.stagings().get(&job));
-        // A shard is rebuilt while it is stopped: what began in this office has begun since.
+        // A shard is rebuilt while it is stopped: what began in this leadership has begun since.
         let is_old = self.cx.is_rebuilt && self.inherited.contains(&job);
         let staging = staging.filter(|it| it.was_rebuilt() || is_old);
         let (Ok(JobOutcome::Aborted), Some(staging)) = (&answer, staging) else {

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 /// A buffer that has grown beyond this is not kept for the next time.
 const KEEP_BYTES: usize = 64 * 1024;
 
-/// A command found in the bytes of a parcel.
+/// A command found in the bytes of a batch.
 #[derive(Clone, Copy)]
 pub struct Framed {
     /// Its row, if there is such a command.
@@ -28,7 +28,7 @@ impl std::fmt::Debug for Framed {
 
 /// What has been read of one connection, and, on the way back, the replies.
 #[derive(Debug, Default)]
-pub struct Parcel {
+pub struct Batch {
     /// What has been read: first whole commands, then what was not looked at.
     pub bytes: Vec<u8>,
     /// Arguments of the first command that are not among the bytes.
@@ -40,7 +40,7 @@ pub struct Parcel {
     pub replies: Replies,
 }
 
-impl Parcel {
+impl Batch {
     /// Adds a command whose arguments are parts of `data`, and which ends at `end` there.
     pub fn push(&mut self, data: &[u8], argv: &[&[u8]], entry: Option<&'static Entry>, end: usize) {
         for arg in argv {

@@ -5,7 +5,7 @@ use crate::durable::journal::{GroupCell, QuorumJournal};
 use crate::durable::played::{Group, ME};
 use crate::journal::AsyncJournal;
 use holdfast_ids::ShardId;
-use holdfast_raft_log::{Office, OfficeId};
+use holdfast_raft_log::{Leadership, LeadershipId};
 use holdfast_rdb::DumpCodec;
 use holdfast_shard::replica::Replica;
 use holdfast_slot_migration::ShardSlots;
@@ -15,7 +15,7 @@ fn replica() -> Replica {
 }
 
 /// The executor was busy while another node was elected and sent its data. The end of the process
-/// would be the answer to what is written in the old office.
+/// would be the answer to what is written in the old leadership.
 #[test]
 fn who_has_waited_writes_nothing_when_a_later_leaders_snapshot_comes_before_the_news() {
     let cell = GroupCell::default();
@@ -23,7 +23,7 @@ fn who_has_waited_writes_nothing_when_a_later_leaders_snapshot_comes_before_the_
     let journal = QuorumJournal::new(replica(), cell.clone());
     t.ex.set_journal(Box::new(journal));
     let (term, first_index) = (1, 0);
-    t.ex.take_office(Office::Leader(OfficeId { term, first_index }));
+    t.ex.take_leadership(Leadership::Leader(LeadershipId { term, first_index }));
     let client = t.connect();
     let words = [&b"SET"[..], b"k", b"v"].map(Box::<[u8]>::from);
     t.ex.park(client, words.into());
@@ -41,15 +41,15 @@ fn who_has_waited_writes_nothing_when_a_later_leaders_snapshot_comes_before_the_
 /// Clients have waited while this node rebuilt its memory. If it leads no longer, what they write
 /// is lost, and the memory would have to be rebuilt again.
 #[test]
-fn nobody_is_served_in_an_office_that_has_ended_during_a_rebuild() {
+fn nobody_is_served_in_a_leadership_that_has_ended_during_a_rebuild() {
     let serving = |t: &mut Test| t.ex.quorum().and_then(|it| it.replica().serving());
     let cell = GroupCell::default();
     let mut t = Test::new(false);
     let journal = QuorumJournal::new(replica(), cell.clone());
     t.ex.set_journal(Box::new(journal));
     let (term, first_index) = (1, 0);
-    let office = Office::Leader(OfficeId { term, first_index });
-    t.ex.take_office(office);
+    let leadership = Leadership::Leader(LeadershipId { term, first_index });
+    t.ex.take_leadership(leadership);
     assert!(serving(&mut t).is_some());
 
     // This node does not lead it.
@@ -58,7 +58,7 @@ fn nobody_is_served_in_an_office_that_has_ended_during_a_rebuild() {
     assert!(t.ex.install_state(engine, replica()).is_some());
     assert_eq!(serving(&mut t), None);
     // The news of it may come as late.
-    t.ex.take_office(office);
+    t.ex.take_leadership(leadership);
     assert_eq!(serving(&mut t), None);
 }
 
@@ -70,8 +70,8 @@ fn payloads_are_made_as_configured_in_another_engine() {
         let journal = || QuorumJournal::new(replica(), GroupCell::default());
         t.ex.set_journal(Box::new(journal()));
         let (term, first_index) = (1, 0);
-        let office = Office::Leader(OfficeId { term, first_index });
-        t.ex.take_office(office);
+        let leadership = Leadership::Leader(LeadershipId { term, first_index });
+        t.ex.take_leadership(leadership);
         let compressing = DumpCodec {
             compress: true,
             ..DumpCodec::default()
@@ -81,7 +81,7 @@ fn payloads_are_made_as_configured_in_another_engine() {
             true => t.ex.enter_shard(journal(), engine),
             false => assert!(t.ex.install_state(engine, replica()).is_some()),
         }
-        t.ex.take_office(office);
+        t.ex.take_leadership(leadership);
         // Nobody commits here.
         t.ex.set_journal(Box::new(AsyncJournal::default()));
         let client = t.connect();
@@ -136,7 +136,7 @@ fn nobody_uses_what_are_not_surely_the_shards_data() {
         let journal = QuorumJournal::new(replica(), GroupCell::default());
         t.ex.set_journal(Box::new(build(journal)));
         let (term, first_index) = (1, 0);
-        t.ex.take_office(Office::Leader(OfficeId { term, first_index }));
+        t.ex.take_leadership(Leadership::Leader(LeadershipId { term, first_index }));
         change(
             t.ex.core
                 .shard

@@ -2,25 +2,25 @@
 //!
 //! A directory that is restored from an old copy has forgotten votes and entries that it had
 //! acknowledged. One that is copied and started twice gives two votes. Both look like the member that
-//! they were. So each start with a directory is a *life*: it has a number, which the directory counts,
-//! and a random nonce. Every message says which life sends it.
+//! they were. So each start with a directory is an *incarnation*: it has a number, which the directory counts,
+//! and a random nonce. Every message says which incarnation sends it.
 //!
-//! A member remembers the last life of each other one, on disk. A later life must show the nonces of the
+//! A member remembers the last incarnation of each other one, on disk. A later incarnation must show the nonces of the
 //! earlier ones, and the remembered one must be among them: the directory of a copy has another past. A
 //! copy is refused however often it is started. Whoever is refused stops.
 //!
-//! A copy that was taken while the member ran has its whole past. So whoever is shown a later life
+//! A copy that was taken while the member ran has its whole past. So whoever is shown a later incarnation
 //! asks the one before whether it still runs (`Core::meet`), and refuses the later one if it does.
 //! Otherwise some members would take the copy for the member a moment before others do. The member
 //! would go on to commit entries with these others, and the copy would help to elect a leader that
 //! lacks them.
 //!
 //! A member that has ended does not answer. But members also tell each other, every second, how far
-//! their logs reach on the disk ([`Mark`]). A later life whose log is shorter, or that has
+//! their logs reach on the disk ([`Mark`]). A later incarnation whose log is shorter, or that has
 //! forgotten a vote, is an old copy, too. Nothing can tell a copy that was taken after the member
 //! had said so for the last time.
 //!
-//! A member that has started votes only after it has shown its life to so many others that they are a
+//! A member that has started votes only after it has shown its incarnation to so many others that they are a
 //! majority together with it. A copy is found out as soon as it meets a member that knows better. Nothing can
 //! tell it from the member where all others that are left were away when it fell behind.
 //!
@@ -53,14 +53,14 @@ pub const OLD_COPY: &str = "this directory is an old copy of a member's, or anot
                             'holdfast-server rebuild-shard' can make the shard anew from it";
 const FILE_MAX: u64 = 1 << 20;
 const TITLE: &str = "holdfast-lives 1";
-/// Lives that a directory remembers. Whoever knows only an older one believes what it is told.
+/// Incarnations that a directory remembers. Whoever knows only an older one believes what it is told.
 const PAST_MAX: usize = 1024;
 /// Members that are remembered. Those that left long ago go first: a shard never has so many.
 const KNOWN_MAX: usize = 1024;
 
 /// One start of a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Life {
+pub struct Incarnation {
     /// Counts the starts with this directory, from 1 on.
     pub count: u64,
     /// Drawn at the start.
@@ -94,9 +94,9 @@ impl Mark {
 /// What a member shows of itself.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Shown<'a> {
-    /// The nonces of its last lives, the present one's last.
+    /// The nonces of its last incarnations, the present one's last.
     pub past: &'a [u64],
-    /// What its disk held when this life began; `None` from earlier builds.
+    /// What its disk held when this incarnation began; `None` from earlier builds.
     pub started: Option<Mark>,
     /// What it holds now.
     pub held: Option<Mark>,
@@ -105,17 +105,17 @@ pub struct Shown<'a> {
 /// What is remembered of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Known {
-    life: Life,
+    incarnation: Incarnation,
     mark: Mark,
-    /// The life is on this node's disk.
+    /// The incarnation is on this node's disk.
     is_noted: bool,
 }
 
 impl Known {
-    /// Whether a later life is what became of this one.
-    fn becomes(&self, life: Life, shown: Shown<'_>) -> bool {
+    /// Whether a later incarnation is what became of this one.
+    fn becomes(&self, incarnation: Incarnation, shown: Shown<'_>) -> bool {
         let forgets = |started: Mark| !started.covers(self.mark);
-        let since = life.count.checked_sub(self.life.count);
+        let since = incarnation.count.checked_sub(self.incarnation.count);
         let since = since.and_then(|since| usize::try_from(since).ok());
         let Some(since) = since.filter(|since| *since > 0 && !shown.started.is_some_and(forgets))
         else {
@@ -123,23 +123,23 @@ impl Known {
         };
         let then = shown.past.len().checked_sub(since + 1);
         let then = then.and_then(|at| shown.past.get(at));
-        then.is_none_or(|nonce| *nonce == self.life.nonce)
+        then.is_none_or(|nonce| *nonce == self.incarnation.nonce)
     }
 }
 
 /// Why what a member says is not taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stranger {
+pub enum Rejection {
     /// It must first show its past.
     Unintroduced,
-    /// A later life of the same member is known, or one with another past, or an earlier one runs.
+    /// A later incarnation of the same member is known, or one with another past, or an earlier one runs.
     Superseded,
 }
 
-/// The lives of this node and of the others.
-pub struct Lives {
-    pub own: Life,
-    /// The nonces of the last lives, this one's last.
+/// The incarnations of this node and of the others.
+pub struct Incarnations {
+    pub own: Incarnation,
+    /// The nonces of the last incarnations, this one's last.
     past: Vec<u64>,
     /// What this node's disk held when it started.
     pub started: Mark,
@@ -152,7 +152,7 @@ pub struct Lives {
     saving: tokio::sync::Mutex<bool>,
 }
 
-/// Why the directory may not take part any more, if that is so: see [`Lives::end`].
+/// Why the directory may not take part any more, if that is so: see [`Incarnations::end`].
 ///
 /// # Errors
 /// The disk's.
@@ -168,7 +168,7 @@ pub async fn why_ended(disk: &dyn Disk, dir: &Path) -> std::io::Result<Option<St
 /// Whether the directory may take part at all.
 ///
 /// # Errors
-/// The disk's, and a directory that may not: see [`Lives::end`].
+/// The disk's, and a directory that may not: see [`Incarnations::end`].
 pub async fn check_directory(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
     match why_ended(disk, dir).await? {
         None => Ok(()),
@@ -179,8 +179,8 @@ pub async fn check_directory(disk: &dyn Disk, dir: &Path) -> Result<(), StartErr
     }
 }
 
-impl Lives {
-    /// Begins a new life with the directory: durable when it returns.
+impl Incarnations {
+    /// Begins a new incarnation with the directory: durable when it returns.
     ///
     /// # Errors
     /// The disk's, and a damaged file.
@@ -189,7 +189,7 @@ impl Lives {
         dir: &Path,
         nonce: u64,
         started: Mark,
-    ) -> Result<Lives, StartError> {
+    ) -> Result<Incarnations, StartError> {
         let path = dir.join(FILE);
         let (before, mut past, known) = match disk.stat(&path).await? {
             None => (0, Vec::new(), BTreeMap::new()),
@@ -204,8 +204,8 @@ impl Lives {
         };
         past.push(nonce);
         past.drain(..past.len().saturating_sub(PAST_MAX));
-        let lives = Lives {
-            own: Life {
+        let incarnations = Incarnations {
+            own: Incarnation {
                 count: before + 1,
                 nonce,
             },
@@ -217,9 +217,13 @@ impl Lives {
             path,
             saving: tokio::sync::Mutex::default(),
         };
-        let text = to_text(lives.own.count, &lives.past, &lives.lock());
-        disk::replace_when_room(&*lives.disk, &lives.path, Bytes::from(text)).await?;
-        Ok(lives)
+        let text = to_text(
+            incarnations.own.count,
+            &incarnations.past,
+            &incarnations.lock(),
+        );
+        disk::replace_when_room(&*incarnations.disk, &incarnations.path, Bytes::from(text)).await?;
+        Ok(incarnations)
     }
 
     /// This directory never takes part again, also if those that know `why` are away when it is started
@@ -246,7 +250,7 @@ impl Lives {
         disk::replace(&*self.disk, &path, Bytes::from(text)).await
     }
 
-    /// What this node shows of its past: the nonces of its last lives, this one's last.
+    /// What this node shows of its past: the nonces of its last incarnations, this one's last.
     pub fn past(&self) -> &[u64] {
         &self.past
     }
@@ -265,49 +269,49 @@ impl Lives {
         self.replace(FILE, text).await
     }
 
-    /// Whether a message of that life may be believed. The first life that is heard of is.
+    /// Whether a message of that incarnation may be believed. The first incarnation that is heard of is.
     ///
     /// # Errors
-    /// See [`Stranger`].
-    pub async fn check(&self, member: MemberId, life: Life) -> Result<(), Stranger> {
+    /// See [`Rejection`].
+    pub async fn check(&self, member: MemberId, incarnation: Incarnation) -> Result<(), Rejection> {
         if planted("copies_believed") {
             return Ok(());
         }
-        let known = self.lock().get(&member).map(|known| known.life);
+        let known = self.lock().get(&member).map(|known| known.incarnation);
         match known {
-            Some(known) if known == life => Ok(()),
-            Some(known) if known.count < life.count => Err(Stranger::Unintroduced),
-            Some(_) => Err(Stranger::Superseded),
+            Some(known) if known == incarnation => Ok(()),
+            Some(known) if known.count < incarnation.count => Err(Rejection::Unintroduced),
+            Some(_) => Err(Rejection::Superseded),
             None => {
-                self.note(member, life, Mark::default()).await;
+                self.note(member, incarnation, Mark::default()).await;
                 Ok(())
             }
         }
     }
 
-    /// The life of a member that is known here, if `life` is a later one.
-    pub fn before(&self, member: &MemberId, life: Life) -> Option<Life> {
-        let known = self.lock().get(member).map(|known| known.life);
-        known.filter(|known| known.count < life.count && !planted("copies_believed"))
+    /// The incarnation of a member that is known here, if `incarnation` is a later one.
+    pub fn before(&self, member: &MemberId, incarnation: Incarnation) -> Option<Incarnation> {
+        let known = self.lock().get(member).map(|known| known.incarnation);
+        known.filter(|known| known.count < incarnation.count && !planted("copies_believed"))
     }
 
-    /// Whether no later life of a member has shown itself.
-    pub fn is_present(&self, member: &MemberId, life: Life) -> bool {
-        let known = self.lock().get(member).map(|known| known.life);
-        planted("copies_believed") || known.is_none_or(|known| known == life)
+    /// Whether no later incarnation of a member has shown itself.
+    pub fn is_present(&self, member: &MemberId, incarnation: Incarnation) -> bool {
+        let known = self.lock().get(member).map(|known| known.incarnation);
+        planted("copies_believed") || known.is_none_or(|known| known == incarnation)
     }
 
-    /// A member shows itself, and no earlier life of it runs. Its life is remembered, durably,
-    /// before this returns; what it holds is written with the next [`Lives::settle`].
+    /// A member shows itself, and no earlier incarnation of it runs. Its incarnation is remembered, durably,
+    /// before this returns; what it holds is written with the next [`Incarnations::settle`].
     ///
     /// # Errors
-    /// [`Stranger::Superseded`].
+    /// [`Rejection::Superseded`].
     pub async fn meet(
         &self,
         member: MemberId,
-        life: Life,
+        incarnation: Incarnation,
         shown: Shown<'_>,
-    ) -> Result<(), Stranger> {
+    ) -> Result<(), Rejection> {
         if planted("copies_believed") {
             return Ok(());
         }
@@ -315,11 +319,11 @@ impl Lives {
         let mut mark = held;
         if let Some(known) = self.lock().get_mut(&member) {
             mark = known.mark.max(held);
-            if known.life != life && !known.becomes(life, shown) {
-                return Err(Stranger::Superseded);
+            if known.incarnation != incarnation && !known.becomes(incarnation, shown) {
+                return Err(Rejection::Superseded);
             }
-            // Or else the member did not wait for that when it first showed this life.
-            if known.life == life && known.is_noted {
+            // Or else the member did not wait for that when it first showed this incarnation.
+            if known.incarnation == incarnation && known.is_noted {
                 if known.mark != mark {
                     known.mark = mark;
                     self.unsaved.store(true, Ordering::Relaxed);
@@ -327,7 +331,7 @@ impl Lives {
                 return Ok(());
             }
         }
-        self.note(member, life, mark).await;
+        self.note(member, incarnation, mark).await;
         Ok(())
     }
 
@@ -348,7 +352,7 @@ impl Lives {
         *self.saving.lock().await = true;
     }
 
-    async fn note(&self, member: MemberId, life: Life, mark: Mark) {
+    async fn note(&self, member: MemberId, incarnation: Incarnation, mark: Mark) {
         {
             let mut known = self.lock();
             if known.len() >= KNOWN_MAX && !known.contains_key(&member) {
@@ -361,7 +365,7 @@ impl Lives {
             }
             let is_noted = false;
             let it = Known {
-                life,
+                incarnation,
                 mark,
                 is_noted,
             };
@@ -371,7 +375,7 @@ impl Lives {
             // It is remembered until this node restarts. A full disk must not end elections.
             tracing::warn!("the last start of member {member} is not noted on disk: {error}");
         } else if let Some(known) = self.lock().get_mut(&member) {
-            known.is_noted |= known.life == life;
+            known.is_noted |= known.incarnation == incarnation;
         }
     }
 }
@@ -383,8 +387,14 @@ fn to_text(own: u64, past: &[u64], known: &BTreeMap<MemberId, Known>) -> String 
     for nonce in past {
         lines += &format!("past {nonce}\n");
     }
-    for (member, Known { life, mark, .. }) in known {
-        let (Life { count, nonce }, Mark { term, end }) = (life, mark);
+    for (
+        member,
+        Known {
+            incarnation, mark, ..
+        },
+    ) in known
+    {
+        let (Incarnation { count, nonce }, Mark { term, end }) = (incarnation, mark);
         lines += &format!("{member} {count} {nonce} {term} {end}\n");
     }
     sealed::seal(TITLE, &lines)
@@ -409,10 +419,10 @@ fn parse(text: &[u8]) -> Result<Content, &'static str> {
         // Earlier builds did not write the rest.
         let mut number = || words.next().map_or(Some(0), |word| word.parse().ok());
         let (term, end) = (number()?, number()?);
-        let (life, mark) = (Life { count, nonce }, Mark { term, end });
+        let (incarnation, mark) = (Incarnation { count, nonce }, Mark { term, end });
         let is_noted = true;
         let known = Known {
-            life,
+            incarnation,
             mark,
             is_noted,
         };
@@ -447,30 +457,34 @@ mod tests {
             let disk: Arc<dyn Disk> = Arc::new(MemDisk::new());
             let dir = Path::new("/group");
             disk.create_dir_all(dir).await.unwrap();
-            let begin = |nonce| Lives::begin(disk.clone(), dir, nonce, Mark::default());
-            let lives = begin(7).await.unwrap();
+            let begin = |nonce| Incarnations::begin(disk.clone(), dir, nonce, Mark::default());
+            let incarnations = begin(7).await.unwrap();
             let other = MemberId([2; 20]);
-            let life = |count, nonce| Life { count, nonce };
+            let incarnation = |count, nonce| Incarnation { count, nonce };
             let mark = |term, end| Some(Mark { term, end });
             let shown = |past, started, held| Shown {
                 past,
                 started,
                 held,
             };
-            let refused = Err(Stranger::Superseded);
-            let first = life(1, 10);
+            let refused = Err(Rejection::Superseded);
+            let first = incarnation(1, 10);
             for held in [mark(2, 50), mark(3, 40)] {
-                let met = lives.meet(other, first, shown(&[10], mark(0, 0), held));
+                let met = incarnations.meet(other, first, shown(&[10], mark(0, 0), held));
                 assert_eq!(met.await, Ok(()));
             }
             // What was heard last is still known after a restart.
-            lives.settle().await;
-            let lives = begin(8).await.unwrap();
+            incarnations.settle().await;
+            let incarnations = begin(8).await.unwrap();
             for old in [mark(3, 49), mark(2, 50), mark(0, 0)] {
-                let met = lives.meet(other, life(2, 20), shown(&[10, 20], old, old));
+                let met = incarnations.meet(other, incarnation(2, 20), shown(&[10, 20], old, old));
                 assert_eq!(met.await, refused, "{old:?}");
             }
-            let met = lives.meet(other, life(2, 20), shown(&[10, 20], mark(3, 50), None));
+            let met = incarnations.meet(
+                other,
+                incarnation(2, 20),
+                shown(&[10, 20], mark(3, 50), None),
+            );
             assert_eq!(met.await, Ok(()));
         });
     }
@@ -483,28 +497,31 @@ mod tests {
             let disk: Arc<dyn Disk> = Arc::new(MemDisk::new());
             let dir = Path::new("/group");
             disk.create_dir_all(dir).await.unwrap();
-            let lives = Lives::begin(disk.clone(), dir, 7, Mark::default()).await;
-            let lives = lives.unwrap();
+            let incarnations = Incarnations::begin(disk.clone(), dir, 7, Mark::default()).await;
+            let incarnations = incarnations.unwrap();
             let member = |n: usize| {
                 let mut id = [0; 20];
                 id[..8].copy_from_slice(&(n as u64).to_be_bytes());
                 MemberId(id)
             };
-            let life = |nonce| Life { count: 1, nonce };
+            let incarnation = |nonce| Incarnation { count: 1, nonce };
             for n in 0..KNOWN_MAX {
                 // The first one is still there.
                 let end = if n == 0 { KNOWN_MAX } else { n } as u64;
                 let known = Known {
-                    life: life(10),
+                    incarnation: incarnation(10),
                     mark: Mark { term: 1, end },
                     is_noted: true,
                 };
-                lives.lock().insert(member(n), known);
+                incarnations.lock().insert(member(n), known);
             }
-            assert_eq!(lives.check(member(KNOWN_MAX), life(20)).await, Ok(()));
-            assert_eq!(lives.lock().len(), KNOWN_MAX);
-            let copy = lives.check(member(0), life(11)).await;
-            assert_eq!(copy, Err(Stranger::Superseded));
+            assert_eq!(
+                incarnations.check(member(KNOWN_MAX), incarnation(20)).await,
+                Ok(())
+            );
+            assert_eq!(incarnations.lock().len(), KNOWN_MAX);
+            let copy = incarnations.check(member(0), incarnation(11)).await;
+            assert_eq!(copy, Err(Rejection::Superseded));
         });
     }
 
@@ -515,12 +532,13 @@ mod tests {
             let disk = MemDisk::new();
             let dir = Path::new("/group");
             disk.create_dir_all(dir).await.unwrap();
-            let begin = |nonce| Lives::begin(Arc::new(disk.clone()), dir, nonce, Mark::default());
+            let begin =
+                |nonce| Incarnations::begin(Arc::new(disk.clone()), dir, nonce, Mark::default());
             let stopped = begin(7).await.unwrap();
             stopped.close().await;
             let next = begin(8).await.unwrap();
-            let (other, life) = (MemberId([2; 20]), Life { count: 1, nonce: 9 });
-            assert_eq!(stopped.meet(other, life, past(&[9])).await, Ok(()));
+            let (other, incarnation) = (MemberId([2; 20]), Incarnation { count: 1, nonce: 9 });
+            assert_eq!(stopped.meet(other, incarnation, past(&[9])).await, Ok(()));
             stopped.end(OLD_COPY).await;
             assert!(check_directory(&disk, dir).await.is_ok());
             let later = begin(10).await.unwrap();
@@ -530,25 +548,33 @@ mod tests {
 
     /// The disk was slow, and the member has asked again.
     #[test]
-    fn a_life_is_on_the_disk_before_the_member_hears_that_it_is_known() {
+    fn an_incarnation_is_on_the_disk_before_the_member_hears_that_it_is_known() {
         run(async {
             let disk = MemDisk::new();
             let dir = Path::new("/group");
             disk.create_dir_all(dir).await.unwrap();
-            let begin = |nonce| Lives::begin(Arc::new(disk.clone()), dir, nonce, Mark::default());
-            let lives = begin(7).await.unwrap();
+            let begin =
+                |nonce| Incarnations::begin(Arc::new(disk.clone()), dir, nonce, Mark::default());
+            let incarnations = begin(7).await.unwrap();
             let other = MemberId([2; 20]);
-            let life = |count, nonce| Life { count, nonce };
-            assert_eq!(lives.meet(other, life(1, 10), past(&[10])).await, Ok(()));
-            let again = || lives.meet(other, life(2, 20), past(&[10, 20]));
+            let incarnation = |count, nonce| Incarnation { count, nonce };
+            assert_eq!(
+                incarnations
+                    .meet(other, incarnation(1, 10), past(&[10]))
+                    .await,
+                Ok(())
+            );
+            let again = || incarnations.meet(other, incarnation(2, 20), past(&[10, 20]));
             disk.hold_syncs(true);
             let mut cx = Context::from_waker(Waker::noop());
             assert!(Box::pin(again()).as_mut().poll(&mut cx).is_pending());
             disk.hold_syncs(false);
             assert_eq!(again().await, Ok(()));
-            let lives = begin(8).await.unwrap();
-            let copy = lives.meet(other, life(2, 21), past(&[10, 21])).await;
-            assert_eq!(copy, Err(Stranger::Superseded));
+            let incarnations = begin(8).await.unwrap();
+            let copy = incarnations
+                .meet(other, incarnation(2, 21), past(&[10, 21]))
+                .await;
+            assert_eq!(copy, Err(Rejection::Superseded));
         });
     }
 
@@ -558,58 +584,67 @@ mod tests {
             let disk: Arc<dyn Disk> = Arc::new(MemDisk::new());
             let dir = Path::new("/group");
             disk.create_dir_all(dir).await.unwrap();
-            let begin = |nonce| Lives::begin(disk.clone(), dir, nonce, Mark::default());
-            let lives = begin(7).await.unwrap();
-            assert_eq!(lives.own, Life { count: 1, nonce: 7 });
+            let begin = |nonce| Incarnations::begin(disk.clone(), dir, nonce, Mark::default());
+            let incarnations = begin(7).await.unwrap();
+            assert_eq!(incarnations.own, Incarnation { count: 1, nonce: 7 });
             let other = MemberId([2; 20]);
-            let life = |count, nonce| Life { count, nonce };
-            let refused = Err(Stranger::Superseded);
+            let incarnation = |count, nonce| Incarnation { count, nonce };
+            let refused = Err(Rejection::Superseded);
             assert_eq!(
-                lives.check(other, life(3, 30)).await,
+                incarnations.check(other, incarnation(3, 30)).await,
                 Ok(()),
                 "never heard of before"
             );
-            assert_eq!(lives.check(other, life(3, 30)).await, Ok(()));
+            assert_eq!(incarnations.check(other, incarnation(3, 30)).await, Ok(()));
             assert_eq!(
-                lives.check(other, life(3, 31)).await,
+                incarnations.check(other, incarnation(3, 31)).await,
                 refused,
                 "started twice"
             );
             assert_eq!(
-                lives.check(other, life(2, 20)).await,
+                incarnations.check(other, incarnation(2, 20)).await,
                 refused,
                 "an old copy"
             );
-            let unknown = Err(Stranger::Unintroduced);
-            assert_eq!(lives.check(other, life(5, 50)).await, unknown);
+            let unknown = Err(Rejection::Unintroduced);
+            assert_eq!(incarnations.check(other, incarnation(5, 50)).await, unknown);
             // A copy that has been started more often than the member has another past.
             assert_eq!(
-                lives.meet(other, life(3, 31), past(&[20, 31])).await,
-                refused
-            );
-            assert_eq!(
-                lives
-                    .meet(other, life(5, 51), past(&[20, 31, 41, 51]))
+                incarnations
+                    .meet(other, incarnation(3, 31), past(&[20, 31]))
                     .await,
                 refused
             );
             assert_eq!(
-                lives
-                    .meet(other, life(5, 50), past(&[20, 30, 40, 50]))
+                incarnations
+                    .meet(other, incarnation(5, 51), past(&[20, 31, 41, 51]))
+                    .await,
+                refused
+            );
+            assert_eq!(
+                incarnations
+                    .meet(other, incarnation(5, 50), past(&[20, 30, 40, 50]))
                     .await,
                 Ok(())
             );
-            assert_eq!(lives.check(other, life(5, 50)).await, Ok(()));
-            // It is still known after a restart, and the restart is another life.
-            let lives = begin(8).await.unwrap();
-            assert_eq!((lives.own.count, lives.past()), (2, &[7, 8][..]));
+            assert_eq!(incarnations.check(other, incarnation(5, 50)).await, Ok(()));
+            // It is still known after a restart, and the restart is another incarnation.
+            let incarnations = begin(8).await.unwrap();
             assert_eq!(
-                lives.meet(other, life(4, 40), past(&[30, 40])).await,
+                (incarnations.own.count, incarnations.past()),
+                (2, &[7, 8][..])
+            );
+            assert_eq!(
+                incarnations
+                    .meet(other, incarnation(4, 40), past(&[30, 40]))
+                    .await,
                 refused
             );
             // Too long ago to tell.
             assert_eq!(
-                lives.meet(other, life(9, 90), past(&[80, 90])).await,
+                incarnations
+                    .meet(other, incarnation(9, 90), past(&[80, 90]))
+                    .await,
                 Ok(())
             );
         });
@@ -623,8 +658,8 @@ mod tests {
             let dir = Path::new("/group");
             disk.create_dir_all(dir).await.unwrap();
             let shared = Arc::new(disk.clone());
-            let lives = Lives::begin(shared, dir, 7, Mark::default()).await;
-            lives.unwrap().end(OLD_COPY).await;
+            let incarnations = Incarnations::begin(shared, dir, 7, Mark::default()).await;
+            incarnations.unwrap().end(OLD_COPY).await;
             disk.crash(Crash::LoseUnsynced);
             let refused = check_directory(&disk, dir).await.unwrap_err();
             assert!(refused.to_string().contains(OLD_COPY), "{refused}");
