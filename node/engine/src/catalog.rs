@@ -19,6 +19,8 @@ struct Row {
     title: &'static str,
     /// Has the effects `LOAD REPLACE text`, `DELETE name` and `FLUSH`.
     command: &'static str,
+    /// Its texts are [`Scoped`].
+    is_scoped: bool,
     /// The name in a text.
     name_of: fn(&[u8]) -> Option<Vec<u8>>,
 }
@@ -31,11 +33,13 @@ impl Kind {
             Kind::Library => Row {
                 title: "library of functions",
                 command: "FUNCTION",
+                is_scoped: false,
                 name_of: name_of_library,
             },
             Kind::Search => Row {
                 title: "definition for search",
                 command: "FT._DEFINE",
+                is_scoped: true,
                 name_of: |text| Scoped::parse(text).map(|it| Scoped::full_name(it.db, it.name)),
             },
         }
@@ -44,6 +48,11 @@ impl Kind {
     /// What messages call it.
     pub fn title(self) -> &'static str {
         self.row().title
+    }
+
+    /// The kinds that belong to a database.
+    fn scoped() -> impl Iterator<Item = Kind> {
+        Kind::ALL.into_iter().filter(|kind| kind.row().is_scoped)
     }
 
     /// The name in a definition's text.
@@ -153,31 +162,41 @@ impl Catalog {
     }
 
     /// Takes out the texts of a database's definitions.
-    fn take_database(&mut self, db: u16) -> Vec<Box<[u8]>> {
-        let found = self.of(Kind::Search).with_prefix(db.to_be_bytes());
+    fn take_database(&mut self, kind: Kind, db: u16) -> Vec<Box<[u8]>> {
+        let found = self.of(kind).with_prefix(db.to_be_bytes());
         let names: Vec<Box<[u8]>> = found.map(|(name, _)| name.into()).collect();
         let names = names.iter();
         names
-            .filter_map(|name| self.change(Kind::Search).remove(name))
+            .filter_map(|name| self.change(kind).remove(name))
             .collect()
     }
 
     /// Removes the definitions that belong to a database. `None`: to any.
     pub(crate) fn clear_database(&mut self, db: Option<u16>) {
-        match db {
-            Some(db) => drop(self.take_database(db)),
-            None => self.clear(Kind::Search),
+        for kind in Kind::scoped() {
+            match db {
+                Some(db) => drop(self.take_database(kind, db)),
+                None => self.clear(kind),
+            }
         }
     }
 
     pub(crate) fn swap_databases(&mut self, a: u16, b: u16) {
-        for (texts, db) in [(self.take_database(a), b), (self.take_database(b), a)] {
-            for old in texts.iter().filter_map(|text| Scoped::parse(text)) {
-                let text = Scoped { db, ..old }.to_text();
-                let name = Scoped::full_name(db, old.name);
-                self.change(Kind::Search).insert(name.into(), text.into());
+        for kind in Kind::scoped() {
+            let (of_a, of_b) = (self.take_database(kind, a), self.take_database(kind, b));
+            for (texts, db) in [(of_a, b), (of_b, a)] {
+                for old in texts.iter().filter_map(|text| Scoped::parse(text)) {
+                    let text = Scoped { db, ..old }.to_text();
+                    let name = Scoped::full_name(db, old.name);
+                    self.change(kind).insert(name.into(), text.into());
+                }
             }
         }
+    }
+
+    /// Whether there are definitions that `FLUSHALL` removes.
+    pub fn has_scoped(&self) -> bool {
+        Kind::scoped().any(|kind| !self.of(kind).is_empty())
     }
 
     /// How often any definitions have been changed.

@@ -70,6 +70,10 @@ pub(crate) trait Sink {
 
     /// All up to there is committed.
     fn on_durable(&mut self, _upto: JournalPos, _around: &mut Around<'_>) {}
+
+    /// The stream of a durable shard breaks off. What is not committed may never be, and keys may
+    /// come or go that no effect names: leadership was lost, or slots have moved.
+    fn on_break(&mut self, around: &mut Around<'_>);
 }
 
 impl Sink for Box<dyn Journal> {
@@ -81,4 +85,7 @@ impl Sink for Box<dyn Journal> {
             Some((unit, spans)) => self.append_unit(unit, piece.stream, spans.to_vec()),
         };
     }
+
+    /// The log itself decides what is committed.
+    fn on_break(&mut self, _: &mut Around<'_>) {}
 }

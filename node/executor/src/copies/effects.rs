@@ -64,6 +64,13 @@ impl Executor {
         self.each_sink(|sink, around| sink.take(&mut piece, around));
     }
 
+    /// [`Sink::on_break`]
+    pub(crate) fn break_stream(&mut self) {
+        if self.core.settings.quorum {
+            self.each_sink(|sink, around| sink.on_break(around));
+        }
+    }
+
     pub(crate) fn each_sink(&mut self, mut tell: impl FnMut(&mut dyn Sink, &mut Around<'_>)) {
         let mut around = Around {
             now: self.core.now,

@@ -6,7 +6,6 @@ use crate::durable::journal::QuorumJournal;
 use crate::executor::Executor;
 use crate::migrate::exec::{ExecEvent, ExportStep, Flow, Lasts, PauseId, may_end_shard};
 use crate::migrate::stream::KeyForm;
-use holdfast_engine::catalog::Kind;
 use holdfast_engine::key_slot;
 use holdfast_ids::{JobId, NodeId, SETTLED, ShardRole, SlotRanges, SlotSet};
 use holdfast_raft_log::Leadership;
@@ -143,7 +142,7 @@ impl Executor {
         }
         let me = self.core.shard.routing.as_ref().map(|routing| routing.me);
         // `FLUSHALL` would drop indexes, too.
-        let has_indexes = !self.core.engine.catalog.of(Kind::Search).is_empty();
+        let has_indexes = self.core.engine.catalog.has_scoped();
         let is_all = self.migrate.has_no_other_keys(&self.core, dirty) && !has_indexes;
         for slot in dirty {
             let me = me.map_or_else(String::new, |me| me.to_string());

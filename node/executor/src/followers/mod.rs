@@ -1,5 +1,5 @@
-//! Followers of a node under `durability async`: connections that are sent an RDB file and then the effects, by Valkey's
-//! replication protocol.
+//! Followers of a node: connections that are sent an RDB file and then the effects, by Valkey's replication protocol.
+//! The leader of a durable shard sends committed effects only.
 //!
 //! What they are sent is the bytes that `Executor::flush_effects` hands to the journal; their count is the
 //! replication offset. The last ones are kept in a [`Backlog`], so that a follower that was away for a moment goes on
@@ -20,7 +20,7 @@ pub(crate) mod transfer;
 
 pub(crate) use transfer::Transfer;
 
-use crate::connection::ConnId;
+use crate::connection::{Close, ConnId};
 use crate::core::Core;
 use crate::following::StreamStart;
 use crate::journal::JournalPos;
@@ -480,6 +480,21 @@ impl Sink for Followers {
         while self.uncommitted.front().is_some_and(is_committed) {
             if let Some((end, bytes)) = self.uncommitted.pop_front() {
                 self.feed(&bytes, end, around);
+            }
+        }
+    }
+
+    /// Replicas need a full synchronization. Backups go on.
+    fn on_break(&mut self, around: &mut Around<'_>) {
+        self.uncommitted.clear();
+        self.backlog = None;
+        let all = self.iter().filter(|(_, f)| !f.rdb_only);
+        for id in all.map(|(id, _)| id).collect::<Vec<ConnId>>() {
+            if !self.limit_to_file(id)
+                && let Some(c) = around.conns.get_mut(id)
+            {
+                c.close_when(Close::Now);
+                around.dirty.add(c);
             }
         }
     }

@@ -101,22 +101,6 @@ impl Followers {
         self.before = before;
     }
 
-    /// This node leads its durable shard no more. Whoever has followed it begins anew with the next
-    /// leader. Backups go on.
-    pub(crate) fn end_committed_stream(&mut self, core: &mut Core) {
-        if !core.settings.quorum {
-            return;
-        }
-        self.uncommitted.clear();
-        self.backlog = None;
-        let all = self.iter().filter(|(_, f)| !f.rdb_only);
-        for id in all.map(|(id, _)| id).collect::<Vec<ConnId>>() {
-            if !self.limit_to_file(id) {
-                core.close_client(id, Close::Now);
-            }
-        }
-    }
-
     /// How much of the primary's stream this replica has, for whoever compares replicas. Sentinel
     /// has the one with the most take over. So what is here of another history counts as nothing.
     pub(crate) fn shown_offset(&self, core: &Core, following: &Following) -> u64 {

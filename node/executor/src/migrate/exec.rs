@@ -685,6 +685,9 @@ impl ExecMigrations {
 }
 
 impl Sink for ExecMigrations {
+    /// An export ends with its own job, which the log decides.
+    fn on_break(&mut self, _: &mut Around<'_>) {}
+
     fn take(&mut self, piece: &mut Piece<'_>, around: &mut Around<'_>) {
         if piece.stream.is_empty() {
             return;

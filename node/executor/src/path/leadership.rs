@@ -50,7 +50,7 @@ impl Executor {
             // Before their held replies become errors: the next primary may answer instead.
             self.end_guests();
             self.core.shard.leadership.on_lead_lost();
-            self.followers.end_committed_stream(&mut self.core);
+            self.break_stream();
             self.core.abandon_commit();
             let lost = self.core.unserved().read_lost;
             self.core.holding.fail(&mut self.core.conns, |out| {

@@ -209,7 +209,7 @@ impl Executor {
 
     fn link_to(&mut self, origin: Origin) {
         // As whoever asks from now on: see `SYNC`.
-        self.followers.end_committed_stream(&mut self.core);
+        self.break_stream();
         self.following.set_origin(&mut self.core, origin);
         self.show_role();
         self.begin_link();
@@ -269,7 +269,9 @@ impl Executor {
             Loaded::Aux(name, body) if name == SCRIPT_FIELD.as_bytes() => {
                 self.keep_script_of_file(&body);
             }
-            Loaded::Definition(Kind::Search, _) if !self.core.shard.journal.logs_modules() => {
+            Loaded::Definition(kind, _)
+                if modules::is_of_module(kind) && !self.core.shard.journal.logs_modules() =>
+            {
                 tracing::error!("The primary's file cannot be loaded: {}", modules::NOT_YET);
                 return Taken::End(SyncEnd::Failed);
             }

@@ -38,7 +38,7 @@ impl Executor {
         // It may lead others that were removed with it. They hear of that once it logs nothing:
         // neither what a primary sends, nor a `PING` for those who follow from outside.
         self.follow_as_logged();
-        self.followers.end_committed_stream(&mut self.core);
+        self.break_stream();
         self.show_role();
         self.migrate_on_leadership();
         // Nor will it hear what others change.
@@ -159,7 +159,7 @@ impl Executor {
                 matches!(outcome, Some(Applied::Adopted(..) | Applied::PutAside(..)));
             if shows_or_hides || outcome.and_then(apply::emptied).is_some() {
                 // No effect tells servers that follow the shard which keys have come or gone.
-                self.followers.end_committed_stream(&mut self.core);
+                self.break_stream();
             }
         }
         // Last: what follows may execute commands, which must see what the records have changed.

@@ -7,7 +7,7 @@ use crate::durable::modules::NOT_YET;
 use crate::following::Taken;
 use crate::migrate::exec::ExecEvent;
 use crate::persist::load::SyncEnd;
-use holdfast_engine::{LoadBatch, LoadHead, Value, key_slot};
+use holdfast_engine::{Flags, LoadBatch, LoadHead, Value, boxed, key_slot};
 use holdfast_ids::{JobId, ShardId, SlotRanges};
 use holdfast_rdb::{DumpCodec, KeyChunk};
 use holdfast_resp::write;
@@ -81,6 +81,31 @@ fn the_log_takes_documents_from_their_level_on() {
             "{level}"
         );
     }
+}
+
+/// A member that knows [`Level::MODULES`] stops at any other type. A type that is added after a
+/// release needs a new level, and `durable/modules.rs` must hold it back until that is in force.
+#[test]
+fn the_level_of_modules_stands_for_these_types() {
+    use holdfast_trail as _;
+    let mut types: Vec<_> = boxed::types().map(|row| row.name).collect();
+    types.retain(|name| *name != "holdtrail");
+    types.sort_unstable();
+    let known = "CMSk-TYPE MBbloom-- MBbloomCF ReJSON-RL TDIS-TYPE TSDB-TYPE TopK-TYPE bloomfltr \
+                 trietype0 vectorset";
+    assert_eq!(types.join(" "), known);
+}
+
+/// A query must have a key spec with `Begin::Unknown`. Otherwise it would ignore its user's rights
+/// to keys, and not wait for its index.
+#[test]
+fn commands_of_modules_without_keys_show_none() {
+    let tables = boxed::modules().iter().flat_map(|module| module.commands);
+    let specs = tables.copied().flatten().map(|command| &command.spec);
+    let reads = specs.filter(|spec| spec.keys.is_empty() && !spec.flags.has(Flags::WRITE));
+    let mut names: Vec<_> = reads.map(|spec| spec.name).collect();
+    names.sort_unstable();
+    assert_eq!(names.join(" "), "ft._list ft.config ft.dictdump ft.syndump");
 }
 
 #[test]

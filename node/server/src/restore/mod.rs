@@ -327,10 +327,11 @@ impl Restore {
              file of the node that gave them away has them",
             tally.arriving,
         );
-        for (kind, title) in [
-            (Kind::Library, "Function libraries"),
-            (Kind::Search, "Definitions for search"),
-        ] {
+        for kind in Kind::ALL {
+            let title = match kind {
+                Kind::Library => "Function libraries",
+                Kind::Search => "Definitions for search",
+            };
             line(&format!("{title} loaded"), libraries.loaded[kind as usize]);
             let kept = format!("{title} that are there already, and stay as they are");
             line(&kept, libraries.kept[kind as usize]);
@@ -385,7 +386,7 @@ fn load_definition(
     }
     match Sender::new(to).load_definition(kind, &code)? {
         Answer::Kept => libraries.kept[kind as usize] += 1,
-        Answer::Refused(reason) if kind == Kind::Search => {
+        Answer::Refused(reason) if kind != Kind::Library => {
             let text = format!("a {}: {reason}", kind.title());
             if !libraries.refused.contains(&text) {
                 libraries.refused.push(text);

@@ -409,6 +409,9 @@ impl AppendOnly {
 }
 
 impl Sink for AppendOnly {
+    /// A durable shard is restored from its log, never from this file.
+    fn on_break(&mut self, _: &mut Around<'_>) {}
+
     /// There may be no bytes for the file: not all that followers are sent is logged.
     fn take(&mut self, piece: &mut Piece<'_>, around: &mut Around<'_>) {
         let (log, bytes, end) = (self, piece.file, piece.end);
