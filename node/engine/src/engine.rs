@@ -915,8 +915,10 @@ impl Engine {
         };
         let hasher = self.hasher;
         if let Some(mut entry) = self.live_for_change(call, place, key) {
-            let noted = field_index::noted(&entry);
-            let terms = terms_of(hasher, entry.value());
+            let (noted, terms) = match entry.value() {
+                ValueRef::Hash(hash) => (hash.noted(), Default::default()),
+                value => (NEVER, terms_of(hasher, value)),
+            };
             let old = entry.take_if_large();
             match (int, offered) {
                 (Some(value), _) => entry.set_int(value),

@@ -243,6 +243,9 @@ impl RequestParser {
             self.pos = next;
             self.remaining = len as usize;
         }
+        if self.bulk_len.is_none() {
+            self.take_short_arguments(buf, limits);
+        }
         while self.remaining > 0 {
             let len = match self.bulk_len {
                 Some(len) => len,
@@ -289,6 +292,38 @@ impl RequestParser {
         }
         self.finished = true;
         Ok(Parse::Command { consumed: self.pos })
+    }
+
+    /// Takes the next arguments as long as they are whole, faultless and shorter than 100 bytes. Most commands have no others.
+    #[inline(always)]
+    fn take_short_arguments(&mut self, buf: &[u8], limits: &Limits) {
+        let (mut rest, mut remaining) = (buf.get(self.pos..).unwrap_or_default(), self.remaining);
+        while remaining > 0 {
+            let (len, bytes) = match rest {
+                [b'$', a @ b'0'..=b'9', b'\r', b'\n', bytes @ ..] => (a - b'0', bytes),
+                [
+                    b'$',
+                    a @ b'1'..=b'9',
+                    b @ b'0'..=b'9',
+                    b'\r',
+                    b'\n',
+                    bytes @ ..,
+                ] => ((a - b'0') * 10 + (b - b'0'), bytes),
+                _ => break,
+            };
+            let (len, start) = (usize::from(len), buf.len() - bytes.len());
+            match bytes.get(len..).and_then(|end| end.strip_prefix(b"\r\n")) {
+                Some(after) if len <= limits.bulk_bytes_max => rest = after,
+                _ => break,
+            }
+            let end = start + len;
+            self.args.push(Span { start, end });
+            remaining -= 1;
+        }
+        if remaining < self.remaining {
+            (self.pos, self.remaining) = (buf.len() - rest.len(), remaining);
+            self.searched = self.pos;
+        }
     }
 
     /// Reads the number in the line at `self.pos`, behind its first byte. `Some((number, next))` once the line
