@@ -330,7 +330,7 @@ mod tests {
     fn only_the_leader_says_how_far_members_are_behind() {
         let of = |leadership| {
             rendered(&format!(
-                "durability_office:{office}\r\ndurability_log_appended:20000\r\n\
+                "durability_office:{leadership}\r\ndurability_log_appended:20000\r\n\
                  durability_member0:id=ab,role=data,matched=-,silent_ms=0\r\n"
             ))
         };

@@ -333,7 +333,7 @@ mod tests {
         let leader = |leadership: &str| {
             let info = format!(
                 "redis_version:7.2.4\r\nholdfast_version:0.1.0\r\nrole:slave\r\nmaster_host:10.0.0.1\r\n\
-                 master_port:7\r\ndurability_mode:quorum\r\ndurability_office:{office}\r\n"
+                 master_port:7\r\ndurability_mode:quorum\r\ndurability_office:{leadership}\r\n"
             );
             let facts = Facts::read(place(1), &info, None).expect("facts");
             assert!(facts.has_log && facts.has_quorum);
