@@ -20,11 +20,13 @@ pub struct Spread {
     pub part: fn(&CommandSpec) -> Option<&'static Command>,
     /// For each database with definitions, what brings them to all shards. It runs without a client
     /// when shards have come or gone, and again after an error.
-    pub share: fn(&Engine) -> Vec<(u16, Box<dyn FanOut>)>,
+    pub share: fn(&Engine) -> Vec<InDatabase>,
     /// Before a shard is flushed: [definitions](crate::catalog::Kind::Search) that are to be loaded
     /// afterwards, if their names are gone. They tell other shards of the flush.
     pub after_flush: fn(&Engine) -> Vec<Vec<u8>>,
 }
+
+pub type InDatabase = (u16, Box<dyn FanOut>);
 
 /// At most one module has such commands.
 #[linkme::distributed_slice]
@@ -92,6 +94,9 @@ pub enum Next {
 pub trait FanOut: Send {
     /// Goes on as far as it can. It changes no data: its parts do.
     fn advance(&mut self, engine: &mut Engine, call: &mut Call<'_>, at: Progress<'_>) -> Next;
+
+    /// Whether a part may have changed something. Then it goes on even if its client is gone.
+    fn has_written(&self) -> bool;
 }
 
 /// A command that a node executes for its shard.

@@ -102,7 +102,8 @@ fn shards_of(routing: &Routing) -> Vec<Shard> {
     for endpoint in routing.endpoints() {
         let primary = endpoint.node;
         let slots = slots.remove(&primary);
-        if slots.is_none() && routing.primaries.contains_key(&primary) {
+        let is_replica = routing.primaries.contains_key(&primary);
+        if slots.is_none() && (is_replica || routing.failed.contains(&primary)) {
             continue;
         }
         let replicas = routing.primaries.iter();

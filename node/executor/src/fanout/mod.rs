@@ -90,6 +90,12 @@ impl FanOuts {
         }
     }
 
+    /// Has the definitions shared at this time, even if the shards are the same.
+    pub fn share_again(&mut self, at_ms: u64) {
+        self.shared_with.clear();
+        self.share_at_ms = Some(at_ms);
+    }
+
     /// A primary brings its definitions to shards that have got their first slots, even if it has
     /// lost its last ones.
     fn share(&mut self, core: &Core) {
@@ -142,10 +148,7 @@ impl FanOuts {
             (ended.sessions.into_iter()).for_each(|it| passing.give_up(it));
             match ended.waiter {
                 Some(waiter) => replies.push((waiter, reply)),
-                None if reply.starts_with(b"-") => {
-                    self.shared_with.clear();
-                    self.share_at_ms = Some(now_ms + SHARE_AGAIN_MS);
-                }
+                None if reply.starts_with(b"-") => self.share_again(now_ms + SHARE_AGAIN_MS),
                 None => {}
             }
         }
@@ -165,7 +168,7 @@ impl FanOuts {
             let state = core.conns.get(id).map(|c| &c.state);
             matches!(state, Some(State::Deferred(awaited)) if *awaited == seq)
         };
-        if running.waiter.is_some_and(|it| !waits(it)) {
+        if running.waiter.is_some_and(|it| !waits(it)) && !running.fan_out.has_written() {
             return Some(reply);
         }
         running.choices.user[..].clone_into(&mut core.engine.finding.user);

@@ -21,7 +21,7 @@ const REDIAL_MS: u64 = 50;
 const REFUSED_MS: u64 = 1000;
 
 const UNREACHABLE: &str = "cannot be reached";
-const REFUSES: &str = "does not let this node in: see 'primaryauth'";
+const REFUSES: &str = "does not let this node in: see 'primaryauth', or it is of an older version";
 
 /// How a node is reached.
 #[derive(Debug)]

@@ -139,6 +139,7 @@ impl Executor {
                 self.core.engine.show_only(None);
                 self.core.execute_quietly(db, &Kind::Search.load(&text));
                 self.core.note_written();
+                self.fan_outs.share_again(0);
             }
         }
     }

@@ -279,8 +279,13 @@ impl Access {
         let Some(psync) = core.own_table.find(&argv) else {
             return Logins::default();
         };
-        let request = request(core, psync, &argv, 0);
-        let may = |user: &&User| user.is_enabled() && user.check(&request).is_ok();
+        let mut requests = vec![request(core, psync, &argv, 0)];
+        // Without a log `+psync` only reads, but a node that is let in can delete documents.
+        let writing: [&[u8]; 3] = [b"CLUSTER", b"SYNCSLOTS", b"ACK"];
+        let syncslots = (core.own_table.find(&writing)).filter(|_| !core.settings.quorum);
+        requests.extend(syncslots.map(|entry| request(core, entry, &writing, 0)));
+        let may =
+            |user: &&User| user.is_enabled() && requests.iter().all(|it| user.check(it).is_ok());
         let login = |user: &User| {
             let login = match user.needs_no_password() {
                 true => Login::Free,

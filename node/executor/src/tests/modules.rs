@@ -105,7 +105,10 @@ fn commands_of_modules_without_keys_show_none() {
     let reads = specs.filter(|spec| spec.keys.is_empty() && !spec.flags.has(Flags::WRITE));
     let mut names: Vec<_> = reads.map(|spec| spec.name).collect();
     names.sort_unstable();
-    assert_eq!(names.join(" "), "ft._list ft.config ft.dictdump ft.syndump");
+    assert_eq!(
+        names.join(" "),
+        "ft._list ft.config ft.debug ft.dictdump ft.syndump"
+    );
 }
 
 #[test]

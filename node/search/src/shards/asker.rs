@@ -24,6 +24,9 @@ use crate::{aggregate, query};
 /// A shard lets a query wait so long for its index.
 const BUILD_MS: u64 = 30_000;
 
+/// A shard has so much more than `TIMEOUT` to report that its time is over.
+const GRACE_MS: u64 = 100;
+
 const UNSETTLED: &str = "TRYAGAIN The shards differ in their definitions for search";
 const OVERTAKEN: &str = "TRYAGAIN Another change of definitions has replaced this one";
 
@@ -55,6 +58,16 @@ pub(super) fn share(engine: &Engine) -> Vec<(u16, Box<dyn FanOut>)> {
     databases(engine).map(|db| (db, asker())).collect()
 }
 
+/// The answers whose definitions can be the cluster's. A shard without slots may have brought its
+/// own from elsewhere.
+fn entitled(pieces: &[Piece]) -> impl Iterator<Item = &Piece> {
+    let owners = pieces.iter().filter(|it| !it.slots.is_empty());
+    let own = owners.map(|it| it.version).max().unwrap_or_default();
+    let is_any = own == Version::default();
+    let counts = move |it: &&Piece| is_any || !it.slots.is_empty() || it.version.is_akin(own);
+    pieces.iter().filter(counts)
+}
+
 impl FanOut for Asker {
     fn advance(&mut self, engine: &mut Engine, call: &mut Call<'_>, mut at: Progress<'_>) -> Next {
         if self.round.is_none() {
@@ -78,6 +91,10 @@ impl FanOut for Asker {
             }
         }
         Next::Done
+    }
+
+    fn has_written(&self) -> bool {
+        self.has_written
     }
 }
 
@@ -123,7 +140,7 @@ impl Asker {
         let limit_ms = match options.map_or(0, |it| it.timeout_ms.unwrap_or(usual_ms)) {
             0 if is_lenient => at.patience_ms,
             0 => BUILD_MS + at.patience_ms,
-            timeout_ms => timeout_ms,
+            timeout_ms => timeout_ms.saturating_add(GRACE_MS),
         };
         self.manner = Manner {
             end_ms: at.now_ms.saturating_add(limit_ms),
@@ -199,7 +216,10 @@ impl Asker {
                 }
                 None => self.ask(Task::Fetch(self.newest)),
             },
-            (Task::Fetch(_), _) => match bodies.max_by_key(|it| it.version) {
+            (Task::Fetch(_), _) => match entitled(&pieces)
+                .filter(|it| !it.body.is_empty())
+                .max_by_key(|it| it.version)
+            {
                 Some(piece) => self.ask(Task::Install(piece.body.clone(), false)),
                 None => self.ask_first(engine),
             },
@@ -224,7 +244,10 @@ impl Asker {
     /// Whether the shards have the same definitions. While those keep changing, it is enough that
     /// they have the same index.
     fn agree(&mut self, pieces: &[Piece]) -> bool {
-        self.newest = pieces.iter().map(|it| it.version).max().unwrap_or_default();
+        self.newest = entitled(pieces)
+            .map(|it| it.version)
+            .max()
+            .unwrap_or_default();
         let is_same = |it: &[Piece]| it[0].subject == it[1].subject;
         pieces.iter().all(|it| it.version == self.newest)
             || self.has_shared && pieces.windows(2).all(is_same)

@@ -64,7 +64,8 @@ fn execute(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let decides = is_owner && serving.owned.contains(0);
     let reads = matches!(note.task, Task::Read(_));
     restrict(engine, call.db, &serving.owned, note.arriving);
-    let body = carry_out(engine, call, command, note.task, decides);
+    let has_slots = !serving.owned.is_empty();
+    let body = carry_out(engine, call, command, note.task, decides, has_slots);
     engine.finding.served = None;
     let left = |slot| engine.slot_keys(call.db, slot, if reads { usize::MAX } else { 0 });
     let leaving = serving.leaving.iter();
@@ -116,6 +117,7 @@ fn carry_out(
     command: &Command,
     task: Task,
     decides: bool,
+    has_slots: bool,
 ) -> Result<Vec<u8>, CmdError> {
     let class = Class::of(&command.spec);
     let deletes = deletes_documents(&command.spec, call.argv);
@@ -153,7 +155,7 @@ fn carry_out(
         }),
         (Task::Install(set, is_new), None) => {
             let set = Set::parse(&set).map_err(CmdError::text)?;
-            Ok(vec![set.install(engine, call, is_new).into()])
+            Ok(vec![set.install(engine, call, is_new, has_slots).into()])
         }
         _ => Err(CmdError::SYNTAX),
     }

@@ -21,6 +21,8 @@ pub(crate) struct Version {
     changes: u64,
     /// Of all definitions. 0 if there are none.
     digest: u64,
+    /// The number of the first change.
+    origin: u64,
 }
 
 /// Those that are known of the databases, until the catalog changes.
@@ -34,14 +36,24 @@ impl Version {
         })
     }
 
+    /// Whether both have come from the same first change.
+    pub(super) fn is_akin(self, other: Version) -> bool {
+        self.origin == other.origin
+    }
+
     pub(super) fn write(self, out: &mut Writer) {
         out.number(self.changes);
         out.number(self.digest);
+        out.number(self.origin);
     }
 
     pub(super) fn read(from: &mut Reader<'_>) -> Result<Version> {
-        let (changes, digest) = (from.number()?, from.number()?);
-        Ok(Version { changes, digest })
+        let (changes, digest, origin) = (from.number()?, from.number()?, from.number()?);
+        Ok(Version {
+            changes,
+            digest,
+            origin,
+        })
     }
 }
 
@@ -54,6 +66,8 @@ pub(super) fn digest(bytes: &[u8]) -> u64 {
 #[derive(Clone, Debug, Default)]
 pub(super) struct History {
     changes: u64,
+    /// The number of the first change.
+    origin: u64,
     /// The newest last.
     last: Vec<u64>,
 }
@@ -66,13 +80,19 @@ impl History {
     }
 
     fn read(from: &mut Reader<'_>) -> Result<History> {
-        let (changes, last) = (from.number()?, from.list(Reader::number)?);
-        Ok(History { changes, last })
+        let (changes, origin) = (from.number()?, from.number()?);
+        let last = from.list(Reader::number)?;
+        Ok(History {
+            changes,
+            origin,
+            last,
+        })
     }
 
     fn to_body(&self) -> Vec<u8> {
         let mut out = Writer::default();
         out.number(self.changes);
+        out.number(self.origin);
         out.list(&self.last, |out, it| out.number(*it));
         out.0
     }
@@ -89,6 +109,9 @@ impl History {
 
     /// Counts a change of the selected database's definitions.
     pub fn add(mut self, engine: &mut Engine, call: &mut Call<'_>, change: u64) {
+        if self.last.is_empty() {
+            self.origin = change;
+        }
         self.changes = self.changes.saturating_add(1);
         self.last.push(change);
         self.last.drain(..self.last.len().saturating_sub(HISTORY));
@@ -124,6 +147,7 @@ impl<'a> Set<'a> {
         self.write_all(&mut out);
         Version {
             changes: self.history.changes,
+            origin: self.history.origin,
             digest: match self.all.is_empty() {
                 true => 0,
                 false => digest(&out.0).max(1),
@@ -146,9 +170,16 @@ impl<'a> Set<'a> {
 
     /// Takes the place of the selected database's definitions, unless those are newer. Returns
     /// false if they are, and lack its last change. `is_new`: that change has just been made.
-    pub fn install(&self, engine: &mut Engine, call: &mut Call<'_>, is_new: bool) -> bool {
+    /// A shard without slots also gives up newer ones, if they are from elsewhere.
+    pub fn install(
+        &self,
+        engine: &mut Engine,
+        call: &mut Call<'_>,
+        is_new: bool,
+        has_slots: bool,
+    ) -> bool {
         let (present, offered) = (Version::of(engine, call.db), self.version());
-        if present >= offered {
+        if present >= offered && (has_slots || present.is_akin(offered)) {
             return present == offered || !History::of(engine, call.db).has_lost(&self.history);
         }
         let mut old: BTreeMap<&[u8], &[u8]> = Set::of(engine, call.db).all.into_iter().collect();

@@ -242,6 +242,25 @@ fn definitions_reach_new_shards_and_end_with_a_flush() {
 }
 
 #[test]
+fn a_node_that_joins_gives_up_its_own_definitions() {
+    let mut cluster = Cluster::new();
+    let [owner, other] = [(); 2].map(|()| cluster.add_node(&["durability async"]));
+    cluster.start_all();
+    for (node, names) in [(owner, &["ours"][..]), (other, &["a", "b", "c"])] {
+        cluster.add_slots(node, 0, 16383);
+        for name in names {
+            let create = format!("FT.CREATE {name} SCHEMA name TEXT");
+            cluster.wait("an index", |it| it.client(node).run(&create).is_ok());
+        }
+    }
+    cluster.client(other).ok("CLUSTER FLUSHSLOTS");
+    cluster.meet_all();
+    let knows = |it: &mut Cluster| words(&it.client(other).run("FT.INFO ours LOCAL"));
+    cluster.wait("the index", |it| knows(it).starts_with("index_name ours"));
+    assert_eq!(words(&cluster.client(owner).run("FT._LIST")), "ours");
+}
+
+#[test]
 fn an_error_names_what_is_missing() {
     let (mut cluster, [a, b, _]) = two_shards_and_a_spare("durability quorum");
     let mut c = cluster.client(a);
