@@ -185,7 +185,9 @@ fn nodes_join_as_users_who_may_replicate() {
     t.send(admin, "AUTH x\nCONFIG SET requirepass y\n");
     assert_eq!(logins.of(b"default"), with(&["y"]));
     for (rules, login) in [
-        ("on >a +psync", with(&["a"])),
+        ("on >a +psync +cluster|syncslots", with(&["a"])),
+        // Without a log that is a replica's login, which may not write.
+        ("on >a +psync", None),
         ("on >a >b +@all ~* &*", with(&["a", "b"])),
         ("on nopass +@all ~* &*", Some(Login::Free)),
         ("on >a +@all -psync ~* &*", None),
