@@ -1051,6 +1051,8 @@ impl World {
                 let found = |key: &[u8]| ex.core.engine.key_type(c.db, key, ex.core.now.unix_ms());
                 wanted.is_some() && blocked.keys.iter().any(|key| found(key) == wanted)
             }
+            // Its fan-out asks another node, which is not played here, and has a time-out.
+            State::Deferred(_) => ex.fan_outs.deadline_ms(&ex.passing).is_none(),
             _ => true,
         };
         let name = shown_id(client.id);
