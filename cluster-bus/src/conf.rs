@@ -226,7 +226,7 @@ impl NodesConf {
         };
         let id: NodeId = id
             .parse()
-            .map_err(|_| "bad node id: one has 40 digits, 0 to 9 and a to f")?;
+            .map_err(|_| "bad node id: one has 40 digits and lower-case letters")?;
         if self.nodes.iter().any(|node| node.id == Some(id)) {
             return Err("node id twice");
         }

@@ -61,7 +61,7 @@ impl Bus {
             && !other.is_witness()
             && header.config_epoch == me.config_epoch
             && other.config_epoch == me.config_epoch
-            && other.id > me.id
+            && other.id.text() > me.id.text()
             && !self.may_have_successor(now)
         {
             // Two primaries under one epoch, as in any new cluster: the one with the smaller name moves on.

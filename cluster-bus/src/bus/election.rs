@@ -195,7 +195,8 @@ impl Bus {
         let is_before = |(ix, node): &(Ix, &crate::node::Node)| {
             *ix != self.me
                 && !node.has(flags::NOFAILOVER)
-                && (node.offset > me.offset || (node.offset == me.offset && node.id < me.id))
+                && (node.offset > me.offset
+                    || (node.offset == me.offset && node.id.text() < me.id.text()))
         };
         self.table.replicas(primary).filter(is_before).count() as u64
     }
@@ -215,7 +216,7 @@ impl Bus {
                 && node.votes()
                 && replicated.contains(ix)
                 && (factor == 0 || now.since(node.fail_since) <= valid_ms)
-                && node.shard < self.my().shard
+                && node.shard.text() < self.my().shard.text()
         };
         self.table.iter().filter(is_before).count() as u64
     }

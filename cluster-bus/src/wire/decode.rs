@@ -24,7 +24,7 @@ pub enum DropReason {
     /// An extension is cut, not padded, or holds what no extension may.
     #[error("bad extension")]
     BadExtension,
-    /// A name is not 40 hexadecimal digits.
+    /// A name is not 40 digits and lower-case letters.
     #[error("bad node name")]
     BadNodeId,
     /// A light message on a link whose node is not known: it has no sender.
@@ -390,22 +390,12 @@ fn decode_ping<'a>(packet: &'a [u8], data: &'a [u8]) -> Result<PingBody<'a>, Dro
     }
     let gossip: Result<Vec<_>, DropReason> = entries
         .chunks_exact(GOSSIP_LEN)
-        .filter(|entry| !has_other_name(entry))
         .map(decode_gossip)
         .collect();
     Ok(PingBody {
         gossip: gossip.ok(),
         extensions,
         owned,
-    })
-}
-
-/// Whether an entry is about a node with a name that only a person can have given it: Valkey draws
-/// hexadecimal ones, and takes all letters. Such a node does not exist here.
-fn has_other_name(entry: &[u8]) -> bool {
-    entry.first_chunk::<ID_TEXT_LEN>().is_some_and(|name| {
-        let is_name = |c: &u8| c.is_ascii_lowercase() || c.is_ascii_digit();
-        name.iter().all(is_name) && NodeId::parse(name).is_none()
     })
 }
 

@@ -207,11 +207,10 @@ impl Extensions {
                     .split_first_chunk::<ID_TEXT_LEN>()
                     .ok_or(DropReason::BadExtension)?;
                 let ttl = rest.first_chunk::<8>().ok_or(DropReason::BadExtension)?;
-                let forgotten = NodeId::parse(name).map(|node| ForgottenNode {
-                    node,
+                self.forgotten.push(ForgottenNode {
+                    node: NodeId::parse(name).ok_or(DropReason::BadNodeId)?,
                     ttl_s: u64::from_be_bytes(*ttl),
                 });
-                self.forgotten.extend(forgotten);
             }
             SHARD_ID => {
                 let name = data

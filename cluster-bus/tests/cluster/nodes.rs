@@ -566,7 +566,7 @@ fn nodes_conf_of_valkey_and_back() {
         (
             "x 127.0.0.1:1@2 myself - 0 0 0 connected",
             1,
-            "bad node id: one has 40 digits, 0 to 9 and a to f",
+            "bad node id: one has 40 digits and lower-case letters",
         ),
     ] {
         let error = NodesConf::parse(text).unwrap_err();

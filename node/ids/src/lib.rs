@@ -7,6 +7,7 @@ mod names;
 mod ranges;
 mod role;
 mod slots;
+mod spellings;
 
 pub use epoch::{ALONE, SETTLED, SlotEpoch};
 pub use names::{BadId, ID_TEXT_LEN, JobId, MemberId, NodeId, ShardId};

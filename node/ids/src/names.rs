@@ -1,27 +1,30 @@
 //! Identities: 20 bytes, written as 40 hexadecimal digits, as on Valkey's bus and in `CLUSTER NODES`.
+//! Nodes and shards can also have names with other letters ([`crate::spellings`]).
 
 use std::cmp::Ordering;
 use std::fmt;
 use std::str::FromStr;
 
+use crate::spellings;
+
 /// Length of an id's text, in bytes.
 pub const ID_TEXT_LEN: usize = 40;
 
-/// A text is not 40 hexadecimal digits.
+/// A text is not that of an id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("an id is 40 hexadecimal digits")]
 pub struct BadId;
 
 macro_rules! id {
-    ($(#[$doc:meta])* $name:ident) => {
+    ($(#[$doc:meta])* $name:ident, $read:ident) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
         pub struct $name(pub [u8; 20]);
 
         impl $name {
-            /// Reads the text; `None` if it is not 40 hexadecimal digits.
+            /// Reads the text; `None` if it is not that of an id.
             pub fn parse(text: &[u8]) -> Option<Self> {
-                bytes_of(text).map($name)
+                $read(text).map($name)
             }
 
             /// From a slice that must have 20 bytes.
@@ -29,9 +32,9 @@ macro_rules! id {
                 bytes.try_into().map($name).map_err(|_| BadId)
             }
 
-            /// The 40 digits, in lower case.
+            /// The 40 characters, in lower case.
             pub fn text(&self) -> [u8; ID_TEXT_LEN] {
-                text_of(&self.0)
+                spellings::name_of(&self.0).unwrap_or_else(|| text_of(&self.0))
             }
         }
 
@@ -74,21 +77,21 @@ macro_rules! id {
 
 id! {
     /// A node, by its name in the cluster. Drawn at its first start, and kept in `nodes.conf`.
-    NodeId
+    NodeId, bytes_of_name
 }
 id! {
     /// A member of a shard's log. Drawn when a node joins, never given out again, and lost with the
     /// node's vote and log. A node that loses them joins as another member.
-    MemberId
+    MemberId, bytes_of
 }
 id! {
     /// A shard: a primary with its replicas. It is also the id of the shard's Raft group.
-    ShardId
+    ShardId, bytes_of_name
 }
 id! {
     /// One attempt to move slots. Drawn by the source, and never used twice: a second attempt for the
     /// same slots is another job. What the protocol may forget rests on this.
-    JobId
+    JobId, bytes_of
 }
 
 impl ShardId {
@@ -101,6 +104,10 @@ fn as_numbers(id: &[u8; 20]) -> (u128, u32) {
     let [a, b, c, d, e, f, g, h, i, j, k, l, m, n, o, p, rest @ ..] = *id;
     let head = [a, b, c, d, e, f, g, h, i, j, k, l, m, n, o, p];
     (u128::from_be_bytes(head), u32::from_be_bytes(rest))
+}
+
+fn bytes_of_name(text: &[u8]) -> Option<[u8; 20]> {
+    bytes_of(text).or_else(|| spellings::id_of(text))
 }
 
 fn bytes_of(text: &[u8]) -> Option<[u8; 20]> {
@@ -142,11 +149,23 @@ mod tests {
             "0001",
             &text[1..],
             &format!("{text}0"),
-            &text.replace('a', "g"),
+            &text.replace('a', "-"),
             &text.to_uppercase(),
         ] {
             assert_eq!(bad.parse::<ShardId>(), Err(BadId), "{bad}");
         }
+    }
+
+    #[test]
+    fn a_name_can_have_all_letters() {
+        let names = ["primary1", "primary2"].map(|name| name.repeat(5));
+        let ids = names.each_ref().map(|name| name.parse::<NodeId>().unwrap());
+        assert_ne!(ids[0], ids[1]);
+        assert_eq!(ids.map(|id| id.to_string()), names);
+        // As a log gives it back, and as a node writes it that has not heard the name.
+        assert_eq!(NodeId::from_slice(&ids[0].0).unwrap().to_string(), names[0]);
+        assert_eq!(NodeId::parse(&text_of(&ids[0].0)), Some(ids[0]));
+        assert_eq!(names[0].parse::<MemberId>(), Err(BadId));
     }
 
     #[test]
