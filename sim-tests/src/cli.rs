@@ -46,6 +46,7 @@ pub const PLANTED: &[(&str, Subject)] = &[
     ("level_raised_too_early", Subject::Node),
     ("coming_keys_counted", Subject::Node),
     ("long_word_moved", Subject::Node),
+    ("index_misses_slot", Subject::Node),
     ("copies_believed", Subject::Members),
     ("addresses_kept", Subject::Members),
     ("newer_claims_ignored", Subject::Members),
@@ -65,6 +66,9 @@ pub const PLANTED: &[(&str, Subject)] = &[
     ("passed_twice", Subject::Server),
     ("reply_to_neighbour", Subject::Server),
     ("passed_read_from_memory", Subject::Server),
+    ("index_misses_expiry", Subject::Server),
+    ("index_misses_entry", Subject::Server),
+    ("query_before_commit", Subject::Server),
 ];
 
 struct Options {

@@ -372,6 +372,15 @@ impl Plan {
         is_cluster && Rng::new(self.seed).derive("passes on", 0).chance(0.3)
     }
 
+    /// Whether more clients write documents and query an index of them. The older version has no search.
+    pub fn searches(&self) -> bool {
+        let may = matches!(
+            self.subject,
+            Subject::Node | Subject::Members | Subject::Server
+        );
+        may && !self.is_upgraded && Rng::new(self.seed).derive("searches", 0).chance(0.6)
+    }
+
     /// The plan of a seed.
     pub fn of(seed: u64, subject: Subject) -> Plan {
         let root = Rng::new(seed);
@@ -886,6 +895,9 @@ impl fmt::Display for Plan {
         }
         if self.moves_by_hand {
             writeln!(f, "  an operator moves slots by hand")?;
+        }
+        if self.searches() {
+            writeln!(f, "  more clients query an index")?;
         }
         if self.unchecked > 0 {
             writeln!(f, "  {} more clients call any command", self.unchecked)?;

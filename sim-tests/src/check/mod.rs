@@ -5,6 +5,7 @@ pub mod linear;
 pub mod lost;
 pub mod model;
 pub mod oracle;
+pub mod queries;
 
 #[cfg(test)]
 mod tests;

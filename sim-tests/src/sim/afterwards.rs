@@ -1,12 +1,13 @@
 //! What must hold when everything has healed and nobody writes any more: the copies of a shard are
 //! equal, every slot has exactly one owner that everybody names, and all moves of slots are over. All
-//! nodes of a durable server name its primary.
+//! nodes of a durable server name its primary. Each node's search index agrees with its keys.
 
 use super::cluster_client::{Clients, key};
 use super::copies;
 use super::formation::Layout;
 use super::node_subject::OBJECTS;
 use super::resp::{argv, text};
+use super::search;
 use super::server_subject;
 use super::world::World;
 use crate::plan::Subject;
@@ -30,6 +31,9 @@ pub async fn check(world: &World, clients: &Clients, layout: &Layout) {
         match world.plan.subject {
             Subject::Server => server_subject::agree(world, clients, layout, &mut wrong).await,
             _ => owners(world, clients, layout, &mut wrong).await,
+        }
+        if world.plan.searches() {
+            search::indexes::compare(world, &mut wrong).await;
         }
         if world.plan.subject == Subject::Plain {
             views(world, clients, layout, &mut wrong).await;

@@ -10,7 +10,7 @@ use madsim::time::sleep;
 use std::time::Duration;
 
 /// Farthest that two nodes' clocks are apart: skew of the plan and some jumps, in µs.
-const SKEW_US: u64 = 1_500_000;
+pub const SKEW_US: u64 = 1_500_000;
 
 /// So many objects, the first ones, have such keys in their slots.
 pub const OBJECTS: u32 = 6;

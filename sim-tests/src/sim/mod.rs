@@ -18,6 +18,7 @@ mod operator;
 pub mod plain_subject;
 pub mod resp;
 pub mod run;
+mod search;
 mod server_subject;
 mod unchecked;
 mod watch;

@@ -3,6 +3,7 @@
 use super::afterwards;
 use super::boot;
 use super::cluster_client::Clients;
+use super::search::{Access, Search};
 use super::watch::Watch;
 use super::workload;
 use super::world::World;
@@ -104,6 +105,8 @@ async fn play(world: World, root: Rng) {
         let client = unchecked::client(world.clone(), clients.clone(), n, rng);
         running.push(spawn(client));
     }
+    let search = Search::new(world.clone(), Access::Cluster(clients.clone()));
+    running.extend(search.start(&root));
     let changing = spawn_local(members::change(
         world.clone(),
         clients.clone(),
@@ -133,5 +136,6 @@ async fn play(world: World, root: Rng) {
         root.derive("finish", 0),
     )
     .await;
+    search.finish().await;
     afterwards::check(&world, &clients, &layout).await;
 }

@@ -8,12 +8,12 @@ use super::cluster_client::Clients as Operators;
 use super::formation::{self, Layout};
 use super::operator::{field, leader};
 use super::resp::{argv, text};
+use super::search::{Access, Search};
 use super::world::World;
 use super::{afterwards, expiries, unchecked, workload};
 use crate::plan::Fault;
 use crate::rng::Rng;
-use clients::Clients;
-pub use clients::SENTINEL_PORT;
+pub use clients::{Clients, SENTINEL_PORT};
 use holdfast_resp::reply::Reply;
 use jobs::Jobs;
 use madsim::task::spawn;
@@ -36,6 +36,8 @@ pub async fn play(world: World, operators: Operators, root: Rng) {
     }
     let jobs = Jobs::new(world.clone(), clients.clone());
     running.extend(jobs.start(&root));
+    let search = Search::new(world.clone(), Access::Server(clients.clone()));
+    running.extend(search.start(&root));
     let rng = root.derive("expiries", 0);
     running.push(spawn(expiries::client(
         world.clone(),
@@ -57,6 +59,7 @@ pub async fn play(world: World, operators: Operators, root: Rng) {
     let rng = root.derive("finish", 0);
     workload::finish(world.clone(), clients.clone(), OBJECTS, rng).await;
     jobs.judge().await;
+    search.finish().await;
     afterwards::check(&world, &operators, &layout).await;
 }
 

@@ -1,0 +1,327 @@
+//! A search index. Some clients write, delete and expire its documents, and others query it. Each
+//! answer is judged at once ([`crate::check::queries`]).
+
+mod commands;
+pub mod indexes;
+
+use super::cluster_client::{self, Meaning, PATIENCE, meaning};
+use super::node_subject::OBJECTS;
+use super::resp::{NoReply, text};
+use super::world::{SUCCESSORS, World};
+use super::{expiries, server_subject};
+use crate::check::oracle::Broken;
+use crate::check::queries::{Answer, Documents, Query};
+use crate::plan::{Fault, Subject};
+use crate::rng::Rng;
+use commands::{Form, PREFIX, Request, Words, Write};
+use holdfast_resp::reply::Reply;
+use madsim::task::{JoinHandle, spawn};
+use madsim::time::sleep;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// The first client's number in the history.
+const FIRST: usize = 70;
+const WRITERS: usize = 3;
+const READERS: usize = 3;
+/// Each writer works on so many documents.
+const DOCUMENTS: usize = 5;
+/// So long after healing a query is answered, in µs.
+const ANSWERED_US: u64 = 30_000_000;
+
+/// How clients reach the nodes.
+#[derive(Clone)]
+pub enum Access {
+    Server(server_subject::Clients),
+    Cluster(cluster_client::Clients),
+}
+
+/// Clones are the same.
+#[derive(Clone)]
+pub struct Search {
+    world: World,
+    access: Access,
+    known: Arc<Mutex<Known>>,
+}
+
+#[derive(Default)]
+struct Known {
+    is_created: bool,
+    documents: Documents,
+    /// The last version that was written.
+    newest: u64,
+    answers: usize,
+}
+
+/// The key of a new document, in the slot of an object.
+fn key_of(object: u32, number: u64) -> String {
+    format!("{PREFIX}{{o{}}}:{number}:{object}", object % SUCCESSORS)
+}
+
+fn object_of(key: &str) -> Option<u32> {
+    key.rsplit_once(':')?.1.parse().ok()
+}
+
+impl Search {
+    pub fn new(world: World, access: Access) -> Search {
+        Search {
+            world,
+            access,
+            known: Arc::default(),
+        }
+    }
+
+    /// Starts the clients, if the plan has them, until the chaos is over.
+    pub fn start(&self, root: &Rng) -> Vec<JoinHandle<()>> {
+        if !self.world.plan.searches() {
+            return Vec::new();
+        }
+        let start = |n: usize| {
+            let (client, rng) = (self.client(n), root.derive("search", n as u64));
+            match n < WRITERS {
+                true => spawn(client.keep_writing(rng)),
+                false => spawn(client.keep_asking(rng)),
+            }
+        };
+        (0..WRITERS + READERS).map(start).collect()
+    }
+
+    /// When all is healed, a query must be answered.
+    pub async fn finish(&self) {
+        if !self.world.plan.searches() {
+            return;
+        }
+        let mut client = self.client(WRITERS);
+        let deadline = self.world.now_us() + ANSWERED_US;
+        while !client.ask(Request(Query::All, Form::Content)).await {
+            if self.world.now_us() > deadline {
+                return client.blame("no progress: no query is answered".into());
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+        let answers = self.known().answers;
+        self.world.note(format_args!("{answers} queries judged"));
+    }
+
+    fn client(&self, n: usize) -> Client {
+        Client {
+            search: self.clone(),
+            number: FIRST + n,
+            node: None,
+        }
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// How far two clocks can be apart, in µs.
+    fn skew_us(&self) -> u64 {
+        let jumps = self.world.plan.faults.iter().map(|(_, fault)| match fault {
+            Fault::ClockJump { ms, .. } => ms.unsigned_abs() * 1000,
+            _ => 0,
+        });
+        expiries::SKEW_US + jumps.sum::<u64>()
+    }
+
+    /// An operator who moves a slot by hand would leave documents behind.
+    fn objects(&self) -> u32 {
+        match self.world.plan.moves_by_hand {
+            true => expiries::OBJECTS,
+            false => OBJECTS,
+        }
+    }
+
+    async fn think(&self, rng: &mut Rng) {
+        // These runs are five times as long.
+        let most_ms = match self.world.plan.subject {
+            Subject::Members => 1_000,
+            _ => 250,
+        };
+        sleep(Duration::from_millis(rng.range(10, most_ms))).await;
+    }
+}
+
+struct Client {
+    search: Search,
+    number: usize,
+    /// In a cluster it stays with a node while that answers.
+    node: Option<SocketAddr>,
+}
+
+/// What has become of a command.
+enum Told {
+    Reply(Reply),
+    Refused,
+    Unknown,
+}
+
+impl Client {
+    fn now_us(&self) -> u64 {
+        self.search.world.now_us()
+    }
+
+    fn note(&self, what: std::fmt::Arguments<'_>) {
+        self.search.world.note_of(self.number, what);
+    }
+
+    fn blame(&self, what: Broken) {
+        let what = format!("c{}: {what}", self.number);
+        self.search.world.record.problem(self.now_us(), what);
+    }
+
+    async fn send(&mut self, words: &Words) -> Result<Vec<Reply>, NoReply> {
+        let commands = std::slice::from_ref(words);
+        match &self.search.access {
+            Access::Server(clients) => clients.call(self.number, commands, PATIENCE).await,
+            Access::Cluster(clients) => {
+                let node = *self.node.get_or_insert_with(|| clients.any());
+                clients.send(self.number, node, commands).await
+            }
+        }
+    }
+
+    /// Sends a command, and follows a few redirections.
+    async fn call(&mut self, words: &Words) -> Told {
+        for _ in 0..3 {
+            let sent = self.send(words).await.map(|mut replies| replies.pop());
+            let node = self.node.take();
+            let reply = match sent {
+                Ok(Some(reply)) => reply,
+                Err(NoReply::Unsent) => return Told::Refused,
+                _ => return Told::Unknown,
+            };
+            if let Reply::Error(_) = reply {
+                self.note(format_args!("{}: {:.120}", words[0], text(&reply)));
+            }
+            match meaning(&reply) {
+                Meaning::Moved(to) => self.node = Some(to),
+                Meaning::NotNow | Meaning::Ask(_) => return Told::Refused,
+                Meaning::Open => return Told::Unknown,
+                Meaning::Answer | Meaning::Strange => {
+                    self.node = node;
+                    return Told::Reply(reply);
+                }
+            }
+        }
+        Told::Refused
+    }
+
+    async fn keep_writing(mut self, mut rng: Rng) {
+        let (search, world) = (self.search.clone(), self.search.world.clone());
+        let mut keys: [Option<String>; DOCUMENTS] = Default::default();
+        while !world.chaos_over() {
+            let place = &mut keys[rng.index(DOCUMENTS)];
+            let is_kept = |key: &String| object_of(key).is_some_and(|it| !world.is_past(it));
+            let old = place.take().filter(is_kept);
+            let object = world.present(rng.below(search.objects().into()) as u32);
+            let object = object.await;
+            search.known().newest += 1;
+            let (version, ms) = (search.known().newest, rng.range(1, 2_500));
+            let write = match rng.below(12) {
+                0 | 1 if old.is_some() => Write::Delete,
+                2 if old.is_some() => Write::Expire { ms },
+                3 if old.is_some() => Write::ExpireFields { ms },
+                _ => Write::Set { version },
+            };
+            let key = old.clone().unwrap_or_else(|| key_of(object, version));
+            *place = match (self.write(&key, write).await, write) {
+                (Told::Refused, _) => old,
+                (Told::Reply(_), Write::Set { .. }) => Some(key),
+                (Told::Reply(_), Write::Delete) if rng.chance(0.5) => Some(key),
+                // Something may still happen to it.
+                _ => None,
+            };
+            search.think(&mut rng).await;
+        }
+    }
+
+    async fn write(&mut self, key: &str, write: Write) -> Told {
+        // When it takes effect: so long after the call at least, and after the reply at most.
+        let (version, least_us, most_us) = match write {
+            Write::Set { version } => (Some(version), 0, 0),
+            Write::Delete => (None, 0, 0),
+            Write::Expire { ms } | Write::ExpireFields { ms } => {
+                let (ttl_us, skew_us) = (ms * 1000, self.search.skew_us());
+                (None, ttl_us.saturating_sub(skew_us), ttl_us + skew_us)
+            }
+        };
+        self.note(format_args!("writes {key} {write:?}"));
+        let earliest_us = self.now_us() + least_us;
+        let search = self.search.clone();
+        search.known().documents.begin(key, version, earliest_us);
+        let told = self.call(&write.words(key)).await;
+        let documents = &mut search.known().documents;
+        match &told {
+            Told::Reply(reply @ Reply::Error(_)) => {
+                self.blame(format!("{write:?} is answered {:.200}", text(reply)));
+            }
+            Told::Reply(_) => {
+                self.note(format_args!("has written {key}"));
+                documents.confirm(key, self.now_us() + most_us);
+            }
+            Told::Refused => documents.withdraw(key).unwrap_or_else(|it| self.blame(it)),
+            Told::Unknown => self.note(format_args!("may have written {key}")),
+        }
+        told
+    }
+
+    async fn keep_asking(mut self, mut rng: Rng) {
+        // The index finds some documents there.
+        sleep(Duration::from_millis(500)).await;
+        while !self.search.world.chaos_over() {
+            let request = Request::draw(&mut rng, self.search.known().newest);
+            self.ask(request).await;
+            if rng.chance(0.1) {
+                self.node = None;
+            }
+            self.search.think(&mut rng).await;
+        }
+    }
+
+    /// Creates the index, unless that is done. Returns whether it is.
+    async fn create(&mut self) -> bool {
+        let is_created = self.search.known().is_created;
+        if !is_created && let Told::Reply(reply) = self.call(&commands::create()).await {
+            match reply.is_ok() || text(&reply) == "-Index already exists" {
+                true => self.search.known().is_created = true,
+                false => self.blame(format!("FT.CREATE is answered {:.200}", text(&reply))),
+            }
+        }
+        self.search.known().is_created
+    }
+
+    /// Returns whether the query was answered.
+    async fn ask(&mut self, request: Request) -> bool {
+        if !self.create().await {
+            return false;
+        }
+        let call_us = self.now_us();
+        let Told::Reply(reply) = self.call(&request.words()).await else {
+            return false;
+        };
+        let judged = match request.answer(&reply) {
+            Some(answer) => self.judge(request, &answer, call_us),
+            None => Err(format!("it is answered {:.300}", text(&reply))),
+        };
+        if let Err(broken) = judged {
+            self.blame(format!("{request:?} since {call_us}: {broken}"));
+        }
+        true
+    }
+
+    fn judge(&self, request: Request, answer: &Answer, call_us: u64) -> Result<(), Broken> {
+        let found = match answer {
+            Answer::Hits(hits) => hits.len(),
+            Answer::Count(count) => *count,
+        };
+        self.note(format_args!("{request:?} since {call_us} finds {found}"));
+        let (world, mut known) = (&self.search.world, self.search.known());
+        known.answers += 1;
+        let documents = &mut known.documents;
+        documents.give_up(|key| object_of(key).is_some_and(|it| world.is_past(it)));
+        let span = call_us..=self.now_us();
+        documents.judge(request.0, answer, &span, world.plan.shards == 1)
+    }
+}

@@ -1,0 +1,84 @@
+//! Whether the index of each data node, also of a replica, agrees with that node's keys.
+
+use super::commands::{ALL, Form, PREFIX, Request, Words};
+use crate::check::oracle::Broken;
+use crate::check::queries::{COLOURS, Documents, Query};
+use crate::sim::cluster_client::number;
+use crate::sim::resp::{argv, text};
+use crate::sim::world::World;
+use holdfast_engine::derived::WalkCursor;
+use holdfast_engine::{Call, Effects, Engine, Mode, Rng};
+use holdfast_resp::Proto;
+use holdfast_resp::reply::{self, Reply};
+
+/// Adds a line to `wrong` for each node where it does not.
+pub async fn compare(world: &World, wrong: &mut Vec<String>) {
+    let machines = 0..world.plan.shards * world.plan.data_nodes;
+    for machine in machines.filter(|machine| !world.is_lost(*machine)) {
+        let on = world.machine(machine);
+        match on.look(|executor| judge(&mut executor.core.engine)).await {
+            Some(Ok(())) => {}
+            Some(Err(broken)) => wrong.push(format!("the index of n{machine}: {broken}")),
+            None => wrong.push(format!("n{machine} does not run")),
+        }
+    }
+}
+
+fn judge(engine: &mut Engine) -> Result<(), Broken> {
+    let (count, to) = (ALL, 0);
+    let mut queries = vec![Query::All, Query::Nearest { count, to }];
+    queries.extend((0..COLOURS).map(Query::Colour));
+    let mut documents = Documents::default();
+    for key in keys(engine) {
+        let version = number(&execute(engine, &argv(&["HGET", &key, "version"])));
+        documents.begin(&key, version, 0);
+        documents.confirm(&key, 0);
+        queries.extend(version.map(|it| Query::Versions(it, it)));
+    }
+    for query in queries {
+        let request = Request(query, Form::Keys);
+        let reply = execute(engine, &request.words());
+        let answer = request.answer(&reply);
+        let answer = answer.ok_or_else(|| format!("it answers {:.200}", text(&reply)))?;
+        let judged = documents.judge(query, &answer, &(1..=1), true);
+        judged.map_err(|broken| format!("{query:?}: {broken}"))?;
+    }
+    Ok(())
+}
+
+/// Those of documents, unless their slots are hidden.
+fn keys(engine: &Engine) -> Vec<String> {
+    let (mut keys, mut next) = (Vec::new(), Some(WalkCursor::default()));
+    while let Some(from) = next {
+        next = engine.walk_stored(0, from, &mut |key| {
+            if key.starts_with(PREFIX.as_bytes()) && engine.may_show(key) {
+                keys.push(String::from_utf8_lossy(key).into_owned());
+            }
+        });
+    }
+    keys
+}
+
+/// Executes a command that reads. No other node is asked, and nothing expires.
+fn execute(engine: &mut Engine, words: &Words) -> Reply {
+    let argv: Vec<&[u8]> = words.iter().map(String::as_bytes).collect();
+    let mut bytes = Vec::new();
+    let mut call = Call {
+        argv: &argv,
+        db: 0,
+        slot: None,
+        proto: Proto::Resp2,
+        now_ms: 0,
+        mode: Mode::Apply,
+        may_block: false,
+        rng: &mut Rng::new(0),
+        reply: &mut bytes,
+        blobs: None,
+        fx: &mut Effects::new(),
+    };
+    if let Some(command) = Engine::command(argv[0]) {
+        engine.execute(command, &mut call);
+    }
+    let parsed = reply::parse(&bytes).ok().flatten();
+    parsed.map_or(Reply::Null, |(reply, _)| reply)
+}
