@@ -334,6 +334,9 @@ impl Live {
     fn read(&mut self, engine: &Engine, key: &Key, now_ms: u64) -> usize {
         let stored = engine.stored(self.db, key);
         let source = stored.and_then(|(value, _)| Source::of(value, now_ms));
+        // A hash whose fields have all expired is about to be deleted.
+        let source =
+            source.filter(|it| !matches!(it, Source::Hash(it) if it.iter().next().is_none()));
         let expiry = source.and_then(|source| self.reader.first_expiry(source));
         self.expiring.set(key, expiry);
         let Some(source) = source.filter(|source| self.reader.accepts(key, *source)) else {

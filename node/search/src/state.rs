@@ -161,8 +161,11 @@ impl Derived for State {
             engine.free_elsewhere(std::mem::take(&mut self.retired));
         }
         let (first, mut budget_us) = (self.next, STEP_US);
-        let mut advance =
-            |(_, live): &mut (usize, &mut Live)| !live.advance(engine, now_ms, &mut budget_us);
+        let mut advance = |(_, live): &mut (usize, &mut Live)| {
+            // A few expired fields stay due, so that a query deletes them before it leaves them out.
+            let at_ms = if live.is_behind(now_ms) { now_ms } else { 0 };
+            !live.advance(engine, at_ms, &mut budget_us)
+        };
         let mut unfinished_in = |from: usize, count: usize| {
             let mut some = self.indexes.of(None).enumerate().skip(from).take(count);
             some.find_map(|mut it| advance(&mut it).then_some(it.0))

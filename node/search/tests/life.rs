@@ -208,8 +208,12 @@ fn a_primary_deletes_what_a_query_finds_expired() {
     );
     node.effects();
     node.now_ms += 11;
+    node.engine.derive_step(node.now_ms);
     node.script("FT.SEARCH h '@tag:{red|green}' LIMIT 0 0 => [0]");
     assert_eq!(node.effects(), ["HDEL d:1 tag", "UNLINK d:0"]);
+    node.script("HPEXPIRE d:1 10 FIELDS 1 n => [1]");
+    (node.now_ms, node.mode) = (node.now_ms + 11, Mode::Replica);
+    node.script("FT.SEARCH h * LIMIT 0 0 => [0]");
 }
 
 #[test]
