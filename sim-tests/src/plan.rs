@@ -372,13 +372,16 @@ impl Plan {
         is_cluster && Rng::new(self.seed).derive("passes on", 0).chance(0.3)
     }
 
-    /// Whether more clients write documents and query an index of them. The older version has no search.
+    /// Whether more clients write documents and query an index of them.
     pub fn searches(&self) -> bool {
-        let may = matches!(
-            self.subject,
-            Subject::Node | Subject::Members | Subject::Server
-        );
-        may && !self.is_upgraded && Rng::new(self.seed).derive("searches", 0).chance(0.6)
+        match self.subject {
+            // The older version has no search.
+            Subject::Node => !self.is_upgraded,
+            Subject::Members | Subject::Server => {
+                Rng::new(self.seed).derive("searches", 0).chance(0.6)
+            }
+            Subject::Log | Subject::Plain | Subject::Following => false,
+        }
     }
 
     /// The plan of a seed.

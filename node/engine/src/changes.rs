@@ -15,6 +15,7 @@
 use crate::derived::States;
 use crate::effects::{Effects, KeyList};
 use crate::engine::Engine;
+use crate::planted::planted;
 use crate::slots::key_slot;
 use holdfast_ids::SlotSet;
 
@@ -178,7 +179,7 @@ impl Feed {
     /// A key has changed or gone.
     #[inline]
     pub fn changed(&mut self, db: u16, key: &[u8]) {
-        if self.lists_keys() && !self.in_command {
+        if self.lists_keys() && !self.in_command && !planted("index_misses_expiry") {
             self.add_key(db, key, false);
         }
     }

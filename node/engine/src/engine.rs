@@ -19,6 +19,7 @@ use crate::keyspace::slabs::Slabs;
 use crate::keyspace::terms::{KeyFilter, terms_of};
 use crate::keyspace::{Db, Place, place};
 use crate::load::LoadBatch;
+use crate::planted::planted;
 use crate::series_config::SeriesConfig;
 use crate::snapshot::Snapshots;
 use crate::spec::{Command, Flags};
@@ -440,7 +441,10 @@ impl Engine {
         };
         let writes = command.spec.flags.has(Flags::WRITE);
         self.snapshots.on_command(writes);
-        let lists_keys = self.feed.lists_keys();
+        let is_missed = planted("index_misses_entry")
+            && call.mode == Mode::Apply
+            && call.now_ms.is_multiple_of(8);
+        let lists_keys = self.feed.lists_keys() && !is_missed;
         if lists_keys {
             self.feed.begin_command(call.fx);
         }

@@ -13,7 +13,7 @@ use crate::check::oracle::Broken;
 use crate::check::queries::{Answer, Documents, Query};
 use crate::plan::{Fault, Subject};
 use crate::rng::Rng;
-use commands::{Form, PREFIX, Request, Words, Write};
+use commands::{Form, PREFIX, Request, Words, Write, shown};
 use holdfast_resp::reply::Reply;
 use madsim::task::{JoinHandle, spawn};
 use madsim::time::sleep;
@@ -303,7 +303,7 @@ impl Client {
         };
         let judged = match request.answer(&reply) {
             Some(answer) => self.judge(request, &answer, call_us),
-            None => Err(format!("it is answered {:.300}", text(&reply))),
+            None => Err(format!("it is answered {:.600}", shown(&reply))),
         };
         if let Err(broken) = judged {
             self.blame(format!("{request:?} since {call_us}: {broken}"));

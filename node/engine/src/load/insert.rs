@@ -6,6 +6,7 @@ use crate::evict;
 use crate::keyspace::Place;
 use crate::keyspace::entry::Entry;
 use crate::keyspace::table::Table;
+use crate::planted::planted;
 use crate::value::{Type, ValueRef};
 use holdfast_ids::SLOTS;
 
@@ -245,7 +246,9 @@ impl Engine {
         };
         evict::noted(&self.config.eviction, item.access, how.now_ms, &mut entry);
         self.dbs[usize::from(db)].insert(place, entry, &mut self.slabs);
-        self.feed.loaded(db, key);
+        if !(planted("index_misses_slot") && self.is_hidden(place.slot)) {
+            self.feed.loaded(db, key);
+        }
         Ok(())
     }
 }

@@ -6,6 +6,7 @@ use crate::connection::{ConnId, Connection, DurabilityChoice};
 use crate::journal::JournalPos;
 use crate::texts::WRITE_LOST;
 use holdfast_engine::Command;
+use holdfast_raft_log::planted::planted;
 
 impl Core {
     pub(crate) fn gate_reply(&mut self, id: ConnId, start: usize) {
@@ -64,6 +65,9 @@ impl Core {
             // It looks at the whole keyspace, at keys that others name, at another database, or at
             // no key. To wait for the last position is right for all of them.
             needs = needs.max(if gate.is_empty() { JournalPos(0) } else { last });
+        }
+        if planted("query_before_commit") && spec.module_category == Some("search") {
+            needs = JournalPos(0);
         }
         self.current.note_read(needs);
     }

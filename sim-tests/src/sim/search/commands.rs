@@ -188,6 +188,16 @@ impl Request {
     }
 }
 
+/// A reply on one line.
+pub fn shown(reply: &Reply) -> String {
+    let items: Vec<String> = match reply {
+        Reply::Array(items) => items.iter().map(shown).collect(),
+        Reply::Map(pairs) => pairs.iter().flat_map(|(a, b)| [a, b]).map(shown).collect(),
+        other => return text(other).escape_debug().to_string(),
+    };
+    format!("[{}]", items.join(" "))
+}
+
 /// A key, if it is named apart, and fields.
 type Row<'a> = (Option<&'a Reply>, &'a Reply);
 

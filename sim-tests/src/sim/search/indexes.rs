@@ -1,10 +1,10 @@
 //! Whether the index of each data node, also of a replica, agrees with that node's keys.
 
-use super::commands::{ALL, Form, PREFIX, Request, Words};
+use super::commands::{ALL, Form, PREFIX, Request, Words, shown};
 use crate::check::oracle::Broken;
 use crate::check::queries::{COLOURS, Documents, Query};
 use crate::sim::cluster_client::number;
-use crate::sim::resp::{argv, text};
+use crate::sim::resp::argv;
 use crate::sim::world::World;
 use holdfast_engine::derived::WalkCursor;
 use holdfast_engine::{Call, Effects, Engine, Mode, Rng};
@@ -39,7 +39,7 @@ fn judge(engine: &mut Engine) -> Result<(), Broken> {
         let request = Request(query, Form::Keys);
         let reply = execute(engine, &request.words());
         let answer = request.answer(&reply);
-        let answer = answer.ok_or_else(|| format!("it answers {:.200}", text(&reply)))?;
+        let answer = answer.ok_or_else(|| format!("it answers {:.200}", shown(&reply)))?;
         let judged = documents.judge(query, &answer, &(1..=1), true);
         judged.map_err(|broken| format!("{query:?}: {broken}"))?;
     }
