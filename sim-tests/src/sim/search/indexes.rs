@@ -6,7 +6,7 @@ use crate::check::queries::{COLOURS, Documents, Query};
 use crate::sim::cluster_client::number;
 use crate::sim::resp::argv;
 use crate::sim::world::World;
-use holdfast_engine::derived::WalkCursor;
+use holdfast_engine::derived::{Finding, WalkCursor};
 use holdfast_engine::{Call, Effects, Engine, Mode, Rng};
 use holdfast_resp::Proto;
 use holdfast_resp::reply::{self, Reply};
@@ -25,6 +25,9 @@ pub async fn compare(world: &World, wrong: &mut Vec<String>) {
 }
 
 fn judge(engine: &mut Engine) -> Result<(), Broken> {
+    // What the last query was allowed to see is of no concern here.
+    engine.finding = Finding::default();
+    engine.show_only(None);
     let (count, to) = (ALL, 0);
     let mut queries = vec![Query::All, Query::Nearest { count, to }];
     queries.extend((0..COLOURS).map(Query::Colour));
