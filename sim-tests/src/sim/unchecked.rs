@@ -27,11 +27,12 @@ const SLOT_US: u64 = 4_000_000;
 const LOOK: Duration = Duration::from_millis(50);
 /// Who waits for no key is answered so long after healing at the latest, in µs.
 const ANSWERED_US: u64 = 30_000_000;
-/// The last two take long and change nothing. The others take the keys of all clients away.
-const LEFT_OUT: [&[u8]; 9] = [
+/// The last two take long and change nothing. The others take the keys or indexes of all clients away.
+const LEFT_OUT: [&[u8]; 10] = [
     b"flushall",
     b"flushdb",
     b"swapdb",
+    b"ft._define",
     b"ft.drop",
     b"ft._dropifx",
     b"ft.dropindex",
