@@ -372,6 +372,18 @@ impl Plan {
         is_cluster && Rng::new(self.seed).derive("passes on", 0).chance(0.3)
     }
 
+    /// Whether more clients write documents and query an index of them.
+    pub fn searches(&self) -> bool {
+        match self.subject {
+            // The older version has no search.
+            Subject::Node => !self.is_upgraded,
+            Subject::Members | Subject::Server => {
+                Rng::new(self.seed).derive("searches", 0).chance(0.6)
+            }
+            Subject::Log | Subject::Plain | Subject::Following => false,
+        }
+    }
+
     /// The plan of a seed.
     pub fn of(seed: u64, subject: Subject) -> Plan {
         let root = Rng::new(seed);
@@ -886,6 +898,9 @@ impl fmt::Display for Plan {
         }
         if self.moves_by_hand {
             writeln!(f, "  an operator moves slots by hand")?;
+        }
+        if self.searches() {
+            writeln!(f, "  more clients query an index")?;
         }
         if self.unchecked > 0 {
             writeln!(f, "  {} more clients call any command", self.unchecked)?;
