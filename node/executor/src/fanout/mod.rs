@@ -56,6 +56,13 @@ impl FanOuts {
         due.chain(self.share_at_ms).chain(at_once).min()
     }
 
+    /// When the fan-out that a client waits for goes on at the latest, by the monotonic clock.
+    #[cfg(test)]
+    pub fn due_ms_of(&self, waiter: Waiter) -> Option<u64> {
+        let own = self.running.values().find(|it| it.waiter == Some(waiter));
+        own.map(|it| it.due_ms)
+    }
+
     /// It asks its first questions with the end of the turn. `choices` are those of the client.
     pub fn begin(
         &mut self,
@@ -145,7 +152,7 @@ impl FanOuts {
             let Some(ended) = self.running.remove(&number) else {
                 continue;
             };
-            (ended.sessions.into_iter()).for_each(|it| passing.give_up(it));
+            passing.give_up(number, ended.sessions.into_iter());
             match ended.waiter {
                 Some(waiter) => replies.push((waiter, reply)),
                 None if reply.starts_with(b"-") => self.share_again(now_ms + SHARE_AGAIN_MS),
@@ -216,7 +223,7 @@ impl Running {
         me: NodeId,
         now_ms: u64,
     ) {
-        self.sessions.drain(..).for_each(|it| passing.give_up(it));
+        passing.give_up(number, self.sessions.drain(..));
         self.answers.clear();
         for (at, question) in questions.into_iter().enumerate() {
             let asked = passing.ask((number, at), question, &self.choices, (me, now_ms));

@@ -20,6 +20,10 @@ const REDIAL_MS: u64 = 50;
 /// The same if the node has refused it.
 const REFUSED_MS: u64 = 1000;
 
+/// The answers to all fan-outs that are under way may take so much.
+const GATHERED_BYTES_MAX: usize = 1 << 30;
+
+const TOO_MUCH: &[u8] = b"-OOM The answers of the shards take more than 1 GiB at this node\r\n";
 const UNREACHABLE: &str = "cannot be reached";
 const REFUSES: &str = "does not let this node in: see 'primaryauth', or it is of an older version";
 
@@ -55,9 +59,33 @@ struct Asked {
     confirmed: usize,
 }
 
+/// How many bytes of answers the fan-outs hold.
+#[derive(Debug, Default)]
+struct Gathered {
+    by_fan_out: BTreeMap<u64, usize>,
+    total: usize,
+}
+
+impl Gathered {
+    /// Counts more, if there is room.
+    fn add(&mut self, fan_out: u64, bytes: usize) -> bool {
+        let has_room = self.total + bytes <= GATHERED_BYTES_MAX;
+        if has_room {
+            self.total += bytes;
+            *self.by_fan_out.entry(fan_out).or_default() += bytes;
+        }
+        has_room
+    }
+
+    fn release(&mut self, fan_out: u64) {
+        self.total -= self.by_fan_out.remove(&fan_out).unwrap_or(0);
+    }
+}
+
 /// See the module's description.
 #[derive(Debug, Default)]
 pub(crate) struct Asking {
+    gathered: Gathered,
     lines: BTreeMap<NodeId, Line>,
     dialled: u64,
     asked: BTreeMap<Session, Asked>,
@@ -143,9 +171,10 @@ impl Passing {
         Ok(session)
     }
 
-    /// Nobody waits for the answer to a question any more.
-    pub(crate) fn give_up(&mut self, session: Session) {
-        self.end_question(session);
+    /// A fan-out no longer waits for the answers to these questions, nor holds earlier ones.
+    pub(crate) fn give_up(&mut self, fan_out: u64, sessions: impl Iterator<Item = Session>) {
+        sessions.for_each(|it| drop(self.end_question(it)));
+        self.asking.gathered.release(fan_out);
     }
 
     fn end_question(&mut self, session: Session) -> Option<Asked> {
@@ -209,6 +238,10 @@ impl Passing {
         };
         let is_whole = match frame.kind {
             Some(Kind::Replies) => match asked.skip.on_bytes(rest) {
+                Ok((len, _)) if !self.asking.gathered.add(asked.asker.0, len) => {
+                    asked.reply = TOO_MUCH.to_vec();
+                    true
+                }
                 Ok((len, is_end)) => {
                     asked.reply.extend_from_slice(&rest[..len]);
                     if !is_end {
@@ -236,5 +269,19 @@ impl Passing {
             };
             self.asking.answers.push((asked.asker, answer));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_fan_outs_share_the_room_for_answers() {
+        let mut gathered = Gathered::default();
+        assert!(gathered.add(1, GATHERED_BYTES_MAX - 10) && gathered.add(2, 10));
+        assert!(!gathered.add(3, 1));
+        gathered.release(2);
+        assert!(gathered.add(3, 10) && !gathered.add(1, 1));
     }
 }

@@ -34,10 +34,13 @@ impl Executor {
     }
 
     fn needs_others(&mut self, id: ConnId, entry: &Entry, may_wait: bool) -> bool {
-        let routing = self.core.shard.routing.as_ref();
-        let Some(routing) = routing.filter(|it| it.role != ShardRole::Witness) else {
+        let Some(routing) = &self.core.shard.routing else {
             return false;
         };
+        // It sends the client to a shard with slots. Without one, nothing is known of definitions.
+        if routing.role == ShardRole::Witness {
+            return routing.from_witness().is_none();
+        }
         // It may have got all slots a moment ago, from a shard that has the definitions.
         let is_new = self.core.engine.catalog.of(Kind::Search).is_empty();
         if may_wait && is_new && self.fan_outs.layout.shards(routing).len() > 1 {

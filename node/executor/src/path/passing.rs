@@ -34,7 +34,7 @@ impl Executor {
             Some(Side::Guest(guest)) => {
                 let is_internal = guest.part.as_ref().is_some_and(|it| it.is_internal);
                 let is_part = || SPREAD.iter().any(|it| (it.part)(entry.spec).is_some());
-                if guest.part.is_some() && !(is_part() && is_internal == entry.spec.syscmd) {
+                if guest.part.is_some() && !(is_part() && (!is_internal || entry.spec.syscmd)) {
                     self.reject(id, entry, "ERR This is no part of a command for all shards");
                     return Step::Done;
                 }

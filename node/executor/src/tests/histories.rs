@@ -1052,7 +1052,10 @@ impl World {
                 wanted.is_some() && blocked.keys.iter().any(|key| found(key) == wanted)
             }
             // Its fan-out asks another node, which is not played here, and has a time-out.
-            State::Deferred(_) => ex.fan_outs.deadline_ms(&ex.passing).is_none(),
+            State::Deferred(seq) => {
+                let due_ms = ex.fan_outs.due_ms_of((client.id, *seq));
+                due_ms.is_none_or(|it| it > ex.core.now.mono_ms() + 60_000)
+            }
             _ => true,
         };
         let name = shown_id(client.id);

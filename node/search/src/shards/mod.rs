@@ -45,7 +45,7 @@ enum Class {
 impl Class {
     fn of(spec: &CommandSpec) -> Option<Class> {
         let names_keys = !spec.keys.is_empty() && !spec.has_unknown_keys();
-        if spec.module_category != Some(CATEGORY) || names_keys || spec.syscmd {
+        if spec.module_category != Some(CATEGORY) || names_keys {
             return None;
         }
         Some(match spec.name {

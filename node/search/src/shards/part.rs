@@ -17,25 +17,26 @@ use super::wire::Writer;
 use super::{Class, deletes_documents};
 use crate::commands::{documents, indexes};
 use crate::definitions::{Definitions, Name};
-use crate::rows::{CATEGORY, DROP, QUERY, row};
+use crate::rows::{DROP, QUERY, row};
 use crate::state::State;
 use crate::view::with_index;
 use crate::{aggregate, query};
 
 /// The asking node tries again.
 const NOT_SERVING: CmdError = CmdError::Static("TRYAGAIN does not serve these slots");
+const OTHER_DATABASE: CmdError = CmdError::Static(
+    "ERR In a cluster, only one definition of the selected database can be changed",
+);
 
 static READING: Command = row(("ft._part", -1), QUERY, "", ("", ""), execute);
 static WRITING: Command = row(("ft._part", -1), DROP, "", ("", ""), execute);
 
 /// What is executed in place of a command that is a part. No client can call it.
 pub(super) fn command_for(spec: &CommandSpec) -> Option<&'static Command> {
-    let is_internal = spec.syscmd && spec.module_category == Some(CATEGORY);
-    match spec.flags.has(Flags::WRITE) {
-        _ if !is_internal && Class::of(spec).is_none() => None,
-        true => Some(&WRITING),
-        false => Some(&READING),
-    }
+    Class::of(spec).map(|_| match spec.flags.has(Flags::WRITE) {
+        true => &WRITING,
+        false => &READING,
+    })
 }
 
 fn execute(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
@@ -45,9 +46,11 @@ fn execute(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         serving,
     } = engine.finding.part.take().ok_or(CmdError::SYNTAX)?;
     if note.is_empty() {
+        let history = History::of(engine, call.db);
+        require_own_database(&command.spec, call)?;
         let outcome = (command.run)(engine, call)?;
         let change = call.rng.next_u64();
-        History::of(engine, call.db).add(engine, call, change);
+        history.add(engine, call, change);
         return Ok(outcome);
     }
     let note = Note::decode(&note).map_err(CmdError::text)?;
@@ -83,6 +86,15 @@ fn execute(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         call.reply.extend_from_slice(bytes);
     }
     DONE
+}
+
+/// Each database has a version of its own, so a change concerns only the selected one.
+fn require_own_database(spec: &CommandSpec, call: &Call<'_>) -> Result<(), CmdError> {
+    let text = call.argv.last().filter(|_| call.argv.len() > 2);
+    match spec.syscmd && !text.is_some_and(|it| it.starts_with(&call.db.to_be_bytes())) {
+        true => Err(OTHER_DATABASE),
+        false => Ok(()),
+    }
 }
 
 /// A replica may lag behind the keys that are moved by hand.
@@ -149,11 +161,13 @@ fn carry_out(
                 false => Ok(Vec::new()),
             }
         }
-        (Task::Fetch(version), None) => Ok(match Version::of(engine, call.db) >= version {
-            true => Set::of(engine, call.db).to_bytes(),
-            false => Vec::new(),
-        }),
-        (Task::Install(set, is_new), None) => {
+        (Task::Fetch(version), _) if command.spec.syscmd => {
+            Ok(match Version::of(engine, call.db) >= version {
+                true => Set::of(engine, call.db).to_bytes(),
+                false => Vec::new(),
+            })
+        }
+        (Task::Install(set, is_new), _) if command.spec.syscmd => {
             let set = Set::parse(&set).map_err(CmdError::text)?;
             Ok(vec![set.install(engine, call, is_new, has_slots).into()])
         }
@@ -193,6 +207,7 @@ fn change(
     command: &Command,
     number: u64,
 ) -> Result<Vec<u8>, CmdError> {
+    require_own_database(&command.spec, call)?;
     let (history, argv) = (History::of(engine, call.db), call.argv);
     // Its answer may have been lost. The count of a dictionary's words is lost with it.
     let is_repeated = history.has(number);

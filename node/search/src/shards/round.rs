@@ -82,6 +82,8 @@ pub(super) struct Round {
     missing: SlotSet,
     /// What has gone wrong in this attempt.
     problems: Vec<String>,
+    /// This node has been asked although it has no slots, and has not answered.
+    lacks_own: bool,
     failures: u32,
     first_failure_ms: Option<u64>,
 }
@@ -101,6 +103,7 @@ impl Round {
             pieces: Vec::new(),
             missing: SlotSet::new(),
             problems: Vec::new(),
+            lacks_own: false,
             failures: 0,
             first_failure_ms: None,
         }
@@ -172,6 +175,7 @@ impl Round {
         self.asked = at.shards.iter().filter(is_asked).map(choose).collect();
         (self.stage, self.asked_ms) = (Stage::Owners, at.now_ms);
         self.problems.clear();
+        self.lacks_own = false;
         Next::Ask(self.asked.iter().map(|it| self.question(it, &[])).collect())
     }
 
@@ -247,6 +251,7 @@ impl Round {
                 Answer::Lost(why) => why.to_owned(),
                 Answer::Awaited => continue,
             };
+            self.lacks_own |= self.manner.asks_itself && asked.node == at.me;
             self.problems.push(format!("{} {problem}", asked.address));
         }
         Ok(pieces)
@@ -286,7 +291,7 @@ impl Round {
     }
 
     fn conclude(&mut self, at: &Progress<'_>) -> Step {
-        let missing = (!self.missing.is_empty()).then(|| self.what_is_missing());
+        let missing = (!self.missing.is_empty() || self.lacks_own).then(|| self.what_is_missing());
         match missing {
             Some(missing) if !self.may_lack(at) => {
                 if self.is_late(at) {

@@ -8,7 +8,7 @@ use super::batch::{Aim, Batch, Entry};
 use super::tally::Tally;
 use holdfast_bench::cluster::Topology;
 use holdfast_bench::net::{Address, Link, Target};
-use holdfast_engine::catalog::Kind;
+use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_resp::reply::Reply;
 use std::collections::HashMap;
 use std::io::{BufWriter, Write};
@@ -342,6 +342,14 @@ impl<'a> Sender<'a> {
     fn load_at(&mut self, node: &Address, kind: Kind, code: &[u8]) -> Result<Answer, Trouble> {
         let mut link = self.to.target.at(node.clone()).connect();
         let link = link.as_mut().map_err(|e| e.to_string())?;
+        let scoped = Scoped::parse(code).filter(|_| kind == Kind::Search);
+        if let Some(db) = scoped.map(|it| it.db).filter(|db| *db != 0) {
+            let reply = link.call(&["SELECT", &db.to_string()]);
+            let reply = reply.map_err(|e| e.to_string())?;
+            if !reply.is_ok() {
+                return Ok(Answer::of(&reply, self.to.aim, node));
+            }
+        }
         let [command, load, replace, _] = kind.load(code);
         let mut args = vec![command, load];
         if self.to.aim == Aim::Replace {

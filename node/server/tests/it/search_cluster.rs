@@ -2,10 +2,13 @@
 
 use crate::harness::client::words;
 use crate::harness::{Client, Cluster, NodeRef};
+use crate::tools;
 use holdfast_resp::reply::Reply;
 use std::collections::BTreeSet;
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 const CREATE: &str = "FT.CREATE items PREFIX 1 item: SCHEMA name TEXT colour TAG price NUMERIC \
      v VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2";
@@ -242,7 +245,6 @@ fn definitions_reach_new_shards_and_end_with_a_flush() {
 }
 
 #[test]
-#[ignore = "fails: the node keeps its own definitions, though the cluster does not take them"]
 fn a_node_that_joins_gives_up_its_own_definitions() {
     let mut cluster = Cluster::new();
     let [owner, other] = [(); 2].map(|()| cluster.add_node(&["durability async"]));
@@ -259,6 +261,39 @@ fn a_node_that_joins_gives_up_its_own_definitions() {
     let knows = |it: &mut Cluster| words(&it.client(other).run("FT.INFO ours LOCAL"));
     cluster.wait("the index", |it| knows(it).starts_with("index_name ours"));
     assert_eq!(words(&cluster.client(owner).run("FT._LIST")), "ours");
+}
+
+#[test]
+fn restored_definitions_reach_all_shards_while_queries_run() {
+    let mut alone = Cluster::new();
+    let server = alone.add_node(&["cluster-enabled no"]);
+    alone.start_all();
+    let mut single = alone.client(server);
+    (0..20).for_each(|n| single.ok(&format!("FT.CREATE saved{n} PREFIX 1 s: SCHEMA name TEXT")));
+    single.ok("SAVE");
+
+    let (cluster, [a, b, _]) = two_shards_and_a_spare("durability async");
+    let mut restore = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+    let to = format!("127.0.0.1:{}", cluster.port(a));
+    let file = alone.node_dir(server).join("dump.rdb");
+    restore.arg("restore").arg(file).args(["--to", &to]);
+    let restoring = std::thread::spawn(move || tools::run(&mut restore, Duration::from_secs(60)));
+    let mut c = cluster.client(b);
+    while !restoring.is_finished() {
+        assert_eq!(say(&mut c, "FT.SEARCH items * LIMIT 0 0"), "60");
+    }
+    let (success, output) = restoring.join().expect("it ends");
+    assert!(success, "{output}");
+    for (node, n) in [a, b]
+        .into_iter()
+        .flat_map(|it| (0..20).map(move |n| (it, n)))
+    {
+        say(
+            &mut cluster.client(node),
+            &format!("FT.INFO saved{n} LOCAL"),
+        );
+    }
+    assert!(c.error("FT._DEFINE FLUSH").starts_with("ERR In a cluster"));
 }
 
 #[test]
