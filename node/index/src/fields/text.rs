@@ -280,6 +280,15 @@ impl Text {
         tokens.len()
     }
 
+    /// Loads the tokens of a document. For many in a row, the processor then waits for memory only once.
+    #[inline]
+    pub(crate) fn prefetch(&self, doc: u32) {
+        if let Some(tokens) = self.tokens.get(doc) {
+            let [first, middle, last] = [0, tokens.len() / 2, tokens.len() - 1];
+            std::hint::black_box(tokens[first] ^ tokens[middle] ^ tokens[last]);
+        }
+    }
+
     /// False if a document lacks these words in a row. It is much quicker than [`visit`](Self::visit), as it decodes
     /// only from the bytes that can begin the first word.
     pub(crate) fn may_have_phrase(&self, doc: u32, words: &[Token]) -> bool {

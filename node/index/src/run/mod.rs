@@ -1,6 +1,7 @@
 //! Runs a query: finds its matches, scores them, and keeps the first ones.
 
 mod best;
+mod common;
 mod nearest;
 mod node;
 mod options;

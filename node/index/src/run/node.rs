@@ -3,13 +3,14 @@
 use std::ops::{Range, RangeInclusive};
 
 use super::Run;
+use super::common::Common;
 use super::positions::{Positions, Proximity};
 use super::set::{Combine, Set};
 use crate::fields::geo::Circle;
 use crate::fields::{Numbers, Tags};
 use crate::index::Meta;
 use crate::schema::Mask;
-use crate::store::{Bits, Cursor, END};
+use crate::store::{Bits, Cursor, END, Postings};
 
 /// The documents asked about never decrease.
 pub(super) struct Node<'a> {
@@ -33,19 +34,36 @@ pub(super) enum Op<'a> {
     Term(Term<'a>),
     Keys(Box<Keys<'a>>),
     Set(Box<Set>),
-    /// The operand at this position proposes documents, and the others check them.
-    And(Vec<Node<'a>>, usize, Option<Proximity>),
+    And(Vec<Node<'a>>, Lead<'a>, Option<Proximity>),
     Or(Vec<Node<'a>>),
     Not(Box<Node<'a>>),
     Optional(Box<Node<'a>>),
 }
 
+/// What proposes documents to an intersection. Its operands check them.
+pub(super) enum Lead<'a> {
+    Operand(usize),
+    Common(Box<Common<'a>>),
+}
+
 pub(super) struct Term<'a> {
+    pub(super) postings: &'a Postings,
     pub(super) cursor: Cursor<'a>,
     pub(super) fields: Mask,
     pub(super) rarity: f64,
     /// For a tag, its field and its number.
     pub(super) tag: Option<(&'a Tags, u32)>,
+}
+
+impl Term<'_> {
+    /// In the document at which it stands.
+    #[inline]
+    pub(super) fn frequency(&self) -> u32 {
+        match self.tag {
+            Some(_) => 1,
+            None => self.cursor.occurrence().frequency,
+        }
+    }
 }
 
 /// The documents with a number in an interval, or a place in a circle. They are only collected if they have to be
@@ -141,7 +159,15 @@ impl<'a> Node<'a> {
                 .unwrap_or(END),
             Op::And(..) | Op::Not(_) | Op::Optional(_) => loop {
                 let doc = match &mut self.op {
-                    Op::And(operands, lead, _) => operands[*lead].seek(target, run),
+                    Op::And(operands, Lead::Operand(at), _) => operands[*at].seek(target, run),
+                    Op::And(operands, Lead::Common(common), proximity) => {
+                        let phrase = proximity.as_ref().and_then(|it| it.phrase.as_deref());
+                        let doc = common.seek(target, phrase, run);
+                        for at in &common.tags {
+                            (operands[*at].at, operands[*at].is_match) = (doc, true);
+                        }
+                        doc
+                    }
                     _ => all.next(target),
                 };
                 if doc == END || !run.spend(1) {
@@ -230,9 +256,7 @@ impl<'a> Node<'a> {
             * match &self.op {
                 Op::Nothing | Op::Docs(_) | Op::Not(_) => 0.0,
                 Op::All => scoring.term(1.0, 1, meta),
-                Op::Term(term) => {
-                    scoring.term(term.rarity, term.cursor.occurrence().frequency, meta)
-                }
+                Op::Term(term) => scoring.term(term.rarity, term.frequency(), meta),
                 Op::Keys(_) => scoring.range(meta),
                 Op::Set(set) => set.score(doc),
                 Op::And(operands, ..) => operands.iter().map(score).sum(),

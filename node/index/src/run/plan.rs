@@ -1,7 +1,8 @@
 //! Turns the expressions of a query into iterators: looks up terms, expands them, and orders operands by their sizes.
 
 use super::Run;
-use super::node::{Keys, Node, Op, Term};
+use super::common::Common;
+use super::node::{Keys, Lead, Node, Op, Term};
 use super::positions::Proximity;
 use super::set::{Combine, Set};
 use crate::Error;
@@ -222,6 +223,7 @@ impl<'a> Run<'a> {
         let rarity = self.scoring.rarity(postings.len());
         Node::new(
             Op::Term(Term {
+                postings,
                 cursor: postings.cursor(),
                 fields,
                 rarity,
@@ -346,6 +348,8 @@ impl<'a> Run<'a> {
         let sizes = operands.iter().map(|operand| operand.estimate).zip(0..);
         Ok(match sizes.min() {
             Some((estimate, lead)) if !operands.iter().any(Node::is_nothing) => {
+                let common = Common::of(&operands, estimate, self).map(Box::new);
+                let lead = common.map_or(Lead::Operand(lead), Lead::Common);
                 Node::new(Op::And(operands, lead, proximity), estimate)
             }
             _ => Node::nothing(),

@@ -110,7 +110,7 @@ impl<'a> Run<'a> {
                 let token = self.positions.first_token(&node.leaves);
                 let tag = term.tag.map(|(tags, id)| tags.terms.name(id));
                 let name = tag.or(token.map(|token| index.text.name(token)));
-                let frequency = term.cursor.occurrence().frequency;
+                let frequency = term.frequency();
                 (name.unwrap_or(b"*"), term.rarity, frequency)
             }
             Op::Set(_) if score > 0.0 => return format!("({score:.2} from many terms)"),

@@ -37,6 +37,11 @@ impl Bits {
         }
     }
 
+    /// Keeps the members that another set of the same room has, too.
+    pub(crate) fn intersect(&mut self, other: &Bits) {
+        (self.0.iter_mut().zip(&other.0)).for_each(|(own, other)| *own &= other);
+    }
+
     /// The first member from a number on, or [`END`].
     #[inline]
     pub(crate) fn next(&self, from: u32) -> u32 {

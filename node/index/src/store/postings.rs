@@ -1,8 +1,9 @@
 //! The documents that have a term, in the order of their numbers.
 //!
 //! A list is cut into blocks that are decoded and changed independently. An entry is a varint with the distance from
-//! the document before it in its block, or from 0, above a bit that says whether an [`Occurrence`] follows. That is one
-//! byte for small frequencies in the first four fields; otherwise a length with the high bit set, and varints.
+//! the document before it in its block, or from 0, above two bits for its *class*. Classes 1 to 3 stand for a term that
+//! occurs once, in the first to third field. After class 0 an [`Occurrence`] follows. That is one byte for small
+//! frequencies in the first four fields; otherwise a length with the high bit set, and varints.
 
 use super::{END, varint};
 use crate::schema::Mask;
@@ -11,7 +12,7 @@ use crate::schema::Mask;
 const BLOCK: usize = 160;
 
 /// Bytes by which a block's capacity changes.
-const STEP: usize = 32;
+const STEP: usize = 16;
 
 /// Bytes of a list that needs no allocation.
 const INLINE: usize = 21;
@@ -30,6 +31,15 @@ impl Occurrence {
         frequency: 1,
         fields: 1,
     };
+
+    fn class(self) -> u8 {
+        match (self.frequency, self.fields) {
+            (1, 1) => 1,
+            (1, 2) => 2,
+            (1, 4) => 3,
+            _ => 0,
+        }
+    }
 
     fn write(self, bytes: &mut Piece) {
         if self.frequency < 8 && self.fields < 16 {
@@ -71,13 +81,13 @@ impl Piece {
         }
     }
 
-    fn head(&mut self, distance: u32, has_occurrence: bool) {
-        varint::write(self, u64::from(distance) << 1 | u64::from(has_occurrence));
+    fn head(&mut self, distance: u32, class: u8) {
+        varint::write(self, u64::from(distance) << 2 | u64::from(class));
     }
 
     fn entry(&mut self, distance: u32, occurrence: Occurrence) {
-        self.head(distance, occurrence != Occurrence::PLAIN);
-        if occurrence != Occurrence::PLAIN {
+        self.head(distance, occurrence.class());
+        if occurrence.class() == 0 {
             occurrence.write(self);
         }
     }
@@ -96,6 +106,7 @@ impl Extend<u8> for Piece {
 #[derive(Clone, Copy, Default)]
 struct Entry {
     doc: u32,
+    class: u8,
     /// Where its occurrence begins and ends. The next entry begins there.
     middle: usize,
     end: usize,
@@ -109,19 +120,23 @@ impl Entry {
         if middle >= bytes.len() {
             return None;
         }
-        let mut head = u64::from(bytes[middle]);
-        if head < 0x80 {
-            middle += 1;
+        // Whether a head has one byte or two varies at random, so no branch depends on that.
+        let low = u64::from(bytes[middle]);
+        let high = u64::from(bytes.get(middle + 1).copied().unwrap_or(0));
+        let mut head = low & 0x7f | (high << 7) * (low >> 7);
+        if low & high < 0x80 {
+            middle += 1 + (low >> 7) as usize;
         } else {
             head = varint::read(bytes, &mut middle);
         }
-        let mut end = middle + (head & 1) as usize;
-        let is_long = head as u8 & bytes.get(middle).map_or(0, |first| first >> 7) == 1;
-        if is_long {
-            end += usize::from(bytes[middle] & 0x7f);
+        let (class, mut end) = (head as u8 & 3, middle);
+        if class == 0 {
+            let first = bytes[middle];
+            end += 1 + usize::from((first & 0x7f) * (first >> 7));
         }
         Some(Entry {
-            doc: self.doc + (head >> 1) as u32,
+            doc: self.doc + (head >> 2) as u32,
+            class,
             middle,
             end,
         })
@@ -160,7 +175,7 @@ impl Edit {
             (previous, added) = (doc, added + 1);
         }
         if let Some(after) = after {
-            piece.head(after.doc - previous, after.end > after.middle);
+            piece.head(after.doc - previous, after.class);
             end = after.middle;
         }
         Edit {
@@ -190,6 +205,11 @@ pub(crate) struct Block {
 }
 
 impl Block {
+    fn prefetch(&self) {
+        let [first, middle, last] = [0, self.bytes.len() / 2, self.bytes.len() - 1];
+        std::hint::black_box(self.bytes[first] ^ self.bytes[middle] ^ self.bytes[last]);
+    }
+
     fn edit(&mut self, edit: &Edit) {
         let (before, after) = (self.bytes.len(), edit.len(self.bytes.len()));
         if after > self.bytes.capacity() {
@@ -209,7 +229,7 @@ impl Block {
     fn append(&mut self, bytes: &[u8], before: Entry, last: u32) {
         if let Some(first) = before.next(bytes) {
             let mut piece = Piece::new();
-            piece.head(first.doc - self.last, first.end > first.middle);
+            piece.head(first.doc - self.last, first.class);
             self.bytes
                 .reserve_exact(piece.len + bytes.len() - first.middle);
             self.bytes.extend_from_slice(&piece.bytes[..piece.len]);
@@ -254,8 +274,8 @@ impl Blocks {
         let before = if is_appended {
             Entry {
                 doc: block.last,
-                middle: 0,
                 end: block.bytes.len(),
+                ..Entry::default()
             }
         } else {
             Entry::last_with(&block.bytes, |entry| entry.doc < doc)
@@ -264,6 +284,7 @@ impl Blocks {
         self.count = self.count.wrapping_add_signed(edit.added);
         if is_appended && edit.len(block.bytes.len()) > BLOCK {
             edit = Edit::new(&[], Entry::default(), doc, occurrence);
+            self.make_room();
             self.blocks.push(Block {
                 last: doc,
                 bytes: Vec::new(),
@@ -272,6 +293,13 @@ impl Blocks {
         }
         self.change(at, |block| block.edit(&edit));
         self.balance(at, edit.added < 0);
+    }
+
+    /// Most lists have few blocks, and would waste much if their room doubled.
+    fn make_room(&mut self) {
+        if self.blocks.len() == self.blocks.capacity() {
+            self.blocks.reserve_exact(self.blocks.len() / 8 + 1);
+        }
     }
 
     fn change<T>(&mut self, at: usize, change: impl FnOnce(&mut Block) -> T) -> T {
@@ -288,6 +316,7 @@ impl Blocks {
         if len > BLOCK {
             let upper = self.change(at, |block| block.split(BLOCK / 2));
             self.size += upper.bytes.capacity();
+            self.make_room();
             self.blocks.insert(at + 1, upper);
         } else if has_shrunk
             && at > 0
@@ -411,6 +440,27 @@ impl Postings {
         }
     }
 
+    /// Visits all its documents in their order.
+    #[inline]
+    pub(crate) fn visit(&self, mut visit: impl FnMut(u32)) {
+        let mut visit_all = |bytes: &[u8]| {
+            let mut entry = Entry::default();
+            while let Some(next) = entry.next(bytes) {
+                entry = next;
+                visit(entry.doc);
+            }
+        };
+        match self {
+            Postings::Inline { len, bytes, .. } => visit_all(&bytes[..usize::from(*len)]),
+            Postings::Blocks(list) => {
+                for some in list.blocks.chunks(8) {
+                    some.iter().for_each(Block::prefetch);
+                    some.iter().for_each(|block| visit_all(&block.bytes));
+                }
+            }
+        }
+    }
+
     /// A cursor before the first entry.
     pub(crate) fn cursor(&self) -> Cursor<'_> {
         let (bytes, last, later) = match self {
@@ -489,12 +539,14 @@ impl Cursor<'_> {
 
     #[inline]
     pub(crate) fn occurrence(&self) -> Occurrence {
-        let Entry { middle, end, .. } = self.entry;
+        let Entry {
+            class, middle, end, ..
+        } = self.entry;
         if end - middle > 1 {
             return Occurrence::read_long(&self.bytes[middle..end]);
         }
-        let plain = (Occurrence::PLAIN.frequency as u8) << 4 | Occurrence::PLAIN.fields as u8;
-        let byte = std::hint::select_unpredictable(end == middle, plain, self.bytes[end - 1]);
+        let once = 1 << 4 | (1 << class) >> 1;
+        let byte = std::hint::select_unpredictable(class == 0, self.bytes[end - 1], once);
         Occurrence {
             frequency: u32::from(byte >> 4),
             fields: Mask::from(byte & 15),
