@@ -273,6 +273,7 @@ impl Core {
     }
 
     /// Why a client that speaks RESP2 may not send a command: it has subscriptions.
+    #[inline(always)]
     pub(crate) fn refuses_subscriber(&self, id: ConnId, entry: &Entry) -> Option<String> {
         let subscribes = matches!(
             entry.special,

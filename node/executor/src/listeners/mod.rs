@@ -34,10 +34,15 @@ impl Listeners {
     ///
     /// To be called after each command, also within transactions and scripts, so that each change
     /// is told as its client's. After other steps at the end of the turn at the latest.
+    #[inline]
     pub(crate) fn tell_changes(&mut self, core: &mut Core, by: Option<ConnId>) {
-        if !core.engine.has_changes() {
-            return;
+        if core.engine.has_changes() {
+            self.tell_some(core, by);
         }
+    }
+
+    #[inline(never)]
+    fn tell_some(&mut self, core: &mut Core, by: Option<ConnId>) {
         let changes = core.engine.take_changes();
         self.caching.invalidate_changed(core, &changes, by);
         let now_ms = core.now.unix_ms();

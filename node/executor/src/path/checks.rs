@@ -134,7 +134,7 @@ impl Executor {
     }
 
     /// Why the server does not take a command in its present state. `has`: whether the command, or one that it executes, has a flag.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn cannot_take(
         &self,
         while_loading: bool,

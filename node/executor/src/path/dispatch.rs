@@ -435,7 +435,7 @@ impl Executor {
                 Group::Server if self.core.settings.cluster_enabled && is_flush(entry) => {
                     self.flush_in_cluster(id, entry, command, argv);
                 }
-                _ => self.run_data(id, entry, command, argv, may_block),
+                _ => self.run_data_here(id, entry, command, argv, may_block),
             },
             Run::Server(f) => {
                 self.functions[f](self, id, argv);
@@ -495,7 +495,21 @@ impl Executor {
     }
 
     /// `command` is that of `entry`, or what its module executes in its place.
+    #[inline(never)]
     pub(super) fn run_data(
+        &mut self,
+        id: ConnId,
+        entry: &'static Entry,
+        command: &'static Command,
+        argv: &[&[u8]],
+        may_block: bool,
+    ) {
+        self.run_data_here(id, entry, command, argv, may_block);
+    }
+
+    // Part of most commands.
+    #[inline(always)]
+    fn run_data_here(
         &mut self,
         id: ConnId,
         entry: &'static Entry,

@@ -82,7 +82,7 @@ impl Executor {
 
     /// Ends the piece of the stream that the effects so far are. It becomes one entry of the journal.
     pub fn flush_effects(&mut self) {
-        if !self.log_own_effects() {
+        if !self.log_own_effects() && !self.core.fx.is_empty() {
             self.pour_effects(None);
         }
     }

@@ -14,7 +14,7 @@ use holdfast_ids::ShardRole;
 impl Executor {
     /// Whether a client's command needs other nodes of the cluster. `may_wait`: it is in no
     /// transaction or script.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn fans_out(
         &mut self,
         id: ConnId,

@@ -87,6 +87,7 @@ impl Executor {
     /// The same holds in a durable shard that clients have paused: the next leader's clock may be
     /// behind. But if a server outside of the shard follows, somebody may wait until that has the
     /// end of the stream.
+    #[inline(always)]
     pub(crate) fn keeps_still(&self, command: &'static Command, argv: &[&[u8]]) -> bool {
         let is_still =
             self.core.pause.is_some() && (!self.core.shard.gated || self.followers.is_active());

@@ -64,7 +64,7 @@ impl Elsewhere<'_> {
 
 impl Executor {
     /// Sends a client's command where it is executed. `Err`: not here and now; the client has been told, or waits.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn check_route(
         &mut self,
         id: ConnId,
