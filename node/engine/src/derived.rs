@@ -211,6 +211,8 @@ impl Engine {
                 let Some((db, words)) = due else {
                     return false;
                 };
+                // It is no user's command.
+                self.show_only(None);
                 let argv: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
                 let mut call = Call {
                     argv: &argv,

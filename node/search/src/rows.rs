@@ -21,6 +21,8 @@ pub(crate) const QUERY: Access = (
 );
 /// Has an index read documents.
 pub(crate) const CREATE: Access = (GROW.0, QUERY.1);
+/// Takes back what needed the right to read documents.
+pub(crate) const UNDO: Access = (SHRINK.0, QUERY.1);
 /// Removes an index, and may delete its documents.
 pub(crate) const DROP: Access = (Flags::WRITE, &[found(Key::RM.and(Key::DELETE))]);
 /// Shows definitions.

@@ -189,7 +189,10 @@ impl Derived for State {
         let definitions = Definitions::of(engine, db);
         let name = argv.get(1).and_then(|name| definitions.resolve(name));
         let live = name.and_then(|name| self.indexes.get(db, &name));
-        live.is_some_and(|live| live.is_behind(now_ms))
+        live.is_some_and(|live| {
+            live.retry();
+            live.is_behind(now_ms)
+        })
     }
 
     fn expired(&mut self, engine: &Engine, now_ms: u64) -> Option<(u16, Vec<Vec<u8>>)> {

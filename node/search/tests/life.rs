@@ -264,7 +264,7 @@ fn a_new_engine_keeps_the_settings() {
 fn a_damaged_definition_can_only_be_dropped() {
     let mut node = Node::new(false, 1);
     node.script(
-        r#"FT._DEFINE LOAD "\x00\x00\x00\x00\x00\x02ihnonsense" => OK
+        r#"FT._DEFINE LOAD REPLACE "\x00\x00\x00\x00\x00\x02ihnonsense" => OK
         FT.SEARCH h * => (error) ERR This version cannot read the definition of the index
         FT.DROPINDEX h => OK
         FT._LIST => []"#,

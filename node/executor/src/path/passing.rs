@@ -39,7 +39,10 @@ impl Executor {
                     return Step::Done;
                 }
                 if guest.has_unknown_user && !is_internal {
-                    let text = "NOPERM The primary does not let the user of this connection in";
+                    let text = match guest.part {
+                        Some(_) => "NOPERM Not all shards let the user of this connection in",
+                        None => "NOPERM The primary does not let the user of this connection in",
+                    };
                     self.reject(id, entry, text);
                     return Step::Done;
                 }

@@ -123,7 +123,7 @@ impl Entry {
         // Whether a head has one byte or two varies at random, so no branch depends on that.
         let low = u64::from(bytes[middle]);
         let high = u64::from(bytes.get(middle + 1).copied().unwrap_or(0));
-        let mut head = low & 0x7f | (high << 7) * (low >> 7);
+        let mut head = (low & 0x7f) | ((high << 7) * (low >> 7));
         if low & high < 0x80 {
             middle += 1 + (low >> 7) as usize;
         } else {

@@ -2,8 +2,9 @@
 
 use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine};
 
+use super::indexes::require_index;
 use crate::definitions::{self, Definitions, Name};
-use crate::rows::{GROW, SHRINK, row};
+use crate::rows::{CREATE, UNDO, row};
 
 /// What happens if the alias is, or is not, there already.
 #[derive(Clone, Copy, PartialEq)]
@@ -21,6 +22,9 @@ fn add(engine: &mut Engine, call: &mut Call<'_>, conflict: Conflict) -> CmdResul
             "Unknown index name (or name is an alias itself)",
         ));
     }
+    for index in definitions.get(&alias).into_iter().chain([index]) {
+        require_index(engine, call, index)?;
+    }
     match conflict {
         Conflict::Fail if definitions.has(&alias) => {
             return Err(CmdError::Static("Alias already exists"));
@@ -34,7 +38,8 @@ fn add(engine: &mut Engine, call: &mut Call<'_>, conflict: Conflict) -> CmdResul
 
 fn delete(engine: &mut Engine, call: &mut Call<'_>, conflict: Conflict) -> CmdResult {
     let alias = Name::alias(call.arg(1));
-    if Definitions::of(engine, call.db).has(&alias) {
+    if let Some(index) = Definitions::of(engine, call.db).get(&alias) {
+        require_index(engine, call, index)?;
         definitions::remove(engine, call, &alias);
     } else if conflict == Conflict::Fail {
         return Err(CmdError::Static("Alias does not exist"));
@@ -46,35 +51,35 @@ fn delete(engine: &mut Engine, call: &mut Call<'_>, conflict: Conflict) -> CmdRe
 pub(crate) const COMMANDS: &[Command] = &[
     row(
         ("ft.aliasadd", 3),
-        GROW,
+        CREATE,
         "alias index",
         ("O(1)", "Gives an index a second name."),
         |engine, call| add(engine, call, Conflict::Fail),
     ),
     row(
         ("ft._aliasaddifnx", 3),
-        GROW,
+        CREATE,
         "alias index",
         ("O(1)", "Adds an alias unless it exists."),
         |engine, call| add(engine, call, Conflict::Ignore),
     ),
     row(
         ("ft.aliasupdate", 3),
-        GROW,
+        CREATE,
         "alias index",
         ("O(1)", "Adds an alias, or points it to another index."),
         |engine, call| add(engine, call, Conflict::Replace),
     ),
     row(
         ("ft.aliasdel", 2),
-        SHRINK,
+        UNDO,
         "alias",
         ("O(1)", "Removes an alias."),
         |engine, call| delete(engine, call, Conflict::Fail),
     ),
     row(
         ("ft._aliasdelifx", 2),
-        SHRINK,
+        UNDO,
         "alias",
         ("O(1)", "Removes an alias if it exists."),
         |engine, call| delete(engine, call, Conflict::Ignore),

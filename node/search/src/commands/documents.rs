@@ -1,9 +1,10 @@
 //! Old commands for single documents, which clients still have.
 
-use holdfast_engine::{Call, CmdResult, Command, DONE, Engine, Flags, Key, KeySpec};
+use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine, Flags, Key, KeySpec};
 
 use super::{UNKNOWN_CAPITAL, named_index};
 use crate::query::reader::is_reserved;
+use crate::query::reply_bytes_max;
 use crate::rows::{QUERY, row};
 use crate::source::Source;
 use crate::view::{View, with_index};
@@ -33,7 +34,15 @@ fn get(engine: &mut Engine, call: &mut Call<'_>, as_list: bool) -> CmdResult {
         if as_list {
             call.reply_array(keys.len());
         }
-        keys.iter().for_each(|key| reply_document(view, call, key));
+        let end_max = call.reply.len().saturating_add(reply_bytes_max(view));
+        for key in keys {
+            reply_document(view, call, key);
+            if call.reply.len() > end_max {
+                return Err(CmdError::Static(
+                    "ERR reply exceeds the output buffer limit",
+                ));
+            }
+        }
         DONE
     })
 }

@@ -9,7 +9,7 @@ use holdfast_index::{DocId, Schema};
 use super::{UNKNOWN, UNKNOWN_CAPITAL, documents, named_index};
 use crate::definitions::{self, Definitions, Name, body_of, index_in, schema_in};
 use crate::reader::Reader;
-use crate::rows::{CREATE, DROP, SHRINK, row};
+use crate::rows::{CREATE, DROP, UNDO, row};
 use crate::state::State;
 use crate::view::{live, with_index};
 
@@ -58,9 +58,16 @@ fn require_prefix(engine: &Engine, call: &Call<'_>, prefix: &[u8]) -> Result<(),
     match call.mode == Mode::Apply || allows_prefix(prefix, |key| engine.user_may_use(key)) {
         true => Ok(()),
         false => Err(CmdError::Static(
-            "NOPERM No permissions to read all keys with the prefixes of the index",
+            "NOPERM No permissions to access all keys with the prefixes of the index",
         )),
     }
+}
+
+/// Who changes what an index answers needs the rights to all keys that it can have.
+pub(super) fn require_index(engine: &Engine, call: &Call<'_>, name: &[u8]) -> Result<(), CmdError> {
+    let body = Definitions::of(engine, call.db).get(&Name::index(name));
+    let prefixes = body.and_then(schema_in).map(|it| it.prefixes);
+    (prefixes.iter().flatten()).try_for_each(|prefix| require_prefix(engine, call, prefix))
 }
 
 /// Puts a schema into the catalog.
@@ -162,6 +169,7 @@ pub(crate) fn documents_of(
     call: &mut Call<'_>,
     name: &[u8],
 ) -> Result<Vec<Vec<u8>>, CmdError> {
+    require_index(engine, call, name)?;
     with_index(engine, call, name, |view, call| {
         // Since it was last built, it may have the older keys that were to stay out of it.
         if view.index.schema().skip_initial_scan && call.mode != Mode::Apply {
@@ -181,6 +189,7 @@ pub(crate) fn documents_of(
 
 fn drop_with(engine: &mut Engine, call: &mut Call<'_>, with_documents: bool) -> CmdResult {
     let name = named_index(engine, call).ok_or(UNKNOWN_CAPITAL)?;
+    require_index(engine, call, &name)?;
     let keys = match with_documents {
         true => documents_of(engine, call, &name)?,
         false => Vec::new(),
@@ -227,17 +236,40 @@ fn if_present(
     }
 }
 
-/// The effect of all commands that change definitions. `holdfast restore` sends it, too.
+/// The effect of all commands that change definitions.
 fn define(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     require_prefix(engine, call, b"")?;
-    let mut effect = call.argv.to_vec();
-    if effect.len() == 3 && call.arg_is(1, "LOAD") {
-        let name = Kind::Search.name_of(effect[2]).ok_or(CmdError::SYNTAX)?;
-        if engine.catalog.of(Kind::Search).has(&name) {
-            return Err(CmdError::Static("ERR The definition already exists"));
-        }
-        effect.insert(2, b"REPLACE");
+    if call.arg_is(1, "RESTORE") {
+        return restore(engine, call);
     }
+    let effect = call.argv.to_vec();
+    apply_definition(engine, call, effect)?;
+    ok(call)
+}
+
+/// What `holdfast restore` sends. Replies with the number of definitions that it has kept as they were.
+fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    let (replaces, texts) = (call.arg_is(2, "REPLACE"), call.argv.get(3..));
+    let texts = texts.filter(|_| replaces || call.arg_is(2, "KEEP"));
+    let parsed = texts.and_then(|all| all.iter().map(|it| Scoped::parse(it)).collect());
+    let (parsed, mut kept): (Vec<Scoped<'_>>, _) = (parsed.ok_or(CmdError::SYNTAX)?, 0);
+    // A cluster's version of the definitions stays its own.
+    for text in parsed.iter().filter(|it| !Name::is_version(it.name)) {
+        let name = Scoped::full_name(text.db, text.name);
+        match !replaces && engine.catalog.of(Kind::Search).has(&name) {
+            true => kept += 1,
+            false => apply_definition(engine, call, Kind::Search.load(&text.to_text()).into())?,
+        }
+    }
+    call.reply_int(kept);
+    DONE
+}
+
+fn apply_definition(
+    engine: &mut Engine,
+    call: &mut Call<'_>,
+    mut effect: Vec<&[u8]>,
+) -> Result<(), CmdError> {
     // The command may have been renamed.
     effect[0] = Kind::Search.flush()[0];
     let text = effect.get(3).and_then(|text| Scoped::parse(text));
@@ -253,7 +285,7 @@ fn define(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     if let Some((db, name)) = new_index {
         start(engine, db, name, call.now_ms);
     }
-    ok(call)
+    Ok(())
 }
 
 const CREATE_ARGS: &str = "index [ON=(HASH | JSON)<data-type>] [PREFIX={numprefixes:int prefix...}<prefixes>] \
@@ -329,8 +361,8 @@ pub(crate) const COMMANDS: &[Command] = &[
     {
         let mut command = row(
             ("ft._define", -2),
-            (SHRINK.0, CREATE.1),
-            "(LOAD={[REPLACE] definition}<load> | DELETE=name | FLUSH)<change>",
+            UNDO,
+            "(LOAD={REPLACE definition}<load> | DELETE=name | FLUSH | RESTORE={(KEEP | REPLACE)<conflict> definition...}<restore>)<change>",
             ("O(1)", "Changes definitions as logs and replicas get them."),
             define,
         );

@@ -3,9 +3,10 @@
 use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine};
 use holdfast_index::Kind;
 
+use super::indexes::require_index;
 use super::{UNKNOWN, UNKNOWN_CAPITAL, named_index};
 use crate::definitions::{self, Definitions, Name};
-use crate::rows::{GROW, QUERY, READ, SHRINK, row};
+use crate::rows::{CREATE, GROW, QUERY, READ, SHRINK, row};
 use crate::state::State;
 use crate::view::{live, with_index};
 
@@ -29,6 +30,7 @@ fn reply_words(call: &mut Call<'_>, words: &[&[u8]]) -> CmdResult {
 
 fn synupdate(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let index = named_index(engine, call).ok_or(UNKNOWN)?;
+    require_index(engine, call, &index)?;
     // Queries expand synonyms, so they apply to old documents without a scan.
     let first = 3 + usize::from(call.arg_is(3, "SKIPINITIALSCAN"));
     let (group, words) = (call.arg(2), call.argv[first..].iter());
@@ -99,7 +101,7 @@ fn tagvals(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 pub(crate) const COMMANDS: &[Command] = &[
     row(
         ("ft.synupdate", -4),
-        GROW,
+        CREATE,
         "index synonym-group [SKIPINITIALSCAN] term...",
         (
             "O(N) in the number of synonyms",

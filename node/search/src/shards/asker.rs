@@ -42,6 +42,8 @@ struct Asker {
     has_shared: bool,
     /// The newest version that the first round has found.
     newest: Version,
+    /// What has kept it from bringing all shards up to date.
+    missing: Option<String>,
     /// Something may have been changed.
     has_written: bool,
     /// To a change that has been made.
@@ -108,6 +110,7 @@ impl Asker {
             began_ns: 0,
             has_shared: false,
             newest: Version::default(),
+            missing: None,
             has_written: false,
             reply: Vec::new(),
         }
@@ -133,6 +136,7 @@ impl Asker {
             _ => None,
         };
         let is_lenient = match self.command {
+            None => true,
             Some((_, Class::Info)) => info_has(&argv, "SOMESHARDS"),
             _ => options.as_ref().is_some_and(|it| it.some_shards),
         };
@@ -177,6 +181,14 @@ impl Asker {
         at: &mut Progress<'_>,
     ) -> Result<()> {
         let is_first = matches!(task, Task::Read(_) | Task::Check);
+        if let Some(missing) = missing.as_ref().filter(|_| self.command.is_none()) {
+            // Only an owner tells which definitions are the cluster's.
+            let tells = |it: &Piece| !it.slots.is_empty() && it.version != Version::default();
+            if !pieces.iter().any(tells) {
+                return Err(missing.clone());
+            }
+            self.missing = Some(missing.clone());
+        }
         if is_first && !self.agree(&pieces) {
             if at.now_ms >= self.manner.end_ms {
                 return Err(UNSETTLED.into());
@@ -231,7 +243,10 @@ impl Asker {
                 true => call.reply.append(&mut self.reply),
                 false => return Err(OVERTAKEN.into()),
             },
-            (_, None) => call.reply_ok(),
+            (_, None) => match self.missing.take() {
+                Some(missing) => return Err(missing),
+                None => call.reply_ok(),
+            },
         }
         Ok(())
     }

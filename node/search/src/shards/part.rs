@@ -25,7 +25,7 @@ use crate::{aggregate, query};
 /// The asking node tries again.
 const NOT_SERVING: CmdError = CmdError::Static("TRYAGAIN does not serve these slots");
 const OTHER_DATABASE: CmdError = CmdError::Static(
-    "ERR In a cluster, only one definition of the selected database can be changed",
+    "ERR In a cluster, definitions can only be restored, and only to the selected database",
 );
 
 static READING: Command = row(("ft._part", -1), QUERY, "", ("", ""), execute);
@@ -90,8 +90,9 @@ fn execute(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 
 /// Each database has a version of its own, so a change concerns only the selected one.
 fn require_own_database(spec: &CommandSpec, call: &Call<'_>) -> Result<(), CmdError> {
-    let text = call.argv.last().filter(|_| call.argv.len() > 2);
-    match spec.syscmd && !text.is_some_and(|it| it.starts_with(&call.db.to_be_bytes())) {
+    let is_own = |text: &&[u8]| text.starts_with(&call.db.to_be_bytes());
+    let restores = call.arg_is(1, "RESTORE") && call.argv.iter().skip(3).all(is_own);
+    match spec.syscmd && !restores {
         true => Err(OTHER_DATABASE),
         false => Ok(()),
     }

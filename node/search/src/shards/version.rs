@@ -36,9 +36,10 @@ impl Version {
         })
     }
 
-    /// Whether both have come from the same first change.
+    /// Whether both have come from the same first change. Definitions from the file of a single
+    /// server have none.
     pub(super) fn is_akin(self, other: Version) -> bool {
-        self.origin == other.origin
+        self.origin == other.origin && self.origin != 0 || self == other
     }
 
     pub(super) fn write(self, out: &mut Writer) {
@@ -191,7 +192,16 @@ impl<'a> Set<'a> {
         }
         for (name, body) in changed {
             let name = Name::all().with(name);
-            let is_added = is_new && !Definitions::of(engine, call.db).has(&name);
+            let is_absent = !Definitions::of(engine, call.db).has(&name);
+            let is_added = is_new && is_absent;
+            // Copies skip the scan of a new index that says so. This one has documents already.
+            let schema = (name.of_index()).and_then(|_| definitions::schema_in(body));
+            if let Some(mut schema) =
+                schema.filter(|it| it.skip_initial_scan && is_absent && !is_new)
+            {
+                schema.skip_initial_scan = false;
+                definitions::define(engine, call, &name, &definitions::body_of(&schema));
+            }
             definitions::define(engine, call, &name, body);
             if let Some(index) = name.of_index().filter(|_| is_added) {
                 crate::commands::indexes::start(engine, call.db, index, call.now_ms);

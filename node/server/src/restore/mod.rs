@@ -9,6 +9,7 @@
 
 mod answer;
 mod batch;
+mod definitions;
 mod options;
 mod queue;
 mod sender;
@@ -18,15 +19,15 @@ mod tally;
 use crate::move_in::facts::{Facts, Role, Software};
 use crate::move_in::peer::{PATIENCE, Peer, Trouble};
 use crate::move_in::screen::Screen;
-use answer::Answer;
 use batch::{Aim, Batch, Entry};
+use definitions::Definitions;
 use holdfast_engine::catalog::Kind;
-use holdfast_rdb::{DumpCodec, RdbVersion, crc64};
+use holdfast_rdb::{DumpCodec, RdbVersion};
 use options::{Options, Request};
 use queue::Queue;
 use sender::{Destination, Sender};
 use source::{Item, Key, Source};
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::thread;
@@ -80,16 +81,6 @@ struct Contents {
     missing: Vec<String>,
 }
 
-#[derive(Default)]
-struct Libraries {
-    /// Checksums of their code. Each file of a cluster has the same ones.
-    seen: HashSet<u64>,
-    /// For each kind of definition.
-    loaded: [u64; Kind::ALL.len()],
-    kept: [u64; Kind::ALL.len()],
-    refused: Vec<String>,
-}
-
 struct Restore {
     options: Options,
     sources: Vec<Source>,
@@ -135,7 +126,7 @@ impl Restore {
         let contents = self.check()?;
         self.demand_databases(&contents.databases)?;
         let (started, queue) = (Instant::now(), Queue::default());
-        let mut libraries = Libraries::default();
+        let mut definitions = Definitions::default();
         let mut sources = std::mem::take(&mut self.sources);
         let to = self.to.clone();
         thread::scope(|scope| {
@@ -146,12 +137,12 @@ impl Restore {
                 let watch = |screen: &mut Screen, tally: &Tally, trouble: Option<&str>| {
                     screen.progress(&progress(tally, contents.keys, started, trouble));
                 };
-                self.send_file(source, &queue, &mut libraries, &watch)
+                self.send_file(source, &queue, &mut definitions, &watch)
             });
             queue.close();
             read
         })?;
-        Ok(self.report(queue.into_tally(), libraries, contents.missing, started))
+        Ok(self.report(queue.into_tally(), definitions, contents.missing, started))
     }
 
     /// Reads all files once.
@@ -223,7 +214,7 @@ impl Restore {
         &mut self,
         source: &mut Source,
         queue: &Queue,
-        libraries: &mut Libraries,
+        definitions: &mut Definitions,
         watch: &dyn Fn(&mut Screen, &Tally, Option<&str>),
     ) -> Result<(), String> {
         let (screen, shown) = (&mut self.screen, &mut self.shown);
@@ -239,7 +230,7 @@ impl Restore {
             let key = match items.next() {
                 Ok(Some(Item::Key(key))) => key,
                 Ok(Some(Item::Definition(kind, text))) => {
-                    load_definition(&self.to, kind, text, libraries)?;
+                    definitions.load(&self.to, kind, text)?;
                     continue;
                 }
                 Ok(Some(Item::Arriving(slots))) => {
@@ -251,6 +242,7 @@ impl Restore {
                 Err(_) if self.options.damaged => break,
                 Err(damage) => return Err(damage),
             };
+            definitions.flush(&self.to)?;
             if has_passed(&key) {
                 queue.count(|tally| tally.expired += 1);
                 continue;
@@ -281,6 +273,7 @@ impl Restore {
             }
             batch.push(entry);
         }
+        definitions.flush(&self.to)?;
         queue.push(batch);
         queue.settle(0, &mut show)
     }
@@ -289,7 +282,7 @@ impl Restore {
     fn report(
         &mut self,
         tally: Tally,
-        libraries: Libraries,
+        definitions: Definitions,
         mut missing: Vec<String>,
         started: Instant,
     ) -> bool {
@@ -332,14 +325,17 @@ impl Restore {
                 Kind::Library => "Function libraries",
                 Kind::Search => "Definitions for search",
             };
-            line(&format!("{title} loaded"), libraries.loaded[kind as usize]);
+            line(
+                &format!("{title} loaded"),
+                definitions.loaded[kind as usize],
+            );
             let kept = format!("{title} that are there already, and stay as they are");
-            line(&kept, libraries.kept[kind as usize]);
+            line(&kept, definitions.kept[kind as usize]);
         }
         for text in lines {
             self.screen.line(&text);
         }
-        missing.extend(libraries.refused);
+        missing.extend(definitions.refused);
         if tally.refused > 0 {
             let (count, named) = (tally.refused, tally.named.len());
             let some = if count > named as u64 {
@@ -369,38 +365,6 @@ fn send(to: &Destination, queue: &Queue) {
         let result = sender.settle(batch, |trouble| queue.is_delayed(trouble));
         queue.settled(bytes, result);
     }
-}
-
-fn load_definition(
-    to: &Destination,
-    kind: Kind,
-    code: Vec<u8>,
-    libraries: &mut Libraries,
-) -> Result<(), String> {
-    if !libraries.seen.insert(crc64(&code)) {
-        return Ok(());
-    }
-    // A dry run would have to read the code to know its name.
-    if to.aim == Aim::Look {
-        return Ok(());
-    }
-    match Sender::new(to).load_definition(kind, &code)? {
-        Answer::Kept => libraries.kept[kind as usize] += 1,
-        Answer::Refused(reason) if kind != Kind::Library => {
-            let text = format!("a {}: {reason}", kind.title());
-            if !libraries.refused.contains(&text) {
-                libraries.refused.push(text);
-            }
-        }
-        Answer::Refused(reason) => {
-            let head = code.split(|byte| *byte == b'\n').next().unwrap_or_default();
-            let head = String::from_utf8_lossy(head);
-            let text = format!("the function library '{head}': {reason}");
-            libraries.refused.push(text);
-        }
-        _ => libraries.loaded[kind as usize] += 1,
-    }
-    Ok(())
 }
 
 /// The codec whose payloads a server reads.

@@ -8,7 +8,7 @@ use super::batch::{Aim, Batch, Entry};
 use super::tally::Tally;
 use holdfast_bench::cluster::Topology;
 use holdfast_bench::net::{Address, Link, Target};
-use holdfast_engine::catalog::{Kind, Scoped};
+use holdfast_engine::catalog::Kind;
 use holdfast_resp::reply::Reply;
 use std::collections::HashMap;
 use std::io::{BufWriter, Write};
@@ -287,11 +287,11 @@ impl<'a> Sender<'a> {
         }
     }
 
-    /// Loads a function library or another definition on all primaries. The answer is [`Answer::Done`], `Kept` or `Refused`.
+    /// Loads a function library on all primaries. The answer is [`Answer::Done`], `Kept` or `Refused`.
     ///
     /// # Errors
     /// Why nothing more can be restored, for the user.
-    pub fn load_definition(&mut self, kind: Kind, code: &[u8]) -> Result<Answer, String> {
+    pub fn load_library(&mut self, code: &[u8]) -> Result<Answer, String> {
         let mut delay = Delay::new();
         // Its own earlier attempt may be why a library is there.
         let mut is_loaded = false;
@@ -302,7 +302,7 @@ impl<'a> Sender<'a> {
                 None => vec![self.to.target.address.clone()],
             };
             for node in nodes {
-                let trouble = match self.load_at(&node, kind, code) {
+                let trouble = match self.load_at(&node, code) {
                     Ok(Answer::Done) => {
                         is_loaded = true;
                         continue;
@@ -339,18 +339,64 @@ impl<'a> Sender<'a> {
         }
     }
 
-    fn load_at(&mut self, node: &Address, kind: Kind, code: &[u8]) -> Result<Answer, Trouble> {
-        let mut link = self.to.target.at(node.clone()).connect();
-        let link = link.as_mut().map_err(|e| e.to_string())?;
-        let scoped = Scoped::parse(code).filter(|_| kind == Kind::Search);
-        if let Some(db) = scoped.map(|it| it.db).filter(|db| *db != 0) {
+    /// Has one node bring definitions for search to all shards. Returns how many are kept as they
+    /// were, or why they are refused.
+    ///
+    /// # Errors
+    /// Why nothing more can be restored, for the user.
+    pub fn load_for_search(
+        &mut self,
+        db: u16,
+        texts: &[Vec<u8>],
+    ) -> Result<Result<u64, String>, String> {
+        let conflict = if self.to.aim == Aim::Replace {
+            "REPLACE"
+        } else {
+            "KEEP"
+        };
+        let mut args = vec![Kind::Search.flush()[0], b"RESTORE", conflict.as_bytes()];
+        args.extend(texts.iter().map(Vec::as_slice));
+        let mut delay = Delay::new();
+        loop {
+            self.look_up_slots(None);
+            let first = self.map.as_ref().and_then(|map| map.nodes.first());
+            let node = first.unwrap_or(&self.to.target.address).clone();
+            let trouble = match self.call_in(&node, db, &args) {
+                Ok(Reply::Int(kept)) => return Ok(Ok(kept.unsigned_abs())),
+                Ok(reply) => match Answer::of(&reply, self.to.aim, &node) {
+                    Answer::Done | Answer::Kept => return Ok(Ok(0)),
+                    Answer::Refused(reason) => return Ok(Err(reason)),
+                    Answer::Stop(reason)
+                        if !(self.to.is_cluster && reason.starts_with("READONLY")) =>
+                    {
+                        return Err(format!("{node}: {reason}"));
+                    }
+                    _ => String::from_utf8_lossy(error_of(&reply)).into_owned(),
+                },
+                Err(trouble) => trouble,
+            };
+            delay.wait(&format!("{node}: {trouble}"))?;
+        }
+    }
+
+    /// The reply to a command on a connection of its own, or to the `SELECT` before it.
+    fn call_in(&self, node: &Address, db: u16, args: &[&[u8]]) -> Result<Reply, String> {
+        let link = self.to.target.at(node.clone()).connect();
+        let mut link = link.map_err(|e| e.to_string())?;
+        if db != 0 {
             let reply = link.call(&["SELECT", &db.to_string()]);
             let reply = reply.map_err(|e| e.to_string())?;
             if !reply.is_ok() {
-                return Ok(Answer::of(&reply, self.to.aim, node));
+                return Ok(reply);
             }
         }
-        let [command, load, replace, _] = kind.load(code);
+        link.call(args).map_err(|e| e.to_string())
+    }
+
+    fn load_at(&mut self, node: &Address, code: &[u8]) -> Result<Answer, Trouble> {
+        let mut link = self.to.target.at(node.clone()).connect();
+        let link = link.as_mut().map_err(|e| e.to_string())?;
+        let [command, load, replace, _] = Kind::Library.load(code);
         let mut args = vec![command, load];
         if self.to.aim == Aim::Replace {
             args.push(replace);

@@ -198,6 +198,9 @@ fn a_user_finds_and_deletes_only_permitted_keys() {
     for line in [
         "FT.CREATE other PREFIX 1 item:1 SCHEMA name TEXT",
         "FT.ALTER items SCHEMA ADD secret TAG",
+        "FT.DROPINDEX items",
+        "FT.ALIASUPDATE mine items",
+        "FT.SYNUPDATE items feet shoe boot",
         "FT._DEFINE FLUSH",
     ] {
         assert!(c.error(line).starts_with("NOPERM"), "{line}");
@@ -206,6 +209,17 @@ fn a_user_finds_and_deletes_only_permitted_keys() {
     c.ok("FT.CREATE other PREFIX 1 item:1 SCHEMA name TEXT");
     assert!(c.error("FT.DROPINDEX items DD").starts_with("NOPERM"));
     assert_eq!(shoes(&mut c), BOTH);
+}
+
+#[test]
+fn a_temporary_index_ends_whoever_has_asked_last() {
+    let (mut cluster, [node]) = alone(&[]);
+    let mut c = cluster.client(node);
+    c.ok("FT.CREATE brief PREFIX 1 item: TEMPORARY 2 SCHEMA name TEXT");
+    c.ok("ACL SETUSER one on >secret ~other +@search");
+    c.ok("AUTH one secret");
+    assert_eq!(words(&c.run("FT.SEARCH brief *")), "0");
+    cluster.wait("its end", |_| words(&c.run("FT._LIST")).is_empty());
 }
 
 #[test]

@@ -246,7 +246,7 @@ fn definitions_reach_new_shards_and_end_with_a_flush() {
 
 #[test]
 fn a_node_that_joins_gives_up_its_own_definitions() {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::new().common("cluster-require-full-coverage no");
     let [owner, other] = [(); 2].map(|()| cluster.add_node(&["durability async"]));
     cluster.start_all();
     for (node, names) in [(owner, &["ours"][..]), (other, &["a", "b", "c"])] {
@@ -257,10 +257,33 @@ fn a_node_that_joins_gives_up_its_own_definitions() {
         }
     }
     cluster.client(other).ok("CLUSTER FLUSHSLOTS");
+    // One owner's word is enough.
+    cluster.client(owner).ok("CLUSTER DELSLOTS 0");
     cluster.meet_all();
     let knows = |it: &mut Cluster| words(&it.client(other).run("FT.INFO ours LOCAL"));
     cluster.wait("the index", |it| knows(it).starts_with("index_name ours"));
+    cluster.add_slots(other, 0, 0);
     assert_eq!(words(&cluster.client(owner).run("FT._LIST")), "ours");
+}
+
+#[test]
+fn the_replica_of_a_new_shard_indexes_the_keys_that_have_come() {
+    let (mut cluster, [a, b, spare]) = two_shards_and_a_spare("durability async");
+    let replica = cluster.add_node(&["durability async"]);
+    cluster.start(replica);
+    cluster.meet_all();
+    let follow = format!("CLUSTER REPLICATE {}", cluster.id(spare));
+    cluster.wait("a replica", |it| it.client(replica).run(&follow).is_ok());
+    let link = |it: &mut Cluster| it.client(replica).info("replication", "master_link_status");
+    cluster.wait("its link", |it| link(it).as_deref() == Some("up"));
+    let mut c = cluster.client(a);
+    c.ok("FT.CREATE late PREFIX 1 late: SKIPINITIALSCAN SCHEMA name TEXT");
+    // In slot 15495.
+    cluster.client(b).ask("HSET late:{a} name boot");
+    move_at_once(&mut cluster, (8192, 16383), b, spare);
+    assert_eq!(say(&mut c, "FT.SEARCH late * LIMIT 0 0"), "1");
+    let info = |it: &mut Cluster| words(&it.client(replica).run("FT.INFO late LOCAL"));
+    cluster.wait("the document", |it| info(it).contains("num_docs 1 "));
 }
 
 #[test]

@@ -1,0 +1,83 @@
+//! Function libraries and definitions for search, which belong to no slot.
+
+use super::answer::Answer;
+use super::batch::Aim;
+use super::sender::{Destination, Sender};
+use holdfast_engine::catalog::{Kind, Scoped};
+use holdfast_rdb::crc64;
+use std::collections::HashSet;
+
+/// Definitions for search travel together up to so many bytes: each word of a dictionary is one.
+const BATCH_BYTES: usize = 256 << 10;
+
+#[derive(Default)]
+pub struct Definitions {
+    /// Their checksums. Each file of a cluster has the same ones.
+    seen: HashSet<u64>,
+    /// Those for search that have not been sent, all of one database.
+    waiting: Vec<Vec<u8>>,
+    waiting_bytes: usize,
+    db: u16,
+    /// For each kind.
+    pub loaded: [u64; Kind::ALL.len()],
+    pub kept: [u64; Kind::ALL.len()],
+    pub refused: Vec<String>,
+}
+
+impl Definitions {
+    /// Sends one, at the latest with the next [`flush`](Self::flush).
+    pub fn load(&mut self, to: &Destination, kind: Kind, text: Vec<u8>) -> Result<(), String> {
+        // A dry run would have to read a library's code to know its name.
+        if !self.seen.insert(crc64(&text)) || to.aim == Aim::Look {
+            return Ok(());
+        }
+        match kind {
+            Kind::Library => self.load_library(to, &text),
+            Kind::Search => {
+                let db = Scoped::parse(&text).map_or(0, |it| it.db);
+                if db != self.db || self.waiting_bytes >= BATCH_BYTES {
+                    self.flush(to)?;
+                }
+                (self.db, self.waiting_bytes) = (db, self.waiting_bytes + text.len());
+                self.waiting.push(text);
+                Ok(())
+            }
+        }
+    }
+
+    fn load_library(&mut self, to: &Destination, code: &[u8]) -> Result<(), String> {
+        match Sender::new(to).load_library(code)? {
+            Answer::Kept => self.kept[Kind::Library as usize] += 1,
+            Answer::Refused(reason) => {
+                let head = code.split(|byte| *byte == b'\n').next().unwrap_or_default();
+                let head = String::from_utf8_lossy(head);
+                let text = format!("the function library '{head}': {reason}");
+                self.refused.push(text);
+            }
+            _ => self.loaded[Kind::Library as usize] += 1,
+        }
+        Ok(())
+    }
+
+    /// Sends those that wait.
+    pub fn flush(&mut self, to: &Destination) -> Result<(), String> {
+        if self.waiting.is_empty() {
+            return Ok(());
+        }
+        let texts = std::mem::take(&mut self.waiting);
+        self.waiting_bytes = 0;
+        match Sender::new(to).load_for_search(self.db, &texts)? {
+            Ok(kept) => {
+                self.kept[Kind::Search as usize] += kept;
+                self.loaded[Kind::Search as usize] += (texts.len() as u64).saturating_sub(kept);
+            }
+            Err(reason) => {
+                let text = format!("a {}: {reason}", Kind::Search.title());
+                if !self.refused.contains(&text) {
+                    self.refused.push(text);
+                }
+            }
+        }
+        Ok(())
+    }
+}
