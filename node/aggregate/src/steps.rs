@@ -40,6 +40,15 @@ pub(crate) struct Arrange<'a> {
     pub limit: Option<usize>,
 }
 
+impl Arrange<'_> {
+    /// The last limit counts, unless one has asked for no rows. `None` is the default.
+    fn set_limit(&mut self, limit: Option<usize>) {
+        if self.limit != Some(0) {
+            self.limit = limit;
+        }
+    }
+}
+
 /// The offset and the count behind `LIMIT`.
 pub fn limit_args(args: &mut Args<'_>) -> Result<(usize, usize)> {
     if args.rest().len() < 2 {
@@ -59,7 +68,8 @@ impl<'a> Steps<'a> {
         if args.take("LIMIT") {
             let (offset, limit) = limit_args(args)?;
             let arrange = self.arrange();
-            (arrange.offset, arrange.limit) = (offset, Some(limit));
+            arrange.offset = offset;
+            arrange.set_limit(Some(limit));
         } else if args.take("SORTBY") {
             sort_by(args, self.arrange())?;
         } else if args.take("LOAD") {
@@ -137,7 +147,7 @@ fn sort_by<'a>(args: &mut Args<'a>, arrange: &mut Arrange<'a>) -> Result<()> {
     }
     if args.take("MAX") {
         let max = args.count().map_err(|it| it.of("MAX"))?;
-        arrange.limit = Some(max).filter(|it| *it > 0).or(arrange.limit);
+        arrange.set_limit((max > 0).then_some(max));
     }
     Ok(())
 }

@@ -174,6 +174,36 @@ fn sketches_of_groups_add_up_and_spellcheck_is_complete_or_fails() {
     assert_eq!(refusal, "(error) The query has more than 256 unknown words");
 }
 
+#[test]
+fn the_last_limit_of_an_aggregation_counts_unless_one_asks_for_no_rows() {
+    checked(
+        r#"FT.CREATE i SCHEMA n NUMERIC -> OK
+        HSET a n 1 -> 1
+        HSET b n 2 -> 1
+        FT.AGGREGATE i * LIMIT 0 2 SORTBY 1 @n MAX 1 -> [2 ["n" "1"]]
+        FT.AGGREGATE i * LIMIT 0 1 SORTBY 1 @n MAX 0 -> [2 ["n" "1"] ["n" "2"]]
+        FT.AGGREGATE i * LIMIT 0 0 SORTBY 1 @n MAX 1 -> [2]
+        FT.AGGREGATE i * LIMIT 0 0 SORTBY 1 @n LIMIT 0 1 -> [2]"#,
+    );
+}
+
+#[test]
+fn a_single_server_takes_the_scopes_of_valkey_search() {
+    let mut node = checked(
+        r#"FT.CREATE i SCHEMA t TEXT -> OK
+        HSET a t 'red red green' -> 1
+        FT.SEARCH i red LOCALONLY NOCONTENT -> [1 "a"]"#,
+    );
+    let info = node.run("FT.INFO i");
+    assert!(info.contains(" total_term_occurrences 3 "), "{info}");
+    assert!(info.ends_with(r#" state "ready"]"#), "{info}");
+    let info = node.run("FT.INFO i PRIMARY");
+    assert!(info.ends_with(r#" mode "primary"]"#), "{info}");
+    let info = node.run("FT.INFO i SOMESHARDS cluster");
+    let end = r#""cluster" backfill_complete_percent_min "1" backfill_complete_percent_max "1"]"#;
+    assert!(info.ends_with(end), "{info}");
+}
+
 /// Lets time pass on a primary.
 fn wait(node: &mut Node, seconds: usize) {
     for _ in 0..seconds {

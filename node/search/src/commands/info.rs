@@ -171,6 +171,7 @@ fn sizes(live: &Live) -> Pairs<'_> {
         ("max_doc_id", Count(stats.puts)),
         ("num_terms", Count(stats.terms as u64)),
         ("num_records", Count(records as u64)),
+        ("total_term_occurrences", Count(positions as u64)),
         ("inverted_sz_mb", megabytes(stats.inverted_size)),
         ("vector_index_sz_mb", megabytes(stats.vector_size)),
         ("offset_vectors_sz_mb", megabytes(stats.positions_size)),
@@ -217,6 +218,22 @@ fn field_errors<'a>(live: &'a Live, engine: &Engine) -> Part<'a> {
         Map(pairs)
     });
     List(each.collect())
+}
+
+/// What valkey-search adds for the options `PRIMARY` and `CLUSTER`.
+fn scope(options: &[&[u8]], progress: f64) -> Pairs<'static> {
+    let has = |name: &[u8]| options.iter().any(|it| it.eq_ignore_ascii_case(name));
+    if has(b"CLUSTER") {
+        vec![
+            ("mode", word("cluster")),
+            ("backfill_complete_percent_min", Real(progress)),
+            ("backfill_complete_percent_max", Real(progress)),
+        ]
+    } else if has(b"PRIMARY") {
+        vec![("mode", word("primary"))]
+    } else {
+        Vec::new()
+    }
 }
 
 fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
@@ -283,6 +300,7 @@ fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             ("backfill_complete_percent", Real(progress)),
             ("state", word(state)),
         ]);
+        pairs.extend(scope(&call.argv[2..], progress));
         Map(pairs).write(call.reply, call.proto);
         DONE
     })

@@ -30,6 +30,9 @@ pub(crate) fn write_hits(
     out: &mut Writer,
 ) -> Result<()> {
     let request = Request::parse(words)?;
+    if request.is_local {
+        return Err("LOCALONLY needs a node that has all slots".into());
+    }
     check_limits(view, &request)?;
     let deadline = request.options.deadline(view);
     let query = request.query(view)?;

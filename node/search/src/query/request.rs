@@ -23,6 +23,8 @@ pub(super) struct Request<'a> {
     pub scores: bool,
     pub payloads: bool,
     pub sort_keys: bool,
+    /// `LOCALONLY`: no other node may be asked.
+    pub is_local: bool,
     /// The paths of `RETURN`, each with its name.
     pub returned: Option<Vec<(&'a [u8], &'a [u8])>>,
     /// Tags, with the fields that they are for. No fields stand for all.
@@ -85,6 +87,8 @@ impl<'a> Request<'a> {
             self.payloads = true;
         } else if args.take("WITHSORTKEYS") {
             self.sort_keys = true;
+        } else if args.take("LOCALONLY") {
+            self.is_local = true;
         } else if args.take("FILTER") {
             (self.ranges).push(words(args).ok_or("FILTER requires 3 arguments")?);
         } else if args.take("GEOFILTER") {

@@ -102,6 +102,7 @@ fn figures(call: &mut Call<'_>, replies: &[&[u8]], documents: usize) -> Result<(
             b"max_doc_id"
             | b"num_terms"
             | b"num_records"
+            | b"total_term_occurrences"
             | b"hash_indexing_failures"
             | b"indexing failures"
             | b"global_total"
@@ -110,9 +111,12 @@ fn figures(call: &mut Call<'_>, replies: &[&[u8]], documents: usize) -> Result<(
             name if name.starts_with(b"dialect_") && name != b"dialect_stats" => {
                 call.reply_int(numbers.fold(0.0, f64::max) as i64);
             }
-            b"percent_indexed" | b"backfill_complete_percent" => {
+            b"percent_indexed"
+            | b"backfill_complete_percent"
+            | b"backfill_complete_percent_min" => {
                 call.reply_double(numbers.fold(1.0, f64::min));
             }
+            b"backfill_complete_percent_max" => call.reply_double(numbers.fold(0.0, f64::max)),
             name if name.ends_with(b"_mb") => call.reply_double(numbers.sum()),
             name if name.ends_with(b"_avg") => {
                 call.reply_double(numbers.sum::<f64>() / values.len() as f64);
