@@ -4,10 +4,17 @@
 //! for. `N=20000` takes fewer of them. `HOLDFAST_PYTHON=PROGRAM` names a Python whose hnswlib and faiss get the same task
 //! (`pip install numpy hnswlib faiss-cpu`). `benches/peers.py words FILE` writes 200,000 real vectors.
 //!
+//! It writes a chart of the searches a second at three levels of recall.
+//!
 //! Times are processor times, and the shortest of several, because others may use the machine.
 
+#[allow(dead_code)]
+#[path = "../../server/benches/support/chart.rs"]
+mod chart;
+
 use std::error::Error;
-use std::process::Command;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
 
 use holdfast_vector::{Format, Graph, Metric, Options, Query, Scratch};
 use rustix::time::{ClockId, clock_gettime};
@@ -16,6 +23,11 @@ const QUERIES: usize = 1000;
 const WIDTHS: [usize; 6] = [32, 64, 128, 256, 512, 1024];
 /// Vectors that a search returns for each that is wanted, to be ranked by their numbers.
 const RANKED: usize = 3;
+/// The levels of recall in the chart.
+const LEVELS: [f64; 3] = [0.95, 0.97, 0.99];
+
+/// An index, with recall and searches a second for each width.
+type Curve = (String, Vec<(f64, f64)>);
 
 fn main() -> Result<(), Box<dyn Error>> {
     let (base, queries) = vectors()?;
@@ -25,6 +37,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .iter()
         .map(|query| nearest(&base, query, 0..count as u32))
         .collect();
+    let mut curves: Vec<Curve> = Vec::new();
     for format in [Format::Int4, Format::Int8] {
         let mut scratch = Scratch::default();
         let mut graph = Graph::new(Options::new(dims, Metric::Cosine, format));
@@ -34,6 +47,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
         let (built, bytes) = (seconds() - start, graph.memory() / count);
         println!("Holdfast, {format:?}: built in {built:.1} s, {bytes} bytes a vector");
+        let mut points = Vec::new();
         for width in WIDTHS {
             let query = Query {
                 width,
@@ -45,22 +59,53 @@ fn main() -> Result<(), Box<dyn Error>> {
                     .expect("a vector like the others");
                 nearest(&base, target, found.iter().map(|(place, _)| *place))
             };
-            if measure(width, &queries, &truth, &mut find) > 0.995 {
+            let (recall, rate) = measure(width, &queries, &truth, &mut find);
+            points.push((recall, rate));
+            if recall > 0.995 {
                 break;
             }
         }
         println!();
+        curves.push((format!("Holdfast, {format:?}"), points));
     }
-    peers(&base, &queries)
+    curves.extend(peers(&base, &queries)?);
+    let series = curves.into_iter().map(|(name, points)| chart::Series {
+        values: LEVELS.map(|level| rate_at(&points, level)).into(),
+        name,
+    });
+    let (series, groups): (Vec<_>, _) = (series.collect(), LEVELS.map(|it| format!("recall {it}")));
+    series
+        .iter()
+        .for_each(|it| println!("{} at {LEVELS:?}: {:.0?}", it.name, it.values));
+    let title = format!("The ten nearest of {count} vectors, one core");
+    let path = chart::bars("recall", &title, "1/s", &groups, &series);
+    println!("chart: {}", path.display());
+    Ok(())
 }
 
-/// Prints the recall and the rate of searches, and returns the recall.
+fn output_dir() -> PathBuf {
+    env!("CARGO_TARGET_TMPDIR").into()
+}
+
+/// The rate at a recall, between those of the two widths around it. 0 if it is never reached.
+fn rate_at(points: &[(f64, f64)], level: f64) -> f64 {
+    match points.iter().position(|(recall, _)| *recall >= level) {
+        None => 0.0,
+        Some(0) => points[0].1,
+        Some(at) => {
+            let ((low, fast), (high, slow)) = (points[at - 1], points[at]);
+            fast * (slow / fast).powf((level - low) / (high - low))
+        }
+    }
+}
+
+/// Prints and returns the recall and the rate of searches.
 fn measure(
     width: usize,
     queries: &[Vec<f32>],
     truth: &[Vec<u32>],
     find: &mut dyn FnMut(&Vec<f32>) -> Vec<u32>,
-) -> f64 {
+) -> (f64, f64) {
     let (mut hits, mut time) = (0, 0.0);
     for (queries, truth) in queries.chunks(50).zip(truth.chunks(50)) {
         let mut best = f64::MAX;
@@ -78,11 +123,9 @@ fn measure(
         time += best;
     }
     let recall = hits as f64 / (10 * queries.len()) as f64;
-    println!(
-        "  width {width:4}  recall {recall:.3}  {:6.0} searches/s",
-        queries.len() as f64 / time
-    );
-    recall
+    let rate = queries.len() as f64 / time;
+    println!("  width {width:4}  recall {recall:.3}  {rate:6.0} searches/s");
+    (recall, rate)
 }
 
 /// The ten nearest among some vectors.
@@ -167,9 +210,9 @@ fn artificial(number: u64) -> Vec<f32> {
 }
 
 /// Others with the same vectors.
-fn peers(base: &Vectors, queries: &Vectors) -> Result<(), Box<dyn Error>> {
+fn peers(base: &Vectors, queries: &Vectors) -> Result<Vec<Curve>, Box<dyn Error>> {
     let Some(python) = std::env::var_os("HOLDFAST_PYTHON") else {
-        return Ok(());
+        return Ok(Vec::new());
     };
     let file = std::env::temp_dir().join(format!("holdfast-vectors-{}.fvecs", std::process::id()));
     let row = |vector: &Vec<f32>| {
@@ -191,10 +234,24 @@ fn peers(base: &Vectors, queries: &Vectors) -> Result<(), Box<dyn Error>> {
     let done = Command::new(python)
         .args([script, "measure"])
         .arg(&file)
-        .status();
+        .stderr(Stdio::inherit())
+        .output();
     std::fs::remove_file(file)?;
-    if !done?.success() {
+    let done = done?;
+    if !done.status.success() {
         return Err("the peers were not measured".into());
     }
-    Ok(())
+    let mut curves: Vec<Curve> = Vec::new();
+    for line in String::from_utf8(done.stdout)?.lines() {
+        println!("{line}");
+        let words: Vec<&str> = line.split_whitespace().collect();
+        match (&words[..], curves.last_mut()) {
+            ([name, "built", ..], _) => curves.push((name.replace(':', ""), Vec::new())),
+            (["width", _, _, recall, rate, _], Some((_, points))) => {
+                points.push((recall.parse()?, rate.parse()?));
+            }
+            _ => {}
+        }
+    }
+    Ok(curves)
 }

@@ -211,6 +211,17 @@ impl Client {
     async fn keep_writing(mut self, mut rng: Rng) {
         let (search, world) = (self.search.clone(), self.search.world.clone());
         let mut keys: [Option<String>; DOCUMENTS] = Default::default();
+        // These stay as they are, so an index that has missed one never makes up for it.
+        for object in (0..search.objects())
+            .skip(self.number - FIRST)
+            .step_by(WRITERS)
+        {
+            let object = world.present(object).await;
+            search.known().newest += 1;
+            let version = search.known().newest;
+            self.write(&key_of(object, version), Write::Set { version })
+                .await;
+        }
         while !world.chaos_over() {
             let place = &mut keys[rng.index(DOCUMENTS)];
             let is_kept = |key: &String| object_of(key).is_some_and(|it| !world.is_past(it));
