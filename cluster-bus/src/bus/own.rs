@@ -502,6 +502,7 @@ impl Bus {
     ///   hand may be nowhere else.
     /// - The slot's owner says so itself. It may be lost for good. Or it has taken this node's
     ///   place, and this node follows it once it has heard that.
+    /// - The owner is of another shard. One of ours may be about to follow this node.
     /// - This node surely leads its shard. A replica leaves that to its primary's stream.
     ///
     /// How many keys the owner has would prove nothing. Clients may have deleted all of them there,
@@ -509,7 +510,7 @@ impl Bus {
     /// here go then.
     pub(super) fn drop_lost_keys(&mut self, owner: Ix, now: Now) {
         let node = self.table.node(owner);
-        if !self.vacated.intersects(&node.slots) {
+        if node.shard == self.my().shard || !self.vacated.intersects(&node.slots) {
             return;
         }
         let is_due = |slot: &u16| {
