@@ -8,7 +8,7 @@
 //!
 //! Times are processor times, and the shortest of several, because others may use the machine.
 
-#[allow(dead_code)]
+#[allow(dead_code, reason = "only bars are drawn here")]
 #[path = "../../server/benches/support/chart.rs"]
 mod chart;
 
