@@ -37,9 +37,10 @@ async fn newcomer(
     let a = &shard[0];
     a.write_many(data, 1000).await;
     a.group.request_snapshot();
+    // An earlier snapshot may have cut the log already, and this one must not name the newcomer.
     until("a's log is cut, and no snapshot is due", LONG, || {
         let status = a.group.status();
-        status.purged.is_some() && status.log_bytes < 64 << 10
+        status.snapshot == status.appended && status.purged.is_some() && status.log_bytes < 64 << 10
     })
     .await;
     let d = cluster.start(3, Role::Data).await;
