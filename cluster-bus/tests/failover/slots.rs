@@ -380,3 +380,19 @@ fn a_grant_counts_until_it_ends() {
     hear_ping(&mut world, 0, &claimed, claimed.epoch);
     assert_eq!([5, 6].map(|slot| world.owner(0, slot)), [Some(0), Some(1)]);
 }
+
+/// The former primary had no other slot left, and its message is late. It follows its successor
+/// afterwards, so nobody else would have the keys.
+#[test]
+fn a_successor_deletes_no_keys_on_the_word_of_its_own_shard() {
+    let mut world = cluster(3, &[0], config);
+    let mut old = seen(&world, 3, 0);
+    take_over(&mut world, 3);
+    world.run(3000);
+    old.slots = SlotSet::from_ranges([(5, 5)]);
+    old.epoch = world.buses[3].myself().epoch + 1;
+    hear_ping(&mut world, 3, &old, old.epoch);
+    world.settle();
+    assert_eq!(world.owner(3, 5), Some(0));
+    keeps_keys(&world, 3);
+}

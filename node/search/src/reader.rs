@@ -145,7 +145,7 @@ impl Reader {
         self.score(source).is_some() || self.language(source).is_some()
     }
 
-    /// When the first field expires that is read from a hash.
+    /// When a hash has to be read again, because a field expires.
     pub fn first_expiry(&self, source: Source<'_>) -> Option<u64> {
         let Source::Hash(hash) = source else {
             return None;

@@ -49,12 +49,14 @@ impl<'a> Fields<'a> {
         live.map(|(name, value)| (bytes(name), bytes(value)))
     }
 
-    /// When the first of these fields expires.
+    /// When the first of these fields expires, or a time up to which the hash still has any field.
     pub fn first_expiry<'n>(self, names: impl Iterator<Item = &'n [u8]>) -> Option<u64> {
         if self.hash.expiring_len() == 0 {
             return None;
         }
-        let times = names.filter_map(|name| self.hash.expiry(name, self.now_ms));
+        let expiry = |name: &[u8]| self.hash.expiry(name, self.now_ms);
+        let any = self.iter().next().and_then(|(name, _)| expiry(&name));
+        let times = names.filter_map(expiry).chain(any);
         times.filter(|at_ms| *at_ms != NO_EXPIRY).min()
     }
 }

@@ -217,6 +217,22 @@ fn a_primary_deletes_what_a_query_finds_expired() {
 }
 
 #[test]
+fn a_hash_ends_with_its_last_field_also_if_none_is_indexed() {
+    let mut node = Node::new(false, 1);
+    node.run(HASHES);
+    node.script(
+        "HSET d:0 a 1 b 2 => 2
+        HPEXPIRE d:0 10 FIELDS 1 a => [1]
+        HPEXPIRE d:0 20 FIELDS 1 b => [1]",
+    );
+    node.mode = Mode::Replica;
+    for hits in ["[1]", "[1]", "[0]"] {
+        assert_eq!(total(&mut node), hits);
+        node.now_ms += 11;
+    }
+}
+
+#[test]
 fn definitions_belong_to_their_database_and_their_index() {
     let mut node = Node::new(false, 1);
     fill(&mut node, 3);

@@ -101,6 +101,16 @@ fn an_index_beyond_its_limit_answers_nothing_until_all_fits() {
 }
 
 #[test]
+fn many_copies_of_a_document_do_not_exceed_the_limit_of_a_reply() {
+    let mut node = checked("FT.CREATE i SCHEMA t TEXT -> OK");
+    node.run(&format!("HSET k t {}", "x".repeat(1000)));
+    node.engine.config_mut().reply_bytes_max = 10_000;
+    let copies = |node: &mut Node, count| node.run(&format!("FT.MGET i {}", "k ".repeat(count)));
+    assert_eq!(copies(&mut node, 5).matches('x').count(), 5000);
+    assert!(copies(&mut node, 20).contains("ERR reply exceeds the output buffer limit"));
+}
+
+#[test]
 fn words_match_by_sound_and_chinese_by_characters() {
     checked(
         r#"FT.CREATE i PREFIX 1 a SCHEMA name TEXT PHONETIC dm:en plain TEXT -> OK

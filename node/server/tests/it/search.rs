@@ -183,6 +183,11 @@ fn a_query_waits_for_the_backfill_and_transactions_see_their_writes() {
     c.run("DEL item:7");
     c.run("FT.SEARCH items * LIMIT 0 0");
     assert_eq!(words(&c.run("EXEC")), "1 11999");
+
+    c.ok("FT.ALTER items MAXMEMORY 200000");
+    assert!(c.error("FT.SEARCH items *").starts_with("OOM"));
+    c.ok("FT.ALTER items MAXMEMORY 0");
+    assert_eq!(words(&c.run("FT.SEARCH items * LIMIT 0 0")), "11999");
 }
 
 #[test]

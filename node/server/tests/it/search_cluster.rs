@@ -114,6 +114,8 @@ fn every_node_answers_as_a_single_server() {
     let c = &mut clients[1];
     assert_eq!(c.error(CREATE), "Index already exists");
     assert_eq!(c.error("FT.SEARCH nothing *"), "nothing: no such index");
+    let refusal = c.error("FT.SEARCH items * LOCALONLY");
+    assert_eq!(refusal, "LOCALONLY needs a node that has all slots");
     let hybrid = "FT.HYBRID items SEARCH nothing VSIM @v 00/A KNN 2 K 3 LOAD 1 @price";
     let best = "total_results 3 results price 0 price 7 price 14 ";
     let found = say(c, hybrid);
@@ -263,6 +265,32 @@ fn a_node_that_joins_gives_up_its_own_definitions() {
     let knows = |it: &mut Cluster| words(&it.client(other).run("FT.INFO ours LOCAL"));
     cluster.wait("the index", |it| knows(it).starts_with("index_name ours"));
     cluster.add_slots(other, 0, 0);
+    assert_eq!(words(&cluster.client(owner).run("FT._LIST")), "ours");
+}
+
+#[test]
+fn nodes_from_the_files_of_single_servers_keep_the_definitions_of_the_first_owner() {
+    let mut cluster = Cluster::new();
+    let [owner, other] = [(); 2].map(|()| cluster.add_node(&["durability async"]));
+    for (node, names) in [(owner, &["ours"][..]), (other, &["a", "b", "c"])] {
+        let mut alone = Cluster::new();
+        let server = alone.add_node(&["cluster-enabled no"]);
+        alone.start_all();
+        let mut c = alone.client(server);
+        for name in names {
+            c.ok(&format!("FT.CREATE {name} SCHEMA name TEXT"));
+        }
+        c.ok("SAVE");
+        let [from, to] = [alone.node_dir(server), cluster.node_dir(node)];
+        std::fs::copy(from.join("dump.rdb"), to.join("dump.rdb")).expect("a copy");
+    }
+    cluster.start_all();
+    cluster.add_slots(owner, 0, 16383);
+    cluster.meet_all();
+    cluster.wait_well();
+    let knows = |it: &mut Cluster| words(&it.client(other).run("FT.INFO ours LOCAL"));
+    cluster.wait("the index", |it| knows(it).starts_with("index_name ours"));
+    move_at_once(&mut cluster, (0, 99), owner, other);
     assert_eq!(words(&cluster.client(owner).run("FT._LIST")), "ours");
 }
 
