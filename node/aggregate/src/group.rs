@@ -65,8 +65,9 @@ impl Grouping {
             return Ok(at);
         }
         let key_bytes: usize = self.key.iter().map(Value::memory).sum();
-        budget.spend(ENTRY_BYTES + key_bytes + self.reducers.len() * size_of::<State>())?;
-        let states = self.reducers.iter().map(Reducer::start).collect();
+        let states: Box<[State]> = self.reducers.iter().map(Reducer::start).collect();
+        let room: usize = states.iter().map(State::room).sum();
+        budget.spend(ENTRY_BYTES + key_bytes + size_of_val(&*states) + room)?;
         Ok(self.groups.insert_full(self.key[..].into(), states).0)
     }
 

@@ -65,6 +65,21 @@ pub(crate) enum State {
     },
 }
 
+impl State {
+    /// The bytes of its containers, with their spare room.
+    pub fn room(&self) -> usize {
+        // A set has a hash beside each value, and a table of their places.
+        const ENTRY_BYTES: usize = size_of::<Value>() + 3 * size_of::<usize>();
+        match self {
+            State::Numbers(all) => all.capacity() * size_of::<f64>(),
+            State::Distinct(set) => size_of_val(&**set) + set.capacity() * ENTRY_BYTES,
+            State::Sketch(Some(_)) => size_of::<Sketch>(),
+            State::Sample { kept, .. } => kept.capacity() * size_of::<Value>(),
+            _ => 0,
+        }
+    }
+}
+
 impl Reducer {
     /// `input` gives the column of a property.
     pub fn new(reduce: &Reduce<'_>, input: &mut dyn FnMut(&[u8]) -> Result<usize>) -> Result<Self> {
@@ -149,6 +164,7 @@ impl Reducer {
         let cell = row.cell(self.column);
         let items = cell.map_or(&[][..], Value::items);
         let numbers = items.iter().filter_map(Value::to_number);
+        let room = state.room();
         match state {
             State::Count(count) => *count += 1,
             State::Folded { count, value } => numbers.for_each(|number| {
@@ -169,10 +185,7 @@ impl Reducer {
                 *mean += before / *count as f64;
                 *squares += before * (number - *mean);
             }),
-            State::Numbers(all) => {
-                budget.spend(items.len() * size_of::<f64>())?;
-                all.extend(numbers);
-            }
+            State::Numbers(all) => all.extend(numbers),
             State::Distinct(set) => {
                 let values = match self.function {
                     Function::List => items,
@@ -180,14 +193,11 @@ impl Reducer {
                 };
                 for value in values {
                     if set.insert(value.clone()) {
-                        budget.spend(value.memory() + 2 * size_of::<usize>())?;
+                        budget.spend(value.memory())?;
                     }
                 }
             }
             State::Sketch(sketch) => {
-                if sketch.is_none() {
-                    budget.spend(size_of::<Sketch>())?;
-                }
                 let sketch = sketch.get_or_insert_default();
                 match cell.filter(|it| !it.is_null()) {
                     Some(value) if self.function == Function::Sketch => sketch.add(value),
@@ -210,7 +220,7 @@ impl Reducer {
                 }
             }
         }
-        Ok(())
+        budget.spend(state.room().saturating_sub(room))
     }
 
     fn keep_first(

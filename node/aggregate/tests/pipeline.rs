@@ -332,4 +332,8 @@ fn a_pipeline_keeps_to_its_budget() {
         aggregate("SORTBY 1 @price MAX 1", 400),
         Ok("price=5".into())
     );
+    // A set takes far more than its first value.
+    let sets = "GROUPBY 1 @price REDUCE COUNT_DISTINCT 1 @price";
+    assert!(aggregate(sets, PRODUCTS.len() * 250).is_err());
+    assert!(aggregate(sets, PRODUCTS.len() * 1000).is_ok());
 }

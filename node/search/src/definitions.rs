@@ -5,7 +5,7 @@
 //!
 //! | letter | parts | body |
 //! |---|---|---|
-//! | `i` | index | the arguments of `FT.CREATE`, each after its length |
+//! | `i` | index | a list of arguments for each field, the first with the index's options. Lists and arguments follow their lengths |
 //! | `a` | alias | the index |
 //! | `s` | index, group, word | |
 //! | `w` | dictionary, word | |
@@ -102,6 +102,16 @@ fn pack(parts: &[impl AsRef<[u8]>]) -> Vec<u8> {
     out
 }
 
+fn unpack(mut bytes: &[u8]) -> Option<Vec<&[u8]>> {
+    let mut parts = Vec::new();
+    while !bytes.is_empty() {
+        let (part, rest) = split_part(bytes)?;
+        parts.push(part);
+        bytes = rest;
+    }
+    Some(parts)
+}
+
 /// The first part, and the bytes after it.
 pub(crate) fn split_part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (len, rest) = bytes.split_first_chunk()?;
@@ -110,18 +120,14 @@ pub(crate) fn split_part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// The body of an index's definition.
 pub(crate) fn body_of(schema: &Schema) -> Vec<u8> {
-    pack(&schema.to_args())
+    let lists: Vec<_> = schema.to_lists().iter().map(|list| pack(list)).collect();
+    pack(&lists)
 }
 
 /// The schema in such a body, unless it is damaged or of a newer version.
-pub(crate) fn schema_in(mut body: &[u8]) -> Option<Schema> {
-    let mut args = Vec::new();
-    while !body.is_empty() {
-        let (arg, rest) = split_part(body)?;
-        args.push(arg);
-        body = rest;
-    }
-    Schema::parse(&args).ok()
+pub(crate) fn schema_in(body: &[u8]) -> Option<Schema> {
+    let lists: Option<Vec<_>> = unpack(body)?.into_iter().map(unpack).collect();
+    Schema::from_lists(&lists?).ok()
 }
 
 /// The name of the index, if that is what the text defines.

@@ -111,6 +111,17 @@ fn many_copies_of_a_document_do_not_exceed_the_limit_of_a_reply() {
 }
 
 #[test]
+fn fields_can_be_named_like_options() {
+    checked(
+        r#"FT.CREATE i SCHEMA name TEXT SORTABLE weight NUMERIC g TAG separator AS s TAG -> OK
+        FT.ALTER i SCHEMA ADD sortable NUMERIC -> OK
+        FT.ALTER i SCHEMA ADD noindex TAG -> OK
+        HSET k weight 1 separator a sortable 2 noindex b -> 4
+        FT.SEARCH i '@weight:[1 1] @s:{a} @sortable:[2 2] @noindex:{b}' NOCONTENT -> [1 "k"]"#,
+    );
+}
+
+#[test]
 fn words_match_by_sound_and_chinese_by_characters() {
     checked(
         r#"FT.CREATE i PREFIX 1 a SCHEMA name TEXT PHONETIC dm:en plain TEXT -> OK

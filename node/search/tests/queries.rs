@@ -166,6 +166,11 @@ fn vector_queries_yield_distances() {
             2,
             r#"["__key" "b"]"#,
         ),
+        (
+            "SEARCH one VSIM @v $q LOAD 1 @t SORTBY 2 @t DESC MAX 1",
+            3,
+            r#"["t" "three"]"#,
+        ),
     ] {
         let reply = node.run(&format!("FT.HYBRID v {arguments}{params}"));
         let wanted = format!("[total_results {total} results [{rows}] warnings [] execution_time ");
@@ -254,6 +259,19 @@ fn a_phrase_cannot_multiply_positions_without_end() {
     let reply = node.raw(&[b"FT.SEARCH", b"long", phrase.as_bytes(), b"NOCONTENT"]);
     let reply = String::from_utf8_lossy(&reply);
     assert!(reply.contains("needs too much memory"), "{reply}");
+}
+
+#[test]
+fn many_patterns_with_few_matches_cannot_take_memory_without_end() {
+    let mut node = Node::new(false, 1);
+    node.run("FT.CREATE i SCHEMA t TEXT");
+    for n in 0..20_000 {
+        let word = ["rare1", "rare2"].get(n % 40).unwrap_or(&"other");
+        node.run(&format!("HSET {n} t {word}"));
+    }
+    let mut search = |times| node.run(&format!("FT.SEARCH i '{}'", "rare* ".repeat(times)));
+    assert!(search(10).starts_with("[1000 "));
+    assert_eq!(search(5000), "(error) The query needs too much memory");
 }
 
 #[test]

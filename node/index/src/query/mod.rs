@@ -24,7 +24,7 @@ use crate::{Error, Schema};
 pub struct Syntax<'a> {
     /// 1 to 4. The default is 1.
     pub dialect: u8,
-    /// Names and values of `PARAMS`.
+    /// Names and values of `PARAMS`, in the order of the names.
     pub params: &'a [(&'a [u8], &'a [u8])],
     pub no_stopwords: bool,
 }

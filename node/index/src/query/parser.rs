@@ -155,9 +155,11 @@ impl<'a> Parser<'a> {
     }
 
     pub(super) fn param(&mut self, name: &[u8]) -> Result<&'a [u8], Error> {
-        let param = self.syntax.params.iter().find(|(own, _)| *own == name);
-        let (_, value) =
-            param.ok_or_else(|| Error(format!("No such parameter `{}`", shown(name))))?;
+        let params = self.syntax.params;
+        let Ok(at) = params.binary_search_by_key(&name, |it| it.0) else {
+            return Err(Error(format!("No such parameter `{}`", shown(name))));
+        };
+        let value = params[at].1;
         self.substituted += value.len();
         if self.substituted > MOST_SUBSTITUTED {
             return Err(Error::new(

@@ -15,8 +15,9 @@ fn written(text: &[u8]) -> Option<(Vec<Tag>, usize)> {
     let (mut tags, mut has_marks) = (Vec::new(), false);
     let (mut start, mut at, mut is_prefix) = (0, 0, false);
     loop {
-        let tag = text[start..at.min(text.len())].trim_ascii_start();
-        match *text.get(at)? {
+        let (byte, tag) = (*text.get(at)?, &text[start..at]);
+        match byte {
+            _ if tag.is_empty() && byte.is_ascii_whitespace() => start += 1,
             end @ (b'|' | b'}') => {
                 tags.push(match tag.trim_ascii_end() {
                     [] | [b'*'] => return None,
@@ -35,7 +36,7 @@ fn written(text: &[u8]) -> Option<(Vec<Tag>, usize)> {
             b'\'' if matches!(tag, b"" | b"w") => return None,
             b'*' => is_prefix = true,
             b'\\' => at += 1,
-            byte => has_marks |= byte.is_ascii_punctuation() && byte != b'_',
+            _ => has_marks |= byte.is_ascii_punctuation() && byte != b'_',
         }
         at += 1;
     }

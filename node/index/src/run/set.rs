@@ -112,7 +112,7 @@ impl Set {
 
     pub(super) fn memory(&self) -> usize {
         match &self.members {
-            Members::Sparse(entries, _) => size_of_val(&entries[..]),
+            Members::Sparse(entries, _) => entries.capacity() * size_of::<(u32, f64)>(),
             Members::Dense(bits, scores) => bits.memory() + size_of_val(&scores[..]),
         }
     }

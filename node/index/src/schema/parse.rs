@@ -34,6 +34,15 @@ impl<'a> Args<'a> {
         self.0.split_off_first().copied()
     }
 
+    /// Whether a field follows that is named like an option with a value, as in `weight NUMERIC`.
+    fn has_field_like_option(&self) -> bool {
+        let is_among = |arg: &[u8], words: &str| {
+            (words.split(' ')).any(|word| arg.eq_ignore_ascii_case(word.as_bytes()))
+        };
+        matches!(self.0, [first, second, ..] if is_among(first, "WEIGHT PHONETIC SEPARATOR")
+            && is_among(second, "AS TEXT TAG NUMERIC GEO GEOSHAPE VECTOR"))
+    }
+
     /// Reads the next argument if it is this keyword.
     fn take(&mut self, keyword: &str) -> bool {
         let is_next = self
@@ -106,6 +115,16 @@ impl Schema {
             if let Kind::Text { no_stem, .. } = &mut field.kind {
                 *no_stem |= skips_stems;
             }
+        }
+        Ok(schema)
+    }
+
+    /// Reads the arguments of one `FT.CREATE`, and of any number of `FT.ALTER … SCHEMA ADD`.
+    pub fn from_lists(lists: &[Vec<impl AsRef<[u8]>>]) -> Result<Schema, Error> {
+        let mut schema = Schema::parse(lists.first().map_or(&[][..], Vec::as_slice))?;
+        for list in &lists[1..] {
+            let added = schema.parse_fields(list)?;
+            schema.fields.extend(added);
         }
         Ok(schema)
     }
@@ -258,7 +277,7 @@ fn read_field(on: Source, path: &[u8], name: &[u8], args: &mut Args<'_>) -> Resu
         suffix_trie: false,
         phonetic: None,
     };
-    while read_field_option(&mut field, args)? {}
+    while !args.has_field_like_option() && read_field_option(&mut field, args)? {}
     let is_never_folded = matches!(
         field.kind,
         Kind::Numeric

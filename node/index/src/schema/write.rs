@@ -1,4 +1,4 @@
-//! Writes a schema as the arguments of `FT.CREATE`.
+//! Writes a schema as the arguments of `FT.CREATE` and `FT.ALTER`.
 
 use super::{Algorithm, Field, Kind, Schema, Source, VectorOptions};
 
@@ -79,8 +79,9 @@ impl Args {
 }
 
 impl Schema {
-    /// Arguments from which [`parse`](Self::parse) makes an equal schema.
-    pub fn to_args(&self) -> Vec<Vec<u8>> {
+    /// Lists of arguments from which [`from_lists`](Self::from_lists) makes an equal schema. Each
+    /// field ends a list, because a path such as `sortable` looks like an option of the field before.
+    pub fn to_lists(&self) -> Vec<Vec<Vec<u8>>> {
         let mut args = Args::default();
         args.pair(
             "ON",
@@ -112,7 +113,10 @@ impl Schema {
         args.flag("NOFREQS", self.no_freqs);
         args.flag("SKIPINITIALSCAN", self.skip_initial_scan);
         args.push("SCHEMA");
-        self.fields.iter().for_each(|field| args.field(field));
-        args.0
+        let list = |field| {
+            args.field(field);
+            std::mem::take(&mut args.0)
+        };
+        self.fields.iter().map(list).collect()
     }
 }

@@ -191,7 +191,7 @@ fn a_schema_is_read_from_its_own_arguments() {
                $.n numeric sortable noindex $.l geo indexmissing $.v vector hnsw 8 type int8 dim 3 distance_metric cosine m 4";
     for args in [SCHEMA, all] {
         let schema = schema(args).unwrap();
-        assert_eq!(Schema::parse(&schema.to_args()).unwrap(), schema);
+        assert_eq!(Schema::from_lists(&schema.to_lists()).unwrap(), schema);
     }
 }
 

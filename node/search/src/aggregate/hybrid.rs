@@ -184,7 +184,7 @@ impl<'a> Request<'a> {
         if !loads {
             (self.steps).parse(&mut Args::new(&[b"LOAD", b"2", b"__key", b"__score"]))?;
         }
-        if !limits {
+        if !limits && self.steps.largest_limit() == 0 {
             self.steps.parse(&mut Args::new(&[b"LIMIT", b"0", b"10"]))?;
         }
         Ok(())
@@ -243,6 +243,7 @@ impl<'a> Request<'a> {
         options
             .params
             .push((VECTOR_PARAM.as_bytes(), vector.unwrap_or(self.vector)));
+        options.params.sort_unstable_by_key(|it| it.0);
         let mut wanted = Wanted {
             limit: self.window.unwrap_or(WINDOW),
             order: Order::Score,
