@@ -24,7 +24,14 @@ pub struct Spread {
     /// Before a shard is flushed: [definitions](crate::catalog::Kind::Search) that are to be loaded
     /// afterwards, if their names are gone. They tell other shards of the flush.
     pub after_flush: fn(&Engine) -> Vec<Vec<u8>>,
+    /// What goes with slots to another shard, which may become the only one with any: the
+    /// definitions of each database that has some.
+    pub offer: fn(&Engine) -> Vec<Offer>,
+    /// What that shard executes, with an offer as its argument. With whether it has slots already.
+    pub take: fn(bool) -> &'static Command,
 }
+
+pub type Offer = (u16, Vec<u8>);
 
 pub type InDatabase = (u16, Box<dyn FanOut>);
 

@@ -81,6 +81,7 @@ struct Export {
     link: Box<Connection>,
     slots: SlotSet,
     stream: Stream,
+    form: KeyForm,
     snapshot: Option<SnapshotId>,
     /// When it began, by the monotonic clock.
     begun_us: u64,
@@ -429,6 +430,7 @@ impl ExecMigrations {
             link,
             slots: set,
             stream,
+            form,
             snapshot,
             begun_us: core.now.mono_us,
             commands_seen: core.stats.commands,
@@ -543,6 +545,10 @@ impl ExecMigrations {
         let Some(export) = self.exports.get_mut(&job) else {
             return 0;
         };
+        // Changes of definitions wait from now on, as all writes without a slot do.
+        if !export.ended && export.form == KeyForm::Chunks {
+            export.stream.definitions(&core.engine);
+        }
         export.ended = true;
         core.stats.slots_out += export.send();
         export.stream.position()

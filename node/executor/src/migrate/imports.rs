@@ -3,7 +3,7 @@
 
 use super::exec::{ExecEvent, ExecMigrations, message};
 use super::plain::moves_plainly;
-use super::stream::{KeyForm, Target, command_len};
+use super::stream::{KeyForm, Target, command_len, offer_in};
 use crate::connection::{Close, ConnId};
 use crate::core::Core;
 use crate::followers::Followers;
@@ -241,15 +241,17 @@ impl ExecMigrations {
     }
 
     /// Executes a command of a link's data. `told`: in which form the effects have many keys.
+    /// `has_slots`: this shard has some already.
     pub(crate) fn import_data(
         &mut self,
         core: &mut Core,
         conn: ConnId,
         argv: &[&[u8]],
         told: Option<KeyForm>,
+        has_slots: bool,
     ) -> Result<(), String> {
         let before = core.fx.len();
-        let result = self.execute_import(core, conn, argv, told);
+        let result = self.execute_import(core, conn, argv, told, has_slots);
         self.moved_bytes += core.fx.len() - before;
         result
     }
@@ -286,6 +288,7 @@ impl ExecMigrations {
         conn: ConnId,
         argv: &[&[u8]],
         told: Option<KeyForm>,
+        has_slots: bool,
     ) -> Result<(), String> {
         let (Some(import), Some(c)) = (self.imports.get(&conn), core.conns.get_mut(conn)) else {
             return Err("the link is gone".into());
@@ -299,12 +302,6 @@ impl ExecMigrations {
                 .ok_or("no such database")?;
             return Ok(());
         }
-        if [&b"multi"[..], b"exec", b"ping"]
-            .iter()
-            .any(|word| name.eq_ignore_ascii_case(word))
-        {
-            return Ok(());
-        }
         let mut target = Target {
             engine: &mut core.engine,
             rng: &mut core.rng,
@@ -312,7 +309,12 @@ impl ExecMigrations {
             now_ms: core.now.unix_ms(),
             takes_modules: core.shard.journal.logs_modules(),
         };
+        if let Some(offer) = offer_in(argv) {
+            return target.define(c.db, offer, has_slots);
+        }
+        let is_named = |word: &&[u8]| name.eq_ignore_ascii_case(word);
         match argv {
+            _ if [&b"multi"[..], b"exec", b"ping"].iter().any(is_named) => Ok(()),
             [name, chunk] if name.eq_ignore_ascii_case(KEYS_EFFECT) => {
                 target.load(c.db, &import.slots, chunk, told)
             }

@@ -17,13 +17,17 @@
 //!
 //! A chunk goes through the target's log as it is. All members put its keys in many at a time. An
 //! effect ends the chunk before it, so it finds the keys that came first.
+//!
+//! For a target that takes chunks, the stream ends with the definitions of each database that has
+//! some: `PING DEFINITIONS offer`. Versions without search pass over any `PING`.
 
 use super::exec::Flow;
 use crate::durable::modules;
 use crate::table::{Entry, Run, Table};
+use holdfast_engine::fanout::SPREAD;
 use holdfast_engine::{
-    Effects, Engine, Flags, Foreign, KEYS_EFFECT, Outcome, Rng, ShowKey, SnapshotSink, Type,
-    ValueRef, key_slot,
+    Command, Effects, Engine, Flags, Foreign, KEYS_EFFECT, Outcome, Rng, ShowKey, SnapshotSink,
+    Type, ValueRef, key_slot,
 };
 use holdfast_ids::SlotSet;
 use holdfast_rdb::{DumpCodec, KeyChunk};
@@ -58,6 +62,16 @@ pub enum KeyForm {
 /// What a target answers `ESTABLISH` if it reads [`KeyForm::Chunks`], as every one of this version
 /// does. Others say `OK`. A source takes any status for that, a Valkey, too.
 pub const TAKES_CHUNKS: &str = "OK LOADKEYS";
+
+const OFFER: [&[u8]; 2] = [b"PING", b"DEFINITIONS"];
+
+/// The [offer](holdfast_engine::fanout::Spread::offer) that a command of a stream carries.
+pub(crate) fn offer_in<'a>(argv: &[&'a [u8]]) -> Option<&'a [u8]> {
+    match argv.strip_prefix(&OFFER)? {
+        [offer] => Some(offer),
+        _ => None,
+    }
+}
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -159,6 +173,13 @@ impl Stream {
     /// Puts one effect into the stream.
     pub fn effect(&self, db: u16, argv: &[&[u8]]) {
         self.lock().put(db, argv);
+    }
+
+    /// Puts the engine's definitions into the stream.
+    pub(crate) fn definitions(&self, engine: &Engine) {
+        for (db, offer) in SPREAD.iter().flat_map(|it| (it.offer)(engine)) {
+            self.effect(db, &[OFFER[0], OFFER[1], &offer]);
+        }
     }
 }
 
@@ -389,6 +410,21 @@ impl Target<'_> {
         if is_outside || keys == 0 {
             return Err(format!("'{}' is not a write to the job's slots", shown()));
         }
+        self.run(command, db, argv)
+    }
+
+    /// Takes the definitions of a database. `has_slots`: this shard has some already.
+    ///
+    /// # Errors
+    /// They are malformed, or cannot be taken yet.
+    pub fn define(&mut self, db: u16, offer: &[u8], has_slots: bool) -> Result<(), String> {
+        let Some(spread) = SPREAD.first().filter(|_| self.takes_modules) else {
+            return Err(modules::NOT_YET.into());
+        };
+        self.run((spread.take)(has_slots), db, &[OFFER[1], offer])
+    }
+
+    fn run(&mut self, command: &'static Command, db: u16, argv: &[&[u8]]) -> Result<(), String> {
         let mut reply = Vec::new();
         // Whether a key has expired is the source's to say.
         let foreign = Foreign {
@@ -403,7 +439,7 @@ impl Target<'_> {
         match self.engine.execute_foreign(command, foreign) {
             Outcome::Done => Ok(()),
             Outcome::Failed => Err(String::from_utf8_lossy(&reply).trim_end().to_string()),
-            Outcome::Block(_) => Err(format!("'{}' would wait", shown())),
+            Outcome::Block(_) => Err(format!("'{}' would wait", command.spec.name)),
         }
     }
 }

@@ -49,7 +49,9 @@ impl Executor {
             Err("The append-only file cannot be written".into())
         } else if self.make_room() {
             let told = self.told_of_keys();
-            self.migrate.import_data(&mut self.core, conn, argv, told)
+            let owned = self.fan_outs.layout.owned(&self.core);
+            let has_slots = owned.is_some_and(|it| !it.is_empty());
+            (self.migrate).import_data(&mut self.core, conn, argv, told, has_slots)
         } else {
             Err("Ran out of memory (OOM): this node has reached its 'maxmemory'".into())
         };

@@ -7,6 +7,7 @@
 //! | `round.rs` | asks until each slot has been answered for once |
 //! | `part.rs` | what a shard does with a question |
 //! | `version.rs` | which of two shards has the newer definitions |
+//! | `offer.rs` | definitions that move with slots |
 //! | `replies.rs` | merges the shards' replies to `FT.INFO`, `FT.TAGVALS` and `FT.MGET` |
 //! | `messages.rs`, `wire.rs` | questions and answers, and their bytes |
 //!
@@ -14,6 +15,7 @@
 
 mod asker;
 mod messages;
+mod offer;
 mod part;
 mod replies;
 mod round;
@@ -92,4 +94,6 @@ static SEARCH: Spread = Spread {
     part: part::command_for,
     share: asker::share,
     after_flush: version::after_flush,
+    offer: offer::offer,
+    take: offer::command_for,
 };

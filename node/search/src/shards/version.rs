@@ -183,6 +183,12 @@ impl<'a> Set<'a> {
         if present >= offered && (has_slots || present.is_akin(offered)) {
             return present == offered || !History::of(engine, call.db).has_lost(&self.history);
         }
+        self.replace(engine, call, is_new);
+        true
+    }
+
+    /// The same, whatever definitions are there.
+    pub fn replace(&self, engine: &mut Engine, call: &mut Call<'_>, is_new: bool) {
         let mut old: BTreeMap<&[u8], &[u8]> = Set::of(engine, call.db).all.into_iter().collect();
         let mut changed = self.all.clone();
         changed.retain(|(name, body)| old.remove(name) != Some(body));
@@ -208,7 +214,6 @@ impl<'a> Set<'a> {
             }
         }
         definitions::define(engine, call, &Name::version(), &self.history.to_body());
-        true
     }
 }
 

@@ -1,6 +1,7 @@
 //! Search in a cluster of several shards.
 
 use crate::harness::client::words;
+use crate::harness::cluster::PATIENCE;
 use crate::harness::{Client, Cluster, NodeRef};
 use crate::tools;
 use holdfast_resp::reply::Reply;
@@ -8,7 +9,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const CREATE: &str = "FT.CREATE items PREFIX 1 item: SCHEMA name TEXT colour TAG price NUMERIC \
      v VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2";
@@ -160,7 +161,7 @@ fn move_at_once(cluster: &mut Cluster, (first, last): (u16, u16), from: NodeRef,
     let id = cluster.id(to);
     let line = format!("CLUSTER MIGRATESLOTS SLOTSRANGE {first} {last} NODE {id}");
     cluster.client(from).ok(&line);
-    let run = format!("{first} {last} 127.0.0.1 {}", cluster.port(to));
+    let run = format!(" {last} 127.0.0.1 {}", cluster.port(to));
     let knows = |it: &Cluster, node| words(&it.client(node).run("CLUSTER SLOTS")).contains(&run);
     cluster.wait("the move", |it| it.nodes().all(|node| knows(it, node)));
 }
@@ -246,6 +247,47 @@ fn definitions_reach_new_shards_and_end_with_a_flush() {
     assert_eq!(words(&c.run("FT._LIST")).split(' ').count(), 4);
 }
 
+fn definitions_move_with_all_slots(durability: &str) {
+    let (mut cluster, [a, b, spare]) = two_shards_and_a_spare(durability);
+    move_at_once(&mut cluster, (8192, 16383), b, a);
+    for (n, (from, to)) in [(a, spare), (spare, b)].into_iter().enumerate() {
+        let mut c = cluster.client(from);
+        c.ok(&format!("FT.CREATE new{n} PREFIX 1 item: SCHEMA name TEXT"));
+        let id = cluster.id(to);
+        c.ok(&format!(
+            "CLUSTER MIGRATESLOTS SLOTSRANGE 0 16383 NODE {id}"
+        ));
+        // The first command that the new owner executes for a slot.
+        let mut c = cluster.client(to);
+        let until = Instant::now() + PATIENCE;
+        let info = loop {
+            c.ok("MULTI");
+            c.run("EXISTS item:1");
+            c.run(&format!("FT.INFO new{n} LOCAL"));
+            match c.run("EXEC") {
+                Reply::Error(_) => assert!(Instant::now() < until, "the slots do not come"),
+                reply => break words(&reply),
+            }
+        };
+        assert!(info.starts_with(&format!("1 index_name new{n}")), "{info}");
+        cluster.wait_well();
+    }
+    cluster.kill(spare);
+    let mut c = cluster.client(b);
+    assert_eq!(words(&c.run("FT._LIST")), "items new0 new1");
+    assert_eq!(say(&mut c, "FT.SEARCH new1 * LIMIT 0 0"), "60");
+}
+
+#[test]
+fn a_durable_shard_has_the_definitions_before_the_slots() {
+    definitions_move_with_all_slots("durability quorum");
+}
+
+#[test]
+fn a_plain_shard_has_the_definitions_before_the_slots() {
+    definitions_move_with_all_slots("durability async");
+}
+
 #[test]
 fn a_node_that_joins_gives_up_its_own_definitions() {
     let mut cluster = Cluster::new().common("cluster-require-full-coverage no");
@@ -282,6 +324,7 @@ fn nodes_from_the_files_of_single_servers_keep_the_definitions_of_the_first_owne
         }
         c.ok("SAVE");
         let [from, to] = [alone.node_dir(server), cluster.node_dir(node)];
+        std::fs::create_dir_all(to).expect("a folder");
         std::fs::copy(from.join("dump.rdb"), to.join("dump.rdb")).expect("a copy");
     }
     cluster.start_all();

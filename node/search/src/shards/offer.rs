@@ -1,0 +1,34 @@
+//! Definitions move with slots. So a shard that gets all slots at once has every change that was
+//! acknowledged, before it serves any.
+
+use holdfast_engine::fanout::Offer;
+use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine};
+
+use super::version::{Set, databases};
+use crate::rows::{SHRINK, row};
+
+static BY_OWNER: Command = row(("ft._take", 2), SHRINK, "", ("", ""), |engine, call| {
+    offered(call)?.install(engine, call, false, true);
+    DONE
+});
+static BY_OTHER: Command = row(("ft._take", 2), SHRINK, "", ("", ""), replace);
+
+pub(super) fn offer(engine: &Engine) -> Vec<Offer> {
+    let offer = |db| (db, Set::of(engine, db).to_bytes());
+    databases(engine).map(offer).collect()
+}
+
+/// No client can call it.
+pub(super) fn command_for(has_slots: bool) -> &'static Command {
+    if has_slots { &BY_OWNER } else { &BY_OTHER }
+}
+
+fn offered<'a>(call: &Call<'a>) -> Result<Set<'a>, CmdError> {
+    Set::parse(call.arg(1)).map_err(CmdError::text)
+}
+
+/// What a shard without slots has may be from anywhere.
+fn replace(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
+    offered(call)?.replace(engine, call, false);
+    DONE
+}
