@@ -111,6 +111,12 @@ impl<'a> Scoped<'a> {
     pub fn full_name(db: u16, name: &[u8]) -> Vec<u8> {
         [&db.to_be_bytes()[..], name].concat()
     }
+
+    /// The database and the name in such a name.
+    pub fn split_name(full_name: &[u8]) -> Option<(u16, &[u8])> {
+        let (db, name) = full_name.split_first_chunk()?;
+        Some((u16::from_be_bytes(*db), name))
+    }
 }
 
 /// The definitions of a keyspace.
@@ -124,7 +130,12 @@ pub struct Catalog {
 pub struct Definitions {
     texts: BTreeMap<Box<[u8]>, Box<[u8]>>,
     changes: u64,
+    /// The names that the last changes have put in, one for each.
+    last_put: Vec<Box<[u8]>>,
 }
+
+/// So many names are remembered.
+const LAST_PUT_MAX: usize = 4096;
 
 impl Catalog {
     pub fn of(&self, kind: Kind) -> &Definitions {
@@ -134,6 +145,7 @@ impl Catalog {
     fn change(&mut self, kind: Kind) -> &mut BTreeMap<Box<[u8]>, Box<[u8]>> {
         let definitions = &mut self.all[kind as usize];
         definitions.changes += 1;
+        definitions.last_put.clear();
         &mut definitions.texts
     }
 
@@ -143,8 +155,13 @@ impl Catalog {
     /// It has no name.
     pub fn put(&mut self, kind: Kind, text: &[u8]) -> Result<(), Nameless> {
         let name = kind.name_of(text).ok_or(Nameless)?;
-        self.change(kind)
-            .insert(name.into_boxed_slice(), text.into());
+        let definitions = &mut self.all[kind as usize];
+        if definitions.last_put.len() == LAST_PUT_MAX {
+            definitions.last_put.drain(..LAST_PUT_MAX / 2);
+        }
+        definitions.changes += 1;
+        definitions.last_put.push(name[..].into());
+        definitions.texts.insert(name.into(), text.into());
         Ok(())
     }
 
@@ -267,6 +284,13 @@ impl Definitions {
     /// How often they have been changed.
     pub fn changes(&self) -> u64 {
         self.changes
+    }
+
+    /// The names that have been put in since there were so many changes. `None` if they are many,
+    /// or if anything else has changed.
+    pub fn put_since(&self, changes: u64) -> Option<&[Box<[u8]>]> {
+        let count = usize::try_from(self.changes.checked_sub(changes)?).ok()?;
+        self.last_put.get(self.last_put.len().checked_sub(count)?..)
     }
 }
 

@@ -28,6 +28,11 @@ fn first(text: &[u8]) -> (Class, usize) {
     (class, letter.len_utf8())
 }
 
+/// Whether a text begins with an ideograph, which is a word by itself.
+pub(crate) fn begins_word(text: &[u8]) -> bool {
+    first(text).0 == Class::Ideograph
+}
+
 /// Takes the next ideograph, or run of other letters, from a part of a text.
 fn next_piece(text: &[u8], rest: &mut Range<usize>) -> Option<Range<usize>> {
     let mut start = rest.start;

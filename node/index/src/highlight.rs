@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use crate::chinese::begins_word;
 use crate::phonetic::sound;
 use crate::run::Run;
 use crate::words::{is_separator, is_space, normalize};
@@ -179,15 +180,12 @@ fn beginning(text: &[u8], summary: &Summary<'_>) -> Vec<u8> {
         .saturating_mul(summary.fragments)
         .saturating_add(1)
         .saturating_mul(WORD);
-    let mut head = squeeze(text[..len.min(text.len())].to_vec());
-    if len < text.len() {
-        head.truncate(
-            head.iter()
-                .rposition(|byte| is_separator(*byte))
-                .map_or(0, |at| at + 1),
-        );
-    }
-    head.trim_ascii_end().to_vec()
+    let is_end = |at: &usize| is_separator(text[at - 1]) || begins_word(&text[*at..]);
+    let end = match len < text.len() {
+        true => (1..=len).rev().find(is_end).unwrap_or(0),
+        false => text.len(),
+    };
+    squeeze(text[..end].to_vec()).trim_ascii_end().to_vec()
 }
 
 /// The fragments with the most and the rarest terms, in the order of the text.
@@ -241,7 +239,9 @@ fn widen(text: &[u8], part: Range<usize>, context: usize, bounds: Range<usize>) 
             .saturating_add(context)
             .min(bounds.end)
             .min(text.len() - 1);
-    let start = starts.find(|at| is_word(*at) && !is_word(at - 1));
-    let end = ends.rev().find(|at| !is_word(*at) && is_word(at - 1));
-    start.unwrap_or(part.start)..end.unwrap_or(text.len().min(part.end + 1))
+    let is_chinese = |at: usize| begins_word(&text[at..]);
+    let start = starts.find(|at| is_word(*at) && !is_word(at - 1) || is_chinese(*at));
+    let end = (ends.rev()).find(|at| (!is_word(*at) || is_chinese(*at)) && is_word(at - 1));
+    let separator = usize::from(text.get(part.end).is_some_and(|it| is_separator(*it)));
+    start.unwrap_or(part.start)..end.unwrap_or(part.end + separator)
 }

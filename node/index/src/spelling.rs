@@ -12,6 +12,9 @@ use crate::{Error, Index, Query};
 /// Unknown words of a query at most: each one may be compared with the whole dictionary.
 const MOST_CHECKED: usize = 256;
 
+/// Suggestions for all of them at most.
+const MOST_SUGGESTED: usize = 100_000;
+
 /// A word of a query that no document has.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Misspelled {
@@ -22,19 +25,20 @@ pub struct Misspelled {
 
 impl Index {
     /// The words of a query that no document has, each with words at most `distance` edits away.
-    /// Words of `include` are suggested too, and those of `exclude` count as correct.
+    /// Words of `include` are suggested too, and those of `exclude` count as correct. `timed_out` is asked for each word.
     pub fn spellcheck(
         &self,
         query: &Query,
         distance: usize,
         include: &[&[u8]],
         exclude: &[&[u8]],
+        timed_out: &dyn Fn() -> bool,
     ) -> Result<Vec<Misspelled>, Error> {
         let mut exclude: Vec<_> = exclude.iter().map(|word| lower(word)).collect();
         exclude.sort_unstable();
         let include: Vec<_> = include.iter().map(|word| (lower(word), *word)).collect();
         let mut pending: Vec<&Expr> = query.filter.iter().collect();
-        let mut misspelled = Vec::new();
+        let (mut misspelled, mut suggested) = (Vec::new(), 0);
         while let Some(expr) = pending.pop() {
             pending.extend(expr.children().iter().rev());
             if let Form::Word { word, .. } = &expr.form
@@ -52,6 +56,14 @@ impl Index {
                 } else {
                     Vec::new()
                 };
+                suggested += suggestions.len();
+                if suggested > MOST_SUGGESTED {
+                    return Err(Error(format!(
+                        "There are more than {MOST_SUGGESTED} suggestions"
+                    )));
+                } else if timed_out() {
+                    return Err(Error::new("Timeout limit was reached"));
+                }
                 misspelled.push(Misspelled {
                     word: word.clone(),
                     suggestions,

@@ -38,6 +38,10 @@ impl Name {
         Name::index(b"")
     }
 
+    pub fn is_index(name: &[u8]) -> bool {
+        name.starts_with(&[INDEX])
+    }
+
     pub fn alias(alias: &[u8]) -> Name {
         Name::new(ALIAS, &[], alias)
     }
@@ -53,6 +57,11 @@ impl Name {
     /// What follows it in a name is read by [`split_part`]: the group, and the word.
     pub fn synonyms(index: &[u8]) -> Name {
         Name::new(SYNONYM, &[index], b"")
+    }
+
+    /// The index in the name of a synonym, and what follows it.
+    pub fn split_synonym(name: &[u8]) -> Option<(&[u8], &[u8])> {
+        split_part(name.strip_prefix(&[SYNONYM])?)
     }
 
     pub fn word(dictionary: &[u8], word: &[u8]) -> Name {

@@ -25,10 +25,10 @@ impl Place {
         })
     }
 
-    fn nodes<'a>(&self, source: Source<'a>) -> Vec<Node<'a>> {
+    fn nodes<'a>(&self, source: Source<'a>) -> Option<Vec<Node<'a>>> {
         match (source, &self.path) {
             (Source::Json(document), Some(path)) => follow(document, path),
-            _ => Vec::new(),
+            _ => Some(Vec::new()),
         }
     }
 
@@ -37,7 +37,7 @@ impl Place {
         if let Source::Hash(fields) = source {
             return fields.get(&self.text);
         }
-        let node = *self.nodes(source).first()?;
+        let node = *self.nodes(source)?.first()?;
         match node.value() {
             Json::Null => None,
             Json::String(text) => Some(text.into()),
@@ -122,7 +122,11 @@ impl Reader {
             Source::Hash(hash) => Ok(hash.get(&place.text).map_or(Value::Missing, Value::Bytes)),
             Source::Json(_) => {
                 let kind = &schema.fields[field].kind;
-                json_value(kind, &place.nodes(from)).ok_or_else(|| Rejected {
+                let nodes = place.nodes(from).ok_or_else(|| Rejected {
+                    field,
+                    message: "The matches of a JSON path are too large".into(),
+                })?;
+                json_value(kind, &nodes).ok_or_else(|| Rejected {
                     field,
                     message: format!("Invalid JSON type for a {} field", kind.name()),
                 })

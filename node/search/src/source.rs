@@ -72,8 +72,12 @@ pub(crate) fn parse_path(text: &[u8]) -> Result<Path, Fault> {
     }
 }
 
-/// The values that a path names.
-pub(crate) fn follow<'a>(document: &'a Document, path: &Path) -> Vec<Node<'a>> {
-    let (selection, _) = holdfast_json::select(document.root(), path, Purpose::Read);
-    selection.found.into_iter().map(|it| it.node).collect()
+/// The values that a path names. `None` if they are too many, or far larger than the document: a
+/// path can name the same value many times.
+pub(crate) fn follow<'a>(document: &'a Document, path: &Path) -> Option<Vec<Node<'a>>> {
+    const REPEATED_BYTES_MAX: usize = 1 << 20;
+    let (selection, result) = holdfast_json::select(document.root(), path, Purpose::Read);
+    let nodes: Vec<Node<'a>> = selection.found.into_iter().map(|it| it.node).collect();
+    let bytes: usize = nodes.iter().map(|it| it.memory()).sum();
+    (result.is_ok() && bytes <= document.memory() + REPEATED_BYTES_MAX).then_some(nodes)
 }

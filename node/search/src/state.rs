@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast_engine::catalog::Kind;
+use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_engine::derived::Derived;
 use holdfast_engine::{CommandSpec, Engine};
 use holdfast_index::Scratch;
@@ -36,14 +36,18 @@ impl Built {
         let mut count = 0;
         for (synonym, _) in definitions.list(&Name::synonyms(name)) {
             count += 1;
-            if !self.synonyms.contains(synonym) {
-                self.synonyms.insert(synonym.to_vec());
-                if let Some((group, word)) = split_part(synonym) {
-                    self.live.index.add_synonyms(group, &[word]);
-                }
-            }
+            self.add_synonym(synonym);
         }
         count == self.synonyms.len() && !self.live.is_lost()
+    }
+
+    fn add_synonym(&mut self, synonym: &[u8]) {
+        if !self.synonyms.contains(synonym) {
+            self.synonyms.insert(synonym.to_vec());
+            if let Some((group, word)) = split_part(synonym) {
+                self.live.index.add_synonyms(group, &[word]);
+            }
+        }
     }
 }
 
@@ -54,6 +58,19 @@ pub(crate) struct Indexes(BTreeMap<u16, BTreeMap<Vec<u8>, Built>>);
 impl Indexes {
     pub fn get(&mut self, db: u16, name: &[u8]) -> Option<&mut Live> {
         Some(&mut self.0.get_mut(&db)?.get_mut(name)?.live)
+    }
+
+    /// Follows one definition that has been put in. Returns false if it is that of an index.
+    fn note_put(&mut self, full_name: &[u8]) -> bool {
+        let Some((db, name)) = Scoped::split_name(full_name) else {
+            return false;
+        };
+        if let Some((index, synonym)) = Name::split_synonym(name)
+            && let Some(built) = self.0.get_mut(&db).and_then(|it| it.get_mut(index))
+        {
+            built.add_synonym(synonym);
+        }
+        !Name::is_index(name)
     }
 
     /// Those of one database, or of all.
@@ -91,11 +108,16 @@ impl State {
 
     /// Creates, changes and drops indexes as the catalog says.
     fn sync(&mut self, engine: &Engine) {
-        let changes = Some(engine.catalog.of(Kind::Search).changes());
-        if std::mem::replace(&mut self.synced, changes) == changes {
+        let catalog = engine.catalog.of(Kind::Search);
+        let before = self.synced.replace(catalog.changes());
+        if before == self.synced {
             return;
         }
         self.versions.clear();
+        let put = before.and_then(|changes| catalog.put_since(changes));
+        if put.is_some_and(|names| names.iter().all(|it| self.indexes.note_put(it))) {
+            return;
+        }
         let mut old = std::mem::take(&mut self.indexes).0;
         for db in (0..=u16::MAX).take(engine.databases_len()) {
             let definitions = Definitions::of(engine, db);

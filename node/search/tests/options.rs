@@ -122,6 +122,43 @@ fn fields_can_be_named_like_options() {
 }
 
 #[test]
+fn a_chinese_summary_has_whole_characters_around_the_match() {
+    let mut node = checked("FT.CREATE i LANGUAGE chinese SCHEMA t TEXT -> OK");
+    node.run("HSET k t 我们喜欢北京的天气和美食");
+    let words = ["FT.SEARCH", "i", "北京", "SUMMARIZE", "LEN", "4"];
+    let reply = String::from_utf8(node.raw(&words.map(str::as_bytes))).expect("UTF-8");
+    assert!(reply.contains("喜欢北京的天"), "{reply}");
+}
+
+#[test]
+fn a_document_is_left_out_if_a_path_names_its_text_again_and_again() {
+    let mut node = checked("FT.CREATE i ON JSON SCHEMA $..a..a..t AS t TEXT -> OK");
+    for (key, depth) in [("flat", 2), ("deep", 30)] {
+        let (open, close) = (r#"{"a":"#.repeat(depth), "}".repeat(depth));
+        let text = "ab ".repeat(5000);
+        node.run(&format!(
+            r#"JSON.SET {key} $ '{open}{{"t":"{text}"}}{close}'"#
+        ));
+    }
+    check(&mut node, r#"FT.SEARCH i ab NOCONTENT -> [1 "flat"]"#);
+    assert!(node.run("FT.INFO i").contains("JSON path are too large"));
+}
+
+#[test]
+fn synonyms_apply_whether_few_or_many_come_at_once() {
+    let mut node = checked(
+        r#"FT.CREATE i SCHEMA t TEXT -> OK
+        HSET k t boot -> 1
+        FT.SEARCH i shoe NOCONTENT -> [0]
+        FT.SYNUPDATE i feet shoe boot -> OK
+        FT.SEARCH i shoe NOCONTENT -> [1 "k"]"#,
+    );
+    let words: String = (0..5000).map(|n| format!(" w{n}")).collect();
+    node.run(&format!("FT.SYNUPDATE i many boot{words}"));
+    check(&mut node, r#"FT.SEARCH i w0 NOCONTENT -> [1 "k"]"#);
+}
+
+#[test]
 fn words_match_by_sound_and_chinese_by_characters() {
     checked(
         r#"FT.CREATE i PREFIX 1 a SCHEMA name TEXT PHONETIC dm:en plain TEXT -> OK

@@ -54,6 +54,9 @@ const HIGHEST: u32 = 15;
 /// Links that a node gets at most instead of one to a node that leaves.
 const REPAIRS: usize = 8;
 
+/// Vectors of a sample whose codes are looked at.
+const PROBES: usize = 16;
+
 impl fmt::Debug for Graph {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (options, len) = (&self.options, self.len());
@@ -124,6 +127,22 @@ impl Graph {
         self.options
             .format
             .decode(node.code(), node.scale(), self.options.dims)
+    }
+
+    /// Whether the format blurs the differences between such vectors, as a large offset or one very large number does.
+    /// That is so if the error of most codes is more than a tenth of the distance to the nearest other vector.
+    pub fn blurs<'a>(&self, sample: impl Iterator<Item = &'a [f32]>) -> bool {
+        let (dims, format) = (self.options.dims, self.options.format);
+        let sample: Vec<_> = sample.filter_map(|it| self.prepare(it).ok()).collect();
+        let apart = |a: &[f32], b: &[f32]| a.iter().zip(b).map(|(a, b)| (a - b).powi(2)).sum();
+        let is_blurred = |vector: &Cow<'_, [f32]>| {
+            let (code, scale, _) = self.encode(format, vector);
+            let error: f32 = apart(vector, &format.decode(&code, scale, dims));
+            let mut others = sample.iter().map(|other| apart(vector, other));
+            others.any(|square: f32| square > 0.0 && square < 100.0 * error)
+        };
+        let probes = sample.iter().step_by(sample.len().div_ceil(PROBES).max(1));
+        2 * probes.clone().filter(|it| is_blurred(it)).count() > probes.count()
     }
 
     /// The highest level of the node at a place. The lowest is 0.

@@ -3,7 +3,7 @@
 //! A query on such a graph needs few vectors in full. So those that a hash has byte for byte are not copied.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::BuildHasher;
 
 use holdfast_vector::{Format, Graph, Options, Query, Scratch};
@@ -14,6 +14,9 @@ use crate::{Algorithm, VectorOptions};
 
 /// With fewer dimensions, the errors of one byte a number do not cancel out, and floats are short anyway.
 const LEAST_CODED_DIMS: usize = 64;
+
+/// So many vectors show whether one byte a number tells them apart. If not, the graph gets floats.
+const SAMPLE: usize = 64;
 
 /// The vectors of a document.
 #[derive(PartialEq)]
@@ -55,6 +58,8 @@ struct Linked {
     owners: Column<u32>,
     /// Documents with a vector that the graph refuses, because the square of its length is not a finite float.
     strays: BTreeSet<u32>,
+    /// Until the format is settled: the vector at each place, and its hash.
+    sample: Option<BTreeMap<u32, (Vec<f32>, u64)>>,
 }
 
 impl Linked {
@@ -75,13 +80,42 @@ impl Linked {
             places: Lists::default(),
             owners: Column::default(),
             strays: BTreeSet::new(),
+            sample: (format == Format::Int8).then(BTreeMap::new),
         }
+    }
+
+    /// Notes a vector that has been inserted, and settles the format once there are enough.
+    fn learn(&mut self, place: u32, vector: Vec<f32>, hash: u64) {
+        if let Some(sample) = &mut self.sample {
+            sample.insert(place, (vector, hash));
+        }
+        let Some(sample) = self.sample.take_if(|it| it.len() == SAMPLE) else {
+            return;
+        };
+        if self.graph.blurs(sample.values().map(|it| &it.0[..])) {
+            self.graph = Graph::new(Options {
+                format: Format::Float32,
+                ..*self.graph.options()
+            });
+            // The graph has never been larger, so no place is free.
+            for (place, (vector, hash)) in sample {
+                let new = self.graph.insert(&mut self.scratch, &vector, hash);
+                assert_eq!(new, Ok(place), "a vector keeps its place");
+            }
+        }
+    }
+
+    fn memory(&self) -> usize {
+        let sampled = self.sample.as_ref().map_or(0, BTreeMap::len);
+        let sample = sampled * self.graph.options().dims * size_of::<f32>();
+        self.graph.memory() + self.places.memory() + self.owners.memory() + sample
     }
 
     fn set(&mut self, doc: u32, mut hash: u64, vectors: impl Iterator<Item = Vec<f32>>) {
         for place in self.places.get(doc) {
             self.graph.remove(&mut self.scratch, *place);
             self.owners.replace(*place, None);
+            self.sample.as_mut().and_then(|it| it.remove(place));
         }
         self.strays.remove(&doc);
         let mut places = Vec::new();
@@ -90,6 +124,7 @@ impl Linked {
                 Ok(place) => {
                     self.owners.replace(place, Some(doc));
                     places.push(place);
+                    self.learn(place, vector, hash);
                 }
                 Err(_) => _ = self.strays.insert(doc),
             }
@@ -205,7 +240,6 @@ impl Vectors {
     }
 
     pub(crate) fn memory(&self) -> usize {
-        let linked = |own: &Linked| own.graph.memory() + own.places.memory() + own.owners.memory();
-        self.written.memory() + self.written_size + self.linked.as_ref().map_or(0, linked)
+        self.written.memory() + self.written_size + self.linked.as_ref().map_or(0, Linked::memory)
     }
 }

@@ -228,8 +228,9 @@ fn spelling() {
     let index = index("SCHEMA t TEXT", &[&["hello help"], &["hello"]]);
     let query = parse(&index, "helo hello wrld", b"").unwrap();
     let found = index
-        .spellcheck(&query, 1, &[b"halo", b"other"], &[b"WRLD"])
+        .spellcheck(&query, 1, &[b"halo", b"other"], &[b"WRLD"], &|| false)
         .unwrap();
+    assert!(index.spellcheck(&query, 1, &[], &[], &|| true).is_err());
     assert_eq!(found.len(), 1);
     assert_eq!(
         found[0].suggestions,

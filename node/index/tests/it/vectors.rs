@@ -221,3 +221,31 @@ fn vectors_of_hashes_are_not_copied_and_have_exact_distances() {
         }
     }
 }
+
+#[test]
+fn vectors_that_one_byte_a_number_would_blur_are_told_apart() {
+    let shifts: [fn(usize, f64) -> f64; 2] = [
+        |_, number| 100.0 + number / 1000.0,
+        |at, number| if at == 0 { 2000.0 } else { number / 100.0 },
+    ];
+    for shift in shifts {
+        let args = format!(
+            "SCHEMA v VECTOR HNSW 6 TYPE FLOAT32 DIM {DIMS} DISTANCE_METRIC L2 n NUMERIC w TAG"
+        );
+        let (mut random, mut index) = (Random(3), index(&args, &[]));
+        let mut model = vec![Vec::new(); 1500];
+        // Some places are used a second time before the format is settled.
+        for key in (0..20).chain(0..1500) {
+            let numbers = vector(&mut random).into_iter().enumerate();
+            model[key] = numbers.map(|(at, it)| shift(at, it)).collect();
+            put(&mut index, key, vec![model[key].clone()]);
+        }
+        let finds_itself = |key: &usize| {
+            let (query, search) = ("*=>[KNN 1 @v $p]", Search::default());
+            let found = run(&index, query, &bytes(&model[*key]), &search).unwrap();
+            keys(&index, &found) == [*key]
+        };
+        let found = (0..100).filter(finds_itself).count();
+        assert!(found >= 95, "{found}");
+    }
+}

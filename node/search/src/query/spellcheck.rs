@@ -34,9 +34,12 @@ pub(super) fn misspelled(view: &View<'_>, call: &Call<'_>) -> Result<Vec<Misspel
             return Err(args.unknown("FT.SPELLCHECK"));
         }
     }
+    let deadline = options.deadline(view);
     let query = options.query(view, call.arg(2))?;
     let (included, excluded) = (words(view, included)?, words(view, excluded)?);
-    ((view.index).spellcheck(&query, distance, &included, &excluded)).map_err(|it| it.0)
+    let has_passed = || deadline.check().is_err();
+    let found = (view.index).spellcheck(&query, distance, &included, &excluded, &has_passed);
+    found.map_err(|it| it.0)
 }
 
 /// Those of all these dictionaries.

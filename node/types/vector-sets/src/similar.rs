@@ -7,6 +7,7 @@ use holdfast_vector::Query;
 use crate::args::{self, INVALID_VECTOR, reply_attributes};
 use crate::code::Code;
 use crate::filter::Filter;
+use crate::projection::Projection;
 use crate::set::VectorSet;
 
 /// Without `FILTER-EF`, a filtered search visits so many nodes for each result that is wanted.
@@ -110,8 +111,9 @@ fn target(call: &Call<'_>, set: &VectorSet) -> Result<(Code<'static>, usize), Cm
     } else {
         args::vector(call, 2)?
     };
-    // A vector that has the length of the stored ones is taken as projected already.
-    if vector.len() != set.coding.dims {
+    let is_input = |it: &Projection| !call.arg_is(2, "ELE") && vector.len() == it.input_dims;
+    // Any other vector that has the length of the stored ones is taken as projected already.
+    if vector.len() != set.coding.dims || set.projection.as_ref().is_some_and(is_input) {
         vector = match &set.projection {
             Some(projection) => args::project(projection, &vector)?,
             None => return Err(args::other_dims(vector.len(), set.coding.dims)),

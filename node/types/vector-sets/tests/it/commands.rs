@@ -56,6 +56,16 @@ fn answers_as_redis_gives_them() {
 }
 
 #[test]
+fn a_query_is_projected_also_if_its_length_stays_the_same() {
+    node(1).script(
+        r#"VADD p REDUCE 4 VALUES 4 1 0 0 0 a => 1
+        VADD p REDUCE 4 VALUES 4 1 1 1 1 b => 1
+        VSIM p VALUES 4 1 0 0 0 => ["a" "b"]
+        VSIM p ELE b => ["b" "a"]"#,
+    );
+}
+
+#[test]
 fn what_is_refused_changes_nothing() {
     let mut node = node(1);
     node.script(
