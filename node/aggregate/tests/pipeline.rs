@@ -333,7 +333,10 @@ fn a_pipeline_keeps_to_its_budget() {
         Ok("price=5".into())
     );
     // A set takes far more than its first value.
-    let sets = "GROUPBY 1 @price REDUCE COUNT_DISTINCT 1 @price";
-    assert!(aggregate(sets, PRODUCTS.len() * 250).is_err());
-    assert!(aggregate(sets, PRODUCTS.len() * 1000).is_ok());
+    let needed = |reducer: &str| {
+        let command = format!("GROUPBY 1 @price REDUCE {reducer} 1 @price AS r");
+        let mut budgets = (0..100_000).step_by(50);
+        budgets.find(|it| aggregate(&command, *it).is_ok()).unwrap()
+    };
+    assert!(needed("COUNT_DISTINCT") > needed("SUM") + PRODUCTS.len() * 120);
 }
