@@ -134,8 +134,9 @@ pub struct Definitions {
     last_put: Vec<Box<[u8]>>,
 }
 
-/// So many names are remembered.
+/// So many names are remembered, of up to so many bytes.
 const LAST_PUT_MAX: usize = 4096;
+const LAST_PUT_NAME_MAX: usize = 256;
 
 impl Catalog {
     pub fn of(&self, kind: Kind) -> &Definitions {
@@ -160,7 +161,10 @@ impl Catalog {
             definitions.last_put.drain(..LAST_PUT_MAX / 2);
         }
         definitions.changes += 1;
-        definitions.last_put.push(name[..].into());
+        match name.len() <= LAST_PUT_NAME_MAX {
+            true => definitions.last_put.push(name[..].into()),
+            false => definitions.last_put.clear(),
+        }
         definitions.texts.insert(name.into(), text.into());
         Ok(())
     }
@@ -286,8 +290,8 @@ impl Definitions {
         self.changes
     }
 
-    /// The names that have been put in since there were so many changes. `None` if they are many,
-    /// or if anything else has changed.
+    /// The names that have been put in since there were so many changes. `None` if they are many
+    /// or long, or if anything else has changed.
     pub fn put_since(&self, changes: u64) -> Option<&[Box<[u8]>]> {
         let count = usize::try_from(self.changes.checked_sub(changes)?).ok()?;
         self.last_put.get(self.last_put.len().checked_sub(count)?..)

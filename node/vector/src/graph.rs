@@ -275,7 +275,12 @@ impl Graph {
             ..
         } = self.options;
         let mut code = vec![0; own.target_words(dims, format)];
-        let scale = format.encode(vector, &mut code);
+        let mut scale = format.encode(vector, &mut code);
+        // In a product, an error of the length would hide the small angles between similar vectors.
+        if metric != Metric::L2 && own == Format::Int8 {
+            let fitting = (squares(vector) / squares(&format.decode(&code, 1.0, dims))).sqrt();
+            scale = if fitting.is_normal() { fitting } else { scale };
+        }
         // The length of what the code stands for: with the exact one, vectors far from the origin would seem to be far from
         // themselves.
         let norm = if metric == Metric::L2 && !Kernel::squares(own, metric) {

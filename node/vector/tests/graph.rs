@@ -357,6 +357,31 @@ fn near_vectors_far_from_the_origin_are_told_apart() {
 }
 
 #[test]
+fn bytes_tell_small_angles_apart() {
+    for metric in [Metric::Cosine, Metric::InnerProduct] {
+        let mut graph = Graph::new(Options::new(384, metric, Format::Int8));
+        let (mut random, mut scratch) = (Random(1), Scratch::default());
+        let centre = random.vector(384);
+        let mut similar = || -> Vec<f32> {
+            let near: Vec<f32> = centre
+                .iter()
+                .map(|it| it + 0.02 * random.number())
+                .collect();
+            let length = near.iter().map(|it| it * it).sum::<f32>().sqrt();
+            near.iter().map(|it| it / length).collect()
+        };
+        let vectors: Vec<_> = (0..300).map(|_| similar()).collect();
+        for vector in &vectors {
+            graph.insert(&mut scratch, vector, u64::MAX).unwrap();
+        }
+        for (place, vector) in (0..).zip(&vectors) {
+            let found = graph.search(&mut scratch, vector, Query::new(1), |_| true);
+            assert_eq!(found.unwrap()[0].0, place, "{metric:?}");
+        }
+    }
+}
+
+#[test]
 fn distances_are_those_of_the_shortened_vectors() {
     for format in [Format::Float16, Format::Int8, Format::Int4, Format::Bits] {
         let (mut random, mut scratch) = (Random(3), Scratch::default());

@@ -11,7 +11,7 @@ use crate::core::control::DeferredToken;
 use crate::following::Following;
 use crate::persist::save::{is_full, keys_allowed_since};
 use crate::sinks::{Around, Piece, Sink};
-use holdfast_engine::{SlotFilter, SnapshotId, SnapshotProgress, key_slot};
+use holdfast_engine::{Engine, SlotFilter, SnapshotId, SnapshotProgress, key_slot};
 use holdfast_ids::{JobId, NodeId, SlotRanges, SlotSet};
 use holdfast_slot_migration::{
     Applied, ImportNotice, LinkMessage, ShardSlots, SlotError, SlotRecord,
@@ -82,6 +82,8 @@ struct Export {
     slots: SlotSet,
     stream: Stream,
     form: KeyForm,
+    /// The count of the catalog's changes when definitions were put into the stream.
+    offered: Option<u64>,
     snapshot: Option<SnapshotId>,
     /// When it began, by the monotonic clock.
     begun_us: u64,
@@ -96,6 +98,15 @@ struct Export {
 }
 
 impl Export {
+    /// Puts the definitions into the stream, unless it has them as they are.
+    fn offer_definitions(&mut self, engine: &Engine) {
+        let changes = Some(engine.catalog.changes());
+        if self.form == KeyForm::Chunks && !self.ended && self.offered != changes {
+            self.offered = changes;
+            self.stream.definitions(engine);
+        }
+    }
+
     /// Sends what has gathered. Returns its length.
     fn send(&self) -> u64 {
         let mut bytes = self.stream.take();
@@ -431,6 +442,7 @@ impl ExecMigrations {
             slots: set,
             stream,
             form,
+            offered: None,
             snapshot,
             begun_us: core.now.mono_us,
             commands_seen: core.stats.commands,
@@ -466,6 +478,7 @@ impl ExecMigrations {
                     SnapshotProgress::Done => {
                         core.engine.snapshot_finish(id);
                         export.snapshot = None;
+                        export.offer_definitions(&core.engine);
                         done = true;
                     }
                     SnapshotProgress::Unknown => {
@@ -546,9 +559,7 @@ impl ExecMigrations {
             return 0;
         };
         // Changes of definitions wait from now on, as all writes without a slot do.
-        if !export.ended && export.form == KeyForm::Chunks {
-            export.stream.definitions(&core.engine);
-        }
+        export.offer_definitions(&core.engine);
         export.ended = true;
         core.stats.slots_out += export.send();
         export.stream.position()

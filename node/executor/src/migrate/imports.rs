@@ -310,7 +310,7 @@ impl ExecMigrations {
             takes_modules: core.shard.journal.logs_modules(),
         };
         if let Some(offer) = offer_in(argv) {
-            return target.define(c.db, offer, has_slots);
+            return target.define(offer, has_slots);
         }
         let is_named = |word: &&[u8]| name.eq_ignore_ascii_case(word);
         match argv {

@@ -18,13 +18,13 @@
 //! A chunk goes through the target's log as it is. All members put its keys in many at a time. An
 //! effect ends the chunk before it, so it finds the keys that came first.
 //!
-//! For a target that takes chunks, the stream ends with the definitions of each database that has
-//! some: `PING DEFINITIONS offer`. Versions without search pass over any `PING`.
+//! A target that takes chunks also gets the definitions of each database that has some, behind the
+//! keys: `PING DEFINITIONS database piece...`. Versions without search pass over any `PING`.
 
 use super::exec::Flow;
 use crate::durable::modules;
 use crate::table::{Entry, Run, Table};
-use holdfast_engine::fanout::SPREAD;
+use holdfast_engine::fanout::{Offer, SPREAD};
 use holdfast_engine::{
     Command, Effects, Engine, Flags, Foreign, KEYS_EFFECT, Outcome, Rng, ShowKey, SnapshotSink,
     Type, ValueRef, key_slot,
@@ -65,12 +65,11 @@ pub const TAKES_CHUNKS: &str = "OK LOADKEYS";
 
 const OFFER: [&[u8]; 2] = [b"PING", b"DEFINITIONS"];
 
-/// The [offer](holdfast_engine::fanout::Spread::offer) that a command of a stream carries.
-pub(crate) fn offer_in<'a>(argv: &[&'a [u8]]) -> Option<&'a [u8]> {
-    match argv.strip_prefix(&OFFER)? {
-        [offer] => Some(offer),
-        _ => None,
-    }
+/// The database and the [offer](holdfast_engine::fanout::Spread::offer) that a command of a stream carries.
+pub(crate) fn offer_in(argv: &[&[u8]]) -> Option<Offer> {
+    let (db, pieces) = argv.strip_prefix(&OFFER)?.split_first()?;
+    let db = u16::try_from(holdfast_resp::parse_i64(db)?).ok()?;
+    Some((db, pieces.concat()))
 }
 
 #[derive(Debug, Default)]
@@ -178,7 +177,11 @@ impl Stream {
     /// Puts the engine's definitions into the stream.
     pub(crate) fn definitions(&self, engine: &Engine) {
         for (db, offer) in SPREAD.iter().flat_map(|it| (it.offer)(engine)) {
-            self.effect(db, &[OFFER[0], OFFER[1], &offer]);
+            let db = format_i64(db.into());
+            let mut argv = vec![OFFER[0], OFFER[1], db.as_bytes()];
+            // The target bounds the length of an argument (`proto-max-bulk-len`).
+            argv.extend(offer.chunks(CHUNK_BYTES));
+            self.effect(0, &argv);
         }
     }
 }
@@ -413,15 +416,17 @@ impl Target<'_> {
         self.run(command, db, argv)
     }
 
-    /// Takes the definitions of a database. `has_slots`: this shard has some already.
+    /// Takes the definitions of a database, unless this shard cannot have any there. `has_slots`: it
+    /// has some slots already.
     ///
     /// # Errors
-    /// They are malformed, or cannot be taken yet.
-    pub fn define(&mut self, db: u16, offer: &[u8], has_slots: bool) -> Result<(), String> {
-        let Some(spread) = SPREAD.first().filter(|_| self.takes_modules) else {
-            return Err(modules::NOT_YET.into());
-        };
-        self.run((spread.take)(has_slots), db, &[OFFER[1], offer])
+    /// They are malformed.
+    pub fn define(&mut self, (db, offer): Offer, has_slots: bool) -> Result<(), String> {
+        let can_have = self.takes_modules && db < self.engine.config().databases;
+        match SPREAD.first().filter(|_| can_have) {
+            Some(spread) => self.run((spread.take)(has_slots), db, &[OFFER[1], &offer]),
+            None => Ok(()),
+        }
     }
 
     fn run(&mut self, command: &'static Command, db: u16, argv: &[&[u8]]) -> Result<(), String> {

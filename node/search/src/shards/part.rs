@@ -50,7 +50,7 @@ fn execute(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         require_own_database(&command.spec, call)?;
         let outcome = (command.run)(engine, call)?;
         let change = call.rng.next_u64();
-        history.add(engine, call, change);
+        history.add(engine, call, change, &[]);
         return Ok(outcome);
     }
     let note = Note::decode(&note).map_err(CmdError::text)?;
@@ -61,7 +61,9 @@ fn execute(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         serving.owned = note.arriving.iter().map(|it| it.0).collect();
         serving.leaving.clear();
     }
-    if serving.owned.is_empty() && matches!(note.task, Task::Check) {
+    // What has come with slots that are still hidden is this cluster's.
+    let is_idle = serving.owned.is_empty() && engine.hidden_slots().is_none_or(SlotSet::is_empty);
+    if is_idle && matches!(note.task, Task::Check) {
         version::forget_flush(engine, call);
     }
     let decides = is_owner && serving.owned.contains(0);
@@ -210,10 +212,9 @@ fn change(
 ) -> Result<Vec<u8>, CmdError> {
     require_own_database(&command.spec, call)?;
     let (history, argv) = (History::of(engine, call.db), call.argv);
-    // Its answer may have been lost. The count of a dictionary's words is lost with it.
-    let is_repeated = history.has(number);
-    let reply = if is_repeated && !command.spec.name.starts_with("ft.dict") {
-        b"+OK\r\n".to_vec()
+    // Its answer may have been lost, or slots have moved meanwhile.
+    let reply = if let Some(reply) = history.reply_to(number) {
+        reply.to_vec()
     } else if deletes_documents(&command.spec, argv) {
         reply_of(
             engine,
@@ -224,7 +225,7 @@ fn change(
     } else {
         reply_of(engine, call, command, argv)?
     };
-    history.add(engine, call, number);
+    history.add(engine, call, number, &reply);
     let mut out = Writer::default();
     out.bytes(&reply);
     out.0.extend(Set::of(engine, call.db).to_bytes());

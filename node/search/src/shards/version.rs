@@ -69,8 +69,8 @@ pub(super) struct History {
     changes: u64,
     /// The number of the first change.
     origin: u64,
-    /// The newest last.
-    last: Vec<u64>,
+    /// Numbers and replies, the newest last. A reply is `OK` or a count.
+    last: Vec<(u64, Vec<u8>)>,
 }
 
 impl History {
@@ -82,7 +82,7 @@ impl History {
 
     fn read(from: &mut Reader<'_>) -> Result<History> {
         let (changes, origin) = (from.number()?, from.number()?);
-        let last = from.list(Reader::number)?;
+        let last = from.list(|it| Ok((it.number()?, it.bytes()?.to_vec())))?;
         Ok(History {
             changes,
             origin,
@@ -94,27 +94,36 @@ impl History {
         let mut out = Writer::default();
         out.number(self.changes);
         out.number(self.origin);
-        out.list(&self.last, |out, it| out.number(*it));
+        out.list(&self.last, |out, (change, reply)| {
+            out.number(*change);
+            out.bytes(reply);
+        });
         out.0
     }
 
-    pub fn has(&self, change: u64) -> bool {
-        self.last.contains(&change)
+    /// `None` unless it is among the last changes.
+    pub fn reply_to(&self, change: u64) -> Option<&[u8]> {
+        let found = self.last.iter().find(|it| it.0 == change);
+        found.map(|it| &it.1[..])
     }
 
     /// Whether it is known not to have come from another history.
     fn has_lost(&self, other: &History) -> bool {
         let is_near = self.changes.saturating_sub(other.changes) < HISTORY as u64;
-        is_near && other.last.last().is_some_and(|it| !self.has(*it))
+        is_near
+            && other
+                .last
+                .last()
+                .is_some_and(|it| self.reply_to(it.0).is_none())
     }
 
     /// Counts a change of the selected database's definitions.
-    pub fn add(mut self, engine: &mut Engine, call: &mut Call<'_>, change: u64) {
+    pub fn add(mut self, engine: &mut Engine, call: &mut Call<'_>, change: u64, reply: &[u8]) {
         if self.last.is_empty() {
             self.origin = change;
         }
         self.changes = self.changes.saturating_add(1);
-        self.last.push(change);
+        self.last.push((change, reply.to_vec()));
         self.last.drain(..self.last.len().saturating_sub(HISTORY));
         definitions::define(engine, call, &Name::version(), &self.to_body());
     }
