@@ -71,7 +71,7 @@ fn calls(cluster: &Cluster, node: NodeRef) -> Option<String> {
 
 #[test]
 fn every_node_answers_as_a_single_server() {
-    let (cluster, shards, _) = Cluster::durable_shards(2);
+    let (mut cluster, shards, _) = Cluster::durable_shards(2);
     let mut alone = Cluster::new();
     let server = alone.add_node(&["cluster-enabled no"]);
     alone.start_all();
@@ -134,10 +134,12 @@ fn every_node_answers_as_a_single_server() {
 
     let [primary, replica] = shards[1];
     c.ok("READONLY");
-    let before = calls(&cluster, primary);
-    assert_eq!(say(c, "FT.TAGVALS items colour"), "c0 c1 c2 c3");
-    assert_eq!(calls(&cluster, primary), before);
-    assert_eq!(calls(&cluster, replica).as_deref(), Some("calls=2"));
+    // Primaries answer while a replica lags, or is not known as one.
+    cluster.wait("an answer of the replica alone", |it| {
+        let before = [primary, replica].map(|node| calls(it, node));
+        assert_eq!(say(c, "FT.TAGVALS items colour"), "c0 c1 c2 c3");
+        calls(it, primary) == before[0] && calls(it, replica) != before[1]
+    });
 
     for c in clients.iter_mut().chain([&mut single]) {
         c.ok("ACL SETUSER reader on >secret ~item:1* +@all");
