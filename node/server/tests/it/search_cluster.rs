@@ -249,6 +249,38 @@ fn definitions_reach_new_shards_and_end_with_a_flush() {
     assert_eq!(words(&c.run("FT._LIST")).split(' ').count(), 4);
 }
 
+/// What a node knows of an index when it executes its first command for a slot that comes to it.
+fn first_info(cluster: &Cluster, node: NodeRef, index: &str) -> String {
+    let mut c = cluster.client(node);
+    let until = Instant::now() + PATIENCE;
+    loop {
+        c.ok("MULTI");
+        c.run("EXISTS item:1");
+        c.run(&format!("FT.INFO {index} LOCAL"));
+        match c.run("EXEC") {
+            Reply::Error(_) => assert!(Instant::now() < until, "the slots do not come"),
+            reply => return words(&reply),
+        }
+    }
+}
+
+#[test]
+fn definitions_that_change_during_a_move_are_sent_again() {
+    let (mut cluster, [a, b, spare]) = two_shards_and_a_spare("durability async");
+    move_at_once(&mut cluster, (8192, 16383), b, a);
+    let (mut c, id) = (cluster.client(a), cluster.id(spare));
+    c.ok("DEBUG SLOTMIGRATION PREVENT-PAUSE 1");
+    c.ok(&format!(
+        "CLUSTER MIGRATESLOTS SLOTSRANGE 0 16383 NODE {id}"
+    ));
+    let knows = |it: &mut Cluster| words(&it.client(spare).run("FT.INFO items LOCAL"));
+    cluster.wait("the index", |it| knows(it).starts_with("index_name items"));
+    c.ok("FT.CREATE late PREFIX 1 item: SCHEMA name TEXT");
+    c.ok("DEBUG SLOTMIGRATION PREVENT-PAUSE 0");
+    let info = first_info(&cluster, spare, "late");
+    assert!(info.starts_with("1 index_name late"), "{info}");
+}
+
 fn definitions_move_with_all_slots(durability: &str) {
     let (mut cluster, [a, b, spare]) = two_shards_and_a_spare(durability);
     move_at_once(&mut cluster, (8192, 16383), b, a);
@@ -259,18 +291,7 @@ fn definitions_move_with_all_slots(durability: &str) {
         c.ok(&format!(
             "CLUSTER MIGRATESLOTS SLOTSRANGE 0 16383 NODE {id}"
         ));
-        // The first command that the new owner executes for a slot.
-        let mut c = cluster.client(to);
-        let until = Instant::now() + PATIENCE;
-        let info = loop {
-            c.ok("MULTI");
-            c.run("EXISTS item:1");
-            c.run(&format!("FT.INFO new{n} LOCAL"));
-            match c.run("EXEC") {
-                Reply::Error(_) => assert!(Instant::now() < until, "the slots do not come"),
-                reply => break words(&reply),
-            }
-        };
+        let info = first_info(&cluster, to, &format!("new{n}"));
         assert!(info.starts_with(&format!("1 index_name new{n}")), "{info}");
         cluster.wait_well();
     }
