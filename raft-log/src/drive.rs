@@ -25,7 +25,9 @@ use crate::net::{self, Callee};
 use crate::planted::planted;
 use crate::propose::{Pending, Responder, Seat};
 use crate::raft::{Fence, LeaderId, Proposal, SnapshotMeta, Vote, vote_to_wire};
+use crate::repair;
 use crate::rt;
+use crate::scrub;
 use crate::snapshots::{Stored, header_of};
 use crate::succeed::succeed;
 use crate::ticks::{self, Cadence};
@@ -66,6 +68,7 @@ pub fn spawn(core: &Arc<Core>, proposals: mpsc::UnboundedReceiver<Option<Pending
     rt::spawn(greet(core.clone()));
     rt::spawn(confirm(core.clone()));
     rt::spawn(forget_promises(core.clone()));
+    rt::spawn(scrub::run(core.clone()));
     match core.config.role {
         Role::Data => {
             rt::spawn(unmute(core.clone()));
@@ -78,8 +81,10 @@ pub fn spawn(core: &Arc<Core>, proposals: mpsc::UnboundedReceiver<Option<Pending
     }
 }
 
-/// Lets a data node stand for election once no promise of an earlier incarnation can be broken by it.
+/// Lets a data node stand for election once no promise of an earlier incarnation can be broken by it, and
+/// its log is repaired.
 async fn unmute(core: Arc<Core>) {
+    repair::run(&core).await;
     if let Some(until) = core.mute_until {
         let me = core.config.me;
         // The only voter has promised nobody anything.
@@ -621,6 +626,7 @@ fn note_matched(core: &Core, metrics: &Metrics) {
 /// data node is level.
 async fn witness(core: Arc<Core>) {
     let third = core.config.election_max / 3;
+    repair::run(&core).await;
     loop {
         if core.stopping.load(Ordering::Relaxed) {
             return;
@@ -698,6 +704,7 @@ async fn cut(core: Arc<Core>) {
     // The newest snapshot that witnesses may need, and the task that gives them the one before.
     let mut taken: Option<Stored> = None;
     let mut giving: Option<JoinHandle<()>> = None;
+    let mut damage = None;
     loop {
         core.doze(LOG_PAUSE).await;
         if core.stopping.load(Ordering::Relaxed) {
@@ -713,6 +720,7 @@ async fn cut(core: Arc<Core>) {
         if core.known_level() >= Some(SALTED) {
             core.log.use_salt();
         }
+        damage = report_damage(&core, damage);
         let began = Instant::now();
         let result = match core.config.role {
             Role::Data => {
@@ -722,7 +730,9 @@ async fn cut(core: Arc<Core>) {
                 let applied = core.applied.last().map_or(0, |id| id.index);
                 let has_grown = has_grown(&core, current.as_ref(), applied);
                 let damaged = current.is_some_and(|stored| stored.is_damaged());
-                let due = damaged || (wanted || has_grown) && applied > covered;
+                let replaces_segment = core.log.damaged_upto() > Some(covered);
+                let is_wanted = wanted || has_grown || replaces_segment;
+                let due = damaged || is_wanted && applied > covered;
                 if due && began >= not_before {
                     core.snapshot_wanted.store(false, Ordering::Relaxed);
                     match snapshot(&core).await {
@@ -753,6 +763,28 @@ async fn cut(core: Arc<Core>) {
             giving = Some(rt::spawn(give));
         }
     }
+}
+
+/// Logs and counts damage that differs from the `known` one, and returns the current damage.
+///
+/// A witness has no state from which to replace a file. Its group fails, and is repaired from the
+/// other members when it is started again.
+fn report_damage(core: &Core, known: Option<String>) -> Option<String> {
+    let damage = core.damage()?;
+    if known.as_ref() == Some(&damage) {
+        return known;
+    }
+    match core.config.role {
+        Role::Data => {
+            core.server.scrub_counters().count_damage();
+            tracing::error!(
+                shard = %core.config.shard,
+                "{damage}. A new snapshot replaces this file. Check the disk"
+            );
+        }
+        Role::Witness => core.log.fail(damage.clone()),
+    }
+    Some(damage)
 }
 
 /// Whether so much was written that a new snapshot is due. `current` is the one in use.
@@ -937,6 +969,12 @@ async fn cut_data(core: &Core) -> Result<(), String> {
     let Some(stored) = core.snapshots.current() else {
         return Ok(());
     };
+    let damaged = core.log.damaged_upto().min(Some(stored.index()));
+    if let Some(upto) = damaged.filter(|it| Some(*it) > core.log.purged().map(|id| id.index)) {
+        // openraft compacts no entries that a replication stream waits for.
+        core.log.interrupt();
+        return purge(core, upto).await;
+    }
     let Some(upto) = cut_to(core, &stored) else {
         return Ok(());
     };

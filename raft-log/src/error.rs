@@ -39,6 +39,16 @@ pub enum StartError {
     Raft(String),
 }
 
+impl StartError {
+    /// Appends a sentence to the description of damage.
+    pub(crate) fn with_advice(mut self, advice: &str) -> StartError {
+        if let StartError::Corrupt { what, .. } = &mut self {
+            *what = format!("{what}. {advice}");
+        }
+        self
+    }
+}
+
 /// Why a proposal was not taken. In every case it has no effect, now or later, and neither has any
 /// further proposal of the same leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

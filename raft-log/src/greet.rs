@@ -198,6 +198,7 @@ async fn greeted(core: &Core, id: MemberId, name: NodeId) -> Answer {
         started: Some(mark_to_wire(core.context.incarnations.started)),
         held: Some(mark_to_wire(core.held())),
         members: Some(membership_to_wire(members.membership())),
+        repairing: core.repair.is_pending(),
     };
     let limit = core.context.patience(STILL_RUNS) * 2;
     let answer = timeout(limit, client.greet(request)).await;
@@ -208,6 +209,11 @@ async fn greeted(core: &Core, id: MemberId, name: NodeId) -> Answer {
             // Before this node may vote: it could be the last one that is left of the shard.
             core.on_ended_lines(&reply.ended_lines).await;
             core.note_met(id);
+            if let Some(log) = reply.log.clone()
+                && let Err(malformed) = core.repair.on_report(id, log)
+            {
+                core.complain(&malformed);
+            }
             if let Some((_, member)) = reply.member.clone().and_then(|m| member_from_wire(m).ok()) {
                 core.on_told(id, member);
             }
@@ -255,8 +261,9 @@ impl Core {
         let metrics = self.metrics();
         let since = metrics.membership_config.log_id().map(|id| id.leader_id);
         let elected = self.log.leader().map(|elected| elected.node_id);
-        // An earlier leader's words may come late.
-        is_alone(self, &metrics) && elected == Some(self.config.me) && Some(leader) > since
+        // An earlier leader's words may come late. A damaged log may end where this node was alone.
+        let is_alone = is_alone(self, &metrics) && !self.repair.is_pending();
+        is_alone && elected == Some(self.config.me) && Some(leader) > since
     }
 
     /// A member shows itself. A later incarnation than the known one is refused while that one runs: it
@@ -342,6 +349,15 @@ impl Core {
         is_newer.then(|| heard.membership().clone())
     }
 
+    /// The newest membership in the log, or that others have reported.
+    pub fn newest_membership(&self) -> StoredMembership {
+        let (own, heard) = (self.metrics().membership_config, self.heard());
+        match heard.log_id() > own.log_id() {
+            true => heard.clone(),
+            false => StoredMembership::clone(&own),
+        }
+    }
+
     /// Whether so many voters know of this incarnation that they are a majority with this node: by what its log says of the
     /// members, or by something newer.
     ///
@@ -358,7 +374,9 @@ impl Core {
             knowing + own_vote > (others.len() + own_vote) / 2
         };
         let own = self.membership();
-        if is_known(&own, 1) {
+        // A damaged log may have lost the entries that admitted the other voters.
+        let is_outdated = self.repair.is_pending() && own.voter_ids().all(|id| id == me);
+        if !is_outdated && is_known(&own, 1) {
             return true;
         }
         let Some(newer) = self.newer_membership() else {

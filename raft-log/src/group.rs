@@ -28,6 +28,7 @@ use crate::promises::Promises;
 use crate::propose::{Pending, Seat};
 use crate::raft::{LeaderId, LogId, Malformed, Membership, StoredMembership, Types};
 use crate::rebuild::Excluded;
+use crate::repair::Repair;
 use crate::server::RaftServer;
 use crate::sm::{Applied, StateMachine};
 use crate::snapshots::{Snapshots, Stored};
@@ -109,6 +110,9 @@ pub(crate) struct Core {
     /// Clients may read here: commits are to be heard of at once.
     pub is_read: AtomicBool,
     pub log_bytes_max: AtomicU64,
+    /// See [`GroupConfig::scrub_rate`].
+    pub scrub_rate: AtomicU64,
+    pub repair: Repair,
     /// The shard goes on without this node.
     pub removed: watch::Sender<bool>,
     /// When this node asked last to be taken in without a log, as [`Moment::nanos`]; 0: never.

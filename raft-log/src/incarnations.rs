@@ -41,7 +41,7 @@ use crate::error::StartError;
 use crate::planted::planted;
 use crate::sealed;
 
-const FILE: &str = "lives";
+pub const FILE: &str = "lives";
 /// It is there if the directory may not take part any more, and says why.
 pub const SUPERSEDED: &str = "superseded";
 /// What becomes of such a directory.
@@ -77,6 +77,12 @@ pub struct Mark {
 }
 
 impl Mark {
+    /// What a member shows if damage hides how far its log reached. It covers every other mark.
+    pub const UNKNOWN: Mark = Mark {
+        term: u64::MAX,
+        end: u64::MAX,
+    };
+
     /// Whether neither part is behind the other's.
     pub fn covers(self, other: Mark) -> bool {
         self.term >= other.term && self.end >= other.end
@@ -179,6 +185,19 @@ pub async fn check_directory(disk: &dyn Disk, dir: &Path) -> Result<(), StartErr
     }
 }
 
+/// Whether the member with this directory has ever met another one.
+///
+/// # Errors
+/// The disk's.
+pub async fn has_met_others(disk: &dyn Disk, dir: &Path) -> std::io::Result<bool> {
+    let path = dir.join(FILE);
+    if disk.stat(&path).await?.is_none() {
+        return Ok(false);
+    }
+    let text = sealed::read(disk, &path, FILE_MAX).await?;
+    Ok(parse(&text).is_ok_and(|(.., known)| !known.is_empty()))
+}
+
 impl Incarnations {
     /// Begins a new incarnation with the directory: durable when it returns.
     ///
@@ -194,7 +213,7 @@ impl Incarnations {
         let (before, mut past, known) = match disk.stat(&path).await? {
             None => (0, Vec::new(), BTreeMap::new()),
             Some(_) => {
-                let text = disk::read_all(&*disk, &path, FILE_MAX).await?;
+                let text = sealed::read(&*disk, &path, FILE_MAX).await?;
                 parse(&text).map_err(|what| StartError::Corrupt {
                     file: path.clone(),
                     offset: 0,
@@ -222,7 +241,8 @@ impl Incarnations {
             &incarnations.past,
             &incarnations.lock(),
         );
-        disk::replace_when_room(&*incarnations.disk, &incarnations.path, Bytes::from(text)).await?;
+        sealed::replace_when_room(&*incarnations.disk, &incarnations.path, Bytes::from(text))
+            .await?;
         Ok(incarnations)
     }
 
@@ -246,8 +266,22 @@ impl Incarnations {
         if *closed {
             return Ok(());
         }
-        let (path, text) = (self.path.with_file_name(file), text());
-        disk::replace(&*self.disk, &path, Bytes::from(text)).await
+        let (path, text) = (self.path.with_file_name(file), Bytes::from(text()));
+        match file {
+            // Only its presence matters, so it has no checksum.
+            SUPERSEDED => disk::replace(&*self.disk, &path, text).await,
+            _ => sealed::replace(&*self.disk, &path, text).await,
+        }
+    }
+
+    /// Runs `change` on the directory's small files, unless the group has stopped. Excludes
+    /// [`Incarnations::replace`].
+    pub async fn unless_closed<T>(&self, change: impl Future<Output = T>) -> Option<T> {
+        let closed = self.saving.lock().await;
+        match *closed {
+            true => None,
+            false => Some(change.await),
+        }
     }
 
     /// What this node shows of its past: the nonces of its last incarnations, this one's last.

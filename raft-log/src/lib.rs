@@ -59,6 +59,7 @@
 //!   `channel`: nobody else takes part in what they say then.
 //! - `promises`: for how long a member that starts may be bound by what it promised before.
 //! - `incarnations`, `greet`: how a member is told from a copy of it, and learns that it was removed.
+//! - `scrub`, `repair`: how damaged files are found, and restored from the other members.
 //! - `rebuild`: what is done to a stopped node's files when a majority is gone for good.
 //! - `drive`: leaderships, leases, snapshots, the witness. `members`: joining, leaving, handing over.
 //!   `succeed`: elections after a leader whose process has died.
@@ -151,7 +152,9 @@ mod promises;
 mod propose;
 mod raft;
 mod rebuild;
+mod repair;
 mod rt;
+mod scrub;
 mod sealed;
 mod secret;
 mod server;
@@ -174,7 +177,9 @@ pub use links::{
 };
 pub use log::{identity_of, remove_log, role_of};
 pub use rebuild::{Amends, Survivor, inspect, rebuild, unconfirmed};
+pub use repair::{find_damage, salvage};
 pub use rt::spawn;
+pub use scrub::ScrubStats;
 pub use secret::{SECRET_FILE, hash_secret};
 pub use server::RaftServer;
 pub use skipped::{Skipped, read_entry};

@@ -686,14 +686,14 @@ impl Core {
     async fn ask_to_join(&self, via: Vec<NodeId>) -> Result<(), ChangeError> {
         self.ask(via, |name| async move {
             let mut client = self.context.client(Callee { name, id: None })?;
-            if self.log.last().is_none() {
+            if !self.has_log() {
                 let now = self.clock.now().nanos();
                 self.asked_without_log.store(now, Ordering::Relaxed);
             }
             let request = wire::JoinRequest {
                 route: Some(self.context.route(None)),
                 member: Some(member_to_wire(&self.config.me, &self.self_member())),
-                has_log: self.log.last().is_some(),
+                has_log: self.has_log(),
                 past: self.context.incarnations.past().to_vec(),
                 started: Some(mark_to_wire(self.context.incarnations.started)),
                 committed: self.committed_membership(),
@@ -757,7 +757,7 @@ impl Core {
     /// A node that has a log is not admitted anew. Without one it could be, also by a request that
     /// is still under way.
     fn is_refusal_final(&self) -> bool {
-        if self.log.last().is_none() {
+        if !self.has_log() {
             return false;
         }
         // In this order: see `Core::ask_to_join`.

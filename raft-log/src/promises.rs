@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::disk::{self, Disk};
+use crate::disk::Disk;
 use crate::error::StartError;
 use crate::sealed;
 
-const FILE: &str = "promises";
+pub const FILE: &str = "promises";
 const FILE_MAX: u64 = 1 << 10;
 const TITLE: &str = "holdfast-promises 1";
 
@@ -40,7 +40,7 @@ impl Promises {
         let known = match disk.stat(&path).await? {
             None => None,
             Some(_) => {
-                let text = disk::read_all(&*disk, &path, FILE_MAX).await?;
+                let text = sealed::read(&*disk, &path, FILE_MAX).await?;
                 let corrupt = |what: &str| StartError::Corrupt {
                     file: path.clone(),
                     offset: 0,
@@ -57,7 +57,7 @@ impl Promises {
             earlier: known.unwrap_or(own),
         };
         if known.is_none_or(|known| known < own) {
-            disk::replace_when_room(&*promises.disk, &promises.path, text(own)).await?;
+            sealed::replace_when_room(&*promises.disk, &promises.path, text(own)).await?;
         }
         Ok(promises)
     }
@@ -79,7 +79,7 @@ impl Promises {
     }
 
     async fn write(&self, length: Duration) -> io::Result<()> {
-        disk::replace(&*self.disk, &self.path, text(length)).await
+        sealed::replace(&*self.disk, &self.path, text(length)).await
     }
 }
 

@@ -37,7 +37,7 @@ use crate::skipped::shown;
 use crate::snapshots::Snapshots;
 use crate::types::{Committed, EntryId, Member, Role};
 
-const FILE: &str = "excluded";
+pub const FILE: &str = "excluded";
 const FILE_MAX: u64 = 1 << 20;
 const TITLE: &str = "holdfast-excluded 1";
 /// Beside the log: files that take their places with the log's new end.
@@ -340,6 +340,8 @@ pub async fn rebuild(
     written.map_err(|error| in_doubt(error.into()))?;
     let settled = settle(&**disk, dir, Some(leader)).await;
     settled.map_err(in_doubt)?;
+    // No member is left to repair the log from.
+    crate::repair::clear(&**disk, dir).await?;
     // Whoever rebuilds the shard from an old copy has nothing newer.
     let superseded = dir.join(SUPERSEDED);
     if disk.stat(&superseded).await?.is_some() {
@@ -363,7 +365,7 @@ impl Excluded {
         if disk.stat(&path).await?.is_none() {
             return Ok(Excluded::default());
         }
-        let text = disk::read_all(disk, &path, FILE_MAX).await?;
+        let text = sealed::read(disk, &path, FILE_MAX).await?;
         parse(&text).map_err(|what| StartError::Corrupt {
             file: path,
             offset: 0,
@@ -374,7 +376,7 @@ impl Excluded {
     async fn write(&self, disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
         let lines: String = self.0.iter().map(|node| format!("node {node}\n")).collect();
         let text = sealed::seal(TITLE, &lines);
-        disk::replace(disk, &dir.join(FILE), Bytes::from(text)).await
+        sealed::replace(disk, &dir.join(FILE), Bytes::from(text)).await
     }
 }
 

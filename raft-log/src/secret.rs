@@ -14,7 +14,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use holdfast_ids::ShardId;
 
-use crate::disk::{self, Disk};
+use crate::disk::Disk;
 use crate::error::StartError;
 use crate::sealed;
 
@@ -140,7 +140,7 @@ impl Secrets {
         if disk.stat(&path).await?.is_none() {
             return Ok(None);
         }
-        let text = disk::read_all(disk, &path, FILE_MAX).await?;
+        let text = sealed::read(disk, &path, FILE_MAX).await?;
         parse(&text).map(Some).map_err(|what| StartError::Corrupt {
             file: path,
             offset: 0,
@@ -153,7 +153,7 @@ impl Secrets {
     /// # Errors
     /// The disk's.
     pub async fn write(&self, disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
-        disk::replace(disk, &dir.join(SECRET_FILE), Bytes::from(text_of(self))).await
+        sealed::replace(disk, &dir.join(SECRET_FILE), Bytes::from(text_of(self))).await
     }
 }
 
@@ -210,7 +210,7 @@ pub async fn read_ended(disk: &dyn Disk, dir: &Path) -> Result<BTreeSet<u64>, St
     if disk.stat(&path).await?.is_none() {
         return Ok(BTreeSet::new());
     }
-    let text = disk::read_all(disk, &path, ENDED_MAX).await?;
+    let text = sealed::read(disk, &path, ENDED_MAX).await?;
     parse_ended(&text).map_err(|what| StartError::Corrupt {
         file: path,
         offset: 0,

@@ -78,6 +78,7 @@ struct Shared {
     /// Where those go that carry what clients say. See [`RaftServer::clients`].
     clients: OnceLock<mpsc::Sender<Carried>>,
     takes_clients: AtomicBool,
+    scrub: crate::scrub::Counters,
     /// What nodes learn that call for [`RaftServer::CLUSTER`].
     #[cfg(not(madsim))]
     cluster_secret: OnceLock<Secret>,
@@ -180,6 +181,10 @@ impl RaftServer {
     /// In place of a shard for [`RaftServer::connect`]: the other node may have no log.
     pub const CLUSTER: ShardId = ShardId([0xff; 20]);
 
+    pub(crate) fn scrub_counters(&self) -> &crate::scrub::Counters {
+        &self.shared.scrub
+    }
+
     /// A server without connections yet; see [`RaftServer::accept`]. `links` reaches other nodes.
     #[cfg(not(madsim))]
     pub fn new(links: Arc<dyn Links>) -> RaftServer {
@@ -195,6 +200,7 @@ impl RaftServer {
             lines: Mutex::default(),
             clients: OnceLock::new(),
             takes_clients: AtomicBool::new(false),
+            scrub: Default::default(),
         });
         let incoming = futures_util::stream::unfold(waiting, |mut waiting| async move {
             let next: Proven = waiting.recv().await?;
@@ -218,6 +224,7 @@ impl RaftServer {
             lines: Mutex::default(),
             clients: OnceLock::new(),
             takes_clients: AtomicBool::new(false),
+            scrub: Default::default(),
         });
         for speech in [Speech::Entries, Speech::Heartbeats, Speech::Clients] {
             let port = addr.port() + speech.simulated_offset();

@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::disk::{self, Disk};
+use crate::disk::Disk;
 use crate::error::StartError;
 use crate::log::Offline;
 use crate::raft::Entry;
 use crate::sealed;
 use crate::types::Committed;
 
-const FILE: &str = "skipped";
+pub const FILE: &str = "skipped";
 const FILE_MAX: u64 = 1 << 20;
 const TITLE: &str = "holdfast-skipped 1";
 
@@ -34,7 +34,7 @@ impl Skipped {
         if disk.stat(&path).await?.is_none() {
             return Ok(Skipped::default());
         }
-        let text = disk::read_all(disk, &path, FILE_MAX).await?;
+        let text = sealed::read(disk, &path, FILE_MAX).await?;
         parse(&text).map_err(|what| StartError::Corrupt {
             file: path,
             offset: 0,
@@ -49,7 +49,7 @@ impl Skipped {
     pub async fn write(&self, disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
         let lines: String = self.0.iter().map(|n| format!("entry {n}\n")).collect();
         let text = sealed::seal(TITLE, &lines);
-        disk::replace(disk, &dir.join(FILE), Bytes::from(text)).await
+        sealed::replace(disk, &dir.join(FILE), Bytes::from(text)).await
     }
 }
 

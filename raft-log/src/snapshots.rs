@@ -17,24 +17,25 @@ use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_proto::Message;
 use holdfast_proto::raft::SnapshotHeader;
 
-use crate::disk::{self, Disk};
+use crate::disk::{self, Disk, OpenMode};
 use crate::error::StartError;
+use crate::log::{is_quarantined, quarantine, remove_quarantined};
 use crate::raft::{
     LogId, SnapshotMeta, StoredMembership, log_id_from_wire, log_id_to_wire, membership_from_wire,
     membership_to_wire, opt_log_id,
 };
 use crate::types::{EntryId, SnapshotInfo};
 
+const DIR: &str = "snapshots";
 const CURRENT: &str = "current";
 const CURRENT_MAX: u64 = 1 << 20;
 /// Behind the number of a snapshot's file.
 const SUFFIX: &str = ".snapshot";
 /// What is wrong with a snapshot that ends before the log begins.
-const HAS_GAP: &str = "the log was cut behind a later snapshot than the one that is here. A part \
-                       of the data is gone, as in a copy that was made while the node ran. If \
-                       another data node of the shard is well, empty this directory, join as a new \
-                       node by CLUSTER MEET and CLUSTER REPLICATE, and CLUSTER FORGET the old one. \
-                       If none is left, keep it: a .snapshot file in it is an RDB file";
+const HAS_GAP: &str = "the log was cut behind a later snapshot than the one that is here, as in a \
+                       copy that was made while the node ran";
+/// How much of a snapshot is verified at once.
+const VERIFY_CHUNK: usize = 1 << 20;
 
 /// A snapshot in use. Clones are the same one; its file is removed when the last clone is dropped after
 /// a newer one has taken its place.
@@ -62,13 +63,54 @@ impl File {
     pub fn check(&self, checksum: u32) -> bool {
         let is_whole = self.checksum.is_none_or(|written| written == checksum);
         if !is_whole {
-            tracing::error!(
-                "{}: the snapshot is damaged, and is not given to other members. Is the disk well?",
-                self.path.display()
-            );
             self.damaged.store(true, Ordering::Relaxed);
         }
         is_whole
+    }
+
+    /// Reads the file from the disk and compares its checksum. `proceed` is called with the length
+    /// of each chunk, and may wait or stop the verification.
+    ///
+    /// # Errors
+    /// [`StartError::Corrupt`], and those of the disk.
+    pub async fn verify<F: Future<Output = bool>>(
+        &self,
+        disk: &dyn Disk,
+        bypass_cache: bool,
+        mut proceed: impl FnMut(u64) -> F,
+    ) -> Result<(), StartError> {
+        let read = async {
+            let file = disk.open(&self.path, OpenMode::Read).await?;
+            if bypass_cache {
+                file.evict(self.len).await?;
+            }
+            let (mut offset, mut crc) = (0, 0);
+            loop {
+                let data = file.read_at(offset, VERIFY_CHUNK).await?;
+                if data.is_empty() {
+                    return Ok(offset == self.len && self.check(crc));
+                }
+                crc = crc32c::crc32c_append(crc, &data);
+                offset += data.len() as u64;
+                if !proceed(data.len() as u64).await {
+                    return Ok(true);
+                }
+            }
+        };
+        let read: io::Result<bool> = read.await;
+        let what = match read {
+            Ok(true) => return Ok(()),
+            Ok(false) => "checksum does not match".into(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => "the snapshot is gone".into(),
+            Err(error) if disk::is_unreadable(&error) => error.to_string(),
+            Err(error) => return Err(error.into()),
+        };
+        self.damaged.store(true, Ordering::Relaxed);
+        Err(StartError::Corrupt {
+            file: self.path.clone(),
+            offset: 0,
+            what,
+        })
     }
 }
 
@@ -157,12 +199,12 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// Finds the snapshot in use, and removes what is left over.
+    /// Finds the snapshot in use. [`Snapshots::clean`] removes what is left over.
     ///
     /// # Errors
     /// [`StartError::Corrupt`] when `current` or the file that it names is not as it was written.
     pub async fn open(disk: Arc<dyn Disk>, group_dir: &Path) -> Result<Snapshots, StartError> {
-        let dir = group_dir.join("snapshots");
+        let dir = group_dir.join(DIR);
         disk.create_dir_all(&dir).await?;
         // The process before this one may have been killed between a rename and its sync. `current`
         // is read all the same, and the log is cut behind what it says.
@@ -184,7 +226,10 @@ impl Snapshots {
         };
         let mut named = None;
         if disk.stat(&path).await?.is_some() {
-            let data = Bytes::from(disk::read_all(&*disk, &path, CURRENT_MAX).await?);
+            let data = match disk::read_all(&*disk, &path, CURRENT_MAX).await {
+                Err(e) if disk::is_unreadable(&e) => return Err(corrupt(&path, &e.to_string())),
+                read => Bytes::from(read?),
+            };
             let header = parse(&data).map_err(|what| corrupt(&path, &what))?;
             let meta = meta_from_header(&header).map_err(|what| corrupt(&path, &what))?;
             let file = if header.snapshot_id.is_empty() {
@@ -214,25 +259,79 @@ impl Snapshots {
                 let mut state = snapshots.inner.lock();
                 state.next = state.next.max(number.saturating_add(1));
             }
-            if entry.name != CURRENT && Some(&entry.name) != named.as_ref() && !entry.is_dir {
-                disk.remove(&dir.join(&entry.name)).await?;
+            let is_used = entry.name == CURRENT || Some(&entry.name) == named.as_ref();
+            let path = dir.join(&entry.name);
+            if !is_used && !entry.is_dir && !is_quarantined(&path) {
+                snapshots.inner.lock().unused.push(path);
             }
         }
         Ok(snapshots)
+    }
+
+    /// Verifies the checksum of the snapshot in use.
+    ///
+    /// # Errors
+    /// As [`File::verify`].
+    pub async fn verify(&self) -> Result<(), StartError> {
+        match self.current().and_then(|stored| stored.file) {
+            Some(file) => file.verify(&*self.disk, false, |_| async { true }).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Quarantines all snapshots of a group that is not running.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub async fn quarantine(disk: &dyn Disk, group_dir: &Path) -> io::Result<()> {
+        let dir = group_dir.join(DIR);
+        for entry in disk.list(&dir).await? {
+            let path = dir.join(&entry.name);
+            if !entry.is_dir && !is_quarantined(&path) {
+                quarantine(disk, &path).await?;
+            }
+        }
+        disk.sync_dir(&dir).await
+    }
+
+    /// # Errors
+    /// Those of the disk.
+    pub async fn remove_quarantined(&self) -> io::Result<()> {
+        remove_quarantined(&*self.disk, &self.dir).await
+    }
+
+    /// Rewrites `current` from memory if it is damaged or missing. Returns its path in that case.
+    ///
+    /// # Errors
+    /// Those of the disk.
+    pub async fn mend_current(&self) -> io::Result<Option<PathBuf>> {
+        let _one = self.inner.adopting.lock().await;
+        let Some(stored) = self.current().filter(|_| !self.is_closed()) else {
+            return Ok(None);
+        };
+        let path = self.dir.join(CURRENT);
+        match disk::read_all(&*self.disk, &path, CURRENT_MAX).await {
+            Err(error) if disk::is_full(&error) => return Err(error),
+            Ok(data) if parse(&Bytes::copy_from_slice(&data)).is_ok() => return Ok(None),
+            _ => {}
+        }
+        disk::replace(&*self.disk, &path, encode_current(&stored)).await?;
+        Ok(Some(path))
     }
 
     /// Checks that the snapshot in use covers what was cut from the log: everything up to `purged`.
     /// The log is cut only when that is so on the disk.
     ///
     /// # Errors
-    /// [`StartError::Identity`]: the two are of different moments. What is between them is gone.
+    /// [`StartError::Corrupt`]: the two are of different moments. What is between them is gone.
     pub fn check_reach(&self, purged: Option<LogId>) -> Result<(), StartError> {
         let covered = self.current().and_then(|stored| stored.meta.last_log_id);
         let index = |id: LogId| id.index;
         match purged.map(index) <= covered.map(index) {
             true => Ok(()),
-            false => Err(StartError::Identity {
-                dir: self.dir.parent().unwrap_or(&self.dir).to_path_buf(),
+            false => Err(StartError::Corrupt {
+                file: self.dir.join(CURRENT),
+                offset: 0,
                 what: HAS_GAP.into(),
             }),
         }
@@ -309,25 +408,11 @@ impl Snapshots {
             self.clean().await;
             return Ok(current);
         }
-        let mut header = header_of(&stored.meta);
-        if let Some(file) = &stored.file {
-            header.snapshot_id = file
-                .path
-                .file_name()
-                .unwrap_or_default()
-                .to_string_lossy()
-                .into_owned();
-            header.len = file.len;
-            header.checksum = file.checksum;
-        }
-        let body = header.encode_to_vec();
-        let mut data = BytesMut::from(&body[..]);
-        data.put_u32_le(crc32c::crc32c(&body));
         if let Some(file) = &stored.file {
             // Until the end is known. Whoever has sent the snapshot may give up before.
             file.in_doubt.store(true, Ordering::Relaxed);
         }
-        let data = data.freeze();
+        let data = encode_current(&stored);
         let replaced = disk::replace(&*self.disk, &self.dir.join(CURRENT), data.clone()).await;
         let is_known = match &replaced {
             // It may be this file that fills the disk. If it stayed, there would be no room before
@@ -392,6 +477,24 @@ fn number_of(name: &str) -> Option<u64> {
     u64::from_str_radix(name.strip_suffix(SUFFIX)?, 16).ok()
 }
 
+fn encode_current(stored: &Stored) -> Bytes {
+    let mut header = header_of(&stored.meta);
+    if let Some(file) = &stored.file {
+        header.snapshot_id = file
+            .path
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned();
+        header.len = file.len;
+        header.checksum = file.checksum;
+    }
+    let body = header.encode_to_vec();
+    let mut data = BytesMut::from(&body[..]);
+    data.put_u32_le(crc32c::crc32c(&body));
+    data.freeze()
+}
+
 fn parse(data: &Bytes) -> Result<SnapshotHeader, String> {
     let body = data.len().checked_sub(4).ok_or("too short")?;
     let crc = u32::from_le_bytes(data[body..].try_into().map_err(|_| "too short")?);
@@ -432,7 +535,7 @@ mod tests {
     use std::task::{Context, Waker};
 
     use super::*;
-    use crate::disk::{Crash, MemDisk, OpenMode};
+    use crate::disk::{Crash, MemDisk};
     use crate::raft::log_id;
     use holdfast_ids::MemberId;
 
@@ -516,6 +619,7 @@ mod tests {
         drop(snapshots);
         let snapshots = Snapshots::open(Arc::new(disk.clone()), dir).await.unwrap();
         assert_eq!(snapshots.current().map(|it| it.index()), Some(12));
+        snapshots.clean().await;
         assert!(disk.content(&doubtful).is_none(), "it was not the one");
     }
 

@@ -187,6 +187,10 @@ pub struct GroupConfig {
     /// Bytes that were proposed but not yet committed; beyond it proposals are refused, which ends
     /// the leadership. Whoever proposes should slow down long before.
     pub backlog_bytes_max: u64,
+    /// Bytes per second that the scrub reads during a pass. 0 disables it.
+    pub scrub_rate: u64,
+    /// The minimum pause before each pass of the scrub.
+    pub scrub_pause: Duration,
 }
 
 impl GroupConfig {
@@ -213,6 +217,8 @@ impl GroupConfig {
                 Role::Witness => MIB,
             },
             backlog_bytes_max: 2048 * MIB,
+            scrub_rate: 8 * MIB,
+            scrub_pause: Duration::from_secs(10),
         }
     }
 }
@@ -332,6 +338,10 @@ pub struct GroupStatus {
     pub stalled: Option<String>,
     /// Why the group has stopped for good, once it has.
     pub failed: Option<String>,
+    /// The damage from which the log is being repaired. This node cannot lead meanwhile.
+    pub repairing: Option<String>,
+    /// Of all groups of this process.
+    pub scrub: crate::ScrubStats,
 }
 
 impl GroupStatus {

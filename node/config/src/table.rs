@@ -305,6 +305,7 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "raft-election-timeout": int(50, 60000) => "450", IMMUTABLE | OWN;
     acts  "raft-log-max-bytes": memory(RAFT_LOG_MIN, BYTES) => "1073741824", OWN;
     idle("the log of a shard uses the port for other nodes, which is 'cluster-port'") "raft-port": int(0, 65535) => "0", IMMUTABLE | HIDDEN | OWN;
+    acts  "raft-scrub-rate": memory(0, BYTES) => "8388608", OWN;
     acts  "raft-segment-bytes": memory(RAFT_SEGMENT_MIN, 4294967296) => "67108864", IMMUTABLE | OWN;
     idle("the file of a full synchronization stays on the disk") "rdb-del-sync-files": Bool => "no";
     acts  "rdb-key-save-delay": int(-2147483648, 2147483647) => "0", HIDDEN;

@@ -134,6 +134,24 @@ fn work(options: &Options) -> Result<bool, String> {
         runtime,
         _lock,
     } = Stopped::open(&options.dir, options.shard)?;
+    let damage = runtime.block_on(holdfast_raft_log::find_damage(&disk, &group));
+    if let Some(damage) = damage.map_err(|e| text(&e))? {
+        println!(
+            "THIS NODE'S FILES ARE DAMAGED: {damage}\n\
+             A rebuild loses every write after the damage. If another data node of the shard is \
+             left, start\nboth and let this one repair itself, or rebuild from that one.\n"
+        );
+        if options.confirmed {
+            let salvaged = runtime.block_on(holdfast_raft_log::salvage(&disk, &group));
+            salvaged.map_err(|e| format!("Nothing can be rebuilt from this node: {e}"))?;
+        } else if runtime
+            .block_on(holdfast_raft_log::inspect(&disk, &group))
+            .is_err()
+        {
+            println!("Nothing was changed. To keep what precedes the damage, add {CONFIRMATION}.");
+            return Ok(false);
+        }
+    }
     let found = runtime
         .block_on(holdfast_raft_log::inspect(&disk, &group))
         .map_err(|e| text(&e))?;

@@ -104,6 +104,11 @@ pub trait DiskFile: Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    /// Drops the first `len` bytes from the page cache, so that the next read comes from the medium.
+    fn evict(&self, _len: u64) -> DiskFuture<'_, ()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Makes everything written so far durable, with the file's length (`fdatasync`).
     fn sync(&self) -> DiskFuture<'_, ()>;
 }
@@ -217,6 +222,22 @@ pub fn is_full(error: &io::Error) -> bool {
         error.kind(),
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
     )
+}
+
+/// Whether a read has failed because the data is damaged, for example in a bad sector.
+pub fn is_unreadable(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::InvalidData
+}
+
+/// [`Disk::remove`] for a file that may not exist.
+///
+/// # Errors
+/// Those of the disk.
+pub async fn remove_if_present(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    match disk.remove(path).await {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
 }
 
 /// Reads a whole file.

@@ -93,6 +93,9 @@ impl DiskFile for StdFile {
                     Ok(0) => break,
                     Ok(n) => done += n,
                     Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+                    Err(e) if e.raw_os_error() == Some(libc::EIO) => {
+                        return Err(io::Error::new(io::ErrorKind::InvalidData, e));
+                    }
                     Err(e) => return Err(e),
                 }
             }
@@ -135,6 +138,13 @@ impl DiskFile for StdFile {
             // Some file systems say nothing of themselves.
             Ok((disk.f_blocks > 0).then_some(room))
         })
+    }
+
+    #[cfg(target_os = "linux")]
+    fn evict(&self, len: u64) -> DiskFuture<'_, ()> {
+        use rustix::fs::{Advice, fadvise};
+        let len = std::num::NonZeroU64::new(len);
+        self.run(move |file| Ok(fadvise(file, 0, len, Advice::DontNeed)?))
     }
 
     fn take(&self, parts: Parts) -> DiskFuture<'_, ()> {

@@ -94,7 +94,30 @@ impl Group {
 
     /// Whether this node has ever been told of the group's members.
     pub fn is_initialized(&self) -> bool {
-        self.core.log.last().is_some()
+        self.core.has_log()
+    }
+
+    /// Whether the log lost entries to damage, and the leader has yet to resend them.
+    pub fn is_repairing(&self) -> bool {
+        self.core.repair.is_pending()
+    }
+
+    /// Whether a segment or the snapshot is known to be damaged. If the group has failed, starting
+    /// it again repairs them from the other members.
+    pub fn is_damaged(&self) -> bool {
+        self.core.damage().is_some()
+    }
+
+    /// As [`Group::is_damaged`], but verifies the snapshot first, which the [`App`] reads by itself.
+    pub async fn finds_damage(&self) -> bool {
+        // The outcome is recorded in the snapshot.
+        let _ = self.core.snapshots.verify().await;
+        self.is_damaged()
+    }
+
+    /// Changes [`GroupConfig::scrub_rate`].
+    pub fn set_scrub_rate(&self, bytes_per_s: u64) {
+        self.core.scrub_rate.store(bytes_per_s, Ordering::Relaxed);
     }
 
     /// Whether a leader has taken this node in, and its first snapshot is still on its way. The log

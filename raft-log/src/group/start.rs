@@ -16,16 +16,17 @@ use crate::drive;
 use crate::error::StartError;
 use crate::incarnations::{self, Incarnations, Mark};
 use crate::lease::{Hearing, Lease, Punctuality};
-use crate::log::{Limits, LogStore, Owner};
+use crate::log::{Limits, Owner};
 use crate::members::Changes;
 use crate::net::{Context, Factory, Kept, Needed};
 use crate::promises::Promises;
 use crate::raft::LeaderId;
 use crate::rebuild::{self, Excluded};
+use crate::repair::{self, Damage, Repair};
+use crate::scrub;
 use crate::secret::{self, Secret, SecretCell, Secrets};
 use crate::server::RaftServer;
 use crate::sm::{Applied, StateMachine};
-use crate::snapshots::Snapshots;
 use crate::types::{GroupConfig, Leadership, Role};
 use crate::watch;
 
@@ -126,9 +127,14 @@ impl Group {
             segment_bytes: config.segment_bytes,
             cache_bytes: config.cache_bytes,
         };
-        let (log, fresh) = LogStore::open(disk.clone(), owner, limits).await?;
-        let kept = log.clone();
-        let begun = Group::begin_with(config, raft_config, disk, app, server, log, fresh).await;
+        let opened = repair::open(&disk, &owner, limits).await?;
+        let counters = server.scrub_counters();
+        if opened.was_salvaged {
+            counters.count_damage();
+        }
+        scrub::mend_small_files(&*disk, &config.dir, true, counters).await;
+        let kept = opened.log.clone();
+        let begun = Group::begin_with(config, raft_config, disk, app, server, opened).await;
         if begun.is_err() {
             // Whoever tries again, or removes the directory, finds it free.
             kept.close().await;
@@ -136,18 +142,22 @@ impl Group {
         begun
     }
 
-    /// The same once the log is open. `fresh`: it is new.
+    /// The same once the log is open.
     async fn begin_with(
         config: GroupConfig,
         raft_config: Arc<Config>,
         disk: Arc<dyn Disk>,
         app: Box<dyn DynApp>,
         server: &RaftServer,
-        log: LogStore,
-        fresh: bool,
+        opened: repair::Opened,
     ) -> Result<Group, StartError> {
-        let snapshots = Snapshots::open(disk.clone(), &config.dir).await?;
-        snapshots.check_reach(log.purged())?;
+        let repair::Opened {
+            log,
+            fresh,
+            snapshots,
+            damage,
+            ..
+        } = opened;
         let last_leader = log.last().map(|id| id.leader_id);
         rebuild::settle(&*disk, &config.dir, last_leader).await?;
         let excluded = Excluded::read(&*disk, &config.dir).await?;
@@ -156,11 +166,12 @@ impl Group {
             end: log.durable().end.max(covered),
             ..log.durable()
         };
+        let started = started.max(damage.as_ref().map(Damage::mark).unwrap_or_default());
         let incarnations =
             Incarnations::begin(disk.clone(), &config.dir, rand_u64(), started).await?;
         let promises = Promises::begin(disk.clone(), &config.dir, config.election_max).await?;
         let mut known = Secrets::read(&*disk, &config.dir).await?;
-        if known.is_none() && log.last().is_some() {
+        if known.is_none() && (log.last().is_some() || damage.is_some()) {
             if incarnations.own.count == 1 {
                 // Written down, so that a secret that is missing later is known to be lost.
                 let old = Secrets::first(Secret::of_old_shard(config.shard));
@@ -279,6 +290,8 @@ impl Group {
             level: AtomicU32::new(0),
             is_read: AtomicBool::new(config.role == Role::Data),
             log_bytes_max: AtomicU64::new(config.log_bytes_max),
+            scrub_rate: AtomicU64::new(config.scrub_rate),
+            repair: Repair::new(damage),
             removed: watch::channel(false).0,
             asked_without_log: AtomicU64::new(0),
             hearing: Hearing::default(),

@@ -162,6 +162,8 @@ impl Core {
             },
             stalled: self.log.stalled(),
             failed,
+            repairing: self.repair.cause(),
+            scrub: self.server.scrub_counters().get(),
         }
     }
 }

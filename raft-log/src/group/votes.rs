@@ -78,7 +78,7 @@ impl Core {
         }
         // That it votes it may only hear from whoever it elects: its own entry may have been on the old leader's disk
         // alone when all nodes stopped.
-        if self.membership().get_node(&self.config.me).is_none() {
+        if self.membership().get_node(&self.config.me).is_none() && !self.repair.is_pending() {
             return Err("has not the entry yet that makes it a member");
         }
         if !self.is_introduced() {
@@ -143,7 +143,14 @@ impl Core {
 
     /// A member has said which membership it knows, and what it holds. One that does not know yet that it votes asks for
     /// no votes: a witness takes note of it all the same, if no leader is there to tell it.
-    pub fn on_greeted(&self, from: MemberId, known: Option<LogId>, held: Option<Mark>) {
+    /// The same holds for one that `is_repairing` its log, and cannot stand for election.
+    pub fn on_greeted(
+        &self,
+        from: MemberId,
+        known: Option<LogId>,
+        held: Option<Mark>,
+        is_repairing: bool,
+    ) {
         let metrics = self.metrics();
         let newest = &metrics.membership_config;
         let membership = newest.membership();
@@ -153,7 +160,7 @@ impl Core {
         // It may have got the rest since it said that.
         let told = self.successor().filter(|(member, _)| *member == from);
         let known = known.max(told.and_then(|(_, last)| last));
-        if votes && is_data && known < *newest.log_id() {
+        if votes && is_data && (is_repairing || known < *newest.log_id()) {
             self.note_behind(from);
         }
     }

@@ -144,6 +144,15 @@ pub enum Bad {
     Damaged(&'static str),
 }
 
+impl Bad {
+    pub fn describe(self) -> &'static str {
+        match self {
+            Bad::Short => "the file ends within a record",
+            Bad::Damaged(what) => what,
+        }
+    }
+}
+
 /// A record that stands alone as valid, and where it stands in the chain.
 #[derive(Debug)]
 pub struct Frame {
@@ -228,6 +237,49 @@ pub fn frame(buf: &[u8], salt: Salt) -> Result<Frame, Bad> {
         body,
         len,
     })
+}
+
+/// Bytes of the record whose header starts `buf`, without padding.
+pub fn unpadded_len(buf: &[u8]) -> usize {
+    HEADER + u32_at(buf, 4) as usize
+}
+
+/// The lengths that the record has if one bit of the length field in `header` is flipped.
+pub fn lengths_one_bit_away(header: &[u8]) -> impl Iterator<Item = usize> + use<> {
+    body_lengths_one_bit_away(header).map(|body| padded(body as usize))
+}
+
+fn body_lengths_one_bit_away(header: &[u8]) -> impl Iterator<Item = u32> + use<> {
+    let body = u32_at(header, 4);
+    (0..u32::BITS).map(move |bit| body ^ (1 << bit))
+}
+
+/// Whether at most one flipped bit explains the checksum of the record at the start of `buf`, which
+/// holds at least a header.
+pub fn is_one_bit_away(buf: &[u8], salt: Salt) -> bool {
+    /// The CRC-32C polynomial, reflected.
+    const POLYNOMIAL: u32 = 0x82f6_3b78;
+    let stored = u32_at(buf, 20);
+    let syndrome = |body_len: u32| {
+        let body = buf[HEADER..].get(..body_len as usize)?;
+        let mut header = [0; 20];
+        header.copy_from_slice(&buf[..20]);
+        header[4..8].copy_from_slice(&body_len.to_le_bytes());
+        Some(salt.crc(&header, body) ^ stored)
+    };
+    if body_lengths_one_bit_away(buf).any(|len| syndrome(len) == Some(0)) {
+        return true;
+    }
+    let body_len = u32_at(buf, 4);
+    let Some(found) = syndrome(body_len) else {
+        return false;
+    };
+    // A CRC is linear. A flipped bit changes it by a value that depends only on the distance of
+    // the bit from the end. The first 32 of these values are the bits of the stored CRC itself.
+    let next = |value: &u32| Some((value >> 1) ^ ((value & 1) * POLYNOMIAL));
+    let changes = std::iter::successors(Some(1 << 31), next);
+    let bits = (4 + 20 + body_len as usize) * 8;
+    found == 0 || changes.take(bits).any(|change| change == found)
 }
 
 /// Appends a record to `buf`; returns the new running checksum. `salt` as for [`frame`].

@@ -17,13 +17,14 @@ use std::path::Path;
 
 use holdfast_ids::{MemberId, ShardId};
 
-use crate::disk::{self, Disk};
+use super::recover::Owner;
+use crate::disk::Disk;
 use crate::error::StartError;
 use crate::sealed;
 use crate::types::Role;
 
 /// The name of the file.
-const FILE: &str = "identity";
+pub const FILE: &str = "identity";
 /// It is never longer.
 const MAX_LEN: u64 = 4096;
 const TITLE: &str = "holdfast-raft-log 1";
@@ -66,13 +67,39 @@ pub async fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, Start
     if disk.stat(&path).await?.is_none() {
         return Ok(None);
     }
-    let text = disk::read_all(disk, &path, MAX_LEN).await?;
+    let text = sealed::read(disk, &path, MAX_LEN).await?;
     let identity = Identity::parse(&text).map_err(|what| StartError::Corrupt {
         file: path,
         offset: 0,
         what: what.into(),
     })?;
     Ok(Some(identity))
+}
+
+/// Reads the file, which must be there.
+///
+/// # Errors
+/// Those of [`read`], and a directory without a log.
+pub async fn expect(disk: &dyn Disk, dir: &Path) -> Result<Identity, StartError> {
+    read(disk, dir).await?.ok_or_else(|| StartError::Identity {
+        dir: dir.to_path_buf(),
+        what: "no log of a shard is here".into(),
+    })
+}
+
+/// The owner of the log in `dir`, for offline tools.
+///
+/// # Errors
+/// As [`expect`].
+pub async fn owner_of(disk: &dyn Disk, dir: &Path) -> Result<Owner, StartError> {
+    let identity = expect(disk, dir).await?;
+    Ok(Owner {
+        dir: dir.to_path_buf(),
+        shard: identity.shard,
+        node: identity.node,
+        role: identity.role,
+        must_exist: true,
+    })
 }
 
 impl Identity {

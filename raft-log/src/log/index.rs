@@ -88,6 +88,12 @@ impl Index {
         self.runs.front().map(|run| run.segment)
     }
 
+    /// Index of the last entry in `segment` or an earlier one.
+    pub fn last_up_to_segment(&self, segment: u64) -> Option<u64> {
+        let count = self.runs.partition_point(|run| run.segment <= segment);
+        self.runs.get(count.checked_sub(1)?).map(|run| run.last)
+    }
+
     /// The highest index such that the entries behind it take about `bytes`, if there are that many.
     pub fn keep_behind(&self, upto: u64, bytes: u64) -> Option<u64> {
         let mut sum = 0;

@@ -1,20 +1,26 @@
 //! The log on disk: segments of records ([`format`]), opened by [`recover`], written by [`writer`],
-//! and seen by openraft through [`store`]; on a stopped node [`offline`].
+//! and seen by openraft through [`store`]; on a stopped node [`offline`]; after damage [`salvage`].
 
 mod format;
 mod identity;
 mod index;
 mod offline;
 mod recover;
+mod replay;
+mod salvage;
+mod scan;
 mod store;
+mod watermark;
 mod writer;
 
 #[cfg(test)]
 mod tests;
 
 pub use format::{Record, SALTED};
-pub use identity::{identity_of, role_of};
+pub use identity::{FILE as IDENTITY_FILE, identity_of, owner_of, role_of};
 pub use offline::{Offline, remove_log};
 pub use recover::Owner;
-pub use store::{Limits, LogStore, READ_BYTES, gap_in};
+pub use salvage::{DamagedLog, is_quarantined, quarantine, remove_quarantined};
+pub use scan::Verifier;
+pub use store::{Extent, Limits, LogStore, READ_BYTES, gap_in};
 pub use writer::FULL_RETRY;

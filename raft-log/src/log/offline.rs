@@ -7,7 +7,8 @@ use bytes::BytesMut;
 
 use super::format::{self, Record, State};
 use super::identity::{self, Identity};
-use super::recover::{self, Opened, Owner};
+use super::recover::{self, Opened};
+use super::scan::read_run;
 use crate::disk::Disk;
 use crate::error::StartError;
 use crate::raft::{LogId, Membership};
@@ -45,18 +46,7 @@ impl Offline {
     /// # Errors
     /// There is none, or it cannot be opened.
     pub async fn open(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Offline, StartError> {
-        let identity = identity::read(&**disk, dir).await?;
-        let identity = identity.ok_or_else(|| StartError::Identity {
-            dir: dir.to_path_buf(),
-            what: "no log of a shard is here".into(),
-        })?;
-        let owner = Owner {
-            dir: dir.to_path_buf(),
-            shard: identity.shard,
-            node: identity.node,
-            role: identity.role,
-            must_exist: true,
-        };
+        let owner = identity::owner_of(&**disk, dir).await?;
         let opened = recover::open(&**disk, &owner).await?;
         Ok(Offline { opened })
     }
@@ -123,7 +113,7 @@ impl Offline {
             return Ok(entries);
         };
         let (file, salt) = (segment.file.as_ref(), segment.salt);
-        recover::read_run(file, salt, run, from, to, &mut entries)
+        read_run(file, salt, run, from, to, &mut entries)
             .await
             .map_err(|what| {
                 let text = format!("{}: {what}", segment.path.display());

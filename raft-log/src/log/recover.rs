@@ -1,42 +1,40 @@
-//! Opening a log: reads every record, cuts a torn tail, stops at anything else that is wrong.
+//! Opening a log: reads every record, truncates a torn tail, and reports everything else as damage.
 //!
-//! # Why a torn tail can be told from damage
+//! # Torn tail or damage
 //!
-//! Records are written in batches, one sync a batch, strictly one after the other: a batch is written
-//! only after the sync of the one before. So at a crash every byte before the last batch is durable,
-//! and of the last batch any part may be. Each record says how much of its file was durable when it was
-//! written. When the record at offset *x* is bad, the file is scanned for any valid record that says that
-//! more than *x* was durable: if there is one, *x* was synced, perhaps acknowledged, and is damaged; the
-//! start stops. If there is none, *x* lies in the last batch, nothing of which was acknowledged, or
-//! the damage hit the very last batch, which no later record vouches for. The file is cut at *x*.
-//! A client's value in that batch may look like a valid record. It is none without the segment's salt
-//! ([`format`]).
+//! Records are written in batches with one sync each, strictly one after the other. At a crash,
+//! every byte before the last batch is durable, and any part of the last batch may be. Only the
+//! last segment can have a torn tail: a segment is created after the last sync of its predecessor.
 //!
-//! Behind the last record the file may have room that was taken ahead, which holds zeros: it is cut as well.
+//! A torn tail was never acknowledged, and is truncated. Damaged records may have been, so they
+//! need a [repair](crate::repair). An invalid record at offset *x* counts as torn only if:
 //!
-//! Whatever of the last batch is valid is written and synced again before the log is used ([`write_back`]).
-//! So are the names in the directory.
+//! 1. the [watermark](super::watermark) is not after *x*;
+//! 2. no valid record after it says that more than *x* was durable. A client's value cannot
+//!    imitate such a record, because it lacks the segment's salt ([`format`]);
+//! 3. it looks like an interrupted write: part of it is missing or zero, and it is not one bit
+//!    away from a valid record ([`Scanner::looks_torn`]).
 //!
-//! Only the last segment can have a torn tail: a new segment is created after the last sync of the
-//! one before.
+//! Preallocated zeros after the last record are truncated as well. The valid part of the last
+//! batch and the directory are synced again before the log is used ([`write_back`]).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use holdfast_ids::{MemberId, ShardId};
 
-use super::format::{self, Bad, Frame, Record, Salt, SegmentHead, State};
+use super::format::{self, Record, Salt, SegmentHead, State};
 use super::identity::{self, Identity};
-use super::index::{Index, Run};
+use super::index::Index;
+use super::replay::{Replay, Tail};
+use super::scan::{Next, Scanner};
+use super::watermark::Watermark;
 use crate::disk::{self, Disk, DiskFile, DiskLock, OpenMode};
 use crate::error::StartError;
-use crate::raft::{Entry, LogId};
+use crate::sealed;
 use crate::types::Role;
-
-/// How much is read at once.
-const CHUNK: usize = 1 << 20;
 
 /// A segment in use.
 #[derive(Clone)]
@@ -85,168 +83,12 @@ fn segment_number(name: &str) -> Option<u64> {
     u64::from_str_radix(digits, 16).ok()
 }
 
-/// Reads records one after the other.
-struct Scanner<'a> {
-    file: &'a dyn DiskFile,
-    len: u64,
-    /// Offset of the next record.
-    offset: u64,
-    /// Of the next record.
-    salt: Salt,
-    buf: BytesMut,
-}
-
-enum Next {
-    Record(Frame, Bytes),
-    End,
-    Bad(Bad),
-}
-
-impl<'a> Scanner<'a> {
-    fn new(file: &'a dyn DiskFile, offset: u64, len: u64) -> Self {
-        Scanner {
-            file,
-            len,
-            offset,
-            salt: Salt::NONE,
-            buf: BytesMut::new(),
-        }
-    }
-
-    /// Has at least `want` bytes in the buffer, or all that the file has.
-    async fn fill(&mut self, want: usize) -> std::io::Result<()> {
-        while self.buf.len() < want {
-            let at = self.offset + self.buf.len() as u64;
-            let left = self.len.saturating_sub(at);
-            let ask = (want - self.buf.len())
-                .max(CHUNK)
-                .min(usize::try_from(left).unwrap_or(CHUNK));
-            if ask == 0 {
-                break;
-            }
-            let data = self.file.read_at(at, ask).await?;
-            if data.is_empty() {
-                break;
-            }
-            self.buf.extend_from_slice(&data);
-        }
-        Ok(())
-    }
-
-    async fn next(&mut self) -> std::io::Result<Next> {
-        if self.offset >= self.len {
-            return Ok(Next::End);
-        }
-        self.fill(format::HEADER).await?;
-        let len = match format::peek_len(&self.buf) {
-            Ok(len) => len,
-            Err(bad) => return Ok(Next::Bad(bad)),
-        };
-        if self.offset + len as u64 > self.len {
-            return Ok(Next::Bad(Bad::Short));
-        }
-        self.fill(len).await?;
-        match format::frame(&self.buf, self.salt) {
-            Ok(frame) => {
-                let whole = self.buf.split_to(frame.len).freeze();
-                self.offset += frame.len as u64;
-                let body = whole.slice(frame.body.clone());
-                Ok(Next::Record(frame, body))
-            }
-            Err(bad) => Ok(Next::Bad(bad)),
-        }
-    }
-
-    /// Whether there is nothing but zeros from the offset on.
-    async fn is_blank(&mut self) -> std::io::Result<bool> {
-        let mut at = self.offset;
-        let blank = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
-        if !blank(&self.buf) {
-            return Ok(false);
-        }
-        at += self.buf.len() as u64;
-        while at < self.len {
-            let data = self.file.read_at(at, CHUNK).await?;
-            if data.is_empty() {
-                break;
-            }
-            if !blank(&data) {
-                return Ok(false);
-            }
-            at += data.len() as u64;
-        }
-        Ok(true)
-    }
-
-    /// Whether any valid record behind the bad one says that the bad one was durable.
-    async fn vouched_for(&mut self, bad: u64) -> std::io::Result<bool> {
-        loop {
-            self.fill(format::HEADER).await?;
-            if self.buf.len() < format::HEADER {
-                return Ok(false);
-            }
-            if self.offset > bad
-                && let Ok(len) = format::peek_len(&self.buf)
-                && self.offset + len as u64 <= self.len
-            {
-                self.fill(len).await?;
-                // No record was written before what it calls durable. Where there is no salt, clients'
-                // data may look like a record, but mostly of another place.
-                let vouches =
-                    |frame: format::Frame| (bad + 1..=self.offset).contains(&frame.synced);
-                if format::frame(&self.buf, self.salt).is_ok_and(vouches) {
-                    return Ok(true);
-                }
-            }
-            self.buf.advance(format::ALIGN);
-            self.offset += format::ALIGN as u64;
-        }
-    }
-}
-
-/// The entries `from..=to` of one run, decoded and added to `out`: for reading a log that is in use.
-/// `salt` is the segment's.
-///
-/// # Errors
-/// What is wrong, with its offset.
-pub async fn read_run(
-    file: &dyn DiskFile,
-    salt: Salt,
-    run: Run,
-    from: u64,
-    to: u64,
-    out: &mut Vec<Entry>,
-) -> Result<(), String> {
-    let len = (run.end - run.start) as usize;
-    let mut buf = Bytes::from(
-        file.read_at(run.start, len)
-            .await
-            .map_err(|e| e.to_string())?,
-    );
-    let mut next = run.first;
-    let mut offset = run.start;
-    while next <= run.last.min(to) {
-        let damaged = |what: &str| format!("damaged at offset {offset}: {what}");
-        let frame = match format::frame(&buf, salt) {
-            Ok(frame) => frame,
-            Err(Bad::Short) => return Err(damaged("the record is cut short")),
-            Err(Bad::Damaged(what)) => return Err(damaged(what)),
-        };
-        let body = buf.slice(frame.body.clone());
-        let record = format::decode(frame.kind, body).map_err(damaged)?;
-        if let Record::Entry(entry) = record {
-            if entry.id.index != next {
-                return Err(damaged("another entry than the one that was written there"));
-            }
-            if next >= from {
-                out.push(entry);
-            }
-            next += 1;
-        }
-        buf.advance(frame.len);
-        offset += frame.len as u64;
-    }
-    Ok(())
+/// The numbers of the segments in `dir`, in ascending order.
+pub async fn segment_numbers(disk: &dyn Disk, dir: &Path) -> std::io::Result<Vec<u64>> {
+    let names = disk.list(dir).await?.into_iter();
+    let mut numbers: Vec<u64> = names.filter_map(|it| segment_number(&it.name)).collect();
+    numbers.sort_unstable();
+    Ok(numbers)
 }
 
 fn identity_error(owner: &Owner, what: impl Into<String>) -> StartError {
@@ -281,13 +123,7 @@ pub async fn open(disk: &dyn Disk, owner: &Owner) -> Result<Opened, StartError> 
     disk.sync_dir(&owner.dir).await?;
     disk::remove_temporary(disk, &owner.dir, None).await;
     let known = identity::read(disk, &owner.dir).await?;
-    let mut numbers = Vec::new();
-    for entry in disk.list(&owner.dir).await? {
-        if let Some(number) = segment_number(&entry.name) {
-            numbers.push(number);
-        }
-    }
-    numbers.sort_unstable();
+    let numbers = segment_numbers(disk, &owner.dir).await?;
     match known {
         None => create(disk, owner, &numbers, lock).await,
         Some(identity) => existing(disk, owner, identity, numbers, lock).await,
@@ -406,7 +242,7 @@ pub async fn write_identity(
     dir: &Path,
     identity: &Identity,
 ) -> std::io::Result<()> {
-    disk::replace(disk, &identity::path(dir), Bytes::from(identity.to_text())).await
+    sealed::replace(disk, &identity::path(dir), Bytes::from(identity.to_text())).await
 }
 
 async fn existing(
@@ -429,14 +265,11 @@ async fn existing(
     }
     let newest = numbers.last().copied();
     if newest.is_none_or(|newest| newest < identity.segment) {
-        let what = format!(
-            "part of the log is gone: segment {} was in use, the newest there is {}. Node {} must \
-             not vote again under this id: take a new id, join with it, and have the old one removed",
-            identity.segment,
-            newest.map_or("none".into(), |n| n.to_string()),
-            owner.node
-        );
-        return Err(identity_error(owner, what));
+        return Err(StartError::Corrupt {
+            file: segment_path(&owner.dir, identity.segment),
+            offset: 0,
+            what: "part of the log is gone: this segment was in use".into(),
+        });
     }
     // Old segments are removed oldest first, but the names of a crashed removal survive in any
     // combination: what counts is the unbroken sequence up to the newest.
@@ -444,23 +277,11 @@ async fn existing(
     while first > 0 && numbers[first - 1] + 1 == numbers[first] {
         first -= 1;
     }
-    let mut log = Replay {
-        owner,
-        state: State::default(),
-        index: Index::default(),
-        segments: BTreeMap::new(),
-        running: 0,
-    };
-    let wanted = &numbers[first..];
-    for (at, number) in wanted.iter().enumerate() {
-        let place = Place {
-            first: at == 0,
-            last: at + 1 == wanted.len(),
-            may_be_torn_head: *number > identity.segment,
-        };
-        log.segment(disk, *number, place).await?;
-    }
+    let watermark = Watermark::read(disk, owner).await?;
+    let mut log = Replay::new(owner, &identity, watermark);
+    let tail = log.read(disk, &numbers[first..]).await?;
     log.check_complete()?;
+    finish_tail(disk, &log, tail).await?;
     for number in &numbers[..first] {
         disk.remove(&segment_path(&owner.dir, *number)).await?;
     }
@@ -481,232 +302,35 @@ async fn existing(
     })
 }
 
-struct Place {
-    first: bool,
-    last: bool,
-    may_be_torn_head: bool,
-}
-
-struct Replay<'a> {
-    owner: &'a Owner,
-    state: State,
-    index: Index,
-    segments: BTreeMap<u64, Segment>,
-    running: u32,
-}
-
-impl Replay<'_> {
-    async fn segment(
-        &mut self,
-        disk: &dyn Disk,
-        number: u64,
-        place: Place,
-    ) -> Result<(), StartError> {
-        let path = segment_path(&self.owner.dir, number);
-        let file: Arc<dyn DiskFile> = disk.open(&path, OpenMode::ReadWrite).await?.into();
-        let mut len = file.len().await?;
-        let corrupt = |offset: u64, what: &str| StartError::Corrupt {
-            file: path.clone(),
-            offset,
-            what: what.into(),
-        };
-        let mut scanner = Scanner::new(file.as_ref(), 0, len);
-        let mut vouched = 0;
-        loop {
-            let offset = scanner.offset;
-            let next = match scanner.next().await? {
-                Next::Record(frame, _)
-                    if offset > 0 && frame.running != format::chain(self.running, frame.crc) =>
-                {
-                    Next::Bad(Bad::Damaged(
-                        "a record that does not follow the one before it",
-                    ))
-                }
-                next => next,
-            };
-            let (frame, body) = match next {
-                Next::End if offset == 0 && !(place.last && place.may_be_torn_head) => {
-                    return Err(corrupt(0, "empty"));
-                }
-                Next::End if offset == 0 => {
-                    return self.drop_torn_head(disk, &path).await;
-                }
-                Next::End => break,
-                Next::Record(frame, body) => (frame, body),
-                Next::Bad(bad) => {
-                    let what = match bad {
-                        Bad::Short => "the file ends within a record",
-                        Bad::Damaged(what) => what,
-                    };
-                    if !place.last {
-                        return Err(corrupt(offset, what));
-                    }
-                    let is_blank = scanner.is_blank().await?;
-                    if !is_blank && scanner.vouched_for(offset).await? {
-                        return Err(corrupt(offset, what));
-                    }
-                    if offset == 0 {
-                        if place.may_be_torn_head {
-                            return self.drop_torn_head(disk, &path).await;
-                        }
-                        return Err(corrupt(0, what));
-                    }
-                    if !is_blank {
-                        tracing::warn!(
-                            file = %path.display(), offset, bytes = len - offset,
-                            "cut a torn tail: {what}"
-                        );
-                    }
-                    file.set_len(offset).await?;
-                    file.sync().await?;
-                    len = offset;
-                    break;
-                }
-            };
-            let record = format::decode(frame.kind, body).map_err(|what| corrupt(offset, what))?;
-            if offset == 0 {
-                let Record::Segment(head) = &record else {
-                    return Err(corrupt(0, "no segment begins here"));
-                };
-                self.head(head, number, place.first)
-                    .map_err(|what| corrupt(0, what))?;
-                scanner.salt = head.salt;
-            }
-            if frame.running != format::chain(self.running, frame.crc) {
-                return Err(corrupt(
-                    offset,
-                    "a record that does not follow the one before it",
-                ));
-            }
-            self.running = frame.running;
-            vouched = frame.synced.max(vouched);
-            if offset > 0 {
-                self.apply(record, number, offset, offset + frame.len as u64)
-                    .map_err(|what| corrupt(offset, what))?;
-            }
+/// Removes what an interrupted write has left, and makes the rest of the last batch durable.
+async fn finish_tail(disk: &dyn Disk, log: &Replay<'_>, tail: Tail) -> std::io::Result<()> {
+    let (synced, torn) = match tail {
+        Tail::Records { synced, torn } => (synced, torn),
+        Tail::TornHead(path) => {
+            tracing::warn!(file = %path.display(), "removed a segment whose creation was cut short");
+            disk.remove(&path).await?;
+            return disk.sync_dir(&log.owner.dir).await;
         }
-        if place.last && len > vouched {
-            write_back(file.as_ref(), vouched, len).await?;
-        }
-        let salt = scanner.salt;
-        let segment = Segment {
-            file,
-            path,
-            len,
-            salt,
-        };
-        self.segments.insert(number, segment);
-        Ok(())
+    };
+    let Some(Segment {
+        file, path, len, ..
+    }) = log.segments.values().next_back().cloned()
+    else {
+        return Ok(());
+    };
+    let file_len = file.len().await?;
+    if let Some(what) = torn {
+        tracing::warn!(
+            file = %path.display(), offset = len, bytes = file_len - len,
+            "cut a torn tail: {what}"
+        );
     }
-
-    /// The crash came while the newest segment was being created; nothing was in it.
-    async fn drop_torn_head(&self, disk: &dyn Disk, path: &Path) -> Result<(), StartError> {
-        tracing::warn!(file = %path.display(), "removed a segment whose creation was cut short");
-        disk.remove(path).await?;
-        disk.sync_dir(&self.owner.dir).await?;
-        Ok(())
+    if file_len > len {
+        file.set_len(len).await?;
+        file.sync().await?;
     }
-
-    fn head(&mut self, head: &SegmentHead, number: u64, first: bool) -> Result<(), &'static str> {
-        if head.node != self.owner.node || head.shard != self.owner.shard {
-            return Err("the segment belongs to another node or shard");
-        }
-        if head.number != number {
-            return Err("the segment has another number than its file");
-        }
-        if first {
-            // The head sums up what the segments before it said, but for their entries: that those
-            // were cut, a later record must say (`check_complete`).
-            self.state = head.state.clone();
-            self.running = head.running;
-        } else if head.running != self.running || head.state != self.state {
-            return Err("the segment does not follow the one before it");
-        }
-        Ok(())
+    if len > synced {
+        write_back(file.as_ref(), synced, len).await?;
     }
-
-    /// Every entry that the log should have is there.
-    fn check_complete(&self) -> Result<(), StartError> {
-        let first = self
-            .state
-            .purged
-            .as_ref()
-            .map_or(0, |purged| purged.index + 1);
-        let complete = match &self.state.last {
-            Some(last) if last.index >= first => self.index.find(first).is_some(),
-            _ => true,
-        };
-        let lowest = self
-            .segments
-            .values()
-            .next()
-            .map(|segment| segment.path.clone());
-        match (complete, lowest) {
-            (false, Some(file)) => Err(StartError::Corrupt {
-                file,
-                offset: 0,
-                what: format!("the segment before it is missing: no entry {first}"),
-            }),
-            _ => Ok(()),
-        }
-    }
-
-    fn apply(
-        &mut self,
-        record: Record,
-        segment: u64,
-        start: u64,
-        end: u64,
-    ) -> Result<(), &'static str> {
-        match record {
-            Record::Segment(_) => return Err("a segment within a segment"),
-            Record::Entry(entry) => {
-                let expected = self.state.last.as_ref().map_or(0, |last| last.index + 1);
-                if entry.id.index != expected {
-                    return Err("an entry with the wrong index");
-                }
-                if self.state.last.as_ref() >= Some(&entry.id) {
-                    return Err("an entry of an older term than the one before it");
-                }
-                self.index.push(entry.id.index, segment, start, end);
-                self.state.last = Some(entry.id);
-            }
-            Record::Vote(vote) => self.state.vote = Some(vote),
-            Record::Committed(id) => self.state.committed = Some(id),
-            Record::Truncate(after) => truncate(&mut self.state, &mut self.index, after)?,
-            Record::Purge(upto) => purge(&mut self.state, &mut self.index, &upto),
-        }
-        Ok(())
-    }
-}
-
-/// Entries behind `after` are gone.
-pub fn truncate(
-    state: &mut State,
-    index: &mut Index,
-    after: Option<LogId>,
-) -> Result<(), &'static str> {
-    if after < state.purged {
-        return Err("a truncation of what was cut before");
-    }
-    index.truncate_from(after.as_ref().map_or(0, |id| id.index + 1));
-    state.last = after;
     Ok(())
-}
-
-/// Entries up to `upto` are gone.
-pub fn purge(state: &mut State, index: &mut Index, upto: &LogId) {
-    if state.purged.as_ref() >= Some(upto) {
-        return;
-    }
-    index.purge_upto(upto.index);
-    state.purged = Some(*upto);
-    if state
-        .last
-        .as_ref()
-        .is_none_or(|last| last.index <= upto.index)
-    {
-        index.clear();
-        state.last = Some(*upto);
-    }
 }

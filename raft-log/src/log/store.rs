@@ -18,8 +18,9 @@ use tokio::time::timeout;
 use super::format::{Salt, State};
 use super::index::{Index, Run};
 use super::recover::{self, Opened, Owner, Segment};
+use super::scan::read_run;
 use super::writer::{self, Command, Writer};
-use crate::disk::{Disk, DiskFile};
+use crate::disk::{self, Disk, DiskFile};
 use crate::error::StartError;
 use crate::incarnations::Mark;
 use crate::raft::{Entry, LeaderId, LogId, Types, Vote};
@@ -29,6 +30,8 @@ use crate::watch;
 pub const READ_BYTES: u64 = 512 << 10;
 /// Whoever holds room on the disk lets the log wait for it for so long, and a little more.
 const FULL_PATIENCE: Duration = Duration::from_secs(1);
+/// Retry delay of a replication stream whose entries are in a damaged segment.
+const DAMAGE_RETRY: Duration = Duration::from_millis(250);
 
 /// What the store and the writer share.
 pub struct Shared {
@@ -74,6 +77,8 @@ pub struct Mem {
     voted: Option<Instant>,
     failed: Option<String>,
     stalled: Option<String>,
+    /// The newest segment that was found damaged, and what is wrong with it.
+    damage: Option<(u64, String)>,
 }
 
 struct Cached {
@@ -128,6 +133,12 @@ impl Shared {
         }
     }
 
+    /// Whether segment `number` was found damaged.
+    pub fn is_damaged(&self, number: u64) -> bool {
+        let mem = self.lock();
+        mem.damage.as_ref().is_some_and(|(it, _)| *it == number)
+    }
+
     pub fn segment_file(&self, number: u64) -> io::Result<Arc<dyn DiskFile>> {
         self.lock()
             .segments
@@ -146,6 +157,7 @@ impl Shared {
         let keep = mem.index.first_segment().unwrap_or(current).min(current);
         let kept = mem.segments.split_off(&keep);
         let gone = std::mem::replace(&mut mem.segments, kept);
+        mem.damage.take_if(|(number, _)| *number < keep);
         gone.into_values().map(|segment| segment.path).collect()
     }
 
@@ -272,6 +284,13 @@ pub struct Limits {
     pub cache_bytes: u64,
 }
 
+/// The durable part of a segment.
+pub struct Extent {
+    pub number: u64,
+    pub path: PathBuf,
+    pub len: u64,
+}
+
 /// A piece of a range that is to be read.
 enum Piece {
     Disk {
@@ -321,6 +340,7 @@ impl LogStore {
                 voted: None,
                 failed: None,
                 stalled: None,
+                damage: None,
             }),
             last,
             flushed,
@@ -568,9 +588,11 @@ impl LogStore {
                     from,
                     to,
                 } => {
-                    recover::read_run(&*file, salt, run, from, to, &mut entries)
-                        .await
-                        .map_err(|what| io::Error::other(format!("{}: {what}", path.display())))?;
+                    if let Err(what) = read_run(&*file, salt, run, from, to, &mut entries).await {
+                        let what = format!("{}: {what}", path.display());
+                        self.note_damage(run.segment, what.clone());
+                        return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+                    }
                 }
             }
         }
@@ -643,6 +665,48 @@ impl LogStore {
 }
 
 impl LogStore {
+    /// All segments, the oldest first.
+    pub fn extents(&self) -> Vec<Extent> {
+        let extent = |(number, segment): (&u64, &Segment)| Extent {
+            number: *number,
+            path: segment.path.clone(),
+            len: segment.len,
+        };
+        self.shared.lock().segments.iter().map(extent).collect()
+    }
+
+    pub fn has_segment(&self, number: u64) -> bool {
+        self.shared.lock().segments.contains_key(&number)
+    }
+
+    /// Marks a segment as damaged until compaction removes it. The writer stops appending to it.
+    pub fn note_damage(&self, number: u64, what: String) {
+        {
+            let mut mem = self.shared.lock();
+            let is_known = mem.damage.as_ref().is_some_and(|(it, _)| *it >= number);
+            if is_known || !mem.segments.contains_key(&number) {
+                return;
+            }
+            mem.damage = Some((number, what));
+        }
+        // Wakes an idle writer. One that has ended appends nothing.
+        let (done, _) = oneshot::channel();
+        let _ = self.send(Command::Flush { done });
+    }
+
+    /// What is wrong with a segment that is still in use.
+    pub fn damage(&self) -> Option<String> {
+        let mem = self.shared.lock();
+        mem.damage.as_ref().map(|(_, what)| what.clone())
+    }
+
+    /// The index up to which the log must be compacted to remove all damaged segments.
+    pub fn damaged_upto(&self) -> Option<u64> {
+        let mem = self.shared.lock();
+        let (number, _) = mem.damage.as_ref()?;
+        mem.index.last_up_to_segment(*number)
+    }
+
     /// The leader that this node has voted for last, or heard of. It is on the disk.
     pub fn leader(&self) -> Option<LeaderId> {
         self.shared.lock().state.vote.map(|vote| vote.leader_id)
@@ -725,7 +789,15 @@ impl RaftLogReader<Types> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        let entries = self.read(start, end, READ_BYTES).await?;
+        let is_committed = self.shared.committed().is_some_and(|id| id.index >= start);
+        let entries = match self.read(start, end, READ_BYTES).await {
+            // A snapshot is about to replace these entries, and the member will receive that.
+            Err(error) if disk::is_unreadable(&error) && is_committed => {
+                tokio::time::sleep(DAMAGE_RETRY).await;
+                return Ok(Vec::new());
+            }
+            read => read?,
+        };
         if entries.first().is_some_and(|entry| entry.id.index != start) {
             // openraft takes nothing for a heartbeat and asks again; the stream that wanted them must end
             // (`crate::net`) before it looks at what the member needs.

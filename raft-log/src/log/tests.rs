@@ -320,6 +320,12 @@ fn newest_segment(disk: &MemDisk) -> PathBuf {
         .unwrap()
 }
 
+/// Replaces a segment of a closed log, as a power failure does that also loses the watermark.
+fn lose_power(disk: &MemDisk, segment: &Path, content: Vec<u8>) {
+    disk.set_content(segment, content);
+    disk.set_content(Path::new("/log/synced"), Vec::new());
+}
+
 #[test]
 fn a_torn_tail_is_cut_and_damage_inside_stops_the_start() {
     run(async {
@@ -334,7 +340,7 @@ fn a_torn_tail_is_cut_and_damage_inside_stops_the_start() {
         for i in 0..6 {
             assert!(append(&mut log, vec![entry(1, i)]).await);
         }
-        drop(log);
+        log.close().await;
         let path = newest_segment(&disk);
         let mut whole = disk.content(&path).unwrap();
         // Where each record begins.
@@ -347,35 +353,90 @@ fn a_torn_tail_is_cut_and_damage_inside_stops_the_start() {
         let room = whole.split_off(at);
         assert!(room.len() > 1000 && room.iter().all(|byte| *byte == 0));
         for cut in (starts[1]..whole.len()).step_by(3) {
-            disk.set_content(&path, whole[..cut].to_vec());
+            lose_power(&disk, &path, whole[..cut].to_vec());
             let (log, _) = open(&disk).await.unwrap();
             let kept = starts.iter().filter(|start| **start <= cut).count() - 2;
             let expect = kept.checked_sub(1).map(|last| last as u64);
             assert_eq!(log.last().map(|id| id.index), expect, "cut at {cut}");
-            drop(log);
+            log.close().await;
         }
-        for bit in (0..whole.len() * 8).step_by(5) {
+        for bit in 0..whole.len() * 8 {
             let mut bad = whole.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
             if bit % 2 == 0 {
                 bad.extend(&room[..1000]);
             }
-            disk.set_content(&path, bad);
+            lose_power(&disk, &path, bad);
             let record = starts.iter().rposition(|start| *start <= bit / 8).unwrap();
             match open(&disk).await {
-                Ok((log, _)) => {
-                    assert_eq!(record, 6, "bit {bit} of a record that others vouch for");
-                    assert_eq!(log.last().map(|id| id.index), Some(4));
-                }
+                Ok(_) => panic!("bit {bit} of record {record} was taken for a torn tail"),
                 Err(StartError::Corrupt { file, offset, .. }) => {
                     assert_eq!(
                         (file.as_path(), offset),
                         (path.as_path(), starts[record] as u64)
                     );
-                    assert!(record < 6);
                 }
                 Err(e) => panic!("bit {bit}: {e}"),
             }
+        }
+    });
+}
+
+/// Writes two entries, of which the second has `payload`. Returns the segment and its content.
+async fn closed_log(disk: &MemDisk, payload: Vec<u8>) -> (PathBuf, Vec<u8>) {
+    let limits = Limits {
+        segment_bytes: 1 << 20,
+        cache_bytes: 0,
+    };
+    let opened = LogStore::open(Arc::new(disk.clone()), owner(), limits).await;
+    let (mut log, _) = opened.unwrap();
+    let second = Entry {
+        id: log_id(1, ME, 1),
+        payload: normal(Bytes::from(payload)),
+    };
+    assert!(append(&mut log, vec![entry(1, 0)]).await);
+    assert!(append(&mut log, vec![second]).await);
+    log.close().await;
+    let path = newest_segment(disk);
+    let content = disk.content(&path).unwrap();
+    (path, content)
+}
+
+#[test]
+fn a_flipped_bit_in_a_value_of_zeros_is_not_a_torn_tail() {
+    run(async {
+        let disk = MemDisk::new();
+        let (path, mut content) = closed_log(&disk, vec![0; 4096]).await;
+        content.truncate(8192);
+        for at in (1024..4096).step_by(97) {
+            let mut bad = content.clone();
+            bad[at] ^= 1 << (at % 8);
+            lose_power(&disk, &path, bad);
+            let opened = open(&disk).await;
+            assert!(matches!(opened, Err(StartError::Corrupt { .. })), "{at}");
+        }
+    });
+}
+
+#[test]
+fn the_watermark_tells_a_lost_tail_from_a_torn_one() {
+    run(async {
+        let disk = MemDisk::new();
+        let (path, content) = closed_log(&disk, vec![b'x'; 4096]).await;
+        let mut hole = content.clone();
+        hole[1024..1536].fill(0);
+        let mut zeroed = content.clone();
+        zeroed[1024..].fill(0);
+        let losses = [hole, zeroed, content[..1024].to_vec()];
+        for bad in &losses {
+            disk.set_content(&path, bad.clone());
+            assert!(matches!(open(&disk).await, Err(StartError::Corrupt { .. })));
+        }
+        for bad in losses {
+            lose_power(&disk, &path, bad);
+            let (log, _) = open(&disk).await.unwrap();
+            assert_eq!(log.last(), Some(log_id(1, ME, 0)));
+            log.close().await;
         }
     });
 }
@@ -403,13 +464,13 @@ fn what_clients_write_vouches_for_nothing() {
             payload: normal(Bytes::from(data)),
         };
         assert!(append(&mut log, vec![second]).await);
-        drop(log);
+        log.close().await;
 
         let path = newest_segment(&disk);
         let mut content = disk.content(&path).unwrap();
         let end = content.iter().rposition(|byte| *byte == b'x').unwrap();
         content[end - 30..=end].fill(0);
-        disk.set_content(&path, content);
+        lose_power(&disk, &path, content);
         let (log, _) = open(&disk).await.unwrap();
         assert_eq!(log.last(), Some(log_id(1, ME, 0)));
     });
@@ -451,7 +512,7 @@ fn nobody_can_write_what_vouches_for_a_torn_entry_once_records_have_a_salt() {
             let end = content.iter().rposition(|byte| *byte == b'x').unwrap();
             assert!((4096..7000).contains(&end));
             content[end - 30..=end].fill(0);
-            disk.set_content(&path, content);
+            lose_power(&disk, &path, content);
             match open(&disk).await {
                 Ok((log, _)) => {
                     assert!(salted, "the test forges nothing");
@@ -534,14 +595,14 @@ fn a_lost_log_does_not_start() {
         disk.set_content(&logs[1], content);
         disk.remove(logs.last().unwrap()).await.unwrap();
         assert!(
-            matches!(open(&disk).await, Err(StartError::Identity { .. })),
+            matches!(open(&disk).await, Err(StartError::Corrupt { .. })),
             "the newest is gone"
         );
         for path in &logs[..logs.len() - 1] {
             disk.remove(path).await.unwrap();
         }
         assert!(
-            matches!(open(&disk).await, Err(StartError::Identity { .. })),
+            matches!(open(&disk).await, Err(StartError::Corrupt { .. })),
             "all are gone"
         );
         disk.remove(Path::new("/log/identity")).await.unwrap();

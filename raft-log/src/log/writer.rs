@@ -37,7 +37,8 @@ use tokio::sync::{mpsc, oneshot};
 use super::format::{self, Record, Salt, SegmentHead, State};
 use super::recover::{self, Opened, Owner};
 use super::store::Shared;
-use crate::disk::{Disk, DiskFile, is_full};
+use super::watermark::{Watermark, WatermarkFile};
+use crate::disk::{self, Disk, DiskFile, is_full};
 use crate::planted::planted;
 use crate::raft::{Entry, LogId, Types, Vote};
 
@@ -114,6 +115,7 @@ pub struct Writer {
     offset: u64,
     /// Up to here there is room in the segment's file.
     reserved: u64,
+    watermark: WatermarkFile,
     closing: Option<oneshot::Sender<()>>,
     _lock: Box<dyn crate::disk::DiskLock>,
 }
@@ -147,6 +149,7 @@ impl Writer {
             salt,
             offset,
             reserved: offset,
+            watermark: WatermarkFile::default(),
             closing: None,
             _lock: opened.lock,
         }
@@ -154,6 +157,7 @@ impl Writer {
 
     /// Runs until all senders are gone or the disk fails.
     pub async fn run(mut self) {
+        self.write_watermark().await;
         let error = loop {
             let Some(first) = self.commands.recv().await else {
                 tracing::debug!(shard = %self.owner.shard, "log writer ends");
@@ -163,6 +167,7 @@ impl Writer {
                 break e;
             }
             if let Some(done) = self.closing.take() {
+                self.watermark.sync().await;
                 self.shared.fail("closed".into());
                 drop(self);
                 let _ = done.send(());
@@ -299,7 +304,9 @@ impl Writer {
             self.remove_segments().await?;
         }
         let lacks_salt = self.salt == Salt::NONE && self.shared.salts();
-        if self.offset >= self.segment_bytes || lacks_salt && self.closing.is_none() {
+        // A damaged segment can be removed only once it has a successor.
+        let is_retired = lacks_salt || self.shared.is_damaged(self.number);
+        if self.offset >= self.segment_bytes || is_retired && self.closing.is_none() {
             self.rotate().await?;
         }
         Ok(())
@@ -341,7 +348,34 @@ impl Writer {
         }
         self.offset += data.len() as u64;
         self.flushed_running = self.running;
+        self.write_watermark().await;
         Ok(())
+    }
+
+    /// All records so far must be durable.
+    async fn write_watermark(&mut self) {
+        // The watermark would expose this injected bug as damage, and hide the lost writes.
+        if planted("ack_before_fsync") {
+            return;
+        }
+        let watermark = Watermark {
+            head: self.head(self.number, self.salt),
+            offset: self.offset,
+        };
+        let (disk, dir) = (&*self.disk, &self.owner.dir);
+        self.watermark.write(disk, dir, watermark).await;
+    }
+
+    /// The state of the log after its last record.
+    fn head(&self, number: u64, salt: Salt) -> SegmentHead {
+        SegmentHead {
+            shard: self.owner.shard,
+            node: self.owner.node,
+            number,
+            running: self.running,
+            state: self.state.clone(),
+            salt,
+        }
     }
 
     /// There is no room for `data`. If the log was cut meanwhile, writes the record of that before it,
@@ -361,6 +395,8 @@ impl Writer {
         let mut buf = BytesMut::with_capacity(FIRST_BYTES);
         let running = format::encode(&mut buf, &record, self.offset, before, self.salt);
         let len = buf.len() as u64;
+        // A torn write must not expose the remains of `data`: recovery would report damage.
+        file.sync().await?;
         match file.write_at(self.offset, buf.freeze()).await {
             Err(e) if is_full(&e) => {
                 // A part of it may be there.
@@ -460,7 +496,7 @@ impl Writer {
         let gone = self.shared.take_segments_before(self.number);
         let any = !gone.is_empty();
         for path in gone {
-            self.disk.remove(&path).await?;
+            disk::remove_if_present(&*self.disk, &path).await?;
         }
         if any {
             match self.disk.sync_dir(&self.owner.dir).await {
@@ -482,17 +518,11 @@ impl Writer {
                 file.sync().await?;
                 self.reserved = self.offset;
             }
-            let head = SegmentHead {
-                shard: self.owner.shard,
-                node: self.owner.node,
-                number: self.number + 1,
-                running: self.running,
-                state: self.state.clone(),
-                salt: match self.salt {
-                    Salt::NONE if !self.shared.salts() => Salt::NONE,
-                    _ => Salt::draw(),
-                },
+            let salt = match self.salt {
+                Salt::NONE if !self.shared.salts() => Salt::NONE,
+                _ => Salt::draw(),
             };
+            let head = self.head(self.number + 1, salt);
             match recover::create_segment(&*self.disk, &self.owner.dir, &head).await {
                 Ok(created) => break created,
                 Err(e) if is_full(&e) => self.cut_or_wait(e).await?,

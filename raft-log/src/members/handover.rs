@@ -246,6 +246,9 @@ impl Core {
         if self.config.role == Role::Witness {
             return Err(ChangeError::Refused("a witness leads no shard".into()));
         }
+        if self.repair.is_pending() {
+            return Err(ChangeError::Refused(crate::repair::REPAIRING.into()));
+        }
         if !self.votes() {
             return Err(ChangeError::Refused("this node does not vote".into()));
         }

@@ -106,6 +106,9 @@ impl Core {
         if !membership.voter_ids().any(|id| id == me) {
             return Err("it does not know yet that it votes".to_owned());
         }
+        if self.repair.is_pending() {
+            return Err(crate::repair::REPAIRING.to_owned());
+        }
         let mut answers = FuturesUnordered::new();
         for id in membership.voter_ids().filter(|id| *id != me) {
             if let Some(member) = membership.get_node(&id) {

@@ -18,6 +18,7 @@ use crate::raft::{
     LogId, Malformed, Types, log_id_to_wire, mark_from_wire, member_from_wire, member_to_wire,
     membership_from_wire, opt_log_id, vote_from_wire, vote_to_wire,
 };
+use crate::repair::REPAIRING;
 use crate::snapshots::meta_from_header;
 
 #[tonic::async_trait]
@@ -94,6 +95,10 @@ impl RaftService for Service {
         let last = opt_log_id(request.last).map_err(bad)?;
         let to = MemberId::from_slice(&request.successor)
             .map_err(|_| bad(Malformed("a node id has 20 bytes")))?;
+        if to == core.config.me && core.repair.is_pending() {
+            let refused = REPAIRING.to_owned();
+            return Ok(Response::new(wire::TransferReply { refused }));
+        }
         core.on_transfer(to, last);
         let rpc = TransferLeaderRequest::new(vote, to, last);
         let taken = core
@@ -188,11 +193,12 @@ impl RaftService for Service {
         if let Some(members) = request.members {
             core.on_membership(known, membership_from_wire(members).map_err(bad)?);
         }
-        core.on_greeted(from, known, held);
+        core.on_greeted(from, known, held, request.repairing);
         Ok(Response::new(wire::GreetReply {
             standing: standing as i32,
             member: Some(member_to_wire(&core.config.me, &core.self_member())),
             ended_lines: core.lines().into_iter().skip(1).collect(),
+            log: request.repairing.then(|| core.log_state()),
         }))
     }
 
@@ -241,6 +247,7 @@ impl Service {
             return Err(Status::unavailable(why));
         }
         core.may_vote(rpc.leadership_transfer)
+            .and(core.repair.may_vote_for(last))
             .map_err(Status::unavailable)?;
         if is_rehearsal {
             let granted = true;

@@ -133,6 +133,7 @@ pub(super) fn believable(core: &Core, from: MemberId, vote: &Vote) -> Result<(),
 /// whether it is a copy.
 pub(super) async fn counts(core: &Core, leader: &Vote) -> Result<(), Status> {
     may_follow(core)?;
+    core.repair.floor().map_err(Status::unavailable)?;
     if core.is_disproved_by(leader.leader_id) {
         core.end_as_copy().await;
         return Err(Status::unavailable("this node has an old copy of the log"));

@@ -607,7 +607,7 @@ async fn a_witness_does_not_stand_for_a_successor_that_has_everything() {
     has_entry.expect("it knows the members");
 
     let is_behind = || {
-        core.on_greeted(successor, None, None);
+        core.on_greeted(successor, None, None, false);
         let mut behind = core.behind.lock().expect("no panic");
         behind.remove(&successor).is_some()
     };

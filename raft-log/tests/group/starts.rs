@@ -107,8 +107,11 @@ fn a_start_that_finds_a_damaged_file_leaves_the_directory() {
     run(async {
         let cluster = Cluster::new(|_| {});
         cluster.one().await.stop().await;
-        let lives = Path::new("/node0/lives");
-        cluster.disk.set_content(lives, b"nothing".to_vec());
+        for lives in ["/node0/lives", "/node0/lives.copy"] {
+            cluster
+                .disk
+                .set_content(Path::new(lives), b"nothing".to_vec());
+        }
         let (server, door) = cluster.serve(0).await;
         for _ in 0..20 {
             let disk: Arc<MemDisk> = Arc::new(cluster.disk.clone());

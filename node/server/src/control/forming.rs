@@ -404,6 +404,9 @@ impl Control {
         if group.removed().get() {
             return Standing::Removed;
         }
+        if group.is_repairing() {
+            return Standing::Member;
+        }
         if !group.is_initialized() && !group.is_being_taken_in() {
             return Standing::Outside;
         }

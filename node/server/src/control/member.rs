@@ -34,6 +34,9 @@ const JOIN_RETRY: Duration = Duration::from_millis(300);
 const WITNESS_RETRY: Duration = Duration::from_secs(5);
 const WITNESS_RETRY_MAX: Duration = Duration::from_secs(600);
 
+/// Delay before a group with a damaged file is started again.
+pub const REPAIR_DELAY: Duration = Duration::from_millis(100);
+
 /// So much data is loaded faster than another node takes the leadership.
 const REBUILD_BYTES_MAX: u64 = 64 << 20;
 
@@ -74,6 +77,10 @@ pub enum MemberEvent {
     Removed(ShardId),
     /// A group has failed: its disk, or its data contradicts the log. A data node must stop.
     Failed(ShardId, String),
+    /// A data group has failed, and has a damaged file. Restarting it repairs the file.
+    Damaged(Group, String),
+    /// The data group was restarted for a repair.
+    Restarted(Box<Member>),
     /// A node was asked which line its shard has there.
     Line {
         /// What it was here then.
@@ -288,7 +295,8 @@ impl Context {
     /// shards.
     ///
     /// # Errors
-    /// What has failed, if no group of this process is left that has not. The process must end.
+    /// What has failed, if it is no repairable damage and no other group of this process works. The
+    /// process must end.
     pub fn replace_failed(&self, groups: &mut BTreeMap<ShardId, Group>) -> Result<(), String> {
         let failure = |group: &Group| group.failed().get().filter(|_| !group.is_stopping());
         let failed: Vec<(Group, String)> = groups
@@ -299,7 +307,8 @@ impl Context {
             let shard = group.shard();
             // The other shards need it all the same.
             let serves = |other: &Group| !other.is_stopping() && failure(other).is_none();
-            if !self.server.groups().iter().any(serves) {
+            let is_damaged = group.is_damaged();
+            if !is_damaged && !self.server.groups().iter().any(serves) {
                 return Err(format!("shard {shard}: {why}"));
             }
             error!("This witness is missing from shard {shard} for now: {why}");
@@ -308,7 +317,12 @@ impl Context {
             spawn(async move {
                 // What it writes last would undo what the next one has written.
                 group.stop().await;
-                context.return_to(shard);
+                let pause = if is_damaged {
+                    REPAIR_DELAY
+                } else {
+                    WITNESS_RETRY
+                };
+                context.return_after(shard, pause);
             });
         }
         Ok(())
@@ -317,9 +331,12 @@ impl Context {
     /// Has this witness take part again in a shard whose log has failed, as a process does that is started again: the log is
     /// read anew from its disk. Nothing else would bring it back, since the witness goes on for its other shards.
     pub fn return_to(&self, shard: ShardId) {
+        self.return_after(shard, WITNESS_RETRY);
+    }
+
+    fn return_after(&self, shard: ShardId, mut pause: Duration) {
         let context = self.clone();
         spawn(async move {
-            let mut pause = WITNESS_RETRY;
             loop {
                 tokio::time::sleep(pause).await;
                 match context.known_shards().await {
@@ -462,14 +479,23 @@ pub async fn until_elected(group: &Group) {
     }
 }
 
-/// A log that has failed is not to be trusted again: the process must end.
+/// A log that has failed is not to be trusted again: the group or the process must restart.
 async fn watch_failure(group: Group, events: mpsc::Sender<MemberEvent>) {
     let failure = group.failed().wait_for(Option::is_some).await;
     if let Ok(Some(why)) = failure
         && !group.is_stopping()
     {
-        let _ = events.send(MemberEvent::Failed(group.shard(), why)).await;
+        report_failure(group, why, &events).await;
     }
+}
+
+async fn report_failure(group: Group, why: String, events: &mpsc::Sender<MemberEvent>) {
+    let event = match group.role() == Role::Data && group.finds_damage().await {
+        true => MemberEvent::Damaged(group, why),
+        false => MemberEvent::Failed(group.shard(), why),
+    };
+    // The control loop ends before its tasks do.
+    let _ = events.send(event).await;
 }
 
 /// Sees to entries that the executor was left alone with, if more has come of them than that they
@@ -479,8 +505,7 @@ async fn watch_outcomes(state: Shard, group: Group, events: mpsc::Sender<MemberE
         state.surprise.notified().await;
         if let Err(error) = state.settle().await {
             if !group.is_stopping() {
-                let failed = MemberEvent::Failed(group.shard(), error.to_string());
-                let _ = events.send(failed).await;
+                report_failure(group, error.to_string(), &events).await;
             }
             return;
         }
@@ -594,9 +619,7 @@ async fn watch_leadership(state: Shard, group: Group, events: mpsc::Sender<Membe
             Ok(true) => {
                 if let Err(e) = state.rebuild().await {
                     error!("The keyspace cannot be rebuilt: {e}");
-                    let failed = MemberEvent::Failed(group.shard(), e.to_string());
-                    let _ = events.send(failed).await;
-                    return;
+                    return report_failure(group, e.to_string(), &events).await;
                 }
             }
             // The executor has ended, or this node has gone to another shard.

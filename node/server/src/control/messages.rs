@@ -89,10 +89,7 @@ impl Control {
             if let Some(forming) = &mut self.forming {
                 forming.on_list(self.config.get("durable-nodes"));
             }
-            let log_bytes_max = self.config.size("raft-log-max-bytes") as u64;
-            for group in self.groups() {
-                group.set_log_bytes_max(log_bytes_max);
-            }
+            self.tune_groups();
         }
         let Some(host) = &mut self.host else {
             if let ToControl::Command { token, .. } = message {

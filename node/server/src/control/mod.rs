@@ -25,6 +25,7 @@ mod names;
 mod outcomes;
 mod ready;
 mod requests;
+mod restart;
 mod settings;
 mod slots;
 mod standing;

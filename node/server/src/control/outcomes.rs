@@ -64,6 +64,7 @@ impl Control {
         }
         // Whoever holds an old group keeps its files open. Also a witness leaves shards.
         self.shard.groups = self.groups();
+        self.tune_groups();
         let outcome = Outcome {
             token,
             result,

@@ -149,11 +149,13 @@ impl Settings {
             0 => Level::NEWEST,
             older => Level(u32::try_from(older).unwrap_or(u32::MAX)).min(Level::NEWEST),
         };
+        let scrub_rate = config.size("raft-scrub-rate") as u64;
         let tune = move |group: &mut GroupConfig| {
             group.level = format_level.0;
             set_time_outs(group, election);
             group.segment_bytes = segment;
             group.log_bytes_max = log_max;
+            group.scrub_rate = scrub_rate;
             group.log_bytes_keep = (log_max / 4).min(group.log_bytes_keep);
         };
         let raft_dir = raft_dir(config);

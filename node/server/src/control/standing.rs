@@ -4,7 +4,7 @@ use super::member::MemberEvent;
 use super::truth::Spoken;
 use super::{Control, ControlError};
 use holdfast_cluster_bus::ShardTruth;
-use holdfast_ids::{NodeId, ShardRole};
+use holdfast_ids::{NodeId, ShardId, ShardRole};
 use holdfast_raft_log::{Group, Leadership, Role, spawn};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,6 +20,8 @@ impl Control {
             MemberEvent::Failed(shard, why) => {
                 return Err(ControlError::Failed(format!("shard {shard}: {why}")));
             }
+            MemberEvent::Damaged(group, why) => self.restart_member(&group, &why)?,
+            MemberEvent::Restarted(member) => self.on_restarted(*member),
             MemberEvent::Returned(group, name) => {
                 let Some(context) = &self.context else {
                     return Ok(());
@@ -35,6 +37,7 @@ impl Control {
                 }
                 info!("Witness of shard {} again", group.shard());
                 self.witness.insert(group.shard(), group);
+                self.tune_groups();
                 self.replace_failed()?;
             }
             MemberEvent::Removed(shard) => {
@@ -57,46 +60,49 @@ impl Control {
                 if self.own_group().is_none_or(|group| group.shard() != shard) {
                     return Ok(());
                 }
-                // Each attempt at an election has a new term, which is no news.
-                let is_known = match (&self.leadership, &leadership) {
-                    (
-                        Leadership::Follower { leader: a, .. },
-                        Leadership::Follower { leader: b, .. },
-                    ) => a == b,
-                    (before, now) => before == now,
-                };
-                match leadership {
-                    _ if is_known => {}
-                    Leadership::Leader(id) => info!("Leading shard {shard} in term {}", id.term),
-                    Leadership::Follower {
-                        leader: Some(leader),
-                        term,
-                    } => {
-                        info!("Following {leader} in shard {shard}, term {term}");
-                    }
-                    Leadership::Follower { leader: None, .. } => {
-                        info!("Shard {shard} has no leader")
-                    }
-                }
-                self.leadership = leadership;
-                self.shard.leads = matches!(leadership, Leadership::Leader(_));
-                // The executor may be busy for long: that may be why another node leads.
-                let role = self.role();
-                if let ((ShardRole::Replica, leader), Some(host)) = (role, &mut self.host) {
-                    let now = host.node.now();
-                    let bus = &mut host.node.bus;
-                    // It may have yet to hear that this node has gone to another shard.
-                    let told = bus.truth().map(|truth| truth.shard);
-                    if told == Some(shard) {
-                        bus.step_down(leader, now);
-                    }
-                }
+                self.on_leadership(shard, leadership);
             }
         }
         if self.own_group().is_some() {
             self.truth_of_leadership = self.truth.ask();
         }
         Ok(())
+    }
+
+    pub(super) fn on_leadership(&mut self, shard: ShardId, leadership: Leadership) {
+        // Each attempt at an election has a new term, which is no news.
+        let is_known = match (&self.leadership, &leadership) {
+            (Leadership::Follower { leader: a, .. }, Leadership::Follower { leader: b, .. }) => {
+                a == b
+            }
+            (before, now) => before == now,
+        };
+        match leadership {
+            _ if is_known => {}
+            Leadership::Leader(id) => info!("Leading shard {shard} in term {}", id.term),
+            Leadership::Follower {
+                leader: Some(leader),
+                term,
+            } => {
+                info!("Following {leader} in shard {shard}, term {term}");
+            }
+            Leadership::Follower { leader: None, .. } => {
+                info!("Shard {shard} has no leader")
+            }
+        }
+        self.leadership = leadership;
+        self.shard.leads = matches!(leadership, Leadership::Leader(_));
+        // The executor may be busy for long: that may be why another node leads.
+        let role = self.role();
+        if let ((ShardRole::Replica, leader), Some(host)) = (role, &mut self.host) {
+            let now = host.node.now();
+            let bus = &mut host.node.bus;
+            // It may have yet to hear that this node has gone to another shard.
+            let told = bus.truth().map(|truth| truth.shard);
+            if told == Some(shard) {
+                bus.step_down(leader, now);
+            }
+        }
     }
 
     /// Has this witness begin anew where its log has failed. A task may have the group, such as

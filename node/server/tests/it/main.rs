@@ -14,6 +14,7 @@ mod bench;
 mod cli;
 mod clients;
 mod config;
+mod damage;
 mod disk;
 mod durable_server;
 mod durable_shard;

@@ -350,6 +350,9 @@ pub struct GreetRequest {
     /// What the entry `membership` says. Earlier builds do not tell.
     #[prost(message, optional, tag = "7")]
     pub members: ::core::option::Option<Membership>,
+    /// The sender is repairing a damaged log, and asks for GreetReply.log.
+    #[prost(bool, tag = "15")]
+    pub repairing: bool,
 }
 /// How far a member's log reaches on its disk.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -371,6 +374,9 @@ pub struct GreetReply {
     /// Numbers of the shard's histories that ended when it was rebuilt. Earlier builds do not tell.
     #[prost(fixed64, repeated, tag = "3")]
     pub ended_lines: ::prost::alloc::vec::Vec<u64>,
+    /// Only for a sender that is repairing its log. Earlier builds do not report it.
+    #[prost(message, optional, tag = "15")]
+    pub log: ::core::option::Option<LogState>,
 }
 /// Nested message and enum types in `GreetReply`.
 pub mod greet_reply {
@@ -415,6 +421,20 @@ pub mod greet_reply {
             }
         }
     }
+}
+/// An upper bound on what a member has voted for and acknowledged.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogState {
+    #[prost(message, optional, tag = "1")]
+    pub vote: ::core::option::Option<Vote>,
+    #[prost(message, optional, tag = "2")]
+    pub last: ::core::option::Option<LogId>,
+    /// The entry with the newest membership in its log.
+    #[prost(message, optional, tag = "3")]
+    pub membership: ::core::option::Option<LogId>,
+    /// Its own log is damaged, and may have reached further.
+    #[prost(bool, tag = "4")]
+    pub incomplete: bool,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

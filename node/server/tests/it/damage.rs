@@ -1,0 +1,106 @@
+//! A damaged file on one node of a durable server. The node keeps running and repairs it.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+
+use crate::harness::{Cluster, NodeRef};
+
+/// Flips one bit of `text` in the log of a node.
+fn flip(cluster: &Cluster, node: NodeRef, text: &str) {
+    let shards = fs::read_dir(cluster.node_dir(node).join("raft")).expect("a directory");
+    let shards = shards
+        .flatten()
+        .filter_map(|it| fs::read_dir(it.path()).ok());
+    let paths = shards.flatten().flatten().map(|file| file.path());
+    let mut segments = paths.filter(|path| path.extension().is_some_and(|it| it == "log"));
+    let found = segments.find_map(|path| {
+        let content = fs::read(&path).ok()?;
+        let mut windows = content.windows(text.len());
+        Some((windows.position(|it| it == text.as_bytes())?, path))
+    });
+    let (offset, path) = found.expect("the log has the text");
+    let file = fs::File::options().write(true).open(path).expect("opened");
+    let flipped = [text.as_bytes()[0] ^ 2];
+    file.write_all_at(&flipped, offset as u64).expect("written");
+}
+
+/// Waits until a node has found one damaged file, and is ready again.
+fn wait_repaired(cluster: &mut Cluster, node: NodeRef) {
+    cluster.wait("the repair", |cluster| {
+        let mut client = cluster.client(node);
+        let mut has = |field, value| client.info("durability", field).as_deref() == Some(value);
+        has("durability_damaged_files", "1") && has("durability_repairing", "0")
+    });
+}
+
+fn write_to_all(cluster: &mut Cluster, key: &str, value: &str) {
+    let primary = cluster.primary();
+    let mut client = cluster.client(primary);
+    client.ok(&format!("SET {key} {value}"));
+    cluster.wait("all voters to have the write", |_| {
+        client.ask("WAIT 2 100") == "2"
+    });
+}
+
+#[test]
+fn the_scrub_finds_damage_at_the_primary_and_at_the_witness() {
+    let (mut cluster, nodes) = Cluster::durable_server();
+    write_to_all(&mut cluster, "key", "acknowledged");
+    let damaged = [cluster.primary(), nodes[2]];
+    for node in damaged {
+        flip(&cluster, node, "acknowledged");
+    }
+    for node in damaged {
+        wait_repaired(&mut cluster, node);
+    }
+    for node in nodes {
+        assert_eq!(cluster.ended(node), None);
+        cluster.kill(node);
+    }
+    cluster.start_all();
+    let primary = cluster.primary();
+    assert_eq!(cluster.client(primary).ask("GET key"), "acknowledged");
+    for node in nodes {
+        let found = cluster
+            .client(node)
+            .info("durability", "durability_damaged_files");
+        assert_eq!(found.as_deref(), Some("0"));
+    }
+}
+
+/// A deposed primary with uncommitted writes rebuilds its keyspace from the log.
+#[test]
+fn a_node_that_needs_a_damaged_entry_fetches_it_from_the_primary() {
+    let mut cluster = Cluster::new().common("raft-scrub-rate 0");
+    let nodes = cluster.add_durable_server();
+    write_to_all(&mut cluster, "key", "acknowledged");
+    // The entry leaves the log's cache.
+    for _ in 0..6 {
+        write_to_all(&mut cluster, "filler", &"x".repeat(1 << 20));
+    }
+    let old = cluster.primary();
+    flip(&cluster, old, "acknowledged");
+    let others = nodes.into_iter().filter(|node| *node != old);
+    let others: Vec<NodeRef> = others.collect();
+    let mut client = cluster.client(old);
+    client.ok("CLIENT DURABILITY async");
+    // They must not receive the write. The lease outlasts them by a moment.
+    others.iter().for_each(|node| cluster.kill(*node));
+    client.ok("SET uncommitted 1");
+    cluster.pause(old, true);
+    others.iter().for_each(|node| cluster.spawn(*node));
+    let new = cluster.primary();
+    cluster.client(new).ok("SET later 1");
+    cluster.pause(old, false);
+
+    wait_repaired(&mut cluster, old);
+    assert_eq!(cluster.ended(old), None);
+    assert!(cluster.log(old).contains("Restarting shard"));
+    cluster.wait("equal digests", |cluster| {
+        let digest = |node| cluster.client(node).ask("DEBUG DIGEST");
+        digest(old) == digest(new)
+    });
+    cluster.kill(new);
+    assert_eq!(cluster.primary(), old);
+    assert_eq!(cluster.client(old).ask("GET key"), "acknowledged");
+}

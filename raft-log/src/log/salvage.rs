@@ -1,0 +1,225 @@
+//! Reduces a damaged log to one that opens: the valid records before the damage, or none.
+//!
+//! The result is a state that the log once had, so the leader refills it like any follower's log.
+//! [`crate::repair`] keeps the member from voting on the basis of that state.
+
+use std::io;
+use std::path::Path;
+
+use bytes::BytesMut;
+
+use super::format::{self, Record, Salt, SegmentHead, State};
+use super::identity::{self, Identity};
+use super::recover::{self, Owner, Segment, segment_path};
+use super::replay::Replay;
+use super::scan::read_run;
+use super::watermark::Watermark;
+use crate::disk::{self, Disk, DiskLock, OpenMode};
+use crate::error::StartError;
+use crate::raft::LogId;
+
+/// The suffix of files that hold what was removed from a damaged log.
+const QUARANTINED: &str = "quarantined";
+/// How much is copied at once.
+const CHUNK: usize = 1 << 20;
+/// No record is shorter.
+const RECORD_MIN: u64 = 40;
+
+/// A log that failed to open. Holds its lock.
+pub struct DamagedLog<'a> {
+    disk: &'a dyn Disk,
+    owner: &'a Owner,
+    identity: Identity,
+    numbers: Vec<u64>,
+    _lock: Box<dyn DiskLock>,
+}
+
+/// Turns damage into `None`.
+fn unless_corrupt<T>(result: Result<T, StartError>) -> Result<Option<T>, StartError> {
+    match result {
+        Err(StartError::Corrupt { .. }) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+impl<'a> DamagedLog<'a> {
+    /// # Errors
+    /// The log is in use, or its identity is lost.
+    pub async fn open(disk: &'a dyn Disk, owner: &'a Owner) -> Result<Self, StartError> {
+        let lock = recover::lock(disk, &owner.dir).await?;
+        Ok(DamagedLog {
+            disk,
+            owner,
+            identity: identity::expect(disk, &owner.dir).await?,
+            numbers: recover::segment_numbers(disk, &owner.dir).await?,
+            _lock: lock,
+        })
+    }
+
+    /// The state after the log's last record. `None` if the damage hides it.
+    pub async fn final_state(&self) -> Result<Option<State>, StartError> {
+        let watermark = Watermark::read(self.disk, self.owner).await?;
+        let from_head = Replay::new(self.owner, &self.identity, watermark.clone());
+        if let Some(state) = self.replay_from(from_head, self.identity.segment).await? {
+            return Ok(Some(state));
+        }
+        match watermark {
+            Some(watermark) if self.reaches(&watermark).await => {
+                let number = watermark.head.number;
+                let resumed = Replay::resuming(self.owner, &self.identity, watermark);
+                self.replay_from(resumed, number).await
+            }
+            _ => Ok(None),
+        }
+    }
+
+    async fn replay_from(
+        &self,
+        mut log: Replay<'_>,
+        first: u64,
+    ) -> Result<Option<State>, StartError> {
+        let numbers = &self.numbers[self.numbers.partition_point(|it| *it < first)..];
+        if numbers.first() != Some(&first) || numbers.last() < Some(&self.identity.segment) {
+            return Ok(None);
+        }
+        let tail = unless_corrupt(log.read(self.disk, numbers).await)?;
+        Ok(tail.map(|_| log.state))
+    }
+
+    /// Whether the segment still has data up to the watermark. If its end was lost, records after
+    /// an old watermark may be lost without a trace.
+    async fn reaches(&self, watermark: &Watermark) -> bool {
+        let path = segment_path(&self.owner.dir, watermark.head.number);
+        let Ok(file) = self.disk.open(&path, OpenMode::Read).await else {
+            return false;
+        };
+        let len = RECORD_MIN as usize;
+        let last = file.read_at(watermark.offset.saturating_sub(RECORD_MIN), len);
+        let has_data = |last: Vec<u8>| last.len() == len && last.iter().any(|byte| *byte != 0);
+        last.await.is_ok_and(has_data)
+    }
+
+    /// Keeps the valid prefix if it continues the snapshot that ends with `covered`, and starts an
+    /// empty log after that snapshot otherwise. The rest is quarantined.
+    ///
+    /// After a crash the log either opens with an earlier state, or is salvaged again.
+    pub async fn truncate(mut self, covered: Option<LogId>) -> Result<(), StartError> {
+        let (disk, dir) = (self.disk, &self.owner.dir);
+        let mut log = Replay::new(self.owner, &self.identity, None);
+        unless_corrupt(log.read(disk, &self.numbers).await)?;
+        let kept = match continues(&log, covered).await {
+            true => log.segments.pop_last(),
+            false => None,
+        };
+        Watermark::remove(disk, dir).await?;
+        if let Some((number, _)) = &kept {
+            self.identity.segment = *number;
+            recover::write_identity(disk, dir, &self.identity).await?;
+        }
+        let last_kept = kept.as_ref().map(|(number, _)| *number);
+        for number in self
+            .numbers
+            .iter()
+            .rev()
+            .filter(|it| Some(**it) > last_kept)
+        {
+            quarantine(disk, &segment_path(dir, *number)).await?;
+        }
+        disk.sync_dir(dir).await?;
+        let Some((_, segment)) = kept else {
+            return Ok(self.start_after(covered).await?);
+        };
+        if let Err(error) = quarantine_tail(disk, &segment).await {
+            tracing::warn!("The damaged end of the log is not kept: {error}");
+        }
+        segment.file.set_len(segment.len).await?;
+        segment.file.sync().await?;
+        // The record that compacted the removed segments may be among the lost ones.
+        if let Some(covered) = covered.filter(|it| Some(*it) > log.state.purged) {
+            let (mut buf, record) = (BytesMut::new(), Record::Purge(covered));
+            format::encode(&mut buf, &record, segment.len, log.running, segment.salt);
+            segment.file.write_at(segment.len, buf.freeze()).await?;
+            segment.file.sync().await?;
+        }
+        Ok(())
+    }
+
+    async fn start_after(mut self, covered: Option<LogId>) -> io::Result<()> {
+        let newest = self.numbers.last().copied().unwrap_or(0);
+        self.identity.segment = newest.max(self.identity.segment) + 1;
+        let head = SegmentHead {
+            shard: self.owner.shard,
+            node: self.owner.node,
+            number: self.identity.segment,
+            running: 0,
+            state: State {
+                purged: covered,
+                last: covered,
+                ..State::default()
+            },
+            salt: Salt::NONE,
+        };
+        recover::create_segment(self.disk, &self.owner.dir, &head).await?;
+        recover::write_identity(self.disk, &self.owner.dir, &self.identity).await
+    }
+}
+
+/// Whether the valid records continue the snapshot that ends with `covered`.
+async fn continues(log: &Replay<'_>, covered: Option<LogId>) -> bool {
+    let Some(covered) = covered.filter(|it| Some(*it) > log.state.purged) else {
+        return covered == log.state.purged && log.check_complete().is_ok();
+    };
+    let run = log.index.find(covered.index);
+    let Some((run, segment)) = run.and_then(|run| Some((run, log.segments.get(&run.segment)?)))
+    else {
+        return false;
+    };
+    let (file, index, mut entries) = (&*segment.file, covered.index, Vec::new());
+    let read = read_run(file, segment.salt, run, index, index, &mut entries).await;
+    read.is_ok() && entries.first().is_some_and(|entry| entry.id == covered)
+}
+
+/// Renames a file so that only [`remove_quarantined`] touches it again.
+pub async fn quarantine(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    disk.rename(path, &path.with_added_extension(QUARANTINED))
+        .await
+}
+
+/// Copies what follows the valid records of a segment. The name of the copy has their length.
+async fn quarantine_tail(disk: &dyn Disk, segment: &Segment) -> io::Result<()> {
+    let suffix = format!("{}.{QUARANTINED}", segment.len);
+    let path = segment.path.with_added_extension(suffix);
+    let copied = async {
+        let copy = disk.open(&path, OpenMode::Truncate).await?;
+        let mut done = 0;
+        loop {
+            let data = segment.file.read_at(segment.len + done, CHUNK).await?;
+            if data.is_empty() {
+                return copy.sync().await;
+            }
+            let len = data.len() as u64;
+            copy.write_at(done, data.into()).await?;
+            done += len;
+        }
+    };
+    let copied = copied.await;
+    if copied.is_err() {
+        disk::remove_if_present(disk, &path).await?;
+    }
+    copied
+}
+
+/// Removes the quarantined files in `dir`.
+pub async fn remove_quarantined(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    for entry in disk.list(dir).await? {
+        let path = dir.join(entry.name);
+        if is_quarantined(&path) {
+            disk.remove(&path).await?;
+        }
+    }
+    Ok(())
+}
+
+pub fn is_quarantined(path: &Path) -> bool {
+    path.extension().is_some_and(|it| it == QUARANTINED)
+}

@@ -1,0 +1,262 @@
+//! Reads and verifies the records of one segment file.
+
+use bytes::{Buf, Bytes, BytesMut};
+
+use super::format::{self, Bad, Frame, Record, Salt};
+use super::index::Run;
+use crate::disk::DiskFile;
+use crate::raft::Entry;
+
+pub const OUT_OF_ORDER: &str = "a record that does not follow the one before it";
+/// How much is read at once.
+const CHUNK: usize = 1 << 20;
+/// The smallest unit that a disk writes atomically.
+const SECTOR: usize = 512;
+
+/// Reads records one after the other.
+pub struct Scanner<'a> {
+    file: &'a dyn DiskFile,
+    len: u64,
+    /// Offset of the next record.
+    pub offset: u64,
+    /// Of the next record.
+    pub salt: Salt,
+    buf: BytesMut,
+}
+
+pub enum Next {
+    Record(Frame, Bytes),
+    End,
+    Bad(Bad),
+}
+
+impl<'a> Scanner<'a> {
+    pub fn new(file: &'a dyn DiskFile, offset: u64, len: u64) -> Self {
+        Scanner {
+            file,
+            len,
+            offset,
+            salt: Salt::NONE,
+            buf: BytesMut::new(),
+        }
+    }
+
+    /// Has at least `want` bytes in the buffer, or all that the file has.
+    async fn fill(&mut self, want: usize) -> std::io::Result<()> {
+        while self.buf.len() < want {
+            let at = self.offset + self.buf.len() as u64;
+            let left = self.len.saturating_sub(at);
+            let ask = (want - self.buf.len())
+                .max(CHUNK)
+                .min(usize::try_from(left).unwrap_or(CHUNK));
+            if ask == 0 {
+                break;
+            }
+            let data = self.file.read_at(at, ask).await?;
+            if data.is_empty() {
+                break;
+            }
+            self.buf.extend_from_slice(&data);
+        }
+        Ok(())
+    }
+
+    pub async fn next(&mut self) -> std::io::Result<Next> {
+        if self.offset >= self.len {
+            return Ok(Next::End);
+        }
+        self.fill(format::HEADER).await?;
+        let len = match format::peek_len(&self.buf) {
+            Ok(len) => len,
+            Err(bad) => return Ok(Next::Bad(bad)),
+        };
+        if self.offset + len as u64 > self.len {
+            return Ok(Next::Bad(Bad::Short));
+        }
+        self.fill(len).await?;
+        match format::frame(&self.buf, self.salt) {
+            Ok(frame) => {
+                let whole = self.buf.split_to(frame.len).freeze();
+                self.offset += frame.len as u64;
+                let body = whole.slice(frame.body.clone());
+                Ok(Next::Record(frame, body))
+            }
+            Err(bad) => Ok(Next::Bad(bad)),
+        }
+    }
+
+    /// Whether there is nothing but zeros from the offset on.
+    pub async fn is_blank(&mut self) -> std::io::Result<bool> {
+        let mut at = self.offset;
+        let blank = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
+        if !blank(&self.buf) {
+            return Ok(false);
+        }
+        at += self.buf.len() as u64;
+        while at < self.len {
+            let data = self.file.read_at(at, CHUNK).await?;
+            if data.is_empty() {
+                break;
+            }
+            if !blank(&data) {
+                return Ok(false);
+            }
+            at += data.len() as u64;
+        }
+        Ok(true)
+    }
+
+    /// Whether an interrupted write explains the invalid record at the offset.
+    ///
+    /// Records are written over zeros or past the end of the file, so an interrupted write leaves
+    /// a short file, sectors of zeros, or zeros up to the end. A value can contain such zeros too,
+    /// so a record that is one bit away from a valid one is never torn.
+    pub async fn looks_torn(&mut self) -> std::io::Result<bool> {
+        self.fill(format::HEADER).await?;
+        let Some(header) = self.buf.get(..format::HEADER) else {
+            return Ok(true);
+        };
+        if header.iter().map(|byte| byte.count_ones()).sum::<u32>() <= 1 {
+            return Ok(true);
+        }
+        let len = format::peek_len(header).unwrap_or(format::HEADER);
+        let left = self.len - self.offset;
+        let lengths = format::lengths_one_bit_away(header).filter(|len| *len as u64 <= left);
+        self.fill(lengths.fold(len, usize::max) + SECTOR).await?;
+        if format::is_one_bit_away(&self.buf, self.salt) {
+            return Ok(false);
+        }
+        if len > self.buf.len() {
+            return Ok(true);
+        }
+        let is_zero = |from: usize, to: usize| {
+            let bytes = &self.buf[from..to.min(self.buf.len())];
+            bytes.iter().all(|byte| *byte == 0)
+        };
+        let first_end = SECTOR - (self.offset % SECTOR as u64) as usize;
+        let mut later_sectors = (first_end..len).step_by(SECTOR);
+        let last_byte = format::unpadded_len(&self.buf).min(len) - 1;
+        Ok(is_zero(0, first_end)
+            || later_sectors.any(|start| is_zero(start, start + SECTOR))
+            || is_zero(last_byte, last_byte + SECTOR))
+    }
+
+    /// Whether any valid record behind the bad one says that the bad one was durable.
+    pub async fn vouched_for(&mut self, bad: u64) -> std::io::Result<bool> {
+        loop {
+            self.fill(format::HEADER).await?;
+            if self.buf.len() < format::HEADER {
+                return Ok(false);
+            }
+            if self.offset > bad
+                && let Ok(len) = format::peek_len(&self.buf)
+                && self.offset + len as u64 <= self.len
+            {
+                self.fill(len).await?;
+                // No record was written before what it calls durable. Where there is no salt, clients'
+                // data may look like a record, but mostly of another place.
+                let vouches =
+                    |frame: format::Frame| (bad + 1..=self.offset).contains(&frame.synced);
+                if format::frame(&self.buf, self.salt).is_ok_and(vouches) {
+                    return Ok(true);
+                }
+            }
+            self.buf.advance(format::ALIGN);
+            self.offset += format::ALIGN as u64;
+        }
+    }
+}
+
+/// Verifies the first `len` bytes of a segment, record by record.
+pub struct Verifier<'a> {
+    scanner: Scanner<'a>,
+    /// `None` before the segment's head.
+    running: Option<u32>,
+}
+
+impl<'a> Verifier<'a> {
+    pub fn new(file: &'a dyn DiskFile, len: u64) -> Self {
+        Verifier {
+            scanner: Scanner::new(file, 0, len),
+            running: None,
+        }
+    }
+
+    /// Verifies about `bytes` more, and returns how many that were: 0 at the end.
+    ///
+    /// # Errors
+    /// What is wrong, with its offset.
+    pub async fn advance(&mut self, bytes: u64) -> Result<u64, String> {
+        let start = self.scanner.offset;
+        while self.scanner.offset < start + bytes {
+            let offset = self.scanner.offset;
+            let damaged = |what: &str| format!("damaged at offset {offset}: {what}");
+            let (frame, body) = match self.scanner.next().await {
+                Ok(Next::Record(frame, body)) => (frame, body),
+                Ok(Next::End) => break,
+                Ok(Next::Bad(bad)) => return Err(damaged(bad.describe())),
+                Err(error) => return Err(damaged(&error.to_string())),
+            };
+            let before = match self.running {
+                Some(running) => running,
+                None => match format::decode(frame.kind, body).map_err(damaged)? {
+                    Record::Segment(head) => {
+                        self.scanner.salt = head.salt;
+                        head.running
+                    }
+                    _ => return Err(damaged("no segment begins here")),
+                },
+            };
+            if frame.running != format::chain(before, frame.crc) {
+                return Err(damaged(OUT_OF_ORDER));
+            }
+            self.running = Some(frame.running);
+        }
+        Ok(self.scanner.offset - start)
+    }
+}
+
+/// The entries `from..=to` of one run, decoded and added to `out`: for reading a log that is in use.
+/// `salt` is the segment's.
+///
+/// # Errors
+/// What is wrong, with its offset.
+pub async fn read_run(
+    file: &dyn DiskFile,
+    salt: Salt,
+    run: Run,
+    from: u64,
+    to: u64,
+    out: &mut Vec<Entry>,
+) -> Result<(), String> {
+    let len = (run.end - run.start) as usize;
+    let mut buf = Bytes::from(
+        file.read_at(run.start, len)
+            .await
+            .map_err(|e| e.to_string())?,
+    );
+    let mut next = run.first;
+    let mut offset = run.start;
+    while next <= run.last.min(to) {
+        let damaged = |what: &str| format!("damaged at offset {offset}: {what}");
+        let frame = match format::frame(&buf, salt) {
+            Ok(frame) => frame,
+            Err(Bad::Short) => return Err(damaged("the record is cut short")),
+            Err(Bad::Damaged(what)) => return Err(damaged(what)),
+        };
+        let body = buf.slice(frame.body.clone());
+        let record = format::decode(frame.kind, body).map_err(damaged)?;
+        if let Record::Entry(entry) = record {
+            if entry.id.index != next {
+                return Err(damaged("another entry than the one that was written there"));
+            }
+            if next >= from {
+                out.push(entry);
+            }
+            next += 1;
+        }
+        buf.advance(frame.len);
+        offset += frame.len as u64;
+    }
+    Ok(())
+}

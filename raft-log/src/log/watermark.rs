@@ -1,0 +1,100 @@
+//! The file `synced`: how far the log is durable, and the log's state at that point.
+//!
+//! No later record vouches for the last batch. The watermark does, from outside the segment, so
+//! recovery notices a last batch that is damaged, zeroed or missing. It also preserves the vote and
+//! the last log id when the records that hold them are damaged.
+//!
+//! The writer overwrites the file after each sync and before it acknowledges the batch, but syncs
+//! it only on close. So the watermark is never ahead of the log. It is exact after the process has
+//! died, and can be old or missing after a power failure. An invalid file is ignored.
+//!
+//! The content is one segment head ([`format`]). Its `synced` field is the offset, and its running
+//! checksum and state are those after the last record before that offset.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytes::{Bytes, BytesMut};
+
+use super::format::{self, Record, Salt, SegmentHead};
+use super::recover::Owner;
+use crate::disk::{self, Disk, DiskFile, OpenMode};
+
+const FILE: &str = "synced";
+/// Longer than any segment head.
+const FILE_MAX: usize = 512;
+
+#[derive(Clone, Debug)]
+pub struct Watermark {
+    pub head: SegmentHead,
+    /// The end of the durable records in segment `head.number`.
+    pub offset: u64,
+}
+
+fn path(dir: &Path) -> PathBuf {
+    dir.join(FILE)
+}
+
+impl Watermark {
+    /// Returns `None` if the file is missing, invalid, or of another log.
+    pub async fn read(disk: &dyn Disk, owner: &Owner) -> io::Result<Option<Watermark>> {
+        let path = path(&owner.dir);
+        if disk.stat(&path).await?.is_none() {
+            return Ok(None);
+        }
+        let file = disk.open(&path, OpenMode::Read).await?;
+        let watermark = match file.read_at(0, FILE_MAX).await {
+            Err(error) if disk::is_unreadable(&error) => None,
+            read => Watermark::decode(read?.into()),
+        };
+        let is_ours = |it: &Watermark| (it.head.shard, it.head.node) == (owner.shard, owner.node);
+        Ok(watermark.filter(is_ours))
+    }
+
+    /// Removes the file durably. Must precede any change that shortens the log.
+    pub async fn remove(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+        disk::remove_if_present(disk, &path(dir)).await?;
+        disk.sync_dir(dir).await
+    }
+
+    fn decode(data: Bytes) -> Option<Watermark> {
+        let frame = format::frame(&data, Salt::NONE).ok()?;
+        let offset = frame.synced;
+        match format::decode(frame.kind, data.slice(frame.body)) {
+            Ok(Record::Segment(head)) => Some(Watermark { head, offset }),
+            _ => None,
+        }
+    }
+
+    fn encode(self) -> Bytes {
+        let mut buf = BytesMut::with_capacity(FILE_MAX);
+        let record = Record::Segment(self.head);
+        format::encode(&mut buf, &record, self.offset, 0, Salt::NONE);
+        buf.freeze()
+    }
+}
+
+/// Writes watermarks. A failure, such as a full disk, only leaves an older watermark.
+#[derive(Default)]
+pub struct WatermarkFile(Option<Box<dyn DiskFile>>);
+
+impl WatermarkFile {
+    pub async fn write(&mut self, disk: &dyn Disk, dir: &Path, watermark: Watermark) {
+        if self.0.is_none() {
+            self.0 = disk.open(&path(dir), OpenMode::Create).await.ok();
+        }
+        if let Some(file) = &self.0
+            && let Err(error) = file.write_at(0, watermark.encode()).await
+        {
+            tracing::debug!("the log's watermark was not written: {error}");
+        }
+    }
+
+    pub async fn sync(&self) {
+        if let Some(file) = &self.0
+            && let Err(error) = file.sync().await
+        {
+            tracing::debug!("the log's watermark was not synced: {error}");
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! Opens a member's log and snapshot, and salvages them if they are damaged.
+//!
+//! The file `damaged` is durable before anything is truncated, and stays until the repair is
+//! complete. It is a [sealed] file with these lines, of which the last two can be absent:
+//!
+//! ```text
+//! what <file, offset and cause>
+//! vote <term> <member>
+//! last <term> <member> <index>
+//! ```
+//!
+//! Without `vote` the floor is unknown. The same holds if the file itself is damaged.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use openraft::storage::RaftLogStorage;
+
+use super::{Damage, Floor, uncommitted};
+use crate::disk::Disk;
+use crate::error::StartError;
+use crate::incarnations::has_met_others;
+use crate::log::{DamagedLog, Limits, LogStore, Offline, Owner, owner_of};
+use crate::raft::{LeaderId, LogId};
+use crate::sealed;
+use crate::snapshots::Snapshots;
+
+const FILE: &str = "damaged";
+const FILE_MAX: u64 = 64 << 10;
+const TITLE: &str = "holdfast-damaged 1";
+const NO_PEER: &str = "No other member has a copy. Keep all files. Restore a backup, or run \
+                       'holdfast server rebuild-shard' to see what is left";
+
+/// A member's files, ready for use.
+pub struct Opened {
+    pub log: LogStore,
+    /// The log was created just now.
+    pub fresh: bool,
+    pub snapshots: Snapshots,
+    pub damage: Option<Damage>,
+    /// Damage was found by this call, not by an earlier start.
+    pub was_salvaged: bool,
+}
+
+/// Opens the log and verifies the snapshot. Damaged files are salvaged if peers can repair them.
+///
+/// # Errors
+/// See [`StartError`]. It is `Corrupt` only if the member has no peer, or has lost its identity.
+pub async fn open(
+    disk: &Arc<dyn Disk>,
+    owner: &Owner,
+    limits: Limits,
+) -> Result<Opened, StartError> {
+    let error = match open_intact(disk, owner, limits).await {
+        Err(error @ StartError::Corrupt { .. }) => error,
+        opened => return opened,
+    };
+    if !has_met_others(&**disk, &owner.dir).await? {
+        return Err(error.with_advice(NO_PEER));
+    }
+    tracing::error!(
+        shard = %owner.shard,
+        "{error}. This node repairs its log from the other members, and cannot lead until then. \
+         Check the disk"
+    );
+    truncate(disk, owner, &error).await?;
+    let opened = open_intact(disk, owner, limits).await?;
+    Ok(Opened {
+        was_salvaged: true,
+        ..opened
+    })
+}
+
+async fn open_intact(
+    disk: &Arc<dyn Disk>,
+    owner: &Owner,
+    limits: Limits,
+) -> Result<Opened, StartError> {
+    let (mut log, fresh) = LogStore::open(disk.clone(), owner.clone(), limits).await?;
+    let rest = async {
+        let snapshots = verified_snapshots(disk, &owner.dir).await?;
+        snapshots.check_reach(log.purged())?;
+        snapshots.clean().await;
+        let damage = read(&**disk, &owner.dir).await?;
+        if let Some(floor) = damage.as_ref().and_then(|it| it.floor)
+            && log.leader().unwrap_or(Floor::NONE.vote) < floor.vote
+        {
+            log.save_vote(&uncommitted(floor.vote)).await?;
+        }
+        Ok((snapshots, damage))
+    };
+    match rest.await {
+        Ok((snapshots, damage)) => Ok(Opened {
+            log,
+            fresh,
+            snapshots,
+            damage,
+            was_salvaged: false,
+        }),
+        Err(error) => {
+            log.close().await;
+            Err(error)
+        }
+    }
+}
+
+async fn verified_snapshots(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Snapshots, StartError> {
+    let snapshots = Snapshots::open(disk.clone(), dir).await?;
+    snapshots.verify().await?;
+    Ok(snapshots)
+}
+
+/// Records the floor, and then reduces the files to what is intact.
+async fn truncate(
+    disk: &Arc<dyn Disk>,
+    owner: &Owner,
+    cause: &StartError,
+) -> Result<(), StartError> {
+    let log = DamagedLog::open(&**disk, owner).await?;
+    let found = log.final_state().await?.map(|state| Floor {
+        vote: state.vote.map_or(Floor::NONE.vote, |vote| vote.leader_id),
+        last: state.last,
+    });
+    let floor = match read(&**disk, &owner.dir).await? {
+        Some(earlier) => earlier.floor.zip(found).map(|(a, b)| a.max(b)),
+        None => found,
+    };
+    let what = cause.to_string().replace(['\r', '\n'], " ");
+    let text = encode(&Damage { what, floor });
+    sealed::replace_when_room(&**disk, &owner.dir.join(FILE), text.into()).await?;
+    let current = match verified_snapshots(disk, &owner.dir).await {
+        Ok(snapshots) => snapshots.current(),
+        Err(StartError::Corrupt { .. }) => None,
+        Err(error) => return Err(error),
+    };
+    let covered = current.and_then(|stored| stored.meta.last_log_id);
+    if covered.is_none() {
+        Snapshots::quarantine(&**disk, &owner.dir).await?;
+    }
+    log.truncate(covered).await
+}
+
+/// Describes the damage in the files of a stopped node, including that of an unfinished repair.
+///
+/// # Errors
+/// There is no log, it is in use, or the disk fails.
+pub async fn find_damage(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Option<String>, StartError> {
+    match check(disk, dir).await {
+        Ok(()) => Ok(read(&**disk, dir).await?.map(|damage| damage.what)),
+        Err(error @ StartError::Corrupt { .. }) => Ok(Some(error.to_string())),
+        Err(error) => Err(error),
+    }
+}
+
+async fn check(disk: &Arc<dyn Disk>, dir: &Path) -> Result<(), StartError> {
+    let log = Offline::open(disk, dir).await?;
+    let snapshots = verified_snapshots(disk, dir).await?;
+    snapshots.check_reach(log.state().purged)
+}
+
+/// Truncates the damaged log of a stopped node, so that its shard can be [rebuilt](crate::rebuild).
+/// An intact log stays as it is.
+///
+/// # Errors
+/// The snapshot is damaged, so that nothing would be left. Those of [`find_damage`].
+pub async fn salvage(disk: &Arc<dyn Disk>, dir: &Path) -> Result<(), StartError> {
+    match check(disk, dir).await {
+        Err(error @ StartError::Corrupt { .. }) => {
+            verified_snapshots(disk, dir).await?;
+            truncate(disk, &owner_of(&**disk, dir).await?, &error).await
+        }
+        checked => checked,
+    }
+}
+
+/// Durably records that no repair is pending.
+///
+/// # Errors
+/// Those of the disk.
+pub async fn clear(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    sealed::remove(disk, dir, FILE).await
+}
+
+async fn read(disk: &dyn Disk, dir: &Path) -> io::Result<Option<Damage>> {
+    let path = dir.join(FILE);
+    if disk.stat(&path).await?.is_none() {
+        return Ok(None);
+    }
+    let text = sealed::read(disk, &path, FILE_MAX).await?;
+    Ok(Some(decode(&text).unwrap_or_else(|| Damage {
+        what: format!("{} is damaged", path.display()),
+        floor: None,
+    })))
+}
+
+fn encode(damage: &Damage) -> String {
+    let leader = |id: LeaderId| format!("{} {}", id.term, id.node_id);
+    let mut lines = format!("what {}\n", damage.what);
+    if let Some(floor) = damage.floor {
+        lines += &format!("vote {}\n", leader(floor.vote));
+        if let Some(last) = floor.last {
+            lines += &format!("last {} {}\n", leader(last.leader_id), last.index);
+        }
+    }
+    sealed::seal(TITLE, &lines)
+}
+
+fn decode(text: &[u8]) -> Option<Damage> {
+    let leader = |text: &str| {
+        let (term, node) = text.split_once(' ')?;
+        Some(LeaderId {
+            term: term.parse().ok()?,
+            node_id: node.parse().ok()?,
+        })
+    };
+    let mut lines = sealed::open(TITLE, text).ok()?;
+    let what = lines.next()?.strip_prefix("what ")?.to_owned();
+    let Some(vote) = lines.next() else {
+        return Some(Damage { what, floor: None });
+    };
+    let vote = leader(vote.strip_prefix("vote ")?)?;
+    let last = match lines.next() {
+        Some(line) => {
+            let (id, index) = line.strip_prefix("last ")?.rsplit_once(' ')?;
+            Some(LogId::new(leader(id)?, index.parse().ok()?))
+        }
+        None => None,
+    };
+    let floor = Some(Floor { vote, last });
+    Some(Damage { what, floor })
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_ids::MemberId;
+
+    use super::*;
+    use crate::raft::log_id;
+
+    #[test]
+    fn every_floor_survives_a_restart() {
+        let last = log_id(3, MemberId([1; 20]), 17);
+        let vote = log_id(4, MemberId([2; 20]), 0).leader_id;
+        let floors = [None, Some(last)].map(|last| Some(Floor { vote, last }));
+        for floor in floors.into_iter().chain([None]) {
+            let what = "0.log: corrupt at offset 8".to_owned();
+            let damage = Damage { what, floor };
+            assert_eq!(decode(encode(&damage).as_bytes()), Some(damage));
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! Finds damage in a running member's files while intact copies still exist.
+//!
+//! Each pass reads the small files, the snapshot and all segments from the medium at a limited
+//! rate, and verifies their checksums. The scrub restores small files itself. It only marks a
+//! damaged segment or snapshot, and `crate::drive` replaces it: a data node writes a new snapshot
+//! from memory and compacts the log, and a witness restarts its group for a
+//! [repair](crate::repair).
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use crate::disk::{Disk, OpenMode};
+use crate::error::StartError;
+use crate::group::Core;
+use crate::log::{Extent, IDENTITY_FILE, Verifier};
+use crate::sealed::{self, Condition};
+use crate::{incarnations, promises, rebuild, secret, skipped};
+
+/// The files that [`sealed`] keeps a copy of.
+const SMALL_FILES: [&str; 7] = [
+    IDENTITY_FILE,
+    incarnations::FILE,
+    promises::FILE,
+    rebuild::FILE,
+    secret::ENDED,
+    secret::SECRET_FILE,
+    skipped::FILE,
+];
+/// How much of a segment is verified between two pauses.
+const STEP_BYTES: u64 = 256 << 10;
+/// The pause after a pass is at least this multiple of the pass's duration.
+const IDLE_FACTOR: u32 = 9;
+/// A long pause checks this often whether the group has stopped.
+const STOP_POLL: Duration = Duration::from_secs(1);
+
+/// What the scrub has done in all groups of a process since it started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScrubStats {
+    /// Bytes that were read and verified.
+    pub bytes: u64,
+    /// Completed passes over the files of a group.
+    pub passes: u64,
+    /// Damaged files that were found at a start, by the scrub or by a read.
+    pub damaged_files: u64,
+}
+
+/// The live values of [`ScrubStats`].
+#[derive(Default)]
+pub struct Counters {
+    bytes: AtomicU64,
+    passes: AtomicU64,
+    damaged_files: AtomicU64,
+}
+
+impl Counters {
+    pub fn count_damage(&self) {
+        self.damaged_files.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub fn get(&self) -> ScrubStats {
+        ScrubStats {
+            bytes: self.bytes.load(Ordering::Relaxed),
+            passes: self.passes.load(Ordering::Relaxed),
+            damaged_files: self.damaged_files.load(Ordering::Relaxed),
+        }
+    }
+}
+
+/// Restores each damaged small file from its copy. `is_idle` as for [`sealed::mend`].
+pub async fn mend_small_files(disk: &dyn Disk, dir: &Path, is_idle: bool, counters: &Counters) {
+    for name in SMALL_FILES {
+        let path = dir.join(name);
+        let file = path.display();
+        match sealed::mend(disk, &path, is_idle).await {
+            Ok(Condition::Intact) => continue,
+            Ok(Condition::Restored) => {
+                tracing::error!("{file} or its copy was damaged, and is restored. Check the disk");
+            }
+            Ok(Condition::Lost) => tracing::error!(
+                "{file} and its copy are damaged. This node cannot start with them: replace it"
+            ),
+            Err(error) => {
+                tracing::debug!("{file} was not verified: {error}");
+                continue;
+            }
+        }
+        counters.count_damage();
+    }
+}
+
+/// Scrubs the files of a group until it stops.
+pub async fn run(core: Arc<Core>) {
+    let mut pause = core.config.scrub_pause;
+    while core.rest(pause).await {
+        let began = Instant::now();
+        if core.scrubs() {
+            match core.scrub().await {
+                Ok(()) if core.scrubs() => {
+                    let passes = &core.server.scrub_counters().passes;
+                    passes.fetch_add(1, Ordering::Relaxed);
+                }
+                Ok(()) => {}
+                Err(error) => tracing::warn!("A pass of the scrub has failed: {error}"),
+            }
+        }
+        pause = (began.elapsed() * IDLE_FACTOR).max(core.config.scrub_pause);
+    }
+}
+
+impl Core {
+    fn scrubs(&self) -> bool {
+        self.scrub_rate.load(Ordering::Relaxed) > 0 && !self.stopping.load(Ordering::Relaxed)
+    }
+
+    /// Sleeps for `time`. Returns `false` early if the group stops.
+    async fn rest(&self, time: Duration) -> bool {
+        let began = Instant::now();
+        while !self.stopping.load(Ordering::Relaxed) {
+            match time.saturating_sub(began.elapsed()) {
+                Duration::ZERO => return true,
+                left => self.doze(left.min(STOP_POLL)).await,
+            }
+        }
+        false
+    }
+
+    /// Counts verified bytes and waits as the rate requires. Returns whether the pass continues.
+    async fn throttle(&self, bytes: u64) -> bool {
+        let counted = &self.server.scrub_counters().bytes;
+        counted.fetch_add(bytes, Ordering::Relaxed);
+        let began = Instant::now();
+        while self.scrubs() {
+            // The rate can change during a long wait.
+            let rate = self.scrub_rate.load(Ordering::Relaxed).max(1);
+            let time = Duration::from_secs_f64(bytes as f64 / rate as f64);
+            match time.saturating_sub(began.elapsed()) {
+                Duration::ZERO => return true,
+                left => tokio::time::sleep(left.min(STOP_POLL)).await,
+            }
+        }
+        false
+    }
+
+    async fn scrub(&self) -> io::Result<()> {
+        let (disk, counters) = (&*self.context.disk, self.server.scrub_counters());
+        let small_files = mend_small_files(disk, &self.config.dir, false, counters);
+        self.context.incarnations.unless_closed(small_files).await;
+        if let Some(path) = self.snapshots.mend_current().await? {
+            let file = path.display();
+            tracing::error!("{file} was damaged, and is restored. Check the disk");
+            counters.count_damage();
+        }
+        self.scrub_snapshot().await?;
+        // Segments that are created meanwhile wait for the next pass, or this one might never end.
+        for extent in self.log.extents() {
+            if self.scrubs() {
+                self.scrub_segment(&extent).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn scrub_snapshot(&self) -> io::Result<()> {
+        let Some(file) = self.snapshots.current().and_then(|stored| stored.file) else {
+            return Ok(());
+        };
+        // A replaced snapshot is released at once, because its file takes disk space.
+        let is_current = || {
+            let current = self.snapshots.current().and_then(|stored| stored.file);
+            current.is_some_and(|current| Arc::ptr_eq(&current, &file))
+        };
+        let proceed = |bytes| async move { self.throttle(bytes).await && is_current() };
+        match file.verify(&*self.context.disk, true, proceed).await {
+            Err(StartError::Disk(error)) => Err(error),
+            // The file is marked if it is damaged.
+            _ => Ok(()),
+        }
+    }
+
+    /// [`crate::log::LogStore::note_damage`] ignores a segment that was compacted meanwhile.
+    async fn scrub_segment(&self, extent: &Extent) -> io::Result<()> {
+        let damaged = |what: &str| {
+            let what = format!("{}: {what}", extent.path.display());
+            self.log.note_damage(extent.number, what);
+            Ok(())
+        };
+        let file = match self.context.disk.open(&extent.path, OpenMode::Read).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return damaged("it is gone"),
+            file => file?,
+        };
+        file.evict(extent.len).await?;
+        let mut verifier = Verifier::new(&*file, extent.len);
+        loop {
+            match verifier.advance(STEP_BYTES).await {
+                Ok(0) => return Ok(()),
+                Ok(bytes) if self.throttle(bytes).await && self.log.has_segment(extent.number) => {}
+                Ok(_) => return Ok(()),
+                Err(what) => return damaged(&what),
+            }
+        }
+    }
+
+    /// Describes a damaged segment or snapshot that is still in use.
+    pub fn damage(&self) -> Option<String> {
+        self.log.damage().or_else(|| {
+            let stored = self.snapshots.current().filter(|it| it.is_damaged())?;
+            let file = stored.file?;
+            Some(format!("{}: the snapshot is damaged", file.path.display()))
+        })
+    }
+}

@@ -1,0 +1,232 @@
+//! Damaged files: found at a start or by the scrub, and repaired from memory or from other members.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_raft_log::disk::{Disk, MemDisk};
+use holdfast_raft_log::{Amends, GroupConfig, Role, StartError, find_damage, rebuild, salvage};
+
+use crate::common::cluster::{Cluster, LONG, cut_early, run};
+use crate::common::{Node, until};
+
+fn files(disk: &MemDisk, node: u8, extension: &str) -> Vec<PathBuf> {
+    let mut files = disk.files();
+    files.retain(|path| path.starts_with(format!("/node{node}")));
+    files.retain(|path| path.extension().is_some_and(|it| it == extension));
+    files
+}
+
+fn flip_at(disk: &MemDisk, path: &Path, offset: usize) {
+    let mut content = disk.content(path).unwrap();
+    content[offset] ^= 2;
+    disk.set_content(path, content);
+}
+
+/// Flips a bit of `text` in the log of a node.
+fn flip(disk: &MemDisk, node: u8, text: &str) {
+    let found = files(disk, node, "log").into_iter().find_map(|path| {
+        let content = disk.content(&path)?;
+        let mut windows = content.windows(text.len());
+        Some((windows.position(|it| it == text.as_bytes())?, path))
+    });
+    let (offset, path) = found.expect("the log has the text");
+    flip_at(disk, &path, offset);
+}
+
+fn lose_watermark(disk: &MemDisk, node: u8) {
+    disk.set_content(Path::new(&format!("/node{node}/synced")), Vec::new());
+}
+
+async fn until_repaired(node: &Node, items: &[String]) {
+    until("the node is repaired", LONG, || {
+        !node.group.is_repairing() && node.items() == items
+    })
+    .await;
+}
+
+fn scrub_often(config: &mut GroupConfig) {
+    cut_early(config);
+    config.scrub_pause = Duration::from_millis(50);
+}
+
+/// Only the stopped leader has an intact copy of the write, so nobody else may lead.
+#[test]
+fn a_damaged_last_entry_is_not_lost_in_an_election() {
+    for knows_floor in [true, false] {
+        run(async {
+            let cluster = Cluster::new(|_| {});
+            let [a, b, witness] = cluster.three(Role::Witness).await;
+            witness.stop().await;
+            assert!(a.write("acknowledged").await);
+            let items = a.items();
+            b.stop().await;
+            a.stop().await;
+            flip(&cluster.disk, 1, "acknowledged");
+            if !knows_floor {
+                lose_watermark(&cluster.disk, 1);
+            }
+
+            // The damage is remembered across a restart, when the log looks intact.
+            cluster.start(1, Role::Data).await.stop().await;
+            let b = cluster.start(1, Role::Data).await;
+            let witness = cluster.start(2, Role::Witness).await;
+            tokio::time::sleep(b.group.election_timeout() * 8).await;
+            assert!(b.group.is_repairing());
+            assert_eq!(b.group.status().leader, None);
+            assert_eq!(witness.group.status().leader, None);
+            assert!(!files(&cluster.disk, 1, "quarantined").is_empty());
+
+            let a = cluster.start(0, Role::Data).await;
+            until_repaired(&b, &items).await;
+            assert!(files(&cluster.disk, 1, "quarantined").is_empty());
+            a.stop().await;
+            until("the repaired node leads", LONG, || b.leadership().is_some()).await;
+            assert_eq!(b.items(), items);
+        });
+    }
+}
+
+/// A member that knows what it has lost still votes for a candidate that has it.
+#[test]
+fn a_damaged_snapshot_or_segment_is_repaired_while_the_witness_is_away() {
+    for extension in ["snapshot", "log"] {
+        run(async {
+            let cluster = Cluster::new(cut_early);
+            let [a, b, witness] = cluster.three(Role::Witness).await;
+            a.write_many(150, 1000).await;
+            until("the log is compacted", LONG, || {
+                b.group.status().purged.is_some()
+            })
+            .await;
+            witness.stop().await;
+            assert!(a.write("last").await);
+            let items = a.items();
+            b.stop().await;
+            a.stop().await;
+            for path in files(&cluster.disk, 1, extension) {
+                flip_at(&cluster.disk, &path, 100);
+            }
+            let b = cluster.start(1, Role::Data).await;
+            assert!(b.group.is_repairing());
+            let _a = cluster.start(0, Role::Data).await;
+            until_repaired(&b, &items).await;
+            b.stop().await;
+            assert!(!cluster.start(1, Role::Data).await.group.is_repairing());
+        });
+    }
+}
+
+/// The valid prefix of its log says that it is the only voter.
+#[test]
+fn the_founder_does_not_lead_with_the_prefix_of_its_log() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let a = cluster.one().await;
+        assert!(a.write("first").await && a.write("second").await);
+        let b = cluster.join(1, Role::Data).await;
+        let _witness = cluster.join(2, Role::Witness).await;
+        assert!(a.write("third").await);
+        let items = a.items();
+        a.stop().await;
+        flip(&cluster.disk, 0, "second");
+        let a = cluster.start(0, Role::Data).await;
+        until_repaired(&a, &items).await;
+        until("the other node has all", LONG, || b.items() == items).await;
+        assert_eq!(a.group.failed().get(), None);
+    });
+}
+
+#[test]
+fn the_only_member_refuses_to_start_until_it_is_rebuilt() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let a = cluster.one().await;
+        assert!(a.write("first").await && a.write("second").await);
+        a.stop().await;
+        flip(&cluster.disk, 0, "second");
+        let (server, door) = cluster.serve(0).await;
+        let disk: Arc<dyn Disk> = Arc::new(cluster.disk.clone());
+        let config = crate::common::config(0, Role::Data);
+        let (dir, app) = (config.dir.clone(), holdfast_raft_log::NoApp);
+        let started = holdfast_raft_log::Group::start(config, disk.clone(), app, &server).await;
+        assert!(matches!(started, Err(StartError::Corrupt { .. })));
+        assert!(files(&cluster.disk, 0, "quarantined").is_empty());
+        door.0.abort();
+        let _ = door.0.await;
+        server.stop().await;
+
+        assert!(find_damage(&disk, &dir).await.unwrap().is_some());
+        salvage(&disk, &dir).await.unwrap();
+        rebuild(&disk, &dir, &Amends::default()).await.unwrap();
+        let a = cluster.start(0, Role::Data).await;
+        until("it leads", LONG, || a.leadership().is_some()).await;
+        assert_eq!(a.items(), ["first"]);
+    });
+}
+
+/// It needs no peer, and keeps leading.
+#[test]
+fn the_scrub_replaces_damaged_files_of_a_running_data_node() {
+    run(async {
+        let cluster = Cluster::new(scrub_often);
+        let (a, disk) = (cluster.one().await, &cluster.disk);
+        let leadership = a.leadership();
+        assert!(a.write("first").await && a.write("second").await);
+        let found = || a.group.status().scrub.damaged_files;
+        let until_replaced = async |count| {
+            until("the damage is repaired", LONG, || {
+                found() == count && !a.group.is_damaged()
+            })
+            .await;
+        };
+        flip(disk, 0, "first");
+        until_replaced(1).await;
+        flip_at(disk, &a.group.latest_snapshot().unwrap().path, 3);
+        until_replaced(2).await;
+        let small = ["identity", "secret.copy", "snapshots/current"];
+        for name in small {
+            flip_at(disk, &Path::new("/node0").join(name), 30);
+        }
+        until_replaced(5).await;
+        assert_eq!(a.leadership(), leadership);
+        assert!(a.group.status().scrub.bytes > 0);
+        a.stop().await;
+        let a = cluster.start(0, Role::Data).await;
+        assert_eq!(a.items(), ["first", "second"]);
+        assert_eq!(a.group.status().scrub.damaged_files, 0);
+    });
+}
+
+#[test]
+fn a_leader_that_reads_a_damaged_entry_sends_a_snapshot_instead() {
+    run(async {
+        let cluster = Cluster::new(|config| (config.cache_bytes, config.scrub_rate) = (0, 0));
+        let [a, b, _witness] = cluster.three(Role::Witness).await;
+        b.stop().await;
+        assert!(a.write("missed").await && a.write("later").await);
+        flip(&cluster.disk, 0, "missed");
+        let b = cluster.start(1, Role::Data).await;
+        until_repaired(&b, &a.items()).await;
+        assert_eq!(a.group.failed().get(), None);
+    });
+}
+
+#[test]
+fn a_damaged_small_file_is_restored_from_its_copy_at_a_start() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let a = cluster.one().await;
+        assert!(a.write("kept").await);
+        a.stop().await;
+        let names = ["identity", "lives", "promises", "secret", "synced"];
+        for name in names {
+            let path = Path::new("/node0").join(name);
+            let len = cluster.disk.content(&path).unwrap().len();
+            cluster.disk.set_content(&path, vec![0; len]);
+        }
+        let a = cluster.start(0, Role::Data).await;
+        until("it has its data", LONG, || a.items() == ["kept"]).await;
+        assert_eq!(a.group.status().scrub.damaged_files, 4);
+    });
+}
