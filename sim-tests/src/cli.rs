@@ -31,6 +31,8 @@ A failure prints the line that replays it. The same seed gives the same history,
 pub const PLANTED: &[(&str, Subject)] = &[
     ("ack_before_fsync", Subject::Log),
     ("vote_not_persisted", Subject::Log),
+    ("damage_taken_for_torn_tail", Subject::Log),
+    ("repair_floor_ignored", Subject::Log),
     ("silence_believed", Subject::Log),
     ("log_cut_too_early", Subject::Log),
     ("read_without_lease", Subject::Log),

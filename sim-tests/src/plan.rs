@@ -4,6 +4,10 @@
 //! hides what a run with two kinds shows), then their times. The plan is a value: it can be printed, and two
 //! processes derive the same one.
 
+mod rot;
+
+pub use rot::{Rot, Target, When};
+
 use crate::disk::Faults;
 use crate::rng::Rng;
 use std::fmt;
@@ -119,6 +123,8 @@ pub enum Fault {
         /// How long, in µs.
         us: u64,
     },
+    /// A file is damaged. A node that is stopped for it starts again at once.
+    Rot(Rot),
     /// A node's wall clock jumps.
     ClockJump {
         node: usize,
@@ -227,6 +233,7 @@ impl fmt::Display for Fault {
                 faults.stall_us / 1000,
                 us / 1000
             ),
+            Fault::Rot(rot) => rot.fmt(f),
             Fault::ClockJump { node, ms } => write!(f, "clock n{node} by {ms}ms"),
             Fault::ClockDrift { node, ppm } => write!(f, "drift n{node} by {ppm}ppm"),
             Fault::Failover { which } => write!(f, "failover {which}"),
@@ -467,6 +474,7 @@ impl Plan {
         if subject == Subject::Node && !plan.moves_by_hand {
             plan.draw_migrations(&mut root.derive("migrations", 0));
         }
+        plan.draw_rot(&mut root.derive("rot", subject as u64));
         plan
     }
 
@@ -973,7 +981,7 @@ mod tests {
                 }
             }
         }
-        assert_eq!(kinds.len(), 17, "{kinds:?}");
+        assert_eq!(kinds.len(), 18, "{kinds:?}");
     }
 
     #[test]

@@ -6,7 +6,7 @@ use super::looks::Looks;
 use super::server_subject::SENTINEL_PORT;
 use super::watch::Watch;
 use super::world::Machine;
-use crate::plan::{Fault, Plan, Subject};
+use crate::plan::{Fault, Plan, Subject, Target};
 use crate::record::Recorder;
 use crate::rng::Rng;
 use holdfast_raft_log::disk::Disk;
@@ -306,6 +306,7 @@ pub async fn outside_process(plan: Plan, record: Recorder, machine: Machine, sin
 fn may_end(plan: &Plan) -> bool {
     let fails = |(_, fault): &(u64, Fault)| match fault {
         Fault::Disk { faults, .. } => faults.fsync_error > 0.0 || faults.capacity_bytes.is_some(),
+        Fault::Rot(rot) => rot.target == Target::SmallFile,
         _ => false,
     };
     let members_stay = matches!(plan.subject, Subject::Node | Subject::Server);
@@ -322,7 +323,7 @@ fn note_end(
     let Err(error) = ended else { return };
     let (name, text) = (format!("n{}", machine.index), error.to_string());
     let now_us = since.elapsed().as_micros() as u64;
-    // The plan's faults never damage what was synced: such words would be the program's own doing.
+    // A node repairs the damage that a plan causes, so these errors are bugs.
     let own = [
         "corrupt",
         "log entry",

@@ -145,6 +145,7 @@ fn config(plan: &Plan, machine: &Machine) -> GroupConfig {
     c.log_bytes_max = c.segment_bytes * rng.range(3, 8);
     c.log_bytes_keep = c.log_bytes_max / rng.range(2, 6);
     c.cache_bytes = rng.range(1, 64) * 1024;
+    c.scrub_pause = Duration::from_millis(rng.range(200, 4_000));
     c
 }
 
@@ -162,7 +163,7 @@ async fn process(world: World, doors: Doors, ledger: Ledger, machine: Machine) {
     let started = |result: Result<Group, StartError>| match result {
         Ok(group) => Some(group),
         Err(e) => {
-            // The faults of the plan never damage what was synced: these two would be the log's own doing.
+            // A node repairs the damage that a plan causes, so these errors are bugs.
             if matches!(e, StartError::Corrupt { .. } | StartError::Identity { .. }) {
                 world.record.problem(
                     world.now_us(),
@@ -438,13 +439,14 @@ pub async fn run(plan: Plan, record: Recorder) {
             .iter()
             .filter(|(i, _)| *i < world.plan.data_nodes && !world.is_lost(*i))
             .all(|(_, g)| applied(g))
+            && (doors.groups().iter()).all(|(_, g)| !g.is_repairing() && !g.is_damaged())
     };
     let deadline = world.now_us() + 20_000_000;
     while !level(&doors) {
         if world.now_us() > deadline {
             world.record.problem(
                 world.now_us(),
-                format!("not every data node came to index {goal} after healing"),
+                format!("not every node is repaired and at index {goal} after healing"),
             );
             break;
         }

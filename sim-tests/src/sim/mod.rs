@@ -17,6 +17,7 @@ pub mod node_subject;
 mod operator;
 pub mod plain_subject;
 pub mod resp;
+mod rot;
 pub mod run;
 mod search;
 mod server_subject;

@@ -1,7 +1,8 @@
 //! The machines of a simulated cluster, and what a plan's faults do to them.
 
+use super::rot;
 use crate::disk::{Copy as DiskCopy, Faults, SimDisk};
-use crate::plan::{Fault, Plan};
+use crate::plan::{Fault, Plan, Rot, When};
 use crate::record::Recorder;
 use crate::rng::Rng;
 use holdfast_raft_log::breaks::{Break, break_all};
@@ -120,6 +121,9 @@ pub const LONGEST_FAULT: Duration = Duration::from_millis(4500);
 /// When an object is given up, its successor has a number that is higher by this. All of them are of one kind and have
 /// the same keys.
 pub const SUCCESSORS: u32 = 600;
+
+/// An operator repairs a damaged file after this time, if the node cannot.
+const OPERATOR_DELAY: Duration = Duration::from_secs(2);
 
 const LATENCY: (u64, u64) = (100, 1_500);
 
@@ -590,6 +594,7 @@ impl World {
                     ..Faults::default()
                 });
             }
+            Fault::Rot(rot) => self.rot(rot).await,
             Fault::ClockDrift { node, ppm } => {
                 let (id, paused) = {
                     let inner = self.lock();
@@ -613,6 +618,27 @@ impl World {
             }
         }
         true
+    }
+
+    async fn rot(&self, rot: Rot) {
+        let Rot { node, when, .. } = rot;
+        if when != When::Running && !self.stop(node, when == When::Crashed) {
+            return;
+        }
+        let disk = self.machine(node).disk;
+        let damaged = rot::damage(&mut disk.core(), &rot);
+        if let Some(rot::Damaged { path, offset, .. }) = &damaged {
+            let file = path.display();
+            self.note(format_args!("damaged n{node} {file} at {offset}"));
+        }
+        if when != When::Running {
+            sleep(Duration::from_millis(50)).await;
+            self.start(node);
+        }
+        if let Some(damaged) = damaged.filter(rot::Damaged::needs_operator) {
+            sleep(OPERATOR_DELAY).await;
+            damaged.undo(&mut disk.core());
+        }
     }
 
     /// Does it, some time from now, while other things go on.

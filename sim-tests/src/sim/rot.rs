@@ -1,0 +1,93 @@
+//! Damages a file on a simulated disk.
+
+use crate::disk::{DiskCore, SECTOR};
+use crate::plan::{Rot, Target};
+use crate::rng::Rng;
+use std::path::{Path, PathBuf};
+
+/// [`Target::Tail`] is within this many bytes of the end of the last record.
+const TAIL_BYTES: u64 = 160;
+/// Files without a checksum. A node cannot repair them, and may refuse to start.
+const UNCHECKED: [&str; 4] = ["node", "shard", "entering", "nodes.conf"];
+
+/// A file before and after its damage.
+pub struct Damaged {
+    pub path: PathBuf,
+    pub offset: u64,
+    intact: Vec<u8>,
+    damaged: Vec<u8>,
+}
+
+fn target_of(path: &Path) -> Target {
+    match path.extension().and_then(|it| it.to_str()) {
+        Some("log") => Target::Segment,
+        Some("snapshot") => Target::Snapshot,
+        _ => Target::SmallFile,
+    }
+}
+
+fn content(disk: &DiskCore, path: &Path) -> Option<Vec<u8>> {
+    disk.read_at(disk.open(path).ok()?, 0, usize::MAX).ok()
+}
+
+/// Changes a file from one content to another of the same length.
+fn change(disk: &mut DiskCore, path: &Path, from: &[u8], to: &[u8]) {
+    for (offset, (from, to)) in (0..).zip(from.iter().zip(to)) {
+        if from != to {
+            disk.corrupt(path, offset, from ^ to);
+        }
+    }
+}
+
+/// Returns `None` if the disk has no such file.
+pub fn damage(disk: &mut DiskCore, rot: &Rot) -> Option<Damaged> {
+    let mut rng = Rng::new(rot.which);
+    let is_tail = rot.target == Target::Tail;
+    let kind = if is_tail { Target::Segment } else { rot.target };
+    let mut files = disk.files();
+    files.retain(|(path, len)| *len > 0 && target_of(path) == kind);
+    if files.is_empty() {
+        return None;
+    }
+    let mut path = &rng.pick(&files).0;
+    if is_tail {
+        let is_sibling = |(other, _): &&(PathBuf, u64)| other.parent() == path.parent();
+        path = &files.iter().rfind(is_sibling)?.0;
+    }
+    let intact = content(disk, path)?;
+    // Preallocated zeros follow the records of a segment.
+    let last = intact.iter().rposition(|byte| *byte != 0)? as u64;
+    let offset = match is_tail {
+        true => rng.range(last.saturating_sub(TAIL_BYTES), last),
+        false => rng.range(0, last),
+    };
+    let mut damaged = intact.clone();
+    if rot.zeroes_sector {
+        let mut sectors = damaged.chunks_mut(SECTOR as usize);
+        sectors.nth((offset / SECTOR) as usize)?.fill(0);
+    } else {
+        damaged[offset as usize] ^= 1 << rng.below(8);
+    }
+    change(disk, path, &intact, &damaged);
+    Some(Damaged {
+        path: path.clone(),
+        offset,
+        intact,
+        damaged,
+    })
+}
+
+impl Damaged {
+    /// Whether only an operator can repair the file.
+    pub fn needs_operator(&self) -> bool {
+        let name = self.path.file_name().unwrap_or_default();
+        UNCHECKED.iter().any(|it| name == *it)
+    }
+
+    /// Restores the file, unless the node has rewritten it.
+    pub fn undo(&self, disk: &mut DiskCore) {
+        if content(disk, &self.path).as_ref() == Some(&self.damaged) {
+            change(disk, &self.path, &self.damaged, &self.intact);
+        }
+    }
+}
