@@ -1,14 +1,20 @@
 //! Data that released versions have written open in this one, whole and unchanged.
 //!
-//! `tests/data/released` has a folder for each of them, named after its commit: the folders of a durable
-//! shard's two data nodes and its witness, and a file that a server alone has saved. When a version is
-//! released, a folder of its data joins them.
+//! `tests/data/released` has a directory or an archive for each release, named after its commit.
+//! `node-0` to `node-2` are a durable shard's two data nodes and its witness, and `alone` is a plain
+//! server. An archive has these as `durable/node-<port>` and `plain`, and a durable server as
+//! `server/node-<port>`. Log segments are preallocated, so they are only small when compressed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use crate::harness::cluster::server_program;
+use tempfile::TempDir;
+
+use crate::harness::client::words;
+use crate::harness::cluster::{PATIENCE, server_program};
 use crate::harness::{Cluster, NodeRef};
+use crate::tools;
 
 fn data(release: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -29,28 +35,49 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
+fn unpack(release: &str) -> TempDir {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut tar = Command::new("tar");
+    tar.arg("-xJf").arg(data(&format!("{release}.tar.xz")));
+    let (unpacked, output) = tools::run(tar.arg("-C").arg(dir.path()), PATIENCE);
+    assert!(unpacked, "{output}");
+    dir
+}
+
+/// Gives each node its data, and replaces the ports in `nodes_file`, which begin at `first_port`.
+fn install(
+    cluster: &Cluster,
+    nodes: [NodeRef; 3],
+    from: &[PathBuf; 3],
+    nodes_file: &str,
+    first_port: u16,
+) {
+    for (node, from) in nodes.into_iter().zip(from) {
+        copy(from, cluster.node_dir(node));
+        let file = cluster.node_dir(node).join(nodes_file);
+        let mut text = fs::read_to_string(&file).expect("its cluster");
+        for (port, other) in (first_port..).zip(nodes) {
+            let ports = |port, bus| format!(":{port}@{bus},");
+            let now = ports(cluster.port(other), cluster.cluster_port(other));
+            text = text.replace(&ports(port, port + 10_000), &now);
+        }
+        fs::write(file, text).expect("written");
+    }
+}
+
+fn node_dirs(parent: &Path, first: u16) -> [PathBuf; 3] {
+    [0, 1, 2].map(|n| parent.join(format!("node-{}", first + n)))
+}
+
 /// The shard of a release, started. `lines` are those of its configuration files that the harness has not.
-fn shard_of(release: &str, lines: &[&str]) -> (Cluster, [NodeRef; 3]) {
+fn shard_of(dirs: &[PathBuf; 3], lines: &[&str]) -> (Cluster, [NodeRef; 3]) {
     let mut cluster = Cluster::new();
     let nodes = ["no", "no", "yes"].map(|witness| {
         let role = format!("witness {witness}");
         let config = [&["durability quorum", &role], lines].concat();
         cluster.add_program(server_program(), &config, witness == "yes")
     });
-    for (i, node) in nodes.into_iter().enumerate() {
-        copy(
-            &data(release).join(format!("node-{i}")),
-            cluster.node_dir(node),
-        );
-        let file = cluster.node_dir(node).join("nodes.conf");
-        let mut text = fs::read_to_string(&file).expect("its cluster");
-        for (j, other) in nodes.into_iter().enumerate() {
-            let ports = |port, bus| format!(":{port}@{bus},");
-            let now = ports(cluster.port(other), cluster.cluster_port(other));
-            text = text.replace(&ports(15700 + j as u16, 25700 + j as u16), &now);
-        }
-        fs::write(file, text).expect("written");
-    }
+    install(&cluster, nodes, dirs, "nodes.conf", 15700);
     cluster.start_all();
     cluster.wait_well();
     (cluster, nodes)
@@ -63,8 +90,8 @@ fn held(cluster: &Cluster, node: NodeRef) -> [String; 2] {
 }
 
 #[track_caller]
-fn assert_a_shard_opens(release: &str, lines: &[&str], expected: [&str; 2]) {
-    let (mut cluster, [a, b, _]) = shard_of(release, lines);
+fn assert_a_shard_opens(dirs: &[PathBuf; 3], lines: &[&str], expected: [&str; 2]) {
+    let (mut cluster, [a, b, _]) = shard_of(dirs, lines);
     for node in [a, b] {
         cluster.wait("the data", |cluster| held(cluster, node) == expected);
     }
@@ -73,10 +100,10 @@ fn assert_a_shard_opens(release: &str, lines: &[&str], expected: [&str; 2]) {
 }
 
 #[track_caller]
-fn assert_a_file_opens(release: &str, kind: &str, expected: [&str; 2]) {
+fn assert_a_file_opens(dir: &Path, kind: &str, expected: [&str; 2]) {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["cluster-enabled no", kind]);
-    copy(&data(release).join("alone"), cluster.node_dir(node));
+    copy(dir, cluster.node_dir(node));
     cluster.start(node);
     cluster.wait("the data", |cluster| held(cluster, node) == expected);
 }
@@ -85,24 +112,87 @@ fn assert_a_file_opens(release: &str, kind: &str, expected: [&str; 2]) {
 #[test]
 fn a_shard_of_c9bf8bc_opens() {
     let own_port = ["raft-port 35700", "raft-announce-ip 127.0.0.1"];
-    let data = ["36", "98aa76e56be43e4061b7f508eb2a91935c59e71e"];
-    assert_a_shard_opens("c9bf8bc", &own_port, data);
+    let held = ["36", "98aa76e56be43e4061b7f508eb2a91935c59e71e"];
+    assert_a_shard_opens(&node_dirs(&data("c9bf8bc"), 0), &own_port, held);
 }
 
 #[test]
 fn a_file_of_c9bf8bc_opens() {
-    let data = ["31", "2b0832201e95eb7c9ff5d9ac34a5ce5d9b1d6a06"];
-    assert_a_file_opens("c9bf8bc", "appendonly no", data);
+    let held = ["31", "2b0832201e95eb7c9ff5d9ac34a5ce5d9b1d6a06"];
+    assert_a_file_opens(&data("c9bf8bc/alone"), "appendonly no", held);
 }
 
 #[test]
 fn a_shard_of_9b939cb_opens() {
-    let data = ["19", "7519629fe35bdefe044603500358378444d2393a"];
-    assert_a_shard_opens("9b939cb", &[], data);
+    let held = ["19", "7519629fe35bdefe044603500358378444d2393a"];
+    assert_a_shard_opens(&node_dirs(&data("9b939cb"), 0), &[], held);
 }
 
 #[test]
 fn an_append_only_file_of_9b939cb_opens() {
-    let data = ["20", "7498812f563717943ce27e7a8a7abd78a39bd2a9"];
-    assert_a_file_opens("9b939cb", "appendonly yes", data);
+    let held = ["20", "7498812f563717943ce27e7a8a7abd78a39bd2a9"];
+    assert_a_file_opens(&data("9b939cb/alone"), "appendonly yes", held);
+}
+
+/// The shard and the plain server of f31677a hold the same keys.
+const KEYS_OF_F31677A: [&str; 2] = ["722", "32e9daaa9346a544bf3cad46b9a8838d17bbbc87"];
+
+#[test]
+fn a_shard_of_f31677a_opens() {
+    let release = unpack("f31677a");
+    let dirs = node_dirs(&release.path().join("durable"), 15700);
+    assert_a_shard_opens(&dirs, &[], KEYS_OF_F31677A);
+}
+
+#[test]
+fn both_kinds_of_files_of_f31677a_open() {
+    let release = unpack("f31677a");
+    for kind in ["appendonly no", "appendonly yes"] {
+        assert_a_file_opens(&release.path().join("plain"), kind, KEYS_OF_F31677A);
+    }
+}
+
+/// Its logs were compacted, so it starts from snapshots. It has every module type, search indexes,
+/// a function and a second database.
+#[test]
+fn a_durable_server_of_f31677a_opens() {
+    let release = unpack("f31677a");
+    let mut cluster = Cluster::new();
+    let nodes @ [a, b, witness] = cluster.plan_durable_server();
+    let dirs = node_dirs(&release.path().join("server"), 15710);
+    install(&cluster, nodes, &dirs, "raft/nodes.conf", 15710);
+    cluster.start_all();
+    cluster.wait_complete(3);
+    for node in [a, b] {
+        cluster.wait("the data", |cluster| {
+            held(cluster, node) == ["169", "0c292e2fa002d5e74a25c0fb6cb79ebeed26ee3a"]
+        });
+    }
+    let mut client = cluster.client(witness);
+    cluster.wait("the indexes", |_| {
+        let all = [
+            "FT.SEARCH items boots LIMIT 0 0",
+            "FT.SEARCH things @tags:{t1} LIMIT 0 0",
+        ];
+        all.map(|query| words(&client.run(query))) == ["80", "27"]
+    });
+    for (command, reply) in [
+        ("JSON.GET doc:77 $.price", "[115.5]"),
+        ("BF.CARD bf", "80"),
+        ("CF.COUNT cf 50", "1"),
+        ("CMS.QUERY cms 0 4", "616 680"),
+        ("TOPK.QUERY topk 0 1", "1 1"),
+        ("TDIGEST.MAX td", "79"),
+        ("TS.RANGE ts:avg 70000 +", "70000 35.5 75000 38"),
+        ("TS.QUERYINDEX room=a", "ts"),
+        ("VGETATTR vs e70", r#"{"n": 70}"#),
+        ("FCALL seven 0", "7"),
+        ("FT.SUGLEN words", "2"),
+        ("FT.DICTDUMP dictionary", "word0 word1"),
+        ("SELECT 3", "OK"),
+        ("GET elsewhere", "yes"),
+        ("SET after the-upgrade", "OK"),
+    ] {
+        assert_eq!(words(&client.run(command)), reply, "{command}");
+    }
 }
