@@ -1,12 +1,17 @@
 """Applications with workers, unchanged, on one server whose nodes the caller kills.
 
 `applications.py --dir DIR … NAME:WAY …` starts a worker and a client that puts jobs into its queue for each of them.
-It prints READY once all work. A line `pause` in its input keeps new jobs back, and IDLE follows once all others are
-done; with `go` new ones come again. When its input ends, it waits until all jobs are done that were put, and judges. A
-worker that has ended is started again, and counts. A job that is done twice counts only with `pause`: the libraries
-repeat what was under way when they lost their connection.
+It prints READY once all work. Then it reads commands, and answers each with OK or TIMEOUT:
 
-Without `pause` a worker can lose a job: it has taken it from a list, and its connection is lost before the answer
+- `hold`: waits until each worker is in the middle of a job, and more jobs were put after that one. The job keeps running.
+- `release`: lets these jobs finish.
+- `progress`: waits until each application has put a new job and done it.
+
+When its input ends, it waits until all jobs are done that were put, and checks what docs/compatibility.md promises. A
+worker that has ended is started again, and counts. The libraries may repeat what was in flight when they lost their
+connection.
+
+A worker can lose a job: it has taken it from a list, and its connection is lost before the answer
 arrives, or before it has noted that it has the job. What the libraries have received, and the logs of the nodes, tell
 whether a job was lost in any other way.
 """
@@ -40,10 +45,14 @@ class Library:
     put: str = "{python} put.py {name}_app {rate}"
     #: Its workers can end with their connection. The manual says so.
     ends: bool = False
+    #: How many jobs a worker takes in addition to the one that `hold` keeps running.
+    prefetch: int = 0
 
 
 LIBRARIES = {
-    "celery": Library("{python} -m celery --app celery_app worker --concurrency 2 --loglevel info", ends=True),
+    "celery": Library(
+        "{python} -m celery --app celery_app worker --concurrency 2 --loglevel info", ends=True, prefetch=8
+    ),
     "rq": Library("{python} -m rq.cli worker --config rq_app"),
     "arq": Library("{arq} -m arq arq_app.WorkerSettings", "{arq} put.py arq_app {rate}", ends=True),
     "dramatiq": Library("{python} -m dramatiq dramatiq_app --processes 1 --threads 4"),
@@ -64,6 +73,8 @@ class Application:
     env: dict[str, str]
     words: dict[str, str]
     workers_ended: int = 0
+    holds: int = 0
+    last_put: int = 0
     worker: subprocess.Popen[bytes] | None = None
     putter: subprocess.Popen[bytes] | None = None
 
@@ -121,17 +132,36 @@ class Application:
                 yield job, f"{takers[-1]} has taken it, and {how}", cut >= 0
 
     def is_done(self) -> bool:
-        return (self.dir / "all_put").exists() and not self.lost()
+        if not (self.dir / "all_put").exists():
+            return False
+        lost = self.lost()
+        # Once the queue is drained, jobs that were lost with the primary are not worth waiting for.
+        return not lost or (self.holds > 0 and lost[-1] < max(self.jobs("put")) and self.is_within_bounds(lost, []))
 
-    def pause(self) -> None:
-        (self.dir / "paused").unlink(missing_ok=True)
-        (self.dir / "pause").touch()
+    def hold(self) -> None:
+        self.holds += 1
+        (self.dir / "hold").touch()
 
-    def go_on(self) -> None:
-        (self.dir / "pause").unlink()
+    def is_holding(self) -> bool:
+        held = self.lines("held")
+        return len(held) == self.holds and max(self.jobs("put"), default=0) > int(held[-1][0])
 
-    def is_idle(self) -> bool:
-        return (self.dir / "paused").exists() and not self.lost()
+    def release(self) -> None:
+        (self.dir / "holding").unlink()
+
+    def mark(self) -> None:
+        self.last_put = max(self.jobs("put"), default=0)
+
+    def has_progressed(self) -> bool:
+        # The job that follows the last one may have been on its way already.
+        return max(self.jobs("done" if self.worker else "put"), default=0) > self.last_put + 1
+
+    def is_within_bounds(self, lost: list[int], twice: list[int]) -> bool:
+        """With `hold` it is known what was in flight at each kill: the running job, which must finish, those that the
+        worker has prefetched, and the one that was being put. No other job may be lost or repeated."""
+        prefetched = self.holds * LIBRARIES[self.name].prefetch
+        have_finished = self.jobs("held").keys() <= self.jobs("done").keys()
+        return have_finished and len(lost) <= prefetched and len(twice) <= prefetched + 2 * self.holds
 
     def longest_pause(self) -> float:
         """Seconds between two jobs that were done one after the other."""
@@ -180,9 +210,12 @@ def read(said: queue.Queue[str]) -> None:
     said.put("")
 
 
-def follow(said: queue.Queue[str], apps: list[Application]) -> bool:
-    """Does what the caller says, until it says nothing more. Returns whether it has paused the applications."""
-    has_paused = False
+#: For each command: what each application does, and the condition to wait for.
+COMMANDS = {"hold": ("hold", "is_holding"), "release": ("release", "works"), "progress": ("mark", "has_progressed")}
+
+
+def follow(said: queue.Queue[str], apps: list[Application]) -> None:
+    """Executes the caller's commands until the input ends."""
     while True:
         for app in apps:
             app.keep_worker()
@@ -191,22 +224,15 @@ def follow(said: queue.Queue[str], apps: list[Application]) -> bool:
         except queue.Empty:
             continue
         if not line:
-            return has_paused
-        if line == "go":
-            for app in apps:
-                app.go_on()
-            continue
-        has_paused = True
+            return
+        action, condition = COMMANDS[line]
         for app in apps:
-            app.pause()
-        wait(apps, "is_idle", PATIENCE_SECONDS)
-        time.sleep(1)  # for results and acknowledgements
-        print("IDLE", flush=True)
+            getattr(app, action)()
+        print("OK" if wait(apps, condition, PATIENCE_SECONDS) else "TIMEOUT", flush=True)
 
 
-def report(apps: list[Application], is_once: bool, nodes: Path) -> bool:
-    """Prints a table. Returns whether no job is lost or done twice, and no worker has ended. Without `is_once` libraries may
-    do what is their own doing."""
+def report(apps: list[Application], nodes: Path) -> bool:
+    """Prints a table. Returns whether jobs were lost or repeated, and workers have ended, only as the manual allows."""
     taken = History(nodes).taken if any(app.lost() for app in apps) else []
     print("library   way           put  refused  lost  twice  no result  ended   pause")
     is_well = True
@@ -216,17 +242,14 @@ def report(apps: list[Application], is_once: bool, nodes: Path) -> bool:
         figures = f"{len(app.lines('put')):7}{len(app.lines('refused')):9}{len(lost):6}{len(twice):7}{len(no_result):11}"
         print(f"{app.name:10}{app.way:10}{figures}{app.workers_ended:7}{app.longest_pause():7.1f}s")
         fates: dict[str, list[int]] = {"twice": twice, "without a result": no_result}
-        is_excused = not is_once
         for job, fate, is_librarys in app.fates(taken):
             fates.setdefault(f"lost: {fate}", []).append(job)
-            is_excused &= is_librarys
+            is_well &= is_librarys
         for text, jobs in fates.items():
             if jobs:
                 print(f"    {text}: {jobs}")
-        if is_excused:
-            is_well &= not app.workers_ended or LIBRARIES[app.name].ends
-        else:
-            is_well &= not lost and not twice and not app.workers_ended
+        is_well &= not app.workers_ended or LIBRARIES[app.name].ends
+        is_well &= not app.holds or app.is_within_bounds(lost, twice)
         is_well &= (app.dir / "all_put").exists() and not set(no_result) - set(lost)
     return is_well
 
@@ -266,11 +289,11 @@ def main() -> int:
             print("not all work:", [f"{app.name}:{app.way}" for app in apps if not app.works()])
             return 1
         print("READY", flush=True)
-        is_once = follow(said, apps)
+        follow(said, apps)
         for app in apps:
             (app.dir / "over").touch()
         finish(apps)
-        return 0 if report(apps, is_once, args.nodes) else 1
+        return 0 if report(apps, args.nodes) else 1
     finally:
         stop(apps)
 

@@ -77,18 +77,23 @@ impl Applications {
         applications
     }
 
+    #[track_caller]
     fn wait_for(&mut self, word: &str) {
         let mut line = String::new();
         self.said.read_line(&mut line).expect("a line");
         assert_eq!(line.trim(), word);
     }
 
-    fn tell(&mut self, word: &str) {
+    /// Sends a command of `applications.py`, and waits for its result.
+    #[track_caller]
+    fn run(&mut self, command: &str) {
         let input = self.process.0.stdin.as_mut().expect("a pipe");
-        writeln!(input, "{word}").expect("it reads");
+        writeln!(input, "{command}").expect("it reads");
+        self.wait_for("OK");
     }
 
-    /// Waits until all jobs are done. Panics if one is lost, or if a worker has ended.
+    /// Waits until all jobs are done. Panics if a job was lost or a worker has ended, other than
+    /// as `docs/compatibility.md` allows.
     fn finish(mut self) {
         drop(self.process.0.stdin.take());
         let report = std::io::read_to_string(&mut self.said).expect("a report");
@@ -111,9 +116,9 @@ fn keep_log(node: &Path, to: &Path) {
     }
 }
 
-/// `is_careful`: no job is under way when the primary is killed. Most libraries take a job from its list before they note
-/// that they have it, and so lose it if they do not get the answer.
-fn through_kills(python: &Path, names: &[&str], kills: usize, is_careful: bool) {
+/// Kills the primary while jobs are being put. With `holds_job`, each worker is in the middle of a
+/// job at every kill, and finishes it during the failover. Otherwise the moment is arbitrary.
+fn through_kills(python: &Path, names: &[&str], kills: usize, holds_job: bool) {
     let mut cluster = Cluster::new()
         .common("sentinel-port {sentinel-port}")
         .common("databases 32");
@@ -135,25 +140,26 @@ fn through_kills(python: &Path, names: &[&str], kills: usize, is_careful: bool) 
     ];
     let mut applications = Applications::start(python, cluster.dir(), &ways, names);
     for kill in 0..kills {
-        std::thread::sleep(Duration::from_secs(1));
         let primary = cluster.primary();
-        if is_careful {
-            applications.tell("pause");
-            applications.wait_for("IDLE");
+        if holds_job {
+            applications.run("hold");
+        } else {
+            std::thread::sleep(Duration::from_secs(1));
         }
         cluster.kill(primary);
-        if is_careful {
-            applications.tell("go");
-        } else {
-            let kept = cluster.dir().join("killed").join(kill.to_string());
-            keep_log(cluster.node_dir(primary), &kept);
+        if holds_job {
+            applications.run("release");
         }
+        let kept = cluster.dir().join("killed").join(kill.to_string());
+        keep_log(cluster.node_dir(primary), &kept);
         cluster.primary();
         std::thread::sleep(Duration::from_millis(500));
         cluster.start(primary);
         cluster.wait_complete(3);
+        if holds_job || kill + 1 == kills {
+            applications.run("progress");
+        }
     }
-    std::thread::sleep(Duration::from_secs(1));
     applications.finish();
 }
 

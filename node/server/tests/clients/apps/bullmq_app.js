@@ -7,6 +7,7 @@ const { Queue, Worker } = require("bullmq");
 const env = process.env;
 const note = (name, line) => fs.appendFileSync(path.join(env.APP_DIR, name), `${line}\n`);
 const now = () => (Date.now() / 1000).toFixed(3);
+const is = (name) => fs.existsSync(path.join(env.APP_DIR, name));
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 const sentinels = env.APP_SENTINELS.split(",").filter(Boolean);
@@ -15,8 +16,18 @@ const place = sentinels.length
   : { host: "127.0.0.1", port: Number(env.APP_PORT) };
 const connection = { ...place, db: Number(env.APP_DB) };
 
+// As `run_job` in place.py.
+async function runJob(job) {
+  if (is("hold")) {
+    fs.renameSync(path.join(env.APP_DIR, "hold"), path.join(env.APP_DIR, "holding"));
+    note("held", job.data.n);
+    while (is("holding")) await sleep(20);
+  }
+  note("done", `${job.data.n} ${now()}`);
+}
+
 function work() {
-  const worker = new Worker("work", async (job) => note("done", `${job.data.n} ${now()}`), {
+  const worker = new Worker("work", runJob, {
     connection: { ...connection, maxRetriesPerRequest: null },
     // A job whose worker is away for so long is begun again.
     lockDuration: 5000,
@@ -29,12 +40,7 @@ function work() {
 async function put(perSecond) {
   const queue = new Queue("work", { connection });
   queue.on("error", (error) => console.error(now(), String(error)));
-  const is = (name) => fs.existsSync(path.join(env.APP_DIR, name));
   for (let n = 1; !is("over"); n++) {
-    while (is("pause")) {
-      fs.writeFileSync(path.join(env.APP_DIR, "paused"), "");
-      await sleep(20);
-    }
     try {
       await queue.add("job", { n });
       note("put", `${n} ${now()}`);

@@ -1,7 +1,5 @@
 """Celery: Redis is its broker and keeps its results."""
 
-import time
-
 import place
 from celery import Celery
 
@@ -21,7 +19,7 @@ app.conf.broker_transport_options = options | {"visibility_timeout": 30, "unacke
 
 @app.task
 def work(job: int) -> int:
-    place.note("done", f"{job} {time.time():.3f}")
+    place.run_job(job)
     return job
 
 

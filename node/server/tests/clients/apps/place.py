@@ -30,9 +30,26 @@ def note(name: str, line: object) -> None:
 traced.trace(note)
 
 
+def run_job(job: int) -> None:
+    """Notes that a job is done. The first job that finds the file `hold` keeps running until the test releases it."""
+    try:
+        (_DIR / "hold").rename(_DIR / "holding")
+    except FileNotFoundError:
+        pass
+    else:
+        note("held", job)
+        while (_DIR / "holding").exists():
+            time.sleep(0.02)
+    note("done", f"{job} {time.time():.3f}")
+
+
+def is_overtaken(job: int) -> bool:
+    """Whether the workers have done a later job, but not this one."""
+    file = _DIR / "done"
+    done = [int(line.split()[0]) for line in file.read_text().splitlines()] if file.exists() else []
+    return job not in done and job < max(done, default=0)
+
+
 def is_over() -> bool:
-    """Whether no more jobs are wanted. Waits while none are wanted for now."""
-    while (_DIR / "pause").exists():
-        (_DIR / "paused").touch()
-        time.sleep(0.02)
+    """Whether no more jobs are wanted."""
     return (_DIR / "over").exists()

@@ -30,7 +30,8 @@ def main() -> None:
     if hasattr(app, "result"):
         deadline = time.monotonic() + PATIENCE_SECONDS
         for job, token in put.items():
-            while app.result(token) != job:
+            # A lost job has no result to wait for.
+            while app.result(token) != job and not place.is_overtaken(job):
                 if time.monotonic() > deadline:
                     place.note("no_result", job)
                     break

@@ -1,6 +1,5 @@
 """RQ. Its worker reads the names in capitals: `rq worker --config rq_app`."""
 
-import time
 from typing import Any
 
 import place
@@ -19,7 +18,7 @@ else:
 
 
 def work(job: int) -> int:
-    place.note("done", f"{job} {time.time():.3f}")
+    place.run_job(job)
     return job
 
 
