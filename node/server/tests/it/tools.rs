@@ -26,11 +26,13 @@ pub fn valkey(what: &str) -> Option<PathBuf> {
     found
 }
 
-/// A Redis that can be moved in: what `HOLDFAST_REDIS` names, else `redis-server` from the path.
-/// `None`: there is none, and it has been said that `what` is skipped.
+/// Redis 7.0 or 7.2: the program that `HOLDFAST_REDIS` names, else the one that `.ci/tools` has
+/// installed, else `redis-server` from the path. `None`: there is none, and `what` has been reported
+/// as skipped.
 pub fn redis(what: &str) -> Option<PathBuf> {
     let named = std::env::var_os("HOLDFAST_REDIS").map(PathBuf::from);
-    let Some(program) = named.or_else(|| find("redis-server")) else {
+    let installed = Some(tools_dir().join("redis/bin/redis-server")).filter(|file| file.is_file());
+    let Some(program) = named.or(installed).or_else(|| find("redis-server")) else {
         skipped(what, "there is no redis-server");
         return None;
     };
@@ -43,9 +45,8 @@ pub fn redis(what: &str) -> Option<PathBuf> {
     if known.iter().any(|start| version.starts_with(start)) {
         return Some(program);
     }
-    // Debian 13 has Redis 8 and no other one.
     let why = format!("it needs Redis 7.0 or 7.2, and redis-server says '{version}'");
-    not_possible(what, &why);
+    skipped(what, &why);
     None
 }
 
