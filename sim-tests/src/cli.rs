@@ -1,8 +1,12 @@
 //! The simulator's command line.
 
+mod runner;
+
 use crate::plan::{Plan, Subject};
-use std::io::Read as _;
-use std::process::{Child, Command, ExitCode, Stdio};
+use crate::selection::{sample, subject_of};
+use runner::{Outcome, Run};
+use std::ops::ControlFlow;
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 const HELP: &str = "\
@@ -14,18 +18,28 @@ Usage: cargo sim [OPTION]...
   --soak TIME        run seeds for so long (90s, 30m, 8h)
   --subject WHAT     log: one replicated log; node: the whole server (default: one seed in three is of the log)
                      members: the server for longer, while the members of its shards change (one in ten)
-                     plain: the server under durability async, with elections, files and migrations (only if asked for)
+                     plain: the server under durability async, with elections, files and migrations (one in seven)
                      following: a durable shard that takes the place of a server outside of its cluster (one in 17)
                      server: a durable server, with clients that know nothing of clusters (one in seven)
   --jobs N           how many seeds at a time (default: the number of processors)
-  --planted          put known mistakes back, one at a time, and count the seeds that catch each
-  --plant NAME       put one mistake back
+  --planted          inject each known bug in turn, and count the seeds that catch it
+  --sample N         inject N of the known bugs in turn, and stop at the first seed that catches each
+                     (--seeds is the limit for each bug; default 160)
+  --rotation N       with --sample: selects the bugs (default 0)
+  --plant NAME       inject one bug
   --history          with --seed: print the history
   --plan             with --seed: print the plan
-  --list             name the mistakes that can be put back
+  --list             list the bugs that can be injected
 
 A failure prints the line that replays it. The same seed gives the same history, byte for byte.
+Exit status: 0 passed, 1 failed, 2 wrong usage, 3 (with --seed) the linearizability search gave up.
 ";
+
+const EXIT_UNDECIDED: u8 = 3;
+
+/// Seeds that `--sample` tries for one bug. One seed in [`CAUGHT_BY`] should catch it. Even at half
+/// that rate, all of them miss it with a probability of 1 in 30,000.
+const SAMPLE_SEEDS: u64 = 160;
 
 /// Mistakes that can be put back, with the subject that shows each.
 pub const PLANTED: &[(&str, Subject)] = &[
@@ -73,15 +87,31 @@ pub const PLANTED: &[(&str, Subject)] = &[
 
 struct Options {
     seed: Option<u64>,
-    seeds: u64,
+    seeds: Option<u64>,
     from: u64,
     soak: Option<Duration>,
     subject: Option<Subject>,
     jobs: usize,
     planted: bool,
+    sample: Option<usize>,
+    rotation: u64,
     plant: Option<String>,
     history: bool,
     plan: bool,
+}
+
+impl Options {
+    fn seeds(&self) -> std::ops::Range<u64> {
+        let default = self.sample.map_or(20, |_| SAMPLE_SEEDS);
+        self.from..self.from.saturating_add(self.seeds.unwrap_or(default))
+    }
+
+    /// The known bugs of the selected subject.
+    fn bugs(&self) -> Vec<(&'static str, Subject)> {
+        let selected = |subject| self.subject.is_none_or(|only| only == subject);
+        let bugs = PLANTED.iter().filter(|(_, subject)| selected(*subject));
+        bugs.copied().collect()
+    }
 }
 
 fn duration(text: &str) -> Option<Duration> {
@@ -111,30 +141,17 @@ fn subject(text: &str) -> Option<Subject> {
     }
 }
 
-/// What a seed simulates when nothing else is asked for.
-fn subject_of(seed: u64) -> Subject {
-    if seed.is_multiple_of(3) {
-        Subject::Log
-    } else if seed.is_multiple_of(7) {
-        Subject::Members
-    } else if seed.is_multiple_of(10) {
-        Subject::Following
-    } else if seed % 4 == 1 {
-        Subject::Server
-    } else {
-        Subject::Node
-    }
-}
-
 fn parse(args: &[String]) -> Result<Options, String> {
     let mut o = Options {
         seed: None,
-        seeds: 20,
+        seeds: None,
         from: 1,
         soak: None,
         subject: None,
         jobs: std::thread::available_parallelism().map_or(1, usize::from),
         planted: false,
+        sample: None,
+        rotation: 0,
         plant: None,
         history: false,
         plan: false,
@@ -145,7 +162,9 @@ fn parse(args: &[String]) -> Result<Options, String> {
         let number = |text: &String| text.parse().map_err(|_| format!("{text} is no number"));
         match arg.as_str() {
             "--seed" => o.seed = Some(number(value()?)?),
-            "--seeds" => o.seeds = number(value()?)?,
+            "--seeds" => o.seeds = Some(number(value()?)?),
+            "--sample" => o.sample = Some(number(value()?)? as usize),
+            "--rotation" => o.rotation = number(value()?)?,
             "--from" => o.from = number(value()?)?,
             "--jobs" => o.jobs = (number(value()?)? as usize).max(1),
             "--soak" => {
@@ -156,7 +175,13 @@ fn parse(args: &[String]) -> Result<Options, String> {
                 let text = value()?;
                 o.subject = Some(subject(text).ok_or_else(|| format!("{text} is no subject"))?);
             }
-            "--plant" => o.plant = Some(value()?.clone()),
+            "--plant" => {
+                let name = value()?;
+                if !PLANTED.iter().any(|(known, _)| known == name) {
+                    return Err(format!("unknown bug {name}: see --list"));
+                }
+                o.plant = Some(name.clone());
+            }
             "--planted" => o.planted = true,
             "--history" => o.history = true,
             "--plan" => o.plan = true,
@@ -188,18 +213,26 @@ pub fn main() -> ExitCode {
     if options.planted {
         return planted(&options);
     }
+    if let Some(count) = options.sample {
+        return catch_sample(count, &options);
+    }
+    let run_of = |seed| Run {
+        seed,
+        subject: options.subject.unwrap_or(subject_of(seed)),
+        bug: options.plant.as_deref(),
+    };
     if let Some(seed) = options.seed {
-        return one(seed, options.subject.unwrap_or(subject_of(seed)), &options);
+        return one(seed, run_of(seed).subject, &options);
     }
-    let run_of = |seed| (seed, options.subject.unwrap_or(subject_of(seed)));
-    if options.soak.is_some() {
-        return many((options.from..u64::MAX).map(run_of), &options);
+    if let Some(limit) = options.soak {
+        let began = Instant::now();
+        let seeds = (options.from..u64::MAX).take_while(|_| began.elapsed() < limit);
+        return many(seeds.map(run_of), options.jobs);
     }
-    let last = options.from.saturating_add(options.seeds);
-    let mut runs: Vec<(u64, Subject)> = (options.from..last).map(run_of).collect();
-    // The long ones come first. Else the other processors would wait for the last of them.
-    runs.sort_by_key(|(_, subject)| *subject != Subject::Members);
-    many(runs.into_iter(), &options)
+    let mut runs: Vec<Run> = options.seeds().map(run_of).collect();
+    // Start the long runs first, so that no core is idle at the end.
+    runs.sort_by_key(|run| run.subject != Subject::Members);
+    many(runs.into_iter(), options.jobs)
 }
 
 fn name_of(subject: Subject) -> &'static str {
@@ -236,141 +269,41 @@ fn one(seed: u64, subject: Subject, options: &Options) -> ExitCode {
         print!("{}", report.record.text());
     }
     let (digest, lines) = report.record.digest();
-    let verdict = if report.problems.is_empty() {
-        "ok"
+    let (verdict, status) = if !report.problems.is_empty() {
+        ("FAILED", ExitCode::FAILURE)
+    } else if !report.undecided.is_empty() {
+        ("UNDECIDED", ExitCode::from(EXIT_UNDECIDED))
     } else {
-        "FAILED"
+        ("ok", ExitCode::SUCCESS)
     };
-    for problem in &report.problems {
-        println!("{problem}");
+    for line in report.problems.iter().chain(&report.undecided) {
+        println!("{line}");
     }
     println!(
         "seed {seed} {} {verdict} digest {digest:016x} lines {lines} answered {} undecided {} simulated {:.1}s wall {:.2}s",
         name_of(subject),
         report.record.acked(),
-        report.given_up,
+        report.undecided.len(),
         report.simulated.as_secs_f64(),
         report.wall.as_secs_f64()
     );
-    if report.problems.is_empty() {
+    status
+}
+
+fn exit_code(passed: bool) -> ExitCode {
+    if passed {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
     }
 }
 
-struct Running {
-    seed: u64,
-    subject: Subject,
-    child: Child,
-    since: Instant,
-}
-
-struct Ended {
-    seed: u64,
-    subject: Subject,
-    good: bool,
-    output: String,
-}
-
-/// Wall time after which one seed is taken to hang.
-const PATIENCE: Duration = Duration::from_secs(180);
-
-fn start(seed: u64, subject: Subject, plant: Option<&str>) -> std::io::Result<Running> {
-    let mut command = Command::new(std::env::current_exe()?);
-    command.args(["--seed", &seed.to_string(), "--subject", name_of(subject)]);
-    if let Some(mistake) = plant {
-        command.args(["--plant", mistake]);
-    }
-    let child = command
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .stdin(Stdio::null())
-        .spawn()?;
-    Ok(Running {
-        seed,
-        subject,
-        child,
-        since: Instant::now(),
-    })
-}
-
-/// Whether the run has ended; kills it when it hangs.
-fn ended(run: &mut Running) -> Option<Ended> {
-    let status = match run.child.try_wait() {
-        Ok(Some(status)) => status.success(),
-        Ok(None) if run.since.elapsed() < PATIENCE => return None,
-        _ => {
-            let _ = run.child.kill();
-            let _ = run.child.wait();
-            false
-        }
-    };
-    let mut output = String::new();
-    if let Some(mut out) = run.child.stdout.take() {
-        let _ = out.read_to_string(&mut output);
-    }
-    if !status && let Some(mut err) = run.child.stderr.take() {
-        let _ = err.read_to_string(&mut output);
-    }
-    Some(Ended {
-        seed: run.seed,
-        subject: run.subject,
-        good: status,
-        output,
-    })
-}
-
-/// Runs all of `runs`, `jobs` at a time, for at most `limit`; `each` is told of every end.
-fn drive(
-    mut runs: impl Iterator<Item = (u64, Subject)>,
-    jobs: usize,
-    plant: Option<&str>,
-    limit: Option<Duration>,
-    mut each: impl FnMut(&Ended),
-) {
-    let began = Instant::now();
-    let mut running: Vec<Running> = Vec::new();
-    loop {
-        while running.len() < jobs && limit.is_none_or(|l| began.elapsed() < l) {
-            let Some((seed, subject)) = runs.next() else {
-                break;
-            };
-            match start(seed, subject, plant) {
-                Ok(run) => running.push(run),
-                Err(e) => {
-                    each(&Ended {
-                        seed,
-                        subject,
-                        good: false,
-                        output: format!("cannot start: {e}"),
-                    });
-                }
-            }
-        }
-        if running.is_empty() {
-            return;
-        }
-        let mut i = 0;
-        while i < running.len() {
-            match ended(&mut running[i]) {
-                Some(end) => {
-                    running.swap_remove(i);
-                    each(&end);
-                }
-                None => i += 1,
-            }
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
-
-fn many(runs: impl Iterator<Item = (u64, Subject)>, options: &Options) -> ExitCode {
-    let limit = options.soak;
+fn many<'a>(runs: impl Iterator<Item = Run<'a>>, jobs: usize) -> ExitCode {
+    let total = runs.size_hint().0;
     let began = Instant::now();
     let (mut done, mut simulated) = (0, 0.0);
     let mut failed = Vec::new();
-    drive(runs, options.jobs, options.plant.as_deref(), limit, |end| {
+    runner::execute(runs, jobs, |end| {
         done += 1;
         let line = end
             .output
@@ -384,22 +317,17 @@ fn many(runs: impl Iterator<Item = (u64, Subject)>, options: &Options) -> ExitCo
             .and_then(|t| t.split('s').next())
             .and_then(|t| t.parse().ok())
             .unwrap_or(0.0);
-        if end.good {
+        if end.outcome == Outcome::Passed {
             println!("{line}");
         } else {
             print!("{}", end.output);
-            println!(
-                "replay: cargo sim --seed {} --subject {}",
-                end.seed,
-                name_of(end.subject)
-            );
-            failed.push((end.seed, end.subject));
+            println!("replay: {}", end.run.replay());
+            failed.push(end.run);
         }
         if done % 20 == 0 {
-            let of = if limit.is_some() {
-                String::new()
-            } else {
-                format!(" of {}", options.seeds)
+            let of = match total {
+                0 => String::new(),
+                total => format!(" of {total}"),
             };
             println!(
                 "-- {done}{of} runs, {} failed, {:.0}s",
@@ -407,6 +335,7 @@ fn many(runs: impl Iterator<Item = (u64, Subject)>, options: &Options) -> ExitCo
                 began.elapsed().as_secs_f64()
             );
         }
+        ControlFlow::<()>::Continue(())
     });
     let wall = began.elapsed().as_secs_f64();
     println!(
@@ -416,47 +345,73 @@ fn many(runs: impl Iterator<Item = (u64, Subject)>, options: &Options) -> ExitCo
         wall / 60.0,
         simulated / wall.max(0.001)
     );
-    for (seed, subject) in &failed {
-        println!(
-            "replay: cargo sim --seed {seed} --subject {}",
-            name_of(*subject)
-        );
+    for run in &failed {
+        println!("replay: {}", run.replay());
     }
-    if failed.is_empty() {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    }
+    exit_code(failed.is_empty())
 }
 
-/// At least one seed in so many is to catch a mistake.
-const CAUGHT_BY: u64 = 8;
+/// At least one seed in this many must catch each injected bug.
+const CAUGHT_BY: usize = 8;
 
-/// Puts each mistake back and counts the seeds that catch it.
+fn runs_with<'a>(
+    bug: &'a str,
+    subject: Subject,
+    options: &Options,
+) -> impl Iterator<Item = Run<'a>> {
+    options.seeds().map(move |seed| Run {
+        seed,
+        subject,
+        bug: Some(bug),
+    })
+}
+
+/// Injects each bug and counts the seeds that catch it.
 fn planted(options: &Options) -> ExitCode {
-    let mut missed = 0;
-    let wanted = |subject| options.subject.is_none_or(|only| only == subject);
-    for (name, subject) in PLANTED.iter().filter(|(_, subject)| wanted(*subject)) {
-        let runs = (options.from..options.from + options.seeds).map(|seed| (seed, *subject));
+    let mut passed = true;
+    let seeds = options.seeds().count();
+    for (bug, subject) in options.bugs() {
         let mut caught: Vec<u64> = Vec::new();
-        drive(runs, options.jobs, Some(name), None, |end| {
-            if !end.good {
-                caught.push(end.seed);
+        runner::execute(runs_with(bug, subject, options), options.jobs, |end| {
+            if end.outcome == Outcome::Failed {
+                caught.push(end.run.seed);
             }
+            ControlFlow::<()>::Continue(())
         });
         let first = caught.iter().min().map_or("-".to_string(), u64::to_string);
         println!(
-            "{name:<24} {:<5} caught by {:>3} of {} seeds, first {first}",
-            name_of(*subject),
+            "{bug:<24} {:<5} caught by {:>3} of {seeds} seeds, first {first}",
+            name_of(subject),
             caught.len(),
-            options.seeds
         );
-        let aim = options.seeds.div_ceil(CAUGHT_BY);
-        missed += usize::from((caught.len() as u64) < aim);
+        passed &= caught.len() >= seeds.div_ceil(CAUGHT_BY);
     }
-    if missed == 0 {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
+    exit_code(passed)
+}
+
+/// Injects each bug of a sample and runs seeds until one catches it.
+fn catch_sample(count: usize, options: &Options) -> ExitCode {
+    let mut passed = true;
+    println!("cargo sim --sample {count} --rotation {}", options.rotation);
+    for &(bug, subject) in sample(&options.bugs(), count, options.rotation) {
+        let (began, mut undecided) = (Instant::now(), 0);
+        let runs = runs_with(bug, subject, options);
+        let caught = runner::execute(runs, options.jobs, |end| {
+            undecided += usize::from(end.outcome == Outcome::Undecided);
+            match end.outcome {
+                Outcome::Failed => ControlFlow::Break(end.run),
+                Outcome::Passed | Outcome::Undecided => ControlFlow::Continue(()),
+            }
+        });
+        match caught {
+            Some(run) => println!("caught in {:.0?}: {}", began.elapsed(), run.replay()),
+            None => println!(
+                "MISSED: {bug} ({}) by all seeds in {:?}; {undecided} undecided",
+                name_of(subject),
+                options.seeds()
+            ),
+        }
+        passed &= caught.is_some();
     }
+    exit_code(passed)
 }

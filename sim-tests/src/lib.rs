@@ -16,5 +16,6 @@ pub mod history;
 pub mod plan;
 pub mod record;
 pub mod rng;
+pub mod selection;
 #[cfg(all(madsim, not(test)))]
 pub mod sim;

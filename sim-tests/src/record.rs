@@ -137,25 +137,48 @@ impl Recorder {
         (inner.history.digest(), inner.history.lines())
     }
 
-    /// Judges all operations with the oracles and the search; what is wrong, if anything, and how many objects the
-    /// search gave up on.
-    pub fn judge(&self) -> (Vec<String>, usize) {
+    /// Checks all operations with the oracles and the linearizability search. Returns the violations,
+    /// and a line for each object on which the search gave up. A run passes only if both are empty.
+    pub fn judge(&self) -> (Vec<String>, Vec<String>) {
+        self.judge_within(SEARCH_BUDGET)
+    }
+
+    fn judge_within(&self, budget: usize) -> (Vec<String>, Vec<String>) {
         use crate::check::{linear, oracle};
         let operations = self.operations();
         let mut problems = self.problems();
         if let Err(broken) = oracle::check_all(&operations) {
             problems.push(format!("oracle: {broken}"));
         }
-        let mut given_up = 0;
-        for (object, verdict) in linear::check_all(&operations, SEARCH_BUDGET) {
+        let mut undecided = Vec::new();
+        for (object, verdict) in linear::check_all(&operations, budget) {
             match verdict {
-                linear::Verdict::GaveUp => given_up += 1,
+                linear::Verdict::GaveUp => undecided.push(format!(
+                    "object {object}: the linearizability search gave up after {budget} configurations"
+                )),
                 _ => problems.push(linear::explain(&operations, object, &verdict)),
             }
         }
-        (problems, given_up)
+        (problems, undecided)
     }
 }
 
 /// Configurations that the search visits for one object before it gives up: some seconds of one core at worst.
 const SEARCH_BUDGET: usize = 400_000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_exhausted_search_is_reported() {
+        let record = Recorder::new();
+        for n in 0..3 {
+            let id = record.call(10 * n, 0, 7, &Op::Set(0, n));
+            record.done(10 * n + 1, 0, id, &Outcome::Done(Ret::Ok));
+        }
+        assert_eq!(record.judge(), (vec![], vec![]));
+        let line = "object 7: the linearizability search gave up after 2 configurations";
+        assert_eq!(record.judge_within(2), (vec![], vec![line.to_owned()]));
+    }
+}

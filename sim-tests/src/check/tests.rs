@@ -315,13 +315,7 @@ fn long_histories_are_judged_in_time() {
     let mut rng = Rng::new(5);
     for kind in 0..4 {
         let h = correct_history(&mut rng, kind, 2000);
-        assert_ne!(
-            check(&h, 3_000_000),
-            Verdict::Violation {
-                stuck: 0,
-                explained: vec![]
-            }
-        );
+        assert_eq!(check(&h, 400_000), Verdict::Linearizable, "kind {kind}");
         oracle::check_all(&h).unwrap();
     }
 }

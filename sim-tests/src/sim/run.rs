@@ -10,8 +10,8 @@ pub struct Report {
     pub record: Recorder,
     /// What is wrong; empty for a good run.
     pub problems: Vec<String>,
-    /// Objects for which the search was given up (the oracles judged them still).
-    pub given_up: usize,
+    /// Objects for which the linearizability search gave up; empty for a good run.
+    pub undecided: Vec<String>,
     pub simulated: Duration,
     /// Time of this machine.
     pub wall: Duration,
@@ -57,11 +57,11 @@ pub fn run(plan: Plan) -> Report {
             Duration::ZERO
         }
     };
-    let (problems, given_up) = record.judge();
+    let (problems, undecided) = record.judge();
     Report {
         record,
         problems,
-        given_up,
+        undecided,
         simulated,
         wall: wall.elapsed(),
     }

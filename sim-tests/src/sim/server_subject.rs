@@ -115,7 +115,9 @@ pub async fn agree(world: &World, operators: &Operators, layout: &Layout, wrong:
             wrong.push(format!("n{machine} does not name n{primary}: {info:.200}"));
         }
         addr.set_port(SENTINEL_PORT);
-        let told = operators.send(usize::MAX, addr, &[ask.clone()]).await;
+        let told = operators
+            .send(usize::MAX, addr, std::slice::from_ref(&ask))
+            .await;
         let named = match told.as_deref() {
             Ok([Reply::Array(items)]) => items.iter().map(text).collect(),
             _ => Vec::new(),

@@ -111,8 +111,8 @@ fn problems(seed: u64, mistake: Mistake) -> Vec<String> {
     .join()
     .unwrap();
     assert!(record.acked() > 300);
-    let (problems, given_up) = record.judge();
-    assert_eq!(given_up, 0, "seed {seed}");
+    let (problems, undecided) = record.judge();
+    assert!(undecided.is_empty(), "seed {seed}: {undecided:?}");
     problems
 }
 
@@ -201,8 +201,7 @@ fn one_server_by_itself() {
     };
     for seed in 0..3 {
         let record = run(seed);
-        let (problems, given_up) = record.judge();
-        assert_eq!((problems, given_up), (Vec::new(), 0), "seed {seed}");
+        assert_eq!(record.judge(), (vec![], vec![]), "seed {seed}");
         assert!(record.acked() > 200, "{}", record.acked());
     }
 }

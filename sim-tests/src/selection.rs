@@ -1,0 +1,64 @@
+//! What a batch of simulations covers: the subject of each seed, and a sample of the injected bugs.
+
+use crate::plan::Subject;
+
+/// The subject that a seed simulates unless `--subject` names one.
+pub fn subject_of(seed: u64) -> Subject {
+    if seed.is_multiple_of(3) {
+        Subject::Log
+    } else if seed.is_multiple_of(7) {
+        Subject::Members
+    } else if seed.is_multiple_of(10) {
+        Subject::Following
+    } else if seed % 4 == 1 {
+        Subject::Server
+    } else if seed % 4 == 3 {
+        Subject::Plain
+    } else {
+        Subject::Node
+    }
+}
+
+/// Picks up to `count` distinct items, starting at `rotation`. They are evenly spaced, so a sample
+/// of a list that is grouped by subject covers several subjects.
+pub fn sample<T>(items: &[T], count: usize, rotation: u64) -> Vec<&T> {
+    let (len, count) = (items.len(), count.min(items.len()));
+    let first = rotation.checked_rem(len as u64).unwrap_or(0) as usize;
+    (0..count)
+        .map(|n| &items[(first + n * len / count) % len])
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn twenty_seeds_cover_every_subject() {
+        use Subject::{Following, Log, Members, Node, Plain, Server};
+        for subject in [Log, Node, Members, Plain, Following, Server] {
+            assert!(
+                (1..=20).map(subject_of).any(|s| s == subject),
+                "{subject:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn rotation_picks_every_item_equally_often() {
+        let items: Vec<usize> = (0..41).collect();
+        let mut picks = [0; 41];
+        for rotation in u64::MAX - 40..=u64::MAX {
+            for item in sample(&items, 4, rotation) {
+                picks[*item] += 1;
+            }
+        }
+        assert_eq!(picks, [4; 41]);
+    }
+
+    #[test]
+    fn a_sample_is_spread_out_and_has_no_duplicates() {
+        assert_eq!(sample(&[0, 1, 2, 3, 4, 5], 2, 4), [&4, &1]);
+        assert_eq!(sample(&[0, 1, 2], 9, 1), [&1, &2, &0]);
+    }
+}
