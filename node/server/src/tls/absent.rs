@@ -3,7 +3,7 @@
 use super::TlsInfo;
 
 /// Says no to every question.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Tls;
 
 #[derive(Debug)]
