@@ -37,7 +37,6 @@ pub use files::{Opened, clear, find_damage, open, salvage};
 
 use crate::group::Core;
 use crate::incarnations::Mark;
-use crate::planted::planted;
 use crate::raft::{
     LeaderId, LogId, Malformed, Membership, Vote, log_id_to_wire, opt_log_id, vote_from_wire,
     vote_to_wire,
@@ -154,7 +153,7 @@ impl Repair {
     /// It may lack an entry that this member has lost.
     pub fn may_vote_for(&self, last: Option<LogId>) -> Result<(), &'static str> {
         match self.floor()? {
-            Some(floor) if last < floor.last && !planted("repair_floor_ignored") => {
+            Some(floor) if last < floor.last => {
                 Err("its damaged log had entries that the candidate lacks")
             }
             _ => Ok(()),

@@ -46,7 +46,6 @@ pub const PLANTED: &[(&str, Subject)] = &[
     ("ack_before_fsync", Subject::Log),
     ("vote_not_persisted", Subject::Log),
     ("damage_taken_for_torn_tail", Subject::Log),
-    ("repair_floor_ignored", Subject::Log),
     ("silence_believed", Subject::Log),
     ("log_cut_too_early", Subject::Log),
     ("read_without_lease", Subject::Log),

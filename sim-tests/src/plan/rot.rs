@@ -54,7 +54,7 @@ impl Plan {
         let has_log = !matches!(self.subject, Subject::Plain | Subject::Members);
         // The restarts of an upgrade must all take place.
         let is_exempt = !has_log || self.is_upgraded || self.faults.iter().any(loses_disk);
-        if is_exempt || !rng.chance(0.7) {
+        if is_exempt || !rng.chance(0.8) {
             return;
         }
         let voters = self.voters_in_random_order(rng);
@@ -78,7 +78,7 @@ impl Plan {
             };
             self.faults.push((at_us, Fault::Rot(rot)));
         }
-        if rng.chance(0.6) {
+        if self.subject == Subject::Log || rng.chance(0.5) {
             self.rot_one_of_two_copies(rng, voters);
         }
         self.faults.sort_by_key(|(at, _)| *at);
