@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 
 use crate::acks::{LONG, UnderWay};
 use crate::frames::{Exchange, Line};
+use crate::health::Condition;
 use crate::links::Speech;
 use crate::net::{Answer, Callee, Context, append_reply, promise_of, unreachable};
 use crate::raft::LeaderId;
@@ -160,6 +161,11 @@ impl Carrier {
     fn on_reply(&self, under_way: &UnderWay, reply: wire::AppendReply) {
         let promise = promise_of(&reply);
         self.context.acks.note_full(self.target, reply.is_full);
+        let (condition, now) = (
+            Condition::from_wire(reply.condition),
+            self.context.clock.now(),
+        );
+        (self.context.health.lock()).on_reply(self.target, condition, now);
         let answer = append_reply(reply);
         if let Ok(reply) = &answer {
             self.context

@@ -67,6 +67,7 @@ pub async fn greet(core: Arc<Core>) {
     let mut led = Instant::now();
     let (mut told, mut told_at, mut saved_at) = (Mark::default(), led, led);
     let (mut asked_at, mut sought_at) = (led, led);
+    let mut told_condition = None;
     // Whether this node still is a member. The answer may take seconds, and members that start
     // meanwhile wait for a greeting.
     let mut asking: Option<JoinHandle<()>> = None;
@@ -84,7 +85,9 @@ pub async fn greet(core: Arc<Core>) {
         }
         let held = core.held();
         let grown = !told.covers(held) && told_at.elapsed() > MARK_PAUSE;
-        let again = leaderless || grown || asked_at.elapsed() > ASKED_AGAIN;
+        let condition = Some(core.condition(&metrics));
+        let changed = std::mem::replace(&mut told_condition, condition) != condition;
+        let again = leaderless || grown || changed || asked_at.elapsed() > ASKED_AGAIN;
         let met = core.met();
         let membership = metrics.membership_config.membership();
         let newer = core.newer_membership();
@@ -198,6 +201,7 @@ async fn greeted(core: &Core, id: MemberId, name: NodeId) -> Answer {
         started: Some(mark_to_wire(core.context.incarnations.started)),
         held: Some(mark_to_wire(core.held())),
         members: Some(membership_to_wire(members.membership())),
+        condition: core.condition(&core.metrics()) as u32,
     };
     let limit = core.context.patience(STILL_RUNS) * 2;
     let answer = timeout(limit, client.greet(request)).await;
@@ -352,10 +356,13 @@ impl Core {
         let me = self.config.me;
         let votes = |membership: &Membership| membership.voter_ids().any(|id| id == me);
         let is_known = |membership: &Membership, own_vote: usize| {
-            let voters = membership.voter_ids();
-            let others: BTreeSet<MemberId> = voters.filter(|id| *id != me).collect();
-            let knowing = others.intersection(&met).count();
-            knowing + own_vote > (others.len() + own_vote) / 2
+            // A joint configuration needs a majority of each of its voter sets.
+            membership.get_joint_config().iter().all(|voters| {
+                let others = voters.iter().copied().filter(|id| *id != me);
+                let others: BTreeSet<MemberId> = others.collect();
+                let knowing = others.intersection(&met).count();
+                knowing + own_vote > (others.len() + own_vote) / 2
+            })
         };
         let own = self.membership();
         if is_known(&own, 1) {

@@ -141,6 +141,7 @@ mod greet;
 mod group;
 #[cfg(not(madsim))]
 mod handshake;
+mod health;
 mod incarnations;
 mod lease;
 mod links;
@@ -169,6 +170,7 @@ pub use error::{ChangeError, ProposeError, ReadError, StartError};
 pub use group::Group;
 #[cfg(not(madsim))]
 pub use handshake::MAGIC;
+pub use health::Condition;
 pub use links::{
     Admission, Carried, Credentials, Dialing, Duplex, Links, PasswordHash, Place, password_hash,
 };
@@ -179,6 +181,6 @@ pub use secret::{SECRET_FILE, hash_secret};
 pub use server::RaftServer;
 pub use skipped::{Skipped, read_entry};
 pub use types::{
-    Committed, EntryId, Greeting, GroupConfig, GroupStatus, Health, Leadership, LeadershipId,
-    Member, MemberStatus, Role, SnapshotInfo,
+    Committed, EntryId, Greeting, GroupConfig, GroupStatus, Leadership, LeadershipId, Member,
+    MemberStatus, Role, SnapshotInfo,
 };

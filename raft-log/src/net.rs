@@ -75,6 +75,8 @@ pub struct Context {
     pub unfollowed: AtomicBool,
     /// As leader: who follows, and since when that is known.
     pub acks: Acks,
+    /// The health of this node, and what other members report of theirs.
+    pub(crate) health: crate::health::Monitor,
     /// What leases are measured by.
     pub clock: Clock,
     /// Where other nodes are, and how they are reached.

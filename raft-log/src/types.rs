@@ -1,10 +1,13 @@
 //! What a group tells and is told: plain values.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_ids::{MemberId, NodeId, ShardId};
+
+use crate::health::Condition;
 
 use crate::ticks::TICK;
 
@@ -270,15 +273,6 @@ pub struct Greeting {
     pub lacked: u64,
 }
 
-/// Whether a member is there, as any other one sees it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Health {
-    Up,
-    /// It lacks much of the log.
-    Behind,
-    Down,
-}
-
 impl MemberStatus {
     /// On the leader: whether it was heard to follow lately, or is this node.
     pub fn is_reachable(&self) -> bool {
@@ -290,6 +284,15 @@ impl MemberStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupStatus {
     pub role: Role,
+    /// This node's health.
+    pub condition: Condition,
+    /// What members have last said of themselves. [`GroupStatus::condition_of`] also considers what
+    /// this node observes.
+    pub reported: BTreeMap<MemberId, Condition>,
+    /// The time since this node last had contact with a quorum, as its leader or through its leader.
+    pub quorum_silence: Option<Duration>,
+    /// That is longer than an election takes, or there was no such contact since the start.
+    pub is_cut_off: bool,
     /// Newest term.
     pub term: u64,
     /// Leader, where known. None on a follower that has not heard it for two election time-outs,
@@ -355,15 +358,10 @@ impl GroupStatus {
 
     /// How many more voters may fail at once, whichever they are, while the others can still commit and have the data.
     ///
-    /// One that is back after a restart may lack much of the log. If it was needed, nothing would be
-    /// committed before it has caught up. So it does not count until then.
-    ///
-    /// Only the leader knows which have failed already; on others all count as well. Without a leader
-    /// none does.
+    /// Only voters that could take over now count. Without a leader none does.
     pub fn spare_voters(&self) -> usize {
-        let is_well = |member: &&MemberStatus| match self.leadership {
-            Leadership::Leader(_) => member.is_reachable() && member.keeps_up,
-            Leadership::Follower { .. } => self.leader.is_some(),
+        let is_well = |member: &&MemberStatus| {
+            self.leader.is_some() && self.condition_of(member).can_take_over()
         };
         let majority = self.all_voters().count() / 2 + 1;
         let well = self.all_voters().filter(is_well).count();
@@ -381,8 +379,8 @@ impl GroupStatus {
         }
     }
 
-    /// Whether a member is there. The leader knows at once, others hear of it within seconds.
-    pub fn health(&self, member: &MemberStatus) -> Health {
+    /// A member's health as this node sees it. The leader knows at once, others within seconds.
+    pub fn condition_of(&self, member: &MemberStatus) -> Condition {
         let (is_up, keeps_up) = match self.leadership {
             Leadership::Leader(_) => (member.is_reachable(), member.keeps_up),
             Leadership::Follower { .. } if self.leader == Some(member.node) => (true, true),
@@ -394,11 +392,14 @@ impl GroupStatus {
                 )
             }
         };
-        match (is_up, keeps_up) {
-            (false, _) => Health::Down,
-            (true, false) => Health::Behind,
-            (true, true) => Health::Up,
-        }
+        let observed = match (is_up, member.voter, keeps_up) {
+            (false, ..) => Condition::Down,
+            (true, _, false) => Condition::Behind,
+            (true, false, true) => Condition::Joining,
+            (true, true, true) => Condition::Ready,
+        };
+        let reported = self.reported.get(&member.node).copied();
+        observed.max(reported.unwrap_or_default())
     }
 
     /// Whether this node has heard a leader lately.

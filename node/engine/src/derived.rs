@@ -43,6 +43,9 @@ pub trait Derived: Any + Send {
     /// Whether a command should wait for further steps.
     fn holds_back(&mut self, engine: &Engine, command: Request<'_>, db: u16, now_ms: u64) -> bool;
 
+    /// Whether any command would have to wait for further steps.
+    fn is_building(&self, now_ms: u64) -> bool;
+
     /// On a primary: the next command that deletes something whose time has passed, and its database.
     fn expired(&mut self, engine: &Engine, now_ms: u64) -> Option<(u16, Vec<Vec<u8>>)>;
 
@@ -235,6 +238,12 @@ impl Engine {
     /// [`Derived::sections`]
     pub fn derived_sections(&self) -> impl Iterator<Item = (&'static str, String)> {
         self.feed.derived.all.iter().flat_map(|it| it.sections())
+    }
+
+    /// [`Derived::is_building`]
+    pub fn derived_is_building(&self, now_ms: u64) -> bool {
+        let mut all = self.feed.derived.all.iter();
+        all.any(|it| it.is_building(now_ms))
     }
 
     /// [`Derived::holds_back`]

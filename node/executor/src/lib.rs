@@ -18,6 +18,7 @@ mod fanout;
 pub mod followers;
 pub mod following;
 pub mod gate;
+pub mod health;
 pub mod journal;
 mod listeners;
 pub mod migrate;

@@ -12,6 +12,7 @@ use crate::executor::Executor;
 use crate::following::{
     FileCount, LinkPlan, PausedPrimary, Stage, StreamAt, StreamFacts, StreamStart, Taken,
 };
+use crate::health::LogsView;
 use crate::journal::JournalPos;
 use crate::migrate::command::{Dumped, Hindrance};
 use crate::migrate::exec::{Events, ExportStep, Flow, Lasts, PauseId};
@@ -26,7 +27,7 @@ use crate::persist::load::SyncLoad;
 use crate::seam::ToExecutor;
 use bytes::Bytes;
 use holdfast_engine::{Engine, SnapshotId};
-use holdfast_ids::{JobId, NodeId, SlotRanges, SlotSet};
+use holdfast_ids::{JobId, NodeId, ShardId, SlotRanges, SlotSet};
 use holdfast_raft_log::{Committed, Leadership};
 use holdfast_rdb::{RdbSink, RdbVersion};
 use holdfast_resp::write;
@@ -327,7 +328,19 @@ ex.snapshot.abort_shard_snapshot(&mut ex.core);
 
     SetLinks(links: Links) -> () { ex.set_links(links) }
     SetShardView(view: ShardView) -> () { ex.passing.set_shard_view(view) }
-    AwaitServer(what: Option<String>) -> () { ex.passing.await_server(what.as_deref()) }
+    SetLogsView(view: LogsView) -> () { ex.core.shard.health.logs = Some(view); }
+    /// The log that this witness keeps for a shard has failed, or no longer counts as failed.
+    NoteFailedLog(shard: ShardId, has_failed: bool) -> () {
+        let failed = &mut ex.core.shard.health.failed_logs;
+        match has_failed {
+            true => failed.insert(shard),
+            false => failed.remove(&shard),
+        };
+    }
+    AwaitServer(what: Option<String>) -> () {
+        ex.core.shard.health.forming = what;
+        ex.explain_outage();
+    }
     /// `PING` is answered by `-LOADING` from now on.
     BeginCatchingUp() -> () { ex.core.shard.catches_up = true; }
     EndCatchingUp() -> () {

@@ -9,6 +9,8 @@ pub const LOADING: &str = "LOADING Valkey is loading the dataset in memory";
 /// Of a node of a durable server.
 pub const NO_PRIMARY: &str =
     "LOADING This node has not found the primary of its durable server yet";
+/// To a `PING` at a witness that does not count yet.
+pub const NO_VOTE: &str = "LOADING This witness does not vote in its durable server yet";
 /// To a `PING` after a restart.
 pub const CATCHES_UP: &str = "LOADING This node is getting what its shard has written without it";
 /// While a script runs for too long.

@@ -217,6 +217,11 @@ impl Derived for State {
         })
     }
 
+    fn is_building(&self, now_ms: u64) -> bool {
+        let mut all = self.indexes.0.values().flat_map(BTreeMap::values);
+        all.any(|it| it.live.is_behind(now_ms))
+    }
+
     fn expired(&mut self, engine: &Engine, now_ms: u64) -> Option<(u16, Vec<Vec<u8>>)> {
         self.sync(engine);
         self.indexes.0.iter_mut().find_map(|(db, named)| {

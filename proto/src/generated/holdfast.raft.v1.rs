@@ -129,6 +129,9 @@ pub struct AppendReply {
     /// Nobody reads at the follower: it need not hear of a commit before the next entry or heartbeat.
     #[prost(bool, tag = "6")]
     pub unread: bool,
+    /// To a heartbeat: the follower's health, as a code of `Condition`. 0: ready, or an earlier version.
+    #[prost(uint32, tag = "7")]
+    pub condition: u32,
     #[prost(oneof = "append_reply::Result", tags = "1, 2, 3")]
     pub result: ::core::option::Option<append_reply::Result>,
 }
@@ -375,6 +378,9 @@ pub struct GreetRequest {
     /// What the entry `membership` says. Earlier builds do not tell.
     #[prost(message, optional, tag = "7")]
     pub members: ::core::option::Option<Membership>,
+    /// The sender's health, as in AppendReply.
+    #[prost(uint32, tag = "8")]
+    pub condition: u32,
 }
 /// How far a member's log reaches on its disk.
 #[allow(clippy::all)]

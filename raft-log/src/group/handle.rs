@@ -15,6 +15,7 @@ use crate::app::{App, DynApp};
 use crate::clock::{Clock, Moment};
 use crate::disk::Disk;
 use crate::error::{ChangeError, ProposeError, ReadError, StartError};
+use crate::health::Condition;
 use crate::links::{Carried, Speech};
 use crate::net::{Callee, MESSAGE_MAX};
 use crate::propose::Pending;
@@ -421,6 +422,13 @@ impl Group {
     /// About how many bytes of memory the log takes, most of them for its newest entries.
     pub fn cached_bytes(&self) -> u64 {
         QUEUES_BYTES + self.core.log.cached_bytes()
+    }
+
+    /// Reports the application's part of this node's health. After the first call the application
+    /// must repeat it at least every two seconds, or the node counts as [`Condition::Busy`].
+    pub fn report(&self, condition: Condition) {
+        let now = self.core.clock.now();
+        self.core.context.health.lock().app = Some((condition, now));
     }
 
     /// Everything at once, for people.

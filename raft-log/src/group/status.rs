@@ -10,9 +10,29 @@ use openraft::ServerState;
 
 use super::{Core, Metrics, SharedState};
 use crate::clock::Moment;
+use crate::health::Condition;
 use crate::incarnations::Mark;
 use crate::raft::{LogId, Membership};
-use crate::types::{Greeting, GroupStatus, MemberStatus};
+use crate::types::{Greeting, GroupStatus, MemberStatus, Role, SILENT};
+
+/// How long a node may take to apply a committed entry before it counts as behind, in addition to
+/// the time between two measurements.
+const APPLY_LAG_MAX: Duration = Duration::from_secs(1);
+/// How long an election may take after the election timeout before nodes stop being ready.
+const ELECTION_GRACE: Duration = Duration::from_secs(3);
+
+/// The voters. While a vote moves to a replacement, the old voters count until the move is committed.
+fn settled_voters(metrics: &Metrics) -> Vec<MemberId> {
+    let membership = metrics.membership_config.membership();
+    let joint = [membership, metrics.committed_membership_config.membership()]
+        .into_iter()
+        .map(Membership::get_joint_config)
+        .find(|configs| configs.len() > 1);
+    match joint {
+        Some(configs) => configs[0].iter().copied().collect(),
+        None => membership.voter_ids().collect(),
+    }
+}
 
 impl Core {
     /// How long ago a leader's message came.
@@ -95,10 +115,122 @@ impl Core {
         Some(Greeting { silent, ..greeting })
     }
 
+    /// How long a node stays ready without a quorum. The loss of the leader alone must not make the
+    /// others unready.
+    fn quorum_grace(&self) -> Duration {
+        self.config.election_max * 2 + ELECTION_GRACE
+    }
+
+    /// Records that a quorum followed this node, or its leader, at that moment.
+    pub fn on_quorum_contact(&self, at: Moment) {
+        let grace = self.quorum_grace();
+        self.context.health.lock().on_contact(at, grace);
+    }
+
+    /// The time since the last contact with a quorum, if there was one.
+    fn quorum_silence(&self, metrics: &Metrics) -> Option<Duration> {
+        let now = self.clock.now();
+        if metrics.state == ServerState::Leader {
+            let configs = metrics.membership_config.membership().get_joint_config();
+            let (acks, term) = (&self.context.acks, metrics.vote.leader_id);
+            if let Some(at) = acks.quorum(term, self.config.me, now, configs) {
+                self.on_quorum_contact(at);
+            }
+        }
+        let contact = self.context.health.lock().contact;
+        contact.map(|at| now.since(at))
+    }
+
+    fn is_cut_off(&self, metrics: &Metrics) -> bool {
+        let silence = self.quorum_silence(metrics);
+        silence.is_none_or(|silence| silence > self.quorum_grace())
+    }
+
+    /// Whether this node has applied what was committed a moment ago.
+    fn is_current(&self, metrics: &Metrics) -> bool {
+        let leads = metrics.state == ServerState::Leader;
+        let told = self.told_commits().filter(|(silent, _)| *silent < SILENT);
+        let own = metrics.local_committed.map_or(0, |id| id.index + 1);
+        let commits = if leads {
+            Some(own)
+        } else {
+            told.map(|it| it.1)
+        };
+        let applied = self.applied.last().map_or(0, |id| id.index + 1);
+        let serves = SharedState::lock(&self.shared).seat.is_some();
+        let (now, lag_max) = (self.clock.now(), APPLY_LAG_MAX + self.config.heartbeat * 2);
+        let progress = &mut self.context.health.lock().progress;
+        match commits {
+            // A serving leader has executed each entry before it proposes it.
+            _ if serves => progress.observe(now, applied, applied, lag_max),
+            Some(commits) => progress.observe(now, commits, applied, lag_max),
+            None => progress.is_current(),
+        }
+    }
+
+    /// This node's health. Every reason for which a member is not ready is a row of this table.
+    pub fn condition(&self, metrics: &Metrics) -> Condition {
+        let me = &self.config.me;
+        let leads = metrics.state == ServerState::Leader;
+        let configs = metrics.membership_config.membership().get_joint_config();
+        // While one node replaces another, the old and the new set of voters are both in force.
+        let votes = configs.last().is_some_and(|voters| voters.contains(me));
+        let is_new = votes && !settled_voters(metrics).contains(me);
+        let may_vote = leads || self.is_introduced() && !self.is_mute();
+        let has_failed = metrics.running_state.is_err() || self.log.watch_failed().get().is_some();
+        let reasons = [
+            (self.removed.get(), Condition::Removed),
+            (has_failed, Condition::DiskError),
+            (self.log.stalled().is_some(), Condition::DiskFull),
+            (self.loads_snapshot(), Condition::Loading),
+            (votes && self.is_cut_off(metrics), Condition::NoQuorum),
+            (votes && !self.is_current(metrics), Condition::Behind),
+            (!votes || !may_vote, Condition::Joining),
+            (is_new, Condition::Replacing),
+        ];
+        let of_app = self.context.health.lock().of_app(self.clock.now());
+        let present = reasons.into_iter().filter(|(applies, _)| *applies);
+        present.fold(of_app, |worst, (_, reason)| worst.max(reason))
+    }
+
+    /// Whether a leader's snapshot has come that the App has yet to load.
+    fn snapshot_waits(&self) -> bool {
+        self.snapshots_waiting.load(Ordering::Relaxed) > 0 || self.has_unloaded_snapshot()
+    }
+
+    fn loads_snapshot(&self) -> bool {
+        self.config.role == Role::Data && self.snapshot_waits()
+    }
+
+    /// Records the condition that a member has sent with its greeting.
+    pub fn note_condition(&self, from: MemberId, code: u32, held: Option<Mark>) {
+        let membership = self.membership();
+        let report = (Condition::from_wire(code), held.map_or(0, |held| held.term));
+        let greetings = &mut self.context.health.lock().greetings;
+        greetings.retain(|member, _| membership.get_node(member).is_some());
+        greetings.insert(from, report);
+    }
+
+    /// What the other members have last reported of themselves.
+    fn reported(&self, metrics: &Metrics) -> BTreeMap<MemberId, Condition> {
+        let (health, now) = (self.context.health.lock(), self.clock.now());
+        let of = |member: &MemberId| {
+            if metrics.state == ServerState::Leader {
+                return Some(health.replied(member, now).unwrap_or(Condition::Behind));
+            }
+            let (condition, term) = *health.greetings.get(member)?;
+            // What the leader has said before its election is out of date.
+            let is_old = Some(*member) == metrics.current_leader && term < metrics.current_term;
+            (!is_old).then_some(condition)
+        };
+        let members = metrics.membership_config.membership().nodes();
+        members.filter_map(|(id, _)| Some((*id, of(id)?))).collect()
+    }
+
     pub fn status(&self) -> GroupStatus {
         let metrics = self.metrics();
         let membership = metrics.membership_config.membership();
-        let voters: Vec<MemberId> = membership.voter_ids().collect();
+        let voters = settled_voters(&metrics);
         let matched = |node: &MemberId| {
             let replication = metrics.replication.as_ref()?;
             if *node == self.config.me {
@@ -116,8 +248,15 @@ impl Core {
         let leader = self.present_leader(&metrics);
         let told = self.told_commits().map(|(silent, _)| silent);
         let is_told = told.is_some_and(|silent| silent < self.config.election_max * 2);
+        let condition = self.condition(&metrics);
+        let mut reported = self.reported(&metrics);
+        reported.insert(self.config.me, condition);
         GroupStatus {
             role: self.config.role,
+            condition,
+            reported,
+            quorum_silence: self.quorum_silence(&metrics),
+            is_cut_off: self.is_cut_off(&metrics),
             term: metrics.current_term,
             leader,
             is_followed: leader.is_some() && (leads || is_told),
@@ -147,8 +286,7 @@ impl Core {
             committed: index(metrics.local_committed),
             applied: index(self.applied.last()),
             snapshot: index(self.snapshots.current().and_then(|s| s.meta.last_log_id)),
-            snapshot_waits: self.snapshots_waiting.load(Ordering::Relaxed) > 0
-                || self.has_unloaded_snapshot(),
+            snapshot_waits: self.snapshot_waits(),
             purged: index(self.log.purged()),
             lease_remaining: self.lease.remaining(self.clock.now()),
             starvations: self.starvations.load(Ordering::Relaxed),

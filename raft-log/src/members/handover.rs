@@ -1,5 +1,6 @@
 //! Who leads next: a leader lets go for the member that can take its place.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,7 +21,10 @@ impl Core {
     /// a network is broken in one direction. Then another one is better.
     pub async fn next_leader(&self) -> Option<MemberId> {
         let mut possible = self.possible_leaders();
-        possible.sort_by_key(|(_, matched)| *matched);
+        // A member that is loading would be elected, and serve nobody until it has finished.
+        let now = self.clock.now();
+        let condition = |id| self.context.health.lock().replied(&id, now);
+        possible.sort_by_cached_key(|(id, matched)| (condition(*id).map(Reverse), *matched));
         let possible: Vec<MemberId> = possible.into_iter().rev().map(|(id, _)| id).collect();
         match &possible[..] {
             [] => None,

@@ -189,6 +189,7 @@ impl RaftService for Service {
             core.on_membership(known, membership_from_wire(members).map_err(bad)?);
         }
         core.on_greeted(from, known, held);
+        core.note_condition(from, request.condition, held);
         Ok(Response::new(wire::GreetReply {
             standing: standing as i32,
             member: Some(member_to_wire(&core.config.me, &core.self_member())),

@@ -48,6 +48,7 @@ impl Service {
     ) -> Result<wire::AppendReply, Status> {
         let (core, from) = self.member(proven, request.route.as_ref()).await?;
         core.on_append(&request);
+        let has_quorum = !request.unfollowed;
         let rpc = append_from_wire(request).map_err(bad)?;
         believable(&core, from, &rpc.vote)?;
         counts(&core, &rpc.vote).await?;
@@ -55,9 +56,13 @@ impl Service {
         let result = append(&core, rpc).await?;
         if !matches!(result, Err(StreamAppendError::HigherVote(_))) {
             core.on_heeded(came);
+            if has_quorum {
+                core.on_quorum_contact(came);
+            }
         }
         Ok(wire::AppendReply {
             is_full: core.log.stalled().is_some(),
+            condition: core.condition(&core.metrics()) as u32,
             ..append_reply(&core, result)
         })
     }
@@ -213,7 +218,7 @@ fn append_reply(core: &Core, result: StreamAppendResult<Types>) -> wire::AppendR
         result: Some(result),
         unread: !core.is_read.load(Ordering::Relaxed),
         promise_ms: u32::try_from(promise.as_millis()).unwrap_or(u32::MAX),
-        is_full: false,
+        ..wire::AppendReply::default()
     }
 }
 

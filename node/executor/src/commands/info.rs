@@ -4,17 +4,14 @@ use super::info_stats;
 use super::memory::Overview;
 use super::rows::*;
 use crate::connection::{ConnId, Connection, State};
-use crate::durable::journal::QuorumJournal;
 use crate::durable::status;
 use crate::executor::Executor;
 use crate::followers::shown::Listed;
 use crate::following::{Stage, Upstream};
 use crate::path::leadership::role_name;
 use crate::persist::log::LogState;
-use crate::routing::Endpoint;
 use holdfast_engine::boxed;
 use holdfast_engine::catalog::Kind;
-use holdfast_ids::NodeId;
 use holdfast_resp::write;
 use std::fmt::Write;
 use std::io;
@@ -628,19 +625,21 @@ fn durability(ex: &Executor, out: &mut String) {
             "invalid"
         },
     );
-    let routing = ex.core.shard.routing.as_deref();
-    let place = |node: &NodeId| {
-        let endpoint = routing.and_then(|routing| routing.any_endpoint(node));
-        endpoint.map_or_else(|| node.to_string(), Endpoint::address)
-    };
-    let shard = ex
-        .core
-        .shard
-        .journal
-        .quorum()
-        .and_then(QuorumJournal::status);
-    if let Some(shard) = shard.or_else(|| ex.passing.shard()) {
-        lines!(out, "durability_status" = status::line(&shard, place),);
+    let condition = ex.condition();
+    lines!(
+        out,
+        "durability_ready" = u8::from(condition.is_ready()),
+        "durability_health" = condition.name(),
+    );
+    if let Some(shard) = ex.shard_status() {
+        let line = status::line(&shard, |node| ex.address_of(node));
+        lines!(out, "durability_status" = line,);
+    }
+    if let Some(slots) = ex.core.shard.served.owned() {
+        lines!(out, "durability_slots" = slots.len(),);
+    }
+    if ex.core.settings.quorum {
+        witness_logs(ex, out);
     }
     if ex.core.shard.commits.waited.total() > 0 {
         let _ = write!(
@@ -650,6 +649,28 @@ fn durability(ex: &Executor, out: &mut String) {
         );
     }
     ex.core.shard.journal.info(out);
+}
+
+/// The logs that this node keeps as a witness. A data node has none.
+fn witness_logs(ex: &Executor, out: &mut String) {
+    let (logs, failed) = (ex.witness_logs(), &ex.core.shard.health.failed_logs);
+    let reopened = failed
+        .iter()
+        .map(|_| "the log has failed and is being reopened");
+    let faults = logs.iter().filter_map(status::log_fault).chain(reopened);
+    let faults: Vec<&str> = faults.collect();
+    let shards = logs.len() + failed.len();
+    lines!(
+        out,
+        "durability_witness_shards" = shards,
+        "durability_witness_shards_unwritable" = faults.len(),
+    );
+    if shards > 0 {
+        lines!(
+            out,
+            "durability_log_state" = faults.first().unwrap_or(&"ok"),
+        );
+    }
 }
 
 /// Whom a Sentinel prefers when a primary is lost. It never chooses a 0: a durable shard would

@@ -4,6 +4,7 @@ use super::commits::Commits;
 use super::leadership::Leadership;
 use super::served::Served;
 use crate::gate::Gate;
+use crate::health::HealthState;
 use crate::journal::{AsyncJournal, Journal};
 use crate::routing::Routing;
 use holdfast_config::Settings;
@@ -27,6 +28,7 @@ pub struct Shard {
     pub commits: Commits,
     /// Since it was started, this node has yet to get what its shard had committed without it.
     pub catches_up: bool,
+    pub(crate) health: HealthState,
     /// Clients that have said `READONLY`.
     pub(crate) readers: usize,
     /// This is a node of a durable server, which clients do not see as a cluster.
@@ -51,6 +53,7 @@ impl Shard {
             served: Served::default(),
             commits: Default::default(),
             catches_up: false,
+            health: HealthState::default(),
             readers: 0,
         }
     }

@@ -1,9 +1,9 @@
 //! The executor's journal under `durability quorum`: entries go to the shard's log as proposals, and are durable
 //! once they come back committed.
 
-use super::MIB;
 #[cfg(test)]
 use super::played::Group;
+use super::{MIB, status};
 use crate::journal::{Journal, JournalPos, ReplicaView};
 use crate::texts::LOADING;
 use bytes::Bytes;
@@ -11,7 +11,9 @@ use holdfast_ids::{MemberId, NodeId};
 #[cfg(not(test))]
 use holdfast_raft_log::Group;
 use holdfast_raft_log::planted::planted;
-use holdfast_raft_log::{GroupStatus, Leadership, LeadershipId, Moment, ProposeError, Role};
+use holdfast_raft_log::{
+    Condition, GroupStatus, Leadership, LeadershipId, Moment, ProposeError, Role,
+};
 use holdfast_shard::entry::Level;
 use holdfast_shard::origin::{Origin, Reached};
 use holdfast_shard::replica::{Proposal, RecordId, Replica};
@@ -41,7 +43,7 @@ const REPLICA_GONE: Duration = Duration::from_secs(5);
 const PIECE_BYTES: usize = 32;
 
 /// Memory is being rebuilt, or may hold what never commits.
-const REBUILDING: &str = "LOADING This node has lost its office and does not know yet which of its writes were committed";
+const REBUILDING: &str = "LOADING This node is rebuilding its data: it was the primary, and some of its writes may not be committed";
 /// The shard has gone on without this node.
 const BANISHED: &str = "CLUSTERDOWN This node was removed from its shard while it was away, and its data is old. \
                         Join it again with CLUSTER REPLICATE";
@@ -66,6 +68,8 @@ pub struct QuorumJournal {
     is_formed: Option<Arc<AtomicBool>>,
     /// The round of confirmations that was asked for last, and in which leadership.
     round: Option<(LeadershipId, Moment)>,
+    /// What the group was last told of the executor's health.
+    reported: Option<Condition>,
 }
 
 impl QuorumJournal {
@@ -79,6 +83,7 @@ impl QuorumJournal {
             loading: false,
             is_formed: None,
             round: None,
+            reported: None,
         }
     }
 
@@ -141,6 +146,22 @@ impl QuorumJournal {
     pub fn forming(mut self, is_formed: Option<Arc<AtomicBool>>) -> QuorumJournal {
         self.is_formed = is_formed;
         self
+    }
+
+    /// Whether this node has read its log, and waits for its durable server to be formed.
+    pub fn awaits_server(&self) -> bool {
+        let is_formed = self.is_formed.as_ref();
+        !self.loading && is_formed.is_some_and(|it| !it.load(Ordering::Relaxed))
+    }
+
+    /// Reports the executor's health to the group if it has changed, or if `repeat` is set.
+    pub fn report(&mut self, condition: Condition, repeat: bool) {
+        if (repeat || self.reported != Some(condition))
+            && let Some(group) = self.group.get()
+        {
+            group.report(condition);
+            self.reported = Some(condition);
+        }
     }
 
     /// The same journal for a memory in which the log has yet to be read.
@@ -532,11 +553,7 @@ impl Journal for QuorumJournal {
         if self.banished {
             return Some(BANISHED);
         }
-        if self.loading {
-            return Some(LOADING);
-        }
-        let is_formed = self.is_formed.as_ref();
-        if is_formed.is_some_and(|it| !it.load(Ordering::Relaxed)) {
+        if self.loading || self.awaits_server() {
             return Some(LOADING);
         }
         if !self.readable() {
@@ -645,14 +662,7 @@ fn describe(mut status: GroupStatus, me: MemberId, out: &mut String) {
     line("log_snapshot", &index(status.snapshot));
     line("log_bytes", &status.log_bytes);
     line("log_backlog_bytes", &status.backlog_bytes);
-    line(
-        "log_state",
-        &status
-            .failed
-            .as_ref()
-            .or(status.stalled.as_ref())
-            .map_or("ok", |s| s.as_str()),
-    );
+    line("log_state", &status::log_fault(&status).unwrap_or("ok"));
     line("lease_remaining_ms", &status.lease_remaining.as_millis());
     line("starvations", &status.starvations);
     for (number, member) in status.members.iter().enumerate() {
@@ -661,6 +671,7 @@ fn describe(mut status: GroupStatus, me: MemberId, out: &mut String) {
             (true, Role::Witness) => "witness",
             (false, _) => "learner",
         };
+        let condition = status.condition_of(member).name();
         let mut value = format!(
             "id={},role={role},matched={}",
             member.member.name,
@@ -670,7 +681,10 @@ fn describe(mut status: GroupStatus, me: MemberId, out: &mut String) {
             // As above.
             let _ = write!(value, ",silent_ms={}", silent.as_millis());
         }
-        line(&format!("member{number}"), &value);
+        line(
+            &format!("member{number}"),
+            &format_args!("{value},health={condition}"),
+        );
     }
 }
 

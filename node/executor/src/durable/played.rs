@@ -8,8 +8,8 @@
 use bytes::Bytes;
 use holdfast_ids::{MemberId, NodeId, ShardId};
 use holdfast_raft_log::{
-    Clock, GroupStatus, Leadership, LeadershipId, Member, MemberStatus, Moment, ProposeError,
-    SnapshotInfo, watch,
+    Clock, Condition, GroupStatus, Leadership, LeadershipId, Member, MemberStatus, Moment,
+    ProposeError, SnapshotInfo, watch,
 };
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -109,6 +109,8 @@ impl Group {
 
     pub fn set_read(&self, _: bool) {}
 
+    pub fn report(&self, _: Condition) {}
+
     pub fn copies(&self, _: u64) -> usize {
         1
     }
@@ -170,6 +172,7 @@ impl Group {
         GroupStatus {
             term,
             leader,
+            is_followed: leader.is_some(),
             leadership,
             members: [ME, OTHER].map(member).into(),
             appended: last,

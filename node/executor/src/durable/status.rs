@@ -1,8 +1,9 @@
-//! `durability_status` in `INFO`: how a shard is, in one line that any of its members can give.
+//! A shard's health in words: `durability_status` in `INFO`, and the causes that errors name.
 
 use holdfast_ids::NodeId;
-use holdfast_raft_log::{GroupStatus, Health, Role};
+use holdfast_raft_log::{Condition, GroupStatus, MemberStatus, Role};
 use std::fmt::Write;
+use std::time::Duration;
 
 /// `quorum=yes,primary=10.0.0.1:6379,10.0.0.1:6379=up,10.0.0.2:6379=down`. `place`: where clients reach a node.
 pub fn line(status: &GroupStatus, place: impl Fn(&NodeId) -> String) -> String {
@@ -22,16 +23,95 @@ pub fn line(status: &GroupStatus, place: impl Fn(&NodeId) -> String) -> String {
         primary.map_or_else(|| "none".to_owned(), |it| place(&it.member.name)),
     );
     for member in members {
-        let health = match status.health(member) {
-            Health::Down => "down",
-            Health::Behind => "behind",
-            Health::Up if !member.voter => "joining",
-            Health::Up => "up",
+        let health = match status.condition_of(member) {
+            Condition::Ready => "up",
+            // The beginning of the line says so already.
+            Condition::NoQuorum if !has_quorum => "up",
+            condition => condition.name(),
         };
         // Writing to a string does not fail.
         let _ = write!(text, ",{}={health}", place(&member.member.name));
     }
     text
+}
+
+/// Why nothing can be written to this node's log.
+pub fn log_fault(status: &GroupStatus) -> Option<&str> {
+    status.failed.as_deref().or(status.stalled.as_deref())
+}
+
+/// Why the shard cannot serve this node's clients. An election is no outage until it has taken as
+/// long as `timeout`, the time for which their commands wait.
+pub fn outage(
+    status: &GroupStatus,
+    timeout: Duration,
+    place: impl Fn(&NodeId) -> String,
+) -> Option<String> {
+    if status.removed {
+        return Some(format!("This node {}", Condition::Removed));
+    }
+    // A node that is joining does not know the members yet.
+    status.all_voters().next()?;
+    if let Some(cause) = full_disks(status, &place) {
+        return Some(cause);
+    }
+    let is_waited_out = status.quorum_silence.is_some_and(|it| it >= timeout);
+    let is_cut_off = status.is_cut_off || is_waited_out && !status.is_followed;
+    let leader = status
+        .members
+        .iter()
+        .find(|it| Some(it.node) == status.leader);
+    let is_stuck = |member: &MemberStatus| match status.condition_of(member) {
+        Condition::NoQuorum | Condition::Loading | Condition::Down => true,
+        // A leader whose own disk lags still serves. One that has entries to apply does not.
+        Condition::Behind => status.reported.get(&member.node) == Some(&Condition::Behind),
+        _ => false,
+    };
+    let lacks_primary = match leader {
+        Some(leader) if leader.member.role == Role::Data => is_stuck(leader),
+        // A witness leads only until a data node can take over.
+        Some(_) => status.voters().all(is_stuck),
+        None => false,
+    };
+    if !is_cut_off && !lacks_primary {
+        return None;
+    }
+    let is_up = |it: &&MemberStatus| status.condition_of(it) != Condition::Down;
+    let what = match is_majority(status, status.all_voters().filter(is_up).count()) {
+        true => "No primary can serve",
+        false => "There is no quorum",
+    };
+    Some(with_causes(what, status, place))
+}
+
+/// The cause, if too few voters are left to commit a write and a full disk is among the reasons.
+pub fn full_disks(status: &GroupStatus, place: impl Fn(&NodeId) -> String) -> Option<String> {
+    let conditions = || status.all_voters().map(|it| status.condition_of(it));
+    if !conditions().any(|it| it == Condition::DiskFull) {
+        return None;
+    }
+    let can_write = |it: &&MemberStatus| status.condition_of(it) < Condition::DiskFull;
+    let can_commit = is_majority(status, status.all_voters().filter(can_write).count());
+    (!can_commit).then(|| with_causes("No quorum can store writes", status, place))
+}
+
+fn is_majority(status: &GroupStatus, voters: usize) -> bool {
+    voters * 2 > status.all_voters().count()
+}
+
+/// `what`, followed by the voters that are not ready. The lack of a quorum is an effect of the
+/// other conditions, and is left out.
+fn with_causes(what: &str, status: &GroupStatus, place: impl Fn(&NodeId) -> String) -> String {
+    let cause = |member: &MemberStatus| {
+        let condition = status.condition_of(member);
+        let is_cause = !condition.is_ready() && condition != Condition::NoQuorum;
+        is_cause.then(|| format!("{} {condition}", place(&member.member.name)))
+    };
+    let causes: Vec<String> = status.all_voters().filter_map(cause).collect();
+    match causes.is_empty() {
+        true => format!("{what}: the quorum does not answer"),
+        false => format!("{what}: {}", causes.join(", ")),
+    }
 }
 
 #[cfg(test)]
@@ -102,5 +182,45 @@ mod tests {
         );
         (status.is_followed, status.removed) = (true, true);
         assert_eq!(line(&status, place), "quorum=no,primary=none");
+    }
+
+    #[test]
+    fn an_outage_names_its_cause() {
+        use Condition::{DiskFull, Indexing, Loading, Ready};
+        let follower = Leadership::Follower {
+            leader: None,
+            term: 1,
+        };
+        let place = |node: &NodeId| format!("m{}", node.0[0]);
+        let cause = |status: &GroupStatus| outage(status, Duration::from_secs(5), place);
+        let mut status = seen(follower, [Some((0, 0)); 3]);
+        for (reported, expected) in [
+            ([Ready, Loading, Ready], None),
+            ([Indexing, DiskFull, Ready], None),
+            (
+                [Loading, Ready, Ready],
+                Some("No primary can serve: m1 is loading its data"),
+            ),
+            (
+                [DiskFull, DiskFull, Ready],
+                Some("No quorum can store writes: m1 has a full disk, m2 has a full disk"),
+            ),
+        ] {
+            status.reported = (1..)
+                .map(|n| MemberId([n; 20]))
+                .zip(reported)
+                .take(3)
+                .collect();
+            assert_eq!(cause(&status).as_deref(), expected);
+        }
+        let mut status = seen(follower, [None, None, Some((0, 0))]);
+        (status.leader, status.is_followed) = (None, false);
+        status.quorum_silence = Some(Duration::from_secs(1));
+        assert_eq!(cause(&status), None, "an election may be under way");
+        status.quorum_silence = Some(Duration::from_secs(5));
+        assert_eq!(
+            cause(&status).as_deref(),
+            Some("There is no quorum: m1 does not answer, m2 does not answer")
+        );
     }
 }

@@ -170,7 +170,8 @@ impl Executor {
             // One of those that have just gone on. What it has written is not logged yet, and nothing may come before it.
             return self.end_turn_of_script();
         }
-        if self.upkeep.is_due(now) {
+        let is_cron_due = self.upkeep.is_due(now);
+        if is_cron_due {
             if !self.core.switches.cron_paused {
                 self.cron();
             }
@@ -188,6 +189,9 @@ impl Executor {
         self.defrag.step(&mut self.core);
         let is_loading = self.is_loading();
         self.deriving.step(&mut self.core, is_loading);
+        if self.core.shard.gated {
+            self.report_condition(is_cron_due);
+        }
         if self.persist.take_flushed() {
             self.persistence_on_flushall();
         }
@@ -278,6 +282,9 @@ impl Executor {
                 .shard
                 .journal
                 .show_readers(self.core.shard.readers > 0);
+        }
+        if self.core.settings.quorum && !self.core.settings.cluster_enabled {
+            self.explain_outage();
         }
         if self.passing.is_active() {
             self.passing.expire_unsent(&mut self.core, &self.migrate);

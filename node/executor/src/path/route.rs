@@ -9,9 +9,7 @@ use crate::passing::places::watched_slot;
 use crate::passing::places::{Place, Step};
 use crate::routing::{KeyPresence, NOT_LEADING, Query, Route, Routing};
 use crate::table::{Entry, Run, Special};
-use crate::texts::{
-    CATCHES_UP, LOADING, MASTER_DOWN, NO_PRIMARY, READ_ONLY, TOO_LARGE, TOO_LARGE_YET,
-};
+use crate::texts::{LOADING, MASTER_DOWN, READ_ONLY, TOO_LARGE, TOO_LARGE_YET};
 use holdfast_engine::{Flags, Group, Key, Mode, key_slot};
 use holdfast_ids::ShardRole;
 use smallvec::SmallVec;
@@ -180,9 +178,10 @@ impl Executor {
             Elsewhere::Route(route) => {
                 let mut text = Vec::new();
                 match route {
-                    Route::NoQuorum { may_write: true } => {
-                        text.extend(self.core.unserved().no_quorum)
-                    }
+                    Route::NoQuorum { may_write: true } => match self.full_disks_error() {
+                        Some(error) => text = error.into_bytes(),
+                        None => text.extend(self.core.unserved().no_quorum),
+                    },
                     Route::NoQuorum { .. } => text.extend(self.core.unserved().no_quorum_read),
                     route => route.write_error(self.core.conns[id].info.reach(), &mut text),
                 }
@@ -227,13 +226,11 @@ impl Executor {
         argv: &[&[u8]],
     ) -> Result<Option<u16>, Elsewhere<'r>> {
         let wanted = self.wants(id, entry, argv);
-        // Whoever watches the nodes is to send clients to others as long as this one knows no primary.
-        // Whoever restarts them one by one asks by this whether the next one may go.
-        if entry.spec.name == "ping" && self.core.shard.is_server && !self.passing.knows_primary() {
-            return Err(Elsewhere::Refused(NO_PRIMARY));
-        }
-        if entry.spec.name == "ping" && self.core.shard.catches_up {
-            return Err(Elsewhere::Refused(CATCHES_UP));
+        if entry.spec.name == "ping" {
+            let is_health_check = id != ConnId::SCRIPT && !self.is_in_transaction(id);
+            if let Some(text) = self.refuses_ping(is_health_check) {
+                return Err(Elsewhere::Refused(text));
+            }
         }
         if wanted.kept
             && wanted.keys.slot.is_none()
@@ -269,11 +266,6 @@ impl Executor {
                 && let Some(text) = self.core.shard.journal.refusal(wanted.write && begun == 0)
             {
                 return Err(Elsewhere::Refused(text));
-            }
-            // As in Valkey.
-            if entry.spec.name == "ping" && self.core.shard.journal.refusal(false) == Some(LOADING)
-            {
-                return Err(Elsewhere::Refused(LOADING));
             }
             let bytes = begun + wanted.bytes;
             let bytes_max = match begun {

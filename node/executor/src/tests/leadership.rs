@@ -121,7 +121,7 @@ fn nobody_uses_what_are_not_surely_the_shards_data() {
             |_| (),
         ),
         (
-            "-LOADING This node has lost its office",
+            "-LOADING This node is rebuilding its data",
             |journal| journal,
             QuorumJournal::distrust,
         ),

@@ -13,6 +13,8 @@ const RETRY_MS: u64 = 10;
 pub(crate) struct Deriving {
     /// The last turn has left work.
     has_more: bool,
+    /// That work is so much that commands would wait for it.
+    is_building: bool,
     /// When commands that wait are tried again, by the monotonic clock.
     retry_at_ms: Option<u64>,
 }
@@ -21,6 +23,11 @@ impl Deriving {
     /// Whether the next turn should begin at once.
     pub fn is_busy(&self) -> bool {
         self.has_more || self.retry_at_ms.is_some()
+    }
+
+    /// Whether an index is being built, as of the last turn.
+    pub fn is_building(&self) -> bool {
+        self.is_building
     }
 
     /// A command waits until the state has caught up.
@@ -44,6 +51,7 @@ impl Deriving {
             }
         }
         self.has_more = has_more;
+        self.is_building = has_more && core.engine.derived_is_building(now_ms);
         let is_due = |at_ms: &mut u64| !has_more || *at_ms <= core.now.mono_ms();
         if self.retry_at_ms.take_if(is_due).is_some() {
             core.retry_parked_later();

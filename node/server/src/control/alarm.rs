@@ -1,6 +1,6 @@
 //! Says in the log when a shard comes near to losing its quorum, when it has lost it, and when it has it again.
 
-use holdfast_raft_log::{Group, Leadership, MemberStatus, ticks};
+use holdfast_raft_log::{Group, GroupStatus, Leadership, MemberStatus, ticks};
 use std::time::Duration;
 use tracing::{info, warn};
 
@@ -23,17 +23,15 @@ enum Reserve {
 }
 
 impl Reserve {
-    fn of(members: &[MemberStatus]) -> Reserve {
-        let voters = members.iter().filter(|m| m.voter);
-        let all = voters.clone().count();
+    fn of(status: &GroupStatus) -> Reserve {
+        let all = status.all_voters().count();
         let majority = all / 2 + 1;
-        let reachable = voters.clone().filter(|m| m.is_reachable()).count();
-        let level = voters.filter(|m| m.is_reachable() && m.keeps_up).count();
+        let reachable = status.all_voters().filter(|m| m.is_reachable()).count();
         if reachable < majority {
             Reserve::Lost
         } else if reachable == majority && reachable < all {
             Reserve::None
-        } else if level <= majority {
+        } else if status.spare_voters() == 0 {
             Reserve::Thin
         } else {
             Reserve::Some
@@ -80,8 +78,8 @@ pub async fn watch(group: Group) {
             continue;
         }
         unled = 0;
-        let members = group.status().members;
-        let now = Reserve::of(&members);
+        let status = group.status();
+        let now = Reserve::of(&status);
         // What is over within a second is nothing to tell.
         let lasts = std::mem::replace(&mut last, now) == now;
         if !lasts || !now.is_news(told) {
@@ -92,11 +90,11 @@ pub async fn watch(group: Group) {
         match now {
             Reserve::Lost => warn!(
                 "Shard {shard} has lost its quorum: no write is acknowledged until enough voters are back. Silent: {}",
-                silent(&members)
+                silent(&status.members)
             ),
             Reserve::None => warn!(
                 "Shard {shard} can lose no further voter: writes would stop. Silent: {}",
-                silent(&members)
+                silent(&status.members)
             ),
             Reserve::Thin => info!("Shard {shard} has its quorum again"),
             Reserve::Some => info!("Shard {shard} can lose a voter again"),
@@ -108,7 +106,7 @@ pub async fn watch(group: Group) {
 mod tests {
     use super::*;
     use holdfast_ids::MemberId;
-    use holdfast_raft_log::Member;
+    use holdfast_raft_log::{LeadershipId, Member};
 
     /// Whether a voter answers, and whether it keeps up.
     type Seen = (bool, bool);
@@ -132,8 +130,15 @@ mod tests {
     fn a_voter_may_fail_again_once_the_new_one_has_caught_up() {
         let mut told = Reserve::Some;
         let mut look = |voters: &[Seen]| {
-            let members: Vec<MemberStatus> = voters.iter().copied().map(voter).collect();
-            let now = Reserve::of(&members);
+            let now = Reserve::of(&GroupStatus {
+                leader: Some(MemberId([1; 20])),
+                leadership: Leadership::Leader(LeadershipId {
+                    term: 1,
+                    first_index: 0,
+                }),
+                members: voters.iter().copied().map(voter).collect(),
+                ..GroupStatus::default()
+            });
             let is_news = now.is_news(told);
             if is_news {
                 told = now;

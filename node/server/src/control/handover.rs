@@ -4,9 +4,11 @@ use super::messages::reply;
 use super::{Control, HANDOVER_LIMIT, quorum};
 use crate::requests::EndHandOver;
 use crate::seam::DeferredToken;
+use holdfast_ids::NodeId;
+use holdfast_raft_log::{ChangeError, Condition, Group};
 use std::pin::pin;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
@@ -19,14 +21,48 @@ const CLAIM_POLL: Duration = Duration::from_millis(10);
 /// clients.
 const GRACE: Duration = Duration::from_millis(300);
 
+/// How long `FAILOVER` waits for a replica that could serve at once, and how often it checks.
+const SUCCESSOR_LIMIT: Duration = Duration::from_secs(5);
+const SUCCESSOR_POLL: Duration = Duration::from_millis(50);
+
+/// Waits until a replica could serve at once. Also returns if no replica answers: the handover
+/// reports that.
+///
+/// # Errors
+/// The best replica and its condition, after [`SUCCESSOR_LIMIT`].
+async fn until_replica_can_serve(group: &Group) -> Result<(), (NodeId, Condition)> {
+    let began = Instant::now();
+    loop {
+        let status = group.status();
+        let replicas = status.voters().filter(|it| it.node != group.me());
+        let best = replicas.map(|it| (status.condition_of(it), it.member.name));
+        let unfit = |(best, _): &(Condition, _)| !best.can_take_over() && *best != Condition::Down;
+        match best.min().filter(unfit) {
+            None => return Ok(()),
+            Some((condition, node)) if began.elapsed() > SUCCESSOR_LIMIT => {
+                return Err((node, condition));
+            }
+            Some(_) => sleep(SUCCESSOR_POLL).await,
+        }
+    }
+}
+
 impl Control {
     /// `FAILOVER`: another node is to lead, and this one stays.
     pub(super) fn hand_over_for(&self, token: DeferredToken) {
         let group = self.own_group().cloned();
         let (executor, turn) = (self.executor.clone(), self.handing_over.clone());
         tokio::spawn(async move {
-            let handing_over =
-                async { quorum::hand_over_to_successor(&executor, &turn, &group?).await };
+            let handing_over = async {
+                let group = group?;
+                match until_replica_can_serve(&group).await {
+                    Ok(()) => quorum::hand_over_to_successor(&executor, &turn, &group).await,
+                    Err((node, condition)) => {
+                        let why = format!("node {node} {condition}");
+                        Some((node, Err(ChangeError::Busy(why))))
+                    }
+                }
+            };
             let bytes = match handing_over.await {
                 Some((_, Ok(()))) => "+OK\r\n".to_owned(),
                 Some((_, Err(error))) => {

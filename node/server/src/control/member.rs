@@ -5,15 +5,16 @@ use crate::durable::app::{Coming, Shard, ShardApp};
 use crate::durable::journal::{GroupCell, QuorumJournal};
 use crate::durable::news::News;
 use crate::requests::{
-    Banish, EndLogRead, EndScriptOfOtherLeadership, EndScriptOfReplica, EnterShard, TakeLeadership,
+    Banish, EndLogRead, EndScriptOfOtherLeadership, EndScriptOfReplica, EnterShard, NoteFailedLog,
+    TakeLeadership,
 };
 use crate::seam::{ExecutorGone, ExecutorHandle};
 use holdfast_ids::{MemberId, NodeId, ShardId};
 use holdfast_raft_log::disk::{Disk, GONE};
 use holdfast_raft_log::planted::planted;
 use holdfast_raft_log::{
-    ChangeError, Group, GroupConfig, Leadership, NoApp, RaftServer, Role, Skipped, StartError,
-    spawn, ticks,
+    ChangeError, Condition, Group, GroupConfig, Leadership, NoApp, RaftServer, Role, Skipped,
+    StartError, spawn, ticks,
 };
 use holdfast_shard::entry::Level;
 use holdfast_shard::replica::Replica;
@@ -238,6 +239,8 @@ impl Context {
         };
         let app = ShardApp::new(state.clone(), self.dir(shard));
         let group = Group::start(config, self.disk.clone(), app, &self.server).await?;
+        // The executor reports once it has the group, and may be busy until then.
+        group.report(Condition::Loading);
         // Nobody else has the cell before this returns.
         let _ = cell.set(group.clone());
         self.executor.run(EndLogRead()).await?;
@@ -319,30 +322,39 @@ impl Context {
     pub fn return_to(&self, shard: ShardId) {
         let context = self.clone();
         spawn(async move {
-            let mut pause = WITNESS_RETRY;
-            loop {
-                tokio::time::sleep(pause).await;
-                match context.known_shards().await {
-                    Ok(known) if !known.contains(&shard) => return,
-                    _ => {}
-                }
-                if context.server.group(&shard).is_some() {
-                    // It was said to join again.
+            // Without an executor nobody asks for this node's health.
+            let _ = context.executor.begin_now(NoteFailedLog(shard, true)).await;
+            context.reopen(shard).await;
+            let _ = context
+                .executor
+                .begin_now(NoteFailedLog(shard, false))
+                .await;
+        });
+    }
+
+    /// Returns when the log is open again, or no longer needed.
+    async fn reopen(&self, shard: ShardId) {
+        let mut pause = WITNESS_RETRY;
+        loop {
+            tokio::time::sleep(pause).await;
+            match self.known_shards().await {
+                Ok(known) if !known.contains(&shard) => return,
+                _ => {}
+            }
+            if self.server.group(&shard).is_some() {
+                // It was said to join again.
+                return;
+            }
+            match self.start_witness(shard, true).await {
+                Ok(group) => {
+                    let returned = MemberEvent::Returned(group, self.name);
+                    let _ = self.events.send(returned).await;
                     return;
                 }
-                match context.start_witness(shard, true).await {
-                    Ok(group) => {
-                        let returned = MemberEvent::Returned(group, context.name);
-                        let _ = context.events.send(returned).await;
-                        return;
-                    }
-                    Err(error) => {
-                        warn!("This witness is still missing from shard {shard}: {error}")
-                    }
-                }
-                pause = (pause * 2).min(WITNESS_RETRY_MAX);
+                Err(error) => warn!("This witness is still missing from shard {shard}: {error}"),
             }
-        });
+            pause = (pause * 2).min(WITNESS_RETRY_MAX);
+        }
     }
 
     /// Shards of which there is a group's directory.

@@ -4,6 +4,7 @@ use crate::commands::info_text;
 use crate::executor::{Executor, Histogram, SlotTraffic};
 use crate::migrate::exec::MigrationFigures;
 use crate::seam::{ExecutorGone, ExecutorHandle};
+use std::path::{Path, PathBuf};
 
 /// Commands that are looked at in one step.
 const COMMANDS_A_STEP: usize = 64;
@@ -32,6 +33,9 @@ pub struct Notes {
     pub(super) role: &'static str,
     /// In a cluster: whether all slots are served, and how many have an owner.
     pub(super) cluster: Option<(bool, usize)>,
+    /// The directory that holds this node's files.
+    pub(super) dir: PathBuf,
+    pub(super) disk: Option<DiskSpace>,
     pub(super) uptime_s: u64,
     pub(super) errors: Vec<(String, u64)>,
     /// Keys, and keys that expire, of each database that has any.
@@ -41,6 +45,24 @@ pub struct Notes {
     pub(super) commits: Option<Durations>,
     pub(super) commands: Vec<CommandNote>,
     pub(super) slots: Vec<SlotNote>,
+}
+
+/// The file system that holds this node's files.
+#[derive(Debug)]
+pub(super) struct DiskSpace {
+    pub size_bytes: u64,
+    /// Excludes the blocks that are reserved for the superuser.
+    pub available_bytes: u64,
+}
+
+impl DiskSpace {
+    fn of(dir: &Path) -> Option<DiskSpace> {
+        let disk = rustix::fs::statvfs(dir).ok()?;
+        Some(DiskSpace {
+            size_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
+            available_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
+        })
+    }
 }
 
 /// A histogram: of the durations that were measured, and of no others.
@@ -91,6 +113,7 @@ pub async fn collect(executor: &ExecutorHandle) -> Result<Notes, ExecutorGone> {
     let (mut notes, commands) = executor
         .read_now(|ex| (head(ex), ex.core.table.entries().len()))
         .await?;
+    notes.disk = DiskSpace::of(&notes.dir);
     for from in (0..commands).step_by(COMMANDS_A_STEP) {
         let more = executor.read_now(move |ex| some_commands(ex, from)).await?;
         notes.commands.extend(more);
@@ -116,6 +139,11 @@ fn head(ex: &Executor) -> Notes {
         cluster: (ex.core.shard.routing.as_ref())
             .filter(|_| ex.core.settings.cluster_enabled)
             .map(|it| (it.is_well, it.slots_assigned())),
+        dir: match ex.core.settings.quorum {
+            true => crate::control::raft_dir(&ex.core.config),
+            false => ex.core.config.dir(),
+        },
+        disk: None,
         uptime_s: (ex.core.now.mono_us - ex.core.started().mono_us) / 1_000_000,
         errors: errors.map(|(code, n)| (code.clone(), *n)).collect(),
         databases: (0..ex.core.settings.databases)

@@ -150,6 +150,15 @@ pub(super) fn render(notes: &Notes) -> String {
         out.one("cluster_whole", "gauge", u8::from(is_whole));
         out.one("cluster_slots_assigned", "gauge", slots);
     }
+    if let Some(disk) = &notes.disk {
+        out.one("disk_size_bytes", "gauge", disk.size_bytes);
+        out.one("disk_available_bytes", "gauge", disk.available_bytes);
+    }
+    let health = field(&notes.info, "durability_health");
+    let name = ("durability_health", "gauge");
+    out.each(name, "condition", health.as_slice(), |it| {
+        (it.to_string(), 1.0)
+    });
     info(&mut out, &notes.info);
     members(&mut out, &notes.info);
     out.each(("errors_total", "counter"), "error", &notes.errors, |e| {

@@ -10,7 +10,7 @@ pub use made::{Ends, Made};
 
 use crate::config::Config;
 use crate::control::NodeLinks;
-use crate::requests::SetShardView;
+use crate::requests::{SetLogsView, SetShardView};
 use crate::seam::ExecutorHandle;
 use holdfast_executor::passing::{LinkId, ShardView};
 use holdfast_ids::NodeId;
@@ -52,6 +52,9 @@ impl Nodes {
         let view = ShardView::new(move || group.get().as_ref().map(Group::status));
         // Without an executor nobody asks.
         let _ = executor.run_now(SetShardView(view)).await;
+        let server = self.server.clone();
+        let logs = move || server.groups().iter().map(Group::status).collect();
+        let _ = executor.run_now(SetLogsView(Box::new(logs))).await;
     }
 
     async fn connect(&self, link: LinkId, node: NodeId) -> io::Result<Carried> {

@@ -1,0 +1,234 @@
+//! This node's [`Condition`], and the reason why its durable server cannot serve.
+//!
+//! The shard's log defines the health of a member. This module adds what only the executor knows,
+//! such as loading and index builds, and covers nodes without a log. `/readyz`, `INFO` and `PING`
+//! all use it.
+
+pub use holdfast_raft_log::Condition;
+
+use crate::durable::journal::QuorumJournal;
+use crate::durable::status;
+use crate::executor::{Ending, Executor};
+use crate::following::Stage;
+use crate::routing::Endpoint;
+use crate::texts::{CATCHES_UP, LOADING, NO_PRIMARY, NO_VOTE};
+use holdfast_ids::{NodeId, ShardId, ShardRole};
+use holdfast_raft_log::GroupStatus;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// A successful check for `PING` is reused for this long, so that a flood of them takes no locks.
+const PING_CHECK_MS: u64 = 20;
+
+/// Returns the status of each log that this node keeps.
+pub type LogsView = Box<dyn Fn() -> Vec<GroupStatus> + Send>;
+
+/// What the control thread has told the executor about this node's health.
+#[derive(Default)]
+pub struct HealthState {
+    pub(crate) logs: Option<LogsView>,
+    /// Shards whose log has failed at this witness and has not been reopened yet.
+    pub(crate) failed_logs: BTreeSet<ShardId>,
+    /// What a durable server that is being formed waits for.
+    pub(crate) forming: Option<String>,
+    /// The reason that clients are given when no primary takes their commands.
+    explanation: Option<String>,
+    /// Until when `PING` succeeds without another check, by the monotonic clock.
+    pong_until_ms: u64,
+}
+
+impl Executor {
+    /// This node's health. A witness of several shards has the worst of its conditions in them.
+    pub fn condition(&self) -> Condition {
+        let local = self.local_condition();
+        let in_shard = if self.is_witness() {
+            let conditions = self.witness_logs().into_iter().map(|log| log.condition);
+            let failed = self.core.shard.health.failed_logs.iter();
+            let worst = conditions.chain(failed.map(|_| Condition::DiskError)).max();
+            worst.unwrap_or(Condition::Joining)
+        } else if self.core.settings.quorum {
+            self.member_condition()
+        } else {
+            self.condition_without_log()
+        };
+        let catches_up = match self.core.shard.catches_up {
+            true => Condition::Behind,
+            false => Condition::Ready,
+        };
+        local.max(in_shard).max(catches_up)
+    }
+
+    fn is_witness(&self) -> bool {
+        self.core.config.yes("witness")
+    }
+
+    /// The logs that this node keeps as a witness.
+    pub(crate) fn witness_logs(&self) -> Vec<GroupStatus> {
+        let view = self.core.shard.health.logs.as_ref();
+        let view = view.filter(|_| self.is_witness());
+        view.map_or_else(Vec::new, |view| view())
+    }
+
+    /// The part of the condition that the shard's log cannot see.
+    fn local_condition(&self) -> Condition {
+        let (core, journal) = (&self.core, &self.core.shard.journal);
+        let upstream = self.following.primary();
+        if core.ending != Ending::Running || self.shutdown.is_some() {
+            Condition::Stopping
+        } else if journal.quorum().is_some_and(QuorumJournal::is_banished) {
+            Condition::Removed
+        } else if self.log.last_write_failed().is_some() || self.persist_refuses_writes() {
+            Condition::DiskError
+        } else if journal.quorum().is_some_and(QuorumJournal::awaits_server) {
+            Condition::Joining
+        } else if journal.refusal(false).is_some()
+            || self.persist.loading().is_some_and(|it| !it.is_beside())
+            || upstream.is_some_and(|it| it.is_partial())
+        {
+            Condition::Loading
+        } else if core.leads() && core.has_quorum_stopped(true) {
+            Condition::NoQuorum
+        } else if self.scripts.busy_text().is_some() {
+            Condition::Busy
+        } else if self.deriving.is_building() {
+            Condition::Indexing
+        } else {
+            Condition::Ready
+        }
+    }
+
+    fn persist_refuses_writes(&self) -> bool {
+        self.persist.restricts() && self.persist.refuses_writes(&self.core.config)
+    }
+
+    fn member_condition(&self) -> Condition {
+        match self.shard_status() {
+            None => Condition::Loading,
+            Some(status) if status.members.len() == 1 && self.is_unassigned() => {
+                status.condition.max(Condition::Joining)
+            }
+            Some(status) => status.condition,
+        }
+    }
+
+    /// A replica that has its primary's data stays ready when the primary is away, unless it is
+    /// configured to refuse reads then.
+    fn condition_without_log(&self) -> Condition {
+        let routing = self.core.shard.routing.as_deref();
+        let is_alone =
+            routing.is_some_and(|it| it.role == ShardRole::Primary && it.shard.len() < 2);
+        let lacks_data = self.following.primary().is_some_and(|it| match it.stage {
+            Stage::Connected => false,
+            Stage::Sync => true,
+            Stage::Connect | Stage::Connecting | Stage::Handshake => !self.followers.is_active(),
+        });
+        if lacks_data || self.is_stale() {
+            Condition::Behind
+        } else if is_alone && self.is_unassigned() {
+            Condition::Joining
+        } else {
+            Condition::Ready
+        }
+    }
+
+    /// Whether this is a cluster node without slots. Alone in its shard, such a node is new or has
+    /// lost its disk, and a rolling restart must wait for it.
+    fn is_unassigned(&self) -> bool {
+        let routing = self.core.shard.routing.as_deref();
+        self.core.settings.cluster_enabled && routing.is_none_or(|it| !it.has_slots(&it.me))
+    }
+
+    /// The status of this node's shard, also on the witness of a durable server.
+    pub(crate) fn shard_status(&self) -> Option<GroupStatus> {
+        let Some(journal) = self.core.shard.journal.quorum() else {
+            return self.passing.shard();
+        };
+        // The last report is old if a slow command has just ended.
+        let group = journal.group()?;
+        group.report(self.local_condition());
+        Some(group.status())
+    }
+
+    /// Where clients reach a node, or its id if that is unknown.
+    pub(crate) fn address_of(&self, node: &NodeId) -> String {
+        let routing = self.core.shard.routing.as_deref();
+        let endpoint = routing.and_then(|routing| routing.any_endpoint(node));
+        endpoint.map_or_else(|| node.to_string(), Endpoint::address)
+    }
+
+    /// Reports to the shard's log at the end of a turn. The log takes a missing report for a blocked
+    /// executor, so `is_due` repeats an unchanged one.
+    pub(crate) fn report_condition(&mut self, is_due: bool) {
+        let condition = self.local_condition();
+        if let Some(journal) = self.core.shard.journal.quorum_mut() {
+            journal.report(condition, is_due);
+        }
+    }
+
+    /// Why this node's shard serves nobody, in words for clients.
+    fn outage(&self) -> Option<String> {
+        let shard = self.shard_status()?;
+        let timeout = Duration::from_millis(self.core.settings.durability_timeout_ms);
+        status::outage(&shard, timeout, |node| self.address_of(node))
+    }
+
+    /// The error for a command that is refused because full disks keep the shard from committing.
+    pub(crate) fn full_disks_error(&self) -> Option<String> {
+        let shard = self.shard_status()?;
+        let cause = status::full_disks(&shard, |node| self.address_of(node))?;
+        let code = match self.core.shard.is_server {
+            true => "LOADING",
+            false => "CLUSTERDOWN",
+        };
+        Some(format!("-{code} {cause}; the write was not executed\r\n"))
+    }
+
+    /// Updates the reason that clients of a durable server are given when they cannot be served.
+    /// Returns whether there is an outage.
+    pub(crate) fn explain_outage(&mut self) -> bool {
+        let outage = self.outage();
+        let is_outage = outage.is_some();
+        let health = &mut self.core.shard.health;
+        let explanation = match (outage, &health.forming) {
+            (Some(outage), Some(forming)) => Some(format!("{forming}. {outage}")),
+            (outage, forming) => outage.or_else(|| forming.clone()),
+        };
+        if explanation != health.explanation {
+            self.passing.await_server(explanation.as_deref());
+            health.explanation = explanation;
+        }
+        is_outage
+    }
+
+    /// Why `PING` fails. On a durable server it fails whenever the node cannot serve, so that load
+    /// balancers avoid the node. In a cluster it fails only while the node starts.
+    ///
+    /// `Executor::reject` replaces [`NO_PRIMARY`] by the current explanation.
+    pub(crate) fn refuses_ping(&mut self, is_health_check: bool) -> Option<&'static str> {
+        let (shard, settings) = (&self.core.shard, &self.core.settings);
+        if shard.is_server && !self.passing.knows_primary() {
+            return Some(NO_PRIMARY);
+        }
+        if shard.catches_up {
+            return Some(CATCHES_UP);
+        }
+        let refusal = shard.journal.refusal(false);
+        if !is_health_check || !settings.quorum || settings.cluster_enabled {
+            return refusal.filter(|text| *text == LOADING);
+        }
+        let now_ms = self.core.now.mono_ms();
+        if now_ms < shard.health.pong_until_ms {
+            return refusal;
+        }
+        if self.explain_outage() {
+            return Some(NO_PRIMARY);
+        }
+        let lacks_vote = |it| matches!(it, Condition::Joining | Condition::Replacing);
+        if self.is_witness() && lacks_vote(self.condition()) {
+            let is_explained = self.core.shard.health.explanation.is_some();
+            return Some(if is_explained { NO_PRIMARY } else { NO_VOTE });
+        }
+        self.core.shard.health.pong_until_ms = now_ms + PING_CHECK_MS;
+        refusal
+    }
+}

@@ -1,0 +1,252 @@
+//! The one definition of a node's health.
+//!
+//! Each node determines its own [`Condition`] (`Core::condition`) from its log and from what its
+//! application reports. It sends the result to the leader with each heartbeat reply, and to all
+//! members with each greeting. Health checks, `INFO` and error messages derive from these values.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use holdfast_ids::MemberId;
+
+use crate::clock::Moment;
+use crate::types::SILENT;
+
+/// An application that has not reported for this long is [`Condition::Busy`].
+const REPORT_AGE_MAX: Duration = Duration::from_secs(3);
+
+/// A node's health: ready, or the main reason why it is not. Later variants are worse.
+///
+/// The discriminants are sent to other members and must not change.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Condition {
+    /// It votes, has applied the log and can reach a quorum.
+    #[default]
+    Ready = 0,
+    /// It is ready, but queries would wait for an index if it became the primary.
+    Indexing = 10,
+    /// A node that it replaces still votes.
+    Replacing = 20,
+    /// It does not vote.
+    Joining = 30,
+    /// It lacks committed entries, or has not applied them.
+    Behind = 40,
+    /// A command or script blocks it.
+    Busy = 50,
+    /// It has had no contact with a quorum for longer than an election takes.
+    NoQuorum = 60,
+    /// It is loading or rebuilding its data.
+    Loading = 70,
+    /// Its log waits for disk space.
+    DiskFull = 80,
+    /// It cannot write its files for another reason.
+    DiskError = 90,
+    /// It is no longer a member of its shard.
+    Removed = 100,
+    /// It is shutting down.
+    Stopping = 110,
+    /// It does not answer. Only other nodes say this.
+    Down = 120,
+}
+
+impl Condition {
+    /// All conditions, with their names and descriptions.
+    const ALL: [(Condition, &str, &str); 13] = [
+        (Self::Ready, "ready", "is ready"),
+        (Self::Indexing, "indexing", "is building an index"),
+        (
+            Self::Replacing,
+            "replacing",
+            "replaces a node that still votes",
+        ),
+        (Self::Joining, "joining", "has not finished joining a shard"),
+        (Self::Behind, "behind", "is catching up with its shard"),
+        (Self::Busy, "busy", "is busy with a command or script"),
+        (Self::NoQuorum, "no_quorum", "cannot reach a quorum"),
+        (Self::Loading, "loading", "is loading its data"),
+        (Self::DiskFull, "disk_full", "has a full disk"),
+        (Self::DiskError, "disk_error", "cannot write to its disk"),
+        (Self::Removed, "removed", "was removed from its shard"),
+        (Self::Stopping, "stopping", "is shutting down"),
+        (Self::Down, "down", "does not answer"),
+    ];
+
+    /// Whether the node passes a readiness check. All nodes build a new index at the same time and
+    /// serve keys meanwhile, so an index build must not take them out of service.
+    pub fn is_ready(self) -> bool {
+        self <= Condition::Indexing
+    }
+
+    /// Whether the node could do another voter's work at once.
+    pub fn can_take_over(self) -> bool {
+        self == Condition::Ready
+    }
+
+    /// One word, for `INFO` and metric labels.
+    pub fn name(self) -> &'static str {
+        self.texts().0
+    }
+
+    fn texts(self) -> (&'static str, &'static str) {
+        let row = Self::ALL.iter().find(|(condition, ..)| *condition == self);
+        row.map_or(("unknown", "is not ready"), |row| (row.1, row.2))
+    }
+
+    /// Earlier versions send no code, which reads as 0. An unknown code from a later version means
+    /// at least that the member is not ready.
+    pub(crate) fn from_wire(code: u32) -> Condition {
+        let mut all = Self::ALL.iter().map(|(condition, ..)| *condition);
+        all.find(|condition| *condition as u32 == code)
+            .unwrap_or(Condition::Behind)
+    }
+}
+
+/// The predicate of a sentence whose subject is the node: "has a full disk".
+impl fmt::Display for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.texts().1)
+    }
+}
+
+/// Whether this node applies entries as fast as they are committed. It measures time, because one
+/// entry can take a microsecond or a minute to apply.
+#[derive(Debug, Default)]
+pub(crate) struct Progress {
+    is_current: bool,
+    /// A number of committed entries that were not all applied yet, and when it was seen.
+    target: Option<(u64, Moment)>,
+}
+
+impl Progress {
+    /// Returns whether the node is current: it has applied what was committed `lag_max` ago.
+    pub fn observe(&mut self, now: Moment, commits: u64, applied: u64, lag_max: Duration) -> bool {
+        match self.target {
+            _ if applied >= commits => (self.is_current, self.target) = (true, None),
+            Some((target, since)) if applied >= target => {
+                self.is_current = now.since(since) <= lag_max;
+                self.target = Some((commits, now));
+            }
+            Some((_, since)) => self.is_current &= now.since(since) <= lag_max,
+            None => self.target = Some((commits, now)),
+        }
+        self.is_current
+    }
+
+    pub fn is_current(&self) -> bool {
+        self.is_current
+    }
+}
+
+/// The inputs of this node's condition, and the conditions that other members have reported.
+#[derive(Debug, Default)]
+pub(crate) struct Observed {
+    pub progress: Progress,
+    /// The last contact with a quorum, as its leader or through its leader.
+    pub contact: Option<Moment>,
+    /// The application's last report.
+    pub app: Option<(Condition, Moment)>,
+    /// On the leader: from heartbeat replies.
+    replies: BTreeMap<MemberId, (Condition, Moment)>,
+    /// From greetings, with the sender's term.
+    pub greetings: BTreeMap<MemberId, (Condition, u64)>,
+}
+
+impl Observed {
+    /// Records contact with a quorum. After a silence longer than `grace` the node counts as behind
+    /// until it has shown otherwise.
+    pub fn on_contact(&mut self, at: Moment, grace: Duration) {
+        if self.contact.is_none_or(|last| at.since(last) > grace) {
+            self.progress = Progress::default();
+        }
+        self.contact = self.contact.max(Some(at));
+    }
+
+    /// The application's condition. One that has never reported, such as a witness's, is ready.
+    pub fn of_app(&self, now: Moment) -> Condition {
+        match self.app {
+            Some((condition, at)) if now.since(at) > REPORT_AGE_MAX => {
+                condition.max(Condition::Busy)
+            }
+            Some((condition, _)) => condition,
+            None => Condition::Ready,
+        }
+    }
+
+    pub fn on_reply(&mut self, member: MemberId, condition: Condition, now: Moment) {
+        self.replies.retain(|_, (_, at)| now.since(*at) < SILENT);
+        self.replies.insert(member, (condition, now));
+    }
+
+    /// What a member has recently said in a heartbeat reply.
+    pub fn replied(&self, member: &MemberId, now: Moment) -> Option<Condition> {
+        let (condition, at) = self.replies.get(member)?;
+        (now.since(*at) < SILENT).then_some(*condition)
+    }
+}
+
+/// [`Observed`], shared by a group's tasks and handles.
+#[derive(Debug, Default)]
+pub(crate) struct Monitor(Mutex<Observed>);
+
+impl Monitor {
+    pub fn lock(&self) -> MutexGuard<'_, Observed> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64) -> Moment {
+        Moment::default().after(Duration::from_millis(ms))
+    }
+
+    #[test]
+    fn a_node_is_current_while_it_applies_commits_promptly() {
+        let mut progress = Progress::default();
+        for (ms, commits, applied, is_current, what) in [
+            (0, 100, 0, false, "after a start"),
+            (5000, 900, 100, false, "the first target took too long"),
+            (5100, 950, 500, false, "the second one is not reached"),
+            (5200, 1000, 900, true, "it was reached in time"),
+            (5300, 90_000, 1000, true, "steady load"),
+            (6400, 90_001, 1001, false, "few entries, but slow ones"),
+            (9000, 90_001, 90_001, true, "everything is applied"),
+        ] {
+            let found = progress.observe(at(ms), commits, applied, Duration::from_secs(1));
+            assert_eq!(found, is_current, "{what}");
+        }
+    }
+
+    #[test]
+    fn an_election_is_no_reason_to_doubt_a_node_but_a_long_silence_is() {
+        let (mut observed, grace) = (Observed::default(), Duration::from_secs(4));
+        observed.on_contact(at(0), grace);
+        assert!(observed.progress.observe(at(0), 5, 5, grace));
+        observed.on_contact(at(1500), grace);
+        assert!(observed.progress.is_current());
+        observed.on_contact(at(9000), grace);
+        assert!(!observed.progress.is_current());
+    }
+
+    #[test]
+    fn an_application_that_stops_reporting_is_busy() {
+        let mut observed = Observed::default();
+        assert_eq!(observed.of_app(at(9000)), Condition::Ready);
+        observed.app = Some((Condition::Indexing, at(0)));
+        assert_eq!(observed.of_app(at(1000)), Condition::Indexing);
+        assert_eq!(observed.of_app(at(9000)), Condition::Busy);
+    }
+
+    #[test]
+    fn codes_of_other_versions_are_understood() {
+        for (condition, ..) in Condition::ALL {
+            assert_eq!(Condition::from_wire(condition as u32), condition);
+        }
+        assert_eq!(Condition::from_wire(0), Condition::Ready);
+        assert!(!Condition::from_wire(999).is_ready());
+    }
+}
