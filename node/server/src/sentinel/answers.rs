@@ -1,5 +1,6 @@
 //! What a client of `sentinel-port` asks, and the answers. No socket here.
 
+use super::failover::Login;
 use super::view::{Node, View, Way};
 use crate::COMPATIBLE_VALKEY_VERSION;
 use holdfast_engine::glob;
@@ -23,6 +24,17 @@ pub struct Client {
     name: Vec<u8>,
     channels: BTreeSet<Vec<u8>>,
     patterns: BTreeSet<Vec<u8>>,
+    /// Used only for `SENTINEL FAILOVER`.
+    login: Login,
+}
+
+/// What the connection does after a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Next {
+    Continue,
+    Close,
+    /// It asks the primary for a failover, and then writes the reply.
+    FailOver,
 }
 
 /// Which of a client's subscriptions a command is about.
@@ -45,11 +57,30 @@ fn arity(out: &mut Vec<u8>, command: &str) {
     error(out, &text);
 }
 
-fn fields(out: &mut Vec<u8>, proto: Proto, fields: &[(&str, String)]) {
-    write::map(out, proto, fields.len());
-    for (name, value) in fields {
+/// Accepts a setting that has no effect here.
+fn switch(out: &mut Vec<u8>, mode: &[u8], modes: [&str; 2]) {
+    match modes.iter().any(|name| is(mode, name)) {
+        true => write::ok(out),
+        false => error(out, "ERR syntax error"),
+    }
+}
+
+/// Describes a node. Like Sentinel, it adds `s-down-time` for one that is down: some clients check
+/// that field instead of the flags.
+fn fields(out: &mut Vec<u8>, proto: Proto, node: &Node, fields: &[(&str, String)]) {
+    let down_ms = node.down_since.map(|since| since.elapsed().as_millis());
+    let down_time = down_ms.map(|ms| ("s-down-time", ms.to_string()));
+    write::map(out, proto, fields.len() + down_time.iter().len());
+    for (name, value) in fields.iter().chain(&down_time) {
         write::bulk(out, name.as_bytes());
         write::bulk(out, value.as_bytes());
+    }
+}
+
+fn flags(node: &Node, role: &str) -> String {
+    match node.is_down() {
+        true => format!("s_down,{role},disconnected"),
+        false => role.to_owned(),
     }
 }
 
@@ -64,21 +95,42 @@ impl Client {
             name: Vec::new(),
             channels: BTreeSet::new(),
             patterns: BTreeSet::new(),
+            login: Login::new(),
         }
     }
 
-    /// Answers a command. Returns whether the connection goes on.
-    pub fn on_command(&mut self, argv: &[&[u8]], out: &mut Vec<u8>) -> bool {
+    pub fn way(&self) -> &Way {
+        &self.way
+    }
+
+    pub fn login(&self) -> &Login {
+        &self.login
+    }
+
+    /// Answers a command.
+    pub fn on_command(&mut self, argv: &[&[u8]], out: &mut Vec<u8>) -> Next {
         let Some((command, args)) = argv.split_first() else {
-            return true;
+            return Next::Continue;
         };
         let command = String::from_utf8_lossy(command).to_ascii_lowercase();
         match command.as_str() {
-            "sentinel" => self.sentinel(args, out),
+            "sentinel" => match args {
+                [what, name] if is(what, "failover") => return self.failover(name, out),
+                // Every failover here is coordinated.
+                [what, name, how] if is(what, "failover") && is(how, "coordinated") => {
+                    return self.failover(name, out);
+                }
+                [what, _, _] if is(what, "failover") => error(out, "ERR syntax error"),
+                [what, ..] if is(what, "failover") => arity(out, "sentinel|failover"),
+                _ => self.sentinel(args, out),
+            },
             "ping" => self.ping(args, out),
             "hello" => self.hello(args, out),
-            // No password is needed, so any is right. Nobody can try here which one the data has.
-            "auth" if matches!(args.len(), 1 | 2) => write::ok(out),
+            // Queries need no password, so any is accepted. The primary checks it for a failover.
+            "auth" if matches!(args.len(), 1 | 2) => {
+                self.login = args.iter().map(|word| word.to_vec()).collect();
+                write::ok(out);
+            }
             "auth" => arity(out, "auth"),
             "info" => write::verbatim(out, self.proto, b"txt", self.info(args).as_bytes()),
             "role" => {
@@ -102,13 +154,14 @@ impl Client {
             "reset" => {
                 self.proto = Proto::default();
                 self.name.clear();
+                self.login.clear();
                 self.channels.clear();
                 self.patterns.clear();
                 write::simple(out, "RESET");
             }
             "quit" => {
                 write::ok(out);
-                return false;
+                return Next::Close;
             }
             _ => {
                 let text = format!(
@@ -118,7 +171,7 @@ impl Client {
                 error(out, &text);
             }
         }
-        true
+        Next::Continue
     }
 
     /// The server is seen otherwise. Tells the client what it has subscribed to.
@@ -149,6 +202,14 @@ impl Client {
         }
     }
 
+    fn failover(&self, name: &[u8], out: &mut Vec<u8>) -> Next {
+        if self.names.iter().any(|known| known.as_bytes() == name) {
+            return Next::FailOver;
+        }
+        error(out, NO_MASTER);
+        Next::Continue
+    }
+
     fn sentinel(&self, args: &[&[u8]], out: &mut Vec<u8>) {
         let Some((what, args)) = args.split_first() else {
             return arity(out, "sentinel");
@@ -166,6 +227,14 @@ impl Client {
             | "slaves"
             | "sentinels"
             | "ckquorum" => 1,
+            "monitor" | "remove" | "set" | "reset" | "config" | "flushconfig" => {
+                let what = what.to_ascii_uppercase();
+                let text = format!(
+                    "ERR SENTINEL {what} is not supported: the nodes of a durable server monitor \
+                     each other, as configured by 'durable-nodes'"
+                );
+                return error(out, &text);
+            }
             _ => return error(out, &format!("ERR unknown subcommand '{what}'.")),
         };
         if args.len() != count {
@@ -216,52 +285,46 @@ impl Client {
             ("ip", host.to_owned()),
             ("port", port.to_string()),
             ("runid", primary.id.clone()),
-            ("flags", "master".to_owned()),
+            ("flags", flags(primary, "master")),
             ("role-reported", "master".to_owned()),
             ("config-epoch", view.epoch.to_string()),
             ("num-slaves", view.replicas.len().to_string()),
             ("num-other-sentinels", view.sentinels.len().to_string()),
             ("quorum", (view.voters / 2 + 1).to_string()),
         ];
-        fields(out, self.proto, &all);
+        fields(out, self.proto, primary, &all);
     }
 
     fn replica(&self, replica: &Node, primary: &Node, out: &mut Vec<u8>) {
         let (host, port) = replica.place(&self.way);
         let (primary_host, primary_port) = primary.place(&self.way);
-        let (flags, link) = match replica.is_down {
-            true => ("s_down,slave", "err"),
-            false => ("slave", "ok"),
-        };
+        let is_linked = replica.is_current && !replica.is_down() && !primary.is_down();
+        let link = if is_linked { "ok" } else { "err" };
         let all = [
             ("name", format!("{host}:{port}")),
             ("ip", host.to_owned()),
             ("port", port.to_string()),
             ("runid", replica.id.clone()),
-            ("flags", flags.to_owned()),
+            ("flags", flags(replica, "slave")),
             ("role-reported", "slave".to_owned()),
             ("master-link-status", link.to_owned()),
             ("master-host", primary_host.to_owned()),
             ("master-port", primary_port.to_string()),
         ];
-        fields(out, self.proto, &all);
+        fields(out, self.proto, replica, &all);
     }
 
     /// Another node that answers as this one does.
     fn other(&self, node: &Node, out: &mut Vec<u8>) {
         let (host, port) = node.place(&self.way);
-        let flags = match node.is_down {
-            true => "s_down,sentinel",
-            false => "sentinel",
-        };
         let all = [
             ("name", node.id.clone()),
             ("ip", host.to_owned()),
             ("port", port.to_string()),
             ("runid", node.id.clone()),
-            ("flags", flags.to_owned()),
+            ("flags", flags(node, "sentinel")),
         ];
-        fields(out, self.proto, &all);
+        fields(out, self.proto, node, &all);
     }
 
     fn check_quorum(&self, out: &mut Vec<u8>) {
@@ -309,10 +372,13 @@ impl Client {
             }
         };
         let mut rest = args.get(1..).unwrap_or_default();
-        let mut name = None;
+        let (mut name, mut login) = (None, None);
         while let Some(option) = rest.first() {
             rest = match rest {
-                [_, _, _, more @ ..] if is(option, "auth") => more,
+                [_, user, password, more @ ..] if is(option, "auth") => {
+                    login = Some(vec![user.to_vec(), password.to_vec()]);
+                    more
+                }
                 [_, wanted, more @ ..] if is(option, "setname") => {
                     name = Some(wanted.to_vec());
                     more
@@ -325,6 +391,7 @@ impl Client {
             };
         }
         self.name = name.unwrap_or_else(|| std::mem::take(&mut self.name));
+        self.login = login.unwrap_or_else(|| std::mem::take(&mut self.login));
         self.proto = proto;
         write::map(out, proto, 6);
         for (field, value) in [
@@ -350,6 +417,15 @@ impl Client {
                 write::ok(out);
             }
             [what, _, _] if is(what, "setinfo") => write::ok(out),
+            // Libraries send these on every new connection. They concern keys and eviction, which
+            // this port does not have, and Sentinel accepts them.
+            [what, mode, ..] if is(what, "tracking") => switch(out, mode, ["on", "off"]),
+            [what, mode] if is(what, "no-evict") || is(what, "no-touch") => {
+                switch(out, mode, ["on", "off"]);
+            }
+            [what, mode] if is(what, "caching") => switch(out, mode, ["yes", "no"]),
+            [what, _, ..] if is(what, "capa") => write::ok(out),
+            [what, mode] if is(what, "reply") && is(mode, "on") => write::ok(out),
             [what] if is(what, "getname") && self.name.is_empty() => write::null(out, self.proto),
             [what] if is(what, "getname") => write::bulk(out, &self.name),
             [what] if is(what, "id") => write::int(out, self.id as i64),
@@ -385,9 +461,11 @@ impl Client {
             for (n, name) in self.names.iter().enumerate().take(count) {
                 let place = primary.map(|primary| primary.place(&self.way));
                 let (host, port) = place.unwrap_or_default();
-                let (slaves, sentinels) = (self.view.replicas.len(), self.view.voters_up);
+                let (slaves, sentinels) = (self.view.replicas.len(), self.view.sentinels.len() + 1);
+                let is_down = primary.is_some_and(Node::is_down);
+                let status = if is_down { "sdown" } else { "ok" };
                 text += &format!(
-                    "master{n}:name={name},status=ok,address={host}:{port},slaves={slaves},\
+                    "master{n}:name={name},status={status},address={host}:{port},slaves={slaves},\
                      sentinels={sentinels}\r\n"
                 );
             }

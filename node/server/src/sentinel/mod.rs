@@ -1,17 +1,18 @@
 //! `sentinel-port`: answers what clients ask a Sentinel.
 //!
 //! Clients that know Sentinels find the primary of a durable server here. The nodes elect it by
-//! themselves, so nothing can be changed here. The executor is not asked: a witness answers as well,
-//! and a node whose script runs for long.
+//! themselves, so the only change that a client can ask for is a [`failover`]. The executor is not
+//! involved: a witness answers as well, and so does a node that runs a long script.
 
 mod answers;
+mod failover;
 mod view;
 
 use crate::config::Config;
 #[cfg(not(madsim))]
 use crate::listen::{KEEPALIVE, listen_all};
 use crate::tls::Tls;
-use answers::Client;
+use answers::{Client, Next};
 use holdfast_cluster_bus::{Bus, Reach};
 use holdfast_raft_log::Group;
 use holdfast_resp::{Limits, Parse, RequestParser, write};
@@ -31,6 +32,8 @@ const CONNECTIONS_MAX: usize = 4096;
 const COMMAND_MAX: usize = 64 << 10;
 /// For a TLS handshake, and for each answer to be written.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// How long `SENTINEL FAILOVER` waits until this node knows a primary.
+const PRIMARY_WAIT: Duration = Duration::from_secs(2);
 /// What a TLS connection begins with. No command does.
 #[cfg(not(madsim))]
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -46,7 +49,6 @@ pub struct Sentinel {
 struct Shared {
     names: Arc<[String]>,
     view: watch::Receiver<Arc<View>>,
-    #[cfg_attr(madsim, expect(dead_code, reason = "simulated connections are plain"))]
     tls: Tls,
     clients: Arc<AtomicU64>,
 }
@@ -142,6 +144,7 @@ impl Shared {
                 ipv6: local.is_ipv6(),
             },
             local: local.to_string(),
+            is_loopback: stream.peer_addr()?.ip().to_canonical().is_loopback(),
         };
         #[cfg(not(madsim))]
         if let Some(tls) = self.tls.for_clients() {
@@ -164,36 +167,63 @@ impl Shared {
         let mut client = Client::new(id, way, self.names.clone(), view);
         let (mut parser, mut input, mut out) = (RequestParser::new(), Vec::new(), Vec::new());
         loop {
-            let goes_on = tokio::select! {
-                read = from.read_buf(&mut input) => {
-                    read? > 0 && answer(&mut client, &mut parser, &mut input, &mut out)
-                }
+            let mut next = tokio::select! {
+                read = from.read_buf(&mut input) => match read? {
+                    0 => Next::Close,
+                    _ => answer(&mut client, &mut parser, &mut input, &mut out),
+                },
                 // Its sender lives as long as the process.
                 Ok(()) = self.view.changed() => {
                     let view = self.view.borrow_and_update().clone();
                     client.on_view(view, &mut out);
-                    true
+                    Next::Continue
                 }
             };
+            while next == Next::FailOver {
+                match self.fail_over(&client).await {
+                    Ok(()) => write::ok(&mut out),
+                    Err(text) => write::error(&mut out, text.as_bytes()),
+                }
+                next = answer(&mut client, &mut parser, &mut input, &mut out);
+            }
             if !out.is_empty() {
                 timeout(PATIENCE, to.write_all(&out)).await??;
                 timeout(PATIENCE, to.flush()).await??;
                 out.clear();
             }
-            if !goes_on {
+            if next == Next::Close {
                 return to.shutdown().await;
             }
         }
     }
+
+    async fn fail_over(&self, client: &Client) -> Result<(), String> {
+        let mut view = self.view.clone();
+        let until_known = async {
+            loop {
+                let primary = view.borrow_and_update().primary.clone();
+                if let Some(primary) = primary.filter(|primary| !primary.is_down()) {
+                    return Some(primary);
+                }
+                view.changed().await.ok()?;
+            }
+        };
+        let Ok(Some(primary)) = timeout(PRIMARY_WAIT, until_known).await else {
+            let text = "NOGOODSLAVE FAILOVER needs a primary, and this node reaches none. A quorum \
+                        of the nodes elects one without it";
+            return Err(text.to_owned());
+        };
+        failover::request(&primary, client.way(), client.login(), &self.tls).await
+    }
 }
 
-/// Answers the commands that are there. Returns whether the connection goes on.
+/// Answers the commands in `input`, up to one that ends the connection or has to wait.
 fn answer(
     client: &mut Client,
     parser: &mut RequestParser,
     input: &mut Vec<u8>,
     out: &mut Vec<u8>,
-) -> bool {
+) -> Next {
     let limits = Limits {
         bulk_bytes_max: COMMAND_MAX,
         authenticated: true,
@@ -204,23 +234,25 @@ fn answer(
         used += match parser.parse(rest, &limits) {
             Ok(Parse::Incomplete { .. }) if rest.len() <= COMMAND_MAX => {
                 input.drain(..used);
-                return true;
+                return Next::Continue;
             }
             Ok(Parse::Incomplete { .. }) => {
                 write::error(out, b"ERR too long a command");
-                return false;
+                return Next::Close;
             }
             Ok(Parse::Empty { consumed }) => consumed,
             Ok(Parse::Command { consumed }) => {
                 let argv: Vec<&[u8]> = parser.args(rest).collect();
-                if !client.on_command(&argv, out) {
-                    return false;
+                let next = client.on_command(&argv, out);
+                if next != Next::Continue {
+                    input.drain(..used + consumed);
+                    return next;
                 }
                 consumed
             }
             Err(error) => {
                 write::error(out, format!("ERR {error}").as_bytes());
-                return false;
+                return Next::Close;
             }
         };
     }

@@ -8,7 +8,8 @@ fn node(n: u8) -> Node {
         id: char::from(b'0' + n).to_string().repeat(40),
         hosts: [format!("10.0.0.{n}"), format!("fd00::{n}")],
         ports: [6379, 6380],
-        is_down: false,
+        down_since: None,
+        is_current: true,
     }
 }
 
@@ -25,6 +26,7 @@ fn view(primary: u8, replicas: &[u8]) -> View {
         voters: 3,
         voters_up: 3,
         is_led: true,
+        is_cut_off: false,
     }
 }
 
@@ -57,6 +59,7 @@ impl Asker {
         let way = Way {
             reach: Reach { tls, ipv6: false },
             local: "10.0.0.9".into(),
+            is_loopback: false,
         };
         let names: Arc<[String]> = ["mymaster", "cache"].map(String::from).into();
         Asker {
@@ -67,7 +70,8 @@ impl Asker {
 
     fn ask(&mut self, command: &str) -> String {
         let argv: Vec<&[u8]> = command.split(' ').map(str::as_bytes).collect();
-        assert!(self.client.on_command(&argv, &mut self.out), "{command}");
+        let next = self.client.on_command(&argv, &mut self.out);
+        assert_eq!(next, Next::Continue, "{command}");
         let replies = self.said();
         assert_eq!(replies.len(), 1, "{command}");
         replies.into_iter().next().expect("one")
@@ -178,7 +182,7 @@ fn a_new_primary_is_published() {
     // Somebody is gone, and nobody elected yet.
     let unled = View {
         primary: None,
-        ..view(2, &[2, 3])
+        ..view(2, &[1, 2, 3])
     }
     .after(&view(1, &[2, 3]));
     assert_eq!(unled.primary, Some(node(1)));
@@ -211,6 +215,26 @@ fn a_new_primary_is_published() {
 }
 
 #[test]
+fn a_lost_primary_is_published_and_keeps_its_down_time() {
+    let lost_at = |at| {
+        let mut unled = view(2, &[1, 2]);
+        (unled.primary, unled.replicas[0].down_since) = (None, Some(at));
+        unled
+    };
+    let (well, at) = (view(1, &[2]), std::time::Instant::now());
+    let lost = lost_at(at).after(&well);
+    assert_eq!(lost_at(at + Duration::from_secs(1)).after(&lost), lost);
+
+    let mut asker = Asker::of(well.clone(), false);
+    asker.ask("PSUBSCRIBE *");
+    for (view, channel) in [(lost, "+sdown"), (well, "-sdown")] {
+        asker.client.on_view(Arc::new(view), &mut asker.out);
+        let event = |name| format!("[pmessage * {channel} master {name} 10.0.0.1 6379]");
+        assert_eq!(asker.said(), ["mymaster", "cache"].map(event));
+    }
+}
+
+#[test]
 fn what_a_port_for_questions_does_not_do() {
     let mut asker = Asker::of(view(1, &[2]), false);
     assert!(
@@ -220,8 +244,8 @@ fn what_a_port_for_questions_does_not_do() {
     );
     assert!(
         asker
-            .ask("SENTINEL failover mymaster")
-            .starts_with("-ERR unknown subcommand")
+            .ask("SENTINEL remove mymaster")
+            .starts_with("-ERR SENTINEL REMOVE is not supported")
     );
     assert!(
         asker

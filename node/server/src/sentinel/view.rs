@@ -1,7 +1,11 @@
 //! What clients are told of the server's nodes, and what they are told when that changes.
 
 use holdfast_cluster_bus::{Bus, NodeView, Reach};
-use holdfast_raft_log::{Group, MemberStatus};
+use holdfast_raft_log::{Condition, Group, GroupStatus, MemberStatus};
+use std::time::{Duration, Instant};
+
+/// A member that has sent no greeting for this long is down, even if the bus still trusts it.
+const SILENCE_MAX: Duration = Duration::from_secs(6);
 
 /// A data node, as clients may learn of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -12,7 +16,10 @@ pub struct Node {
     pub hosts: [String; 2],
     /// The port without TLS, and the one with TLS; 0 if there is none.
     pub ports: [u16; 2],
-    pub is_down: bool,
+    /// Since when it has been down.
+    pub down_since: Option<Instant>,
+    /// It has applied the log, so clients can read from it.
+    pub is_current: bool,
 }
 
 /// How a client is connected here: it is told places that it can reach in the same way.
@@ -21,10 +28,29 @@ pub struct Way {
     pub reach: Reach,
     /// The address that it has connected to.
     pub local: String,
+    /// The client has connected from a loopback address.
+    pub is_loopback: bool,
+}
+
+/// Whether the bus or the shard's log has lost contact with a node.
+fn is_down(node: &NodeView, status: Option<&GroupStatus>) -> bool {
+    let is_silent = status.is_some_and(|status| {
+        let member = status.members.iter().find(|it| it.member.name == node.id);
+        // A new leader has heard from nobody yet, so its own observation is not enough.
+        member.is_some_and(|it| {
+            let has_left = it.greeted.is_some_and(|it| it.silent >= SILENCE_MAX);
+            has_left && status.condition_of(it) == Condition::Down
+        })
+    });
+    node.failed || node.suspect || is_silent
 }
 
 impl Node {
-    fn of(node: &NodeView, by_name: bool) -> Option<Node> {
+    fn of(node: &NodeView, status: Option<&GroupStatus>, by_name: bool) -> Option<Node> {
+        let condition = status.and_then(|status| {
+            let member = status.members.iter().find(|it| it.member.name == node.id)?;
+            Some(status.condition_of(member))
+        });
         let hosts = [false, true].map(|ipv6| {
             let reach = Reach { tls: false, ipv6 };
             match by_name && !node.hostname.is_empty() {
@@ -37,8 +63,13 @@ impl Node {
             id: node.id.to_string(),
             hosts,
             ports: [node.port, node.tls_port],
-            is_down: node.failed || node.suspect,
+            down_since: is_down(node, status).then(Instant::now),
+            is_current: condition.is_some_and(|it| it <= Condition::Replacing),
         })
+    }
+
+    pub fn is_down(&self) -> bool {
+        self.down_since.is_some()
     }
 
     /// Host and port for a client.
@@ -77,14 +108,16 @@ pub struct View {
     pub voters_up: usize,
     /// Whether a leader is followed.
     pub is_led: bool,
+    /// This node has had no contact with a quorum for longer than an election takes.
+    pub is_cut_off: bool,
 }
 
 impl View {
     /// `by_name`: clients are to connect to host names.
     pub fn of(bus: &Bus, group: Option<&Group>, by_name: bool) -> View {
         let nodes = bus.nodes();
-        let is_up = |node: &NodeView| !node.failed && !node.suspect;
         let status = group.map(Group::status);
+        let is_up = |node: &NodeView| !is_down(node, status.as_ref());
         let voters = status.iter().flat_map(|status| status.all_voters());
         let voters: Vec<&MemberStatus> = voters.collect();
         let is_node = |voter: &MemberStatus, node: &NodeView| node.id == voter.member.name;
@@ -99,33 +132,51 @@ impl View {
         let leader = voters.iter().find(|voter| Some(voter.node) == leader);
         let leads = |node: &&&NodeView| leader.is_some_and(|leader| is_node(leader, node));
         let data = |node: &&NodeView| !node.witness && !node.undeclared && !node.handshake;
-        let known = |node: &NodeView| Node::of(node, by_name);
+        let known = |node: &NodeView| Node::of(node, status.as_ref(), by_name);
         let answers = |node: &&NodeView| !node.myself && node.sentinel_port != 0;
         let sentinel = |node: &NodeView| {
             let ports = [node.sentinel_port; 2];
             known(node).map(|node| Node { ports, ..node })
         };
-        let (primary, replicas): (Vec<_>, Vec<_>) =
-            nodes.iter().filter(data).partition(|node| has_slots(node));
+        let primary = nodes.iter().filter(data).find(|node| has_slots(node));
+        let epoch = primary.map_or(0, |primary| primary.epoch);
+        let primary = primary.as_ref().filter(leads);
+        let is_replica = |node: &&NodeView| primary.is_none_or(|it| it.id != node.id);
+        let replicas = nodes.iter().filter(data).filter(is_replica);
         View {
             id: bus.my_id().to_string(),
-            epoch: primary.first().map_or(0, |primary| primary.epoch),
-            primary: (primary.first().filter(leads)).and_then(|node| known(node)),
-            replicas: replicas.into_iter().filter_map(known).collect(),
+            epoch,
+            primary: primary.and_then(|node| known(node)),
+            replicas: replicas.filter_map(known).collect(),
             sentinels: nodes.iter().filter(answers).filter_map(sentinel).collect(),
             voters_up: voters_up.count(),
             voters: voters.len(),
             is_led: leader.is_some(),
+            is_cut_off: (status.as_ref()).is_some_and(|it| it.is_cut_off),
         }
     }
 
-    /// The same, if `before` was seen last: between two primaries the earlier one is still named.
+    /// The same, if `before` was seen last. Between two primaries the earlier one is still named,
+    /// and is down once this node has lost it or the quorum.
     pub fn after(mut self, before: &View) -> View {
-        if self.primary.is_none() {
-            self.primary = before.primary.clone();
-            let primary = self.primary.as_ref().map(|primary| &primary.id);
-            self.replicas.retain(|replica| Some(&replica.id) != primary);
+        if let (None, Some(last)) = (&self.primary, &before.primary) {
+            let at = self.replicas.iter().position(|it| it.id == last.id);
+            let down_since = match at {
+                Some(at) => self.replicas.remove(at).down_since,
+                // The bus has forgotten it, or its address.
+                None => Some(Instant::now()),
+            };
+            self.primary = Some(Node {
+                down_since,
+                ..last.clone()
+            });
         }
+        if let Some(primary) = self.primary.as_mut().filter(|_| self.is_cut_off) {
+            primary.down_since.get_or_insert_with(Instant::now);
+        }
+        let data = self.primary.iter_mut().chain(&mut self.replicas);
+        keep_down_times(data, before.primary.iter().chain(&before.replicas));
+        keep_down_times(self.sentinels.iter_mut(), before.sentinels.iter());
         self
     }
 
@@ -140,19 +191,50 @@ impl View {
             // Some clients know only one of the two.
             events.push(("+sdown", format!("master {name} {from}")));
             events.push(("+switch-master", format!("{name} {from} {to}")));
+        } else if let Some(channel) = change(old, new) {
+            events.push((channel, format!("master {name} {to}")));
         }
         for replica in &self.replicas {
             let at = replica.words(way);
-            let of = at.replace(' ', ":");
-            let what = format!("slave {of} {at} @ {name} {to}");
-            let earlier = before.replicas.iter().find(|it| it.id == replica.id);
-            match earlier.map(|earlier| earlier.is_down) {
-                None => events.push(("+slave", what)),
-                Some(was_down) if was_down == replica.is_down => {}
-                Some(true) => events.push(("-sdown", what)),
-                Some(false) => events.push(("+sdown", what)),
-            }
+            let what = format!("slave {} {at} @ {name} {to}", at.replace(' ', ":"));
+            let channels = news(replica, &before.replicas, "+slave");
+            events.extend(channels.map(|channel| (channel, what.clone())));
+        }
+        for sentinel in &self.sentinels {
+            let at = sentinel.words(way);
+            let what = format!("sentinel {} {at} @ {name} {to}", sentinel.id);
+            let channels = news(sentinel, &before.sentinels, "+sentinel");
+            events.extend(channels.map(|channel| (channel, what.clone())));
         }
         events
     }
+}
+
+/// Nodes that were down before keep the time at which they were lost.
+fn keep_down_times<'a>(
+    nodes: impl Iterator<Item = &'a mut Node>,
+    before: impl Iterator<Item = &'a Node> + Clone,
+) {
+    for node in nodes.filter(|node| node.is_down()) {
+        let earlier = before.clone().find(|it| it.id == node.id);
+        node.down_since = earlier.and_then(|it| it.down_since).or(node.down_since);
+    }
+}
+
+/// The channel that announces that a node was lost or is back.
+fn change(old: &Node, new: &Node) -> Option<&'static str> {
+    match (old.is_down(), new.is_down()) {
+        (false, true) => Some("+sdown"),
+        (true, false) => Some("-sdown"),
+        _ => None,
+    }
+}
+
+/// The channels on which a node is announced. `added` is the one for a node that `before` lacks.
+fn news(node: &Node, before: &[Node], added: &'static str) -> impl Iterator<Item = &'static str> {
+    let channels = match before.iter().find(|it| it.id == node.id) {
+        Some(old) => [None, change(old, node)],
+        None => [Some(added), node.is_down().then_some("+sdown")],
+    };
+    channels.into_iter().flatten()
 }
