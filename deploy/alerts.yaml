@@ -2,6 +2,20 @@
 groups:
   - name: holdfast
     rules:
+      # A dead node has no metrics. So these are the targets that had Holdfast's metrics during the
+      # last day, and those of a job whose name contains "holdfast".
+      - alert: HoldfastNodeIsDown
+        expr: up == 0 and on (job, instance) (max_over_time(holdfast_info[1d]) or up{job=~".*holdfast.*"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: the node does not answer Prometheus"
+      - alert: HoldfastNodeIsNotReady
+        expr: holdfast_durability_ready == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: the node is not ready; /readyz says why"
       - alert: HoldfastShardHasLostItsQuorum
         expr: holdfast_durability_leading == 1 and holdfast_durability_voters_reachable <= holdfast_durability_voters / 2
         for: 5s
@@ -16,14 +30,19 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: hears no leader of its shard, or was removed from it"
-      # A voter is silent or far behind, or there were never enough of them. Shards with one voter
-      # are left out: that is how they are meant.
+      # A voter could not take over now, or there are too few. The next rule covers a single voter.
       - alert: HoldfastShardCanLoseNoVoter
         expr: holdfast_durability_leading == 1 and holdfast_durability_voters_to_spare == 0 and holdfast_durability_voters > 1
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: writes stop when the shard loses one more voter"
+      - alert: HoldfastShardHasOneVoter
+        expr: holdfast_durability_leading == 1 and holdfast_durability_voters == 1 and holdfast_durability_slots > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: the shard has slots and one voter, so its data is on one disk"
       # Any node says so, also where cluster_state is ok since other shards serve. A node that is in
       # no cluster yet knows of no slots.
       - alert: HoldfastClusterIsNotWhole
@@ -52,10 +71,24 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: one write in a hundred waits longer than 100 ms for the shard's quorum"
       - alert: HoldfastLogHasFailed
-        expr: holdfast_durability_log_ok == 0
+        expr: holdfast_durability_log_ok == 0 unless holdfast_durability_witness_shards > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: the shard's log has failed or waits for room on the disk"
+      # The witness keeps running for its other shards, and clients notice nothing until a data node
+      # is lost.
+      - alert: HoldfastWitnessCannotWrite
+        expr: holdfast_durability_witness_shards_unwritable > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: the witness cannot write the log of {{ $value }} of its shards"
+      # A snapshot needs room beside the previous one. Raise the share if the data fills much of the disk.
+      - alert: HoldfastDiskSpaceIsLow
+        expr: holdfast_disk_available_bytes / holdfast_disk_size_bytes < 0.15
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: only {{ $value | humanizePercentage }} of the disk is free"
       - alert: HoldfastReplicaIsBehind
         expr: holdfast_durability_member_behind_entries > 10000
         for: 5m

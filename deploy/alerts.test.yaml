@@ -1,0 +1,53 @@
+# Tests of alerts.yaml: promtool test rules deploy/alerts.test.yaml
+rule_files: [alerts.yaml]
+tests:
+  - name: a dead node is reported, and other programs are not
+    interval: 1m
+    input_series:
+      - {series: 'up{job="cache",instance="dead"}', values: "1 0x30"}
+      - {series: 'holdfast_info{job="cache",instance="dead",role="master"}', values: "1 stale"}
+      - {series: 'up{job="cache",instance="alive"}', values: "1x30"}
+      - {series: 'holdfast_info{job="cache",instance="alive",role="slave"}', values: "1x30"}
+      - {series: 'up{job="holdfast",instance="never"}', values: "0x30"}
+      - {series: 'up{job="web",instance="other"}', values: "0x30"}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="HoldfastNodeIsDown",instance="dead"}', value: 1}
+          - {labels: '{alertname="HoldfastNodeIsDown",instance="never"}', value: 1}
+  - name: one voter matters only with slots
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_durability_leading{instance="serving"}', values: "1x30"}
+      - {series: 'holdfast_durability_voters{instance="serving"}', values: "1x30"}
+      - {series: 'holdfast_durability_slots{instance="serving"}', values: "100x30"}
+      - {series: 'holdfast_durability_leading{instance="empty"}', values: "1x30"}
+      - {series: 'holdfast_durability_voters{instance="empty"}', values: "1x30"}
+      - {series: 'holdfast_durability_slots{instance="empty"}', values: "0x30"}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="HoldfastShardHasOneVoter",instance="serving"}', value: 1}
+  - name: disks
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_disk_size_bytes{instance="low"}', values: "100x30"}
+      - {series: 'holdfast_disk_available_bytes{instance="low"}', values: "10x30"}
+      - {series: 'holdfast_disk_size_bytes{instance="roomy"}', values: "100x30"}
+      - {series: 'holdfast_disk_available_bytes{instance="roomy"}', values: "60x30"}
+      - {series: 'holdfast_durability_log_ok{instance="witness"}', values: "0x30"}
+      - {series: 'holdfast_durability_witness_shards{instance="witness"}', values: "3x30"}
+      - {series: 'holdfast_durability_witness_shards_unwritable{instance="witness"}', values: "1x30"}
+      - {series: 'holdfast_durability_log_ok{instance="data"}', values: "0x30"}
+      - {series: 'holdfast_durability_witness_shards{instance="data"}', values: "0x30"}
+      - {series: 'holdfast_durability_ready{instance="data"}', values: "0x30"}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="HoldfastDiskSpaceIsLow",instance="low"}', value: 1}
+          - {labels: '{alertname="HoldfastWitnessCannotWrite",instance="witness"}', value: 1}
+          - {labels: '{alertname="HoldfastLogHasFailed",instance="data"}', value: 1}
+          - {labels: '{alertname="HoldfastNodeIsNotReady",instance="data"}', value: 1}
