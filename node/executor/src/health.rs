@@ -143,9 +143,12 @@ impl Executor {
         let Some(journal) = self.core.shard.journal.quorum() else {
             return self.passing.shard();
         };
-        // The last report is old if a slow command has just ended.
         let group = journal.group()?;
-        group.report(self.local_condition());
+        // The last report is old if a slow command has just ended. While a script runs it must age:
+        // no entries are applied, although health checks are answered.
+        if !self.scripts.is_paused() {
+            group.report(self.local_condition());
+        }
         Some(group.status())
     }
 
