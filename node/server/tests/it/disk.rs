@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use crate::harness::client::words;
 use crate::harness::router::Outcome;
 use crate::harness::{Cluster, Load};
 use crate::tools;
@@ -15,8 +16,8 @@ struct SmallDisk {
 
 impl SmallDisk {
     fn mount(mib: u32) -> Result<SmallDisk, String> {
-        let path = std::env::temp_dir().join(format!("holdfast-small-{}", std::process::id()));
-        std::fs::create_dir_all(&path).map_err(|e| e.to_string())?;
+        let dir = tempfile::tempdir().map_err(|e| e.to_string())?;
+        let path = dir.keep();
         let size = format!("size={mib}m");
         let (success, output) = tools::run(
             Command::new("mount")
@@ -105,4 +106,44 @@ fn a_full_disk_refuses_writes_and_loses_nothing() {
     cluster.wait_well();
     report.assert_nothing_lost(&mut cluster.router());
     assert!(cluster.router().run("SET after 1").is_ok());
+}
+
+#[test]
+fn every_node_of_a_durable_server_names_full_disks_as_the_cause() {
+    if tools::find("mount").is_none() {
+        return tools::skipped("full disks", "there is no `mount`");
+    }
+    let disk = match SmallDisk::mount(32) {
+        Ok(disk) => disk,
+        Err(why) => return tools::skipped("full disks", &why),
+    };
+    let mut cluster = Cluster::in_dir(&disk.path)
+        .common("raft-segment-bytes 1mb")
+        .common("durability-timeout 1000");
+    let nodes = cluster.add_durable_server();
+    let ballast = disk.path.join("ballast");
+    std::fs::write(&ballast, vec![0; 32 << 20]).expect_err("it takes all the room");
+
+    let value = vec![b'x'; 256 << 10];
+    for node in nodes {
+        cluster.wait("a write and PING to name the full disks", |cluster| {
+            let mut client = cluster.client(node);
+            let replies = [
+                client.try_call(&[b"SET", b"k", &value]),
+                client.try_run("PING"),
+            ];
+            let mut texts = replies.iter().map(|reply| reply.as_ref().map(words));
+            texts.all(|text| text.is_ok_and(|text| text.contains("has a full disk")))
+        });
+    }
+    let of_witness = |cluster: &Cluster, field| cluster.client(nodes[2]).info("durability", field);
+    cluster.wait("the witness to report its log", |cluster| {
+        of_witness(cluster, "durability_witness_shards_unwritable").as_deref() == Some("1")
+            && of_witness(cluster, "durability_health").as_deref() == Some("disk_full")
+    });
+
+    std::fs::remove_file(&ballast).expect("removed");
+    for node in nodes {
+        cluster.wait_answers(node);
+    }
 }

@@ -1,0 +1,287 @@
+//! `/livez`, `/readyz`, `PING`, `INFO` and the Sentinel port agree on a node's health.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use crate::harness::client::{Reply, words};
+use crate::harness::cluster::{PATIENCE, free_port};
+use crate::harness::{Client, Cluster, NodeRef};
+use crate::metrics::scrape;
+
+/// The status code and body of a reply from the metrics port. Empty while nothing listens there.
+fn http(port: u16, method: &str, path: &str) -> String {
+    let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else {
+        return String::new();
+    };
+    stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    write!(stream, "{method} {path} HTTP/1.1\r\n\r\n").expect("the request is sent");
+    let mut reply = String::new();
+    stream.read_to_string(&mut reply).expect("a reply");
+    let (head, body) = reply.split_once("\r\n\r\n").expect("a header");
+    let code = head.split(' ').nth(1).expect("a status code");
+    format!("{code} {}", body.trim_end())
+}
+
+/// Nodes, each with a metrics port.
+struct Probed {
+    cluster: Cluster,
+    ports: Vec<u16>,
+}
+
+impl Probed {
+    fn start(mut cluster: Cluster) -> Probed {
+        let ports: Vec<u16> = cluster.nodes().map(|_| free_port()).collect();
+        for (node, port) in cluster.nodes().zip(&ports) {
+            cluster.configure(node, &format!("metrics-port {port}"));
+        }
+        cluster.start_all();
+        Probed { cluster, ports }
+    }
+
+    /// A durable server whose nodes are all ready: its primary, its replica and its witness.
+    fn server() -> (Probed, [NodeRef; 3]) {
+        let mut cluster = Cluster::new().common("sentinel-port {sentinel-port}");
+        let [a, b, witness] = cluster.plan_durable_server();
+        let mut server = Probed::start(cluster);
+        for node in [a, b, witness] {
+            server.wait_readyz(node, "200 ok");
+        }
+        let primary = server.cluster.primary();
+        server.wait_info(primary, "durability_voters_to_spare", "1");
+        (server, [primary, if primary == a { b } else { a }, witness])
+    }
+
+    fn get(&self, node: NodeRef, path: &str) -> String {
+        http(self.ports[node.0], "GET", path)
+    }
+
+    #[track_caller]
+    fn wait_readyz(&mut self, node: NodeRef, start: &str) {
+        let port = self.ports[node.0];
+        let what = format!("/readyz of node {} to be '{start}'", node.0);
+        let is_so = |_: &mut Cluster| http(port, "GET", "/readyz").starts_with(start);
+        self.cluster.wait(&what, is_so);
+    }
+
+    #[track_caller]
+    fn wait_info(&mut self, node: NodeRef, field: &str, part: &str) {
+        self.cluster.wait(&format!("'{part}' in {field}"), |c| {
+            let value = c.client(node).info("durability", field);
+            value.is_some_and(|value| value.contains(part))
+        });
+    }
+
+    #[track_caller]
+    fn wait_reply(&mut self, port: u16, command: &str, part: &str) {
+        self.cluster.wait(&format!("'{part}' from {command}"), |_| {
+            let mut client = Client::connect(port).expect("the node listens");
+            words(&client.run(command)).contains(part)
+        });
+    }
+
+    fn sentinel(&self, node: NodeRef) -> Client {
+        Client::connect(self.cluster.sentinel_port(node)).expect("the Sentinel port")
+    }
+}
+
+#[test]
+fn a_plain_server_is_live_but_not_ready_while_it_loads() {
+    let mut cluster = Cluster::new();
+    let node = cluster.add_node(&["cluster-enabled no"]);
+    let mut plain = Probed::start(cluster);
+    assert_eq!(plain.get(node, "/readyz"), "200 ok");
+    assert_eq!(http(plain.ports[0], "HEAD", "/readyz"), "200 ");
+    let metrics = scrape(plain.ports[0]);
+    assert_eq!(metrics["holdfast_durability_ready"], 1.0);
+    let available = metrics["holdfast_disk_available_bytes"];
+    assert!(0.0 < available && available <= metrics["holdfast_disk_size_bytes"]);
+
+    let mut client = plain.cluster.client(node);
+    client.ok("DEBUG POPULATE 20000");
+    client.ok("SAVE");
+    client.ok(&format!("REPLICAOF 127.0.0.1 {}", free_port()));
+    plain.wait_readyz(node, "503 behind");
+
+    plain.cluster.kill(node);
+    plain.cluster.configure(node, "key-load-delay 10000");
+    plain.cluster.spawn(node);
+    plain.wait_readyz(node, "503 loading");
+    assert_eq!(plain.get(node, "/livez"), "200 ok");
+}
+
+#[test]
+fn a_node_fails_its_checks_only_without_a_quorum() {
+    let (mut server, [primary, replica, witness]) = Probed::server();
+    server.cluster.kill(primary);
+    while words(&server.cluster.client(replica).run("ROLE")).starts_with("slave") {
+        for node in [replica, witness] {
+            assert_eq!(server.get(node, "/readyz"), "200 ok", "during the election");
+        }
+    }
+    server.wait_info(replica, "durability_voters_to_spare", "0");
+
+    // The last node is the primary.
+    server.cluster.pause(witness, true);
+    server.wait_readyz(replica, "503 no_quorum");
+    assert_eq!(server.get(replica, "/livez"), "200 ok");
+    let port = server.cluster.port(replica);
+    server.wait_reply(port, "PING", "There is no quorum");
+    server.cluster.pause(witness, false);
+    server.wait_reply(port, "PING", "PONG");
+    server.wait_readyz(witness, "200 ok");
+
+    // The last node is the witness.
+    let (sentinel, ask) = (
+        server.cluster.sentinel_port(witness),
+        "SENTINEL MASTER mymaster",
+    );
+    server.wait_reply(sentinel, ask, &format!(" port {port} "));
+    server.wait_reply(sentinel, ask, " flags master ");
+    let mut subscriber = server.sentinel(witness);
+    subscriber.run("SUBSCRIBE +sdown");
+    server.cluster.kill(replica);
+    server.wait_readyz(witness, "503 no_quorum");
+    let cause = format!("127.0.0.1:{port} does not answer");
+    server.wait_reply(server.cluster.port(witness), "PING", &cause);
+    let refusal = server.cluster.client(witness).error("SET k v");
+    assert!(refusal.contains(&cause), "{refusal}");
+    let lost = format!("message +sdown master mymaster 127.0.0.1 {port}");
+    while words(&subscriber.receive().expect("an event")) != lost {}
+    let fields = words(&server.sentinel(witness).run(ask));
+    assert!(fields.contains(" flags s_down,master"), "{fields}");
+    server.wait_reply(sentinel, "INFO sentinel", "status=sdown");
+    server.wait_reply(sentinel, "SENTINEL REPLICAS mymaster", " s-down-time ");
+    server.wait_reply(sentinel, "SENTINEL SENTINELS mymaster", "s_down,sentinel");
+}
+
+#[test]
+fn a_replica_that_cannot_apply_the_log_is_not_to_spare() {
+    let (mut server, [primary, replica, witness]) = Probed::server();
+    let mut reader = server.cluster.client(replica);
+    reader.ok("READONLY");
+    let script = reader.send(&[b"EVAL_RO", b"while true do end", b"0"]);
+    script.expect("the script is sent");
+    server.cluster.client(primary).ok("SET k v");
+    let busy = format!("127.0.0.1:{}=busy", server.cluster.port(replica));
+    for node in [primary, witness] {
+        server.wait_info(node, "durability_status", &busy);
+        assert_eq!(server.get(node, "/readyz"), "200 ok");
+    }
+    let mut client = server.cluster.client(primary);
+    let spare = client.info("durability", "durability_voters_to_spare");
+    assert_eq!(spare.as_deref(), Some("0"));
+    server.wait_readyz(replica, "503 busy");
+    let refusal = server.sentinel(witness).error("SENTINEL FAILOVER mymaster");
+    assert!(
+        refusal.starts_with("NOGOODSLAVE") && refusal.contains("is busy"),
+        "{refusal}"
+    );
+
+    server.cluster.kill(replica);
+    server.cluster.start(replica);
+    server.wait_info(primary, "durability_voters_to_spare", "1");
+}
+
+#[test]
+fn a_node_that_builds_an_index_is_ready_but_not_to_spare() {
+    let (mut server, [primary, replica, _]) = Probed::server();
+    let mut client = server.cluster.client(primary);
+    let fill = b"local r = math.random for i = 1, 500 do \
+        local vector = struct.pack('ffff', r(), r(), r(), r()):rep(16) \
+        redis.call('HSET', ARGV[1] .. ':' .. i, 'v', vector) end";
+    for batch in 0..16 {
+        let prefix = batch.to_string();
+        let filled = client.try_call(&[b"EVAL", fill, b"0", prefix.as_bytes()]);
+        assert_eq!(filled.expect("a reply"), Reply::Null);
+    }
+    server.wait_info(primary, "durability_voters_to_spare", "1");
+    // A high EF_CONSTRUCTION makes the build slow.
+    client.ok(
+        "FT.CREATE docs SCHEMA v VECTOR HNSW 8 TYPE FLOAT32 DIM 64 DISTANCE_METRIC L2 \
+         EF_CONSTRUCTION 4000",
+    );
+    let indexing = format!("127.0.0.1:{}=indexing", server.cluster.port(replica));
+    server.wait_info(primary, "durability_status", &indexing);
+    server.wait_info(primary, "durability_voters_to_spare", "0");
+    assert_eq!(server.get(replica, "/readyz"), "200 ok");
+    client.ok("FT.DROPINDEX docs");
+    server.wait_info(primary, "durability_voters_to_spare", "1");
+}
+
+#[test]
+fn sentinel_failover_needs_the_right_to_run_failover() {
+    let (mut server, [primary, replica, witness]) = Probed::server();
+    let mut sentinel = server.sentinel(witness);
+    for command in [
+        "CLIENT TRACKING ON OPTIN",
+        "CLIENT NO-TOUCH ON",
+        "CLIENT NO-EVICT ON",
+        "CLIENT CAPA redirect",
+    ] {
+        sentinel.ok(command);
+    }
+    let mut admin = server.cluster.client(primary);
+    admin.ok("ACL SETUSER operator on >secret +failover");
+    admin.ok("ACL SETUSER default -failover");
+    for (login, command, code) in [
+        (None, "other", "ERR No such master"),
+        (None, "mymaster soon", "ERR syntax"),
+        (None, "mymaster", "NOPERM"),
+        (Some("operator wrong"), "mymaster", "WRONGPASS"),
+    ] {
+        if let Some(login) = login {
+            sentinel.ok(&format!("AUTH {login}"));
+        }
+        let refusal = sentinel.error(&format!("SENTINEL FAILOVER {command}"));
+        assert!(refusal.starts_with(code), "{refusal}");
+    }
+    assert!(server.cluster.primary() == primary);
+    sentinel.ok("AUTH operator secret");
+    sentinel.ok("SENTINEL FAILOVER mymaster");
+    assert!(server.cluster.primary() == replica);
+
+    // Without a password, and at the primary's own Sentinel port.
+    let port = format!("127.0.0.1 {}", server.cluster.port(replica));
+    let ask = "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster";
+    server.wait_reply(server.cluster.sentinel_port(replica), ask, &port);
+    server
+        .sentinel(replica)
+        .ok("SENTINEL FAILOVER mymaster COORDINATED");
+    assert!(server.cluster.primary() == primary);
+}
+
+#[test]
+fn a_cluster_node_is_ready_by_its_own_shards() {
+    let mut cluster = Cluster::new();
+    let [a, b] = [(); 2].map(|()| cluster.add_node(&["durability quorum"]));
+    let witness = cluster.add_witness();
+    let mut nodes = Probed::start(cluster);
+    for node in [a, witness] {
+        nodes.wait_readyz(node, "503 joining");
+    }
+    nodes.cluster.add_slots(a, 0, 99);
+    nodes.cluster.add_slots(b, 100, 16383);
+    nodes.wait_readyz(a, "200 ok");
+    let metrics = scrape(nodes.ports[a.0]);
+    assert_eq!(metrics["holdfast_durability_slots"], 100.0);
+    assert_eq!(metrics["holdfast_durability_voters"], 1.0);
+
+    nodes.cluster.meet_all();
+    nodes.cluster.replicate(witness, a);
+    nodes.cluster.replicate(witness, b);
+    nodes.cluster.wait_voters(&[a, b], 2);
+    nodes.wait_readyz(witness, "200 ok");
+    let metrics = scrape(nodes.ports[witness.0]);
+    assert_eq!(metrics["holdfast_durability_witness_shards"], 2.0);
+    assert_eq!(
+        metrics["holdfast_durability_witness_shards_unwritable"],
+        0.0
+    );
+
+    nodes.cluster.kill(b);
+    nodes.wait_readyz(witness, "503 no_quorum");
+    assert_eq!(nodes.get(a, "/readyz"), "200 ok");
+    nodes.cluster.kill(witness);
+    nodes.wait_readyz(a, "503 no_quorum");
+    assert_eq!(nodes.cluster.client(a).ask("PING"), "PONG");
+}
