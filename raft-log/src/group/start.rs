@@ -205,6 +205,7 @@ impl Group {
             all_data_matched: AtomicU64::new(0),
             unfollowed: AtomicBool::new(false),
             acks: crate::acks::Acks::default(),
+            health: crate::health::Monitor::default(),
             clock,
         });
         let shared: Arc<Mutex<SharedState>> = Arc::default();

@@ -376,7 +376,8 @@ impl Control {
     fn open_server(&self, forming: &Forming, standing: Standing) {
         let is_formed = match standing {
             Standing::Member if !forming.is_formed.load(Ordering::Relaxed) => {
-                let status = self.own_group().map(Group::status);
+                let group = self.own_group().or_else(|| self.witness.values().next());
+                let status = group.map(Group::status);
                 let members = status.iter().flat_map(|status| &status.members);
                 let voters = members.filter(|member| member.voter).count();
                 self.has_data || voters * 2 > forming.places.len()

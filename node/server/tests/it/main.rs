@@ -21,6 +21,7 @@ mod durable_shard;
 mod elections;
 mod files;
 mod following;
+mod health;
 mod hostile_clients;
 mod introspection;
 mod io_threads;

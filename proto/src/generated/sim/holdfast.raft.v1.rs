@@ -119,6 +119,9 @@ pub struct AppendReply {
     /// Nobody reads at the follower: it need not hear of a commit before the next entry or heartbeat.
     #[prost(bool, tag = "6")]
     pub unread: bool,
+    /// To a heartbeat: the follower's health, as a code of `Condition`. 0: ready, or an earlier version.
+    #[prost(uint32, tag = "7")]
+    pub condition: u32,
     #[prost(oneof = "append_reply::Result", tags = "1, 2, 3")]
     pub result: ::core::option::Option<append_reply::Result>,
 }
@@ -350,8 +353,11 @@ pub struct GreetRequest {
     /// What the entry `membership` says. Earlier builds do not tell.
     #[prost(message, optional, tag = "7")]
     pub members: ::core::option::Option<Membership>,
+    /// The sender's health, as in AppendReply.
+    #[prost(uint32, tag = "8")]
+    pub condition: u32,
     /// The sender is repairing a damaged log, and asks for GreetReply.log.
-    #[prost(bool, tag = "15")]
+    #[prost(bool, tag = "9")]
     pub repairing: bool,
 }
 /// How far a member's log reaches on its disk.
@@ -375,7 +381,7 @@ pub struct GreetReply {
     #[prost(fixed64, repeated, tag = "3")]
     pub ended_lines: ::prost::alloc::vec::Vec<u64>,
     /// Only for a sender that is repairing its log. Earlier builds do not report it.
-    #[prost(message, optional, tag = "15")]
+    #[prost(message, optional, tag = "4")]
     pub log: ::core::option::Option<LogState>,
 }
 /// Nested message and enum types in `GreetReply`.
