@@ -93,6 +93,9 @@ pub struct BusConfig {
     pub witness: bool,
     /// This node is one of a durable server, which clients do not see as a cluster.
     pub server: bool,
+    /// A digest of `cluster-name` and of a durable server's list of nodes. A new node is admitted
+    /// only if it shows the same one.
+    pub admission_digest: Option<[u8; 20]>,
     /// `sentinel-port`; 0 if none.
     pub sentinel_port: u16,
     /// `cluster-config-save-behavior best-effort`: whoever drives the bus goes on if `nodes.conf`
@@ -132,6 +135,7 @@ impl Default for BusConfig {
             quorum: false,
             witness: false,
             server: false,
+            admission_digest: None,
             sentinel_port: 0,
             saves_if_possible: false,
         }

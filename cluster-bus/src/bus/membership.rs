@@ -38,7 +38,7 @@ impl Bus {
             .parse::<IpAddr>()
             .map_err(|_| MeetError::BadAddress)?
             .to_string();
-        if self.membership == Membership::Cluster
+        if self.membership.is_cluster()
             && let Some(node) = self.server_node()
         {
             return Err(MeetError::Server(node.id));
@@ -79,7 +79,12 @@ impl Bus {
             Some(Membership::Server(shard)) => Some(shard),
             _ => None,
         };
-        self.membership.admits(other, known)
+        // An address proves nothing: stale DNS can lead a new node to an unrelated server.
+        let is_foreign = match (other, self.cfg.admission_digest) {
+            (Membership::Free(digest), Some(own)) => digest != own,
+            _ => false,
+        };
+        !is_foreign && self.membership.admits(other, known)
     }
 
     /// Ends a link to a node that may not be taken in. Returns why.
@@ -87,7 +92,7 @@ impl Bus {
     /// It may be free or have started in a moment. Nodes of durable servers greet each other again
     /// as soon as the link has ended. Those of clusters would try to connect ten times a second.
     pub(super) fn turn_away(&mut self, link: LinkId, other: Membership, now: Now) -> DropReason {
-        if other != Membership::Cluster {
+        if !other.is_cluster() {
             self.on_disconnected(link, now);
             self.actions.push_back(Action::Close { link });
         }

@@ -434,6 +434,10 @@ impl Bus {
             followed,
             sentinel_port: cfg.sentinel_port,
         });
+        if !cfg.server {
+            let named = cfg.admission_digest.map(Membership::NamedCluster);
+            self.membership = named.unwrap_or(Membership::Cluster);
+        }
         self.cfg = cfg;
         self.save(false);
         self.todo.state = true;

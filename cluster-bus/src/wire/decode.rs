@@ -34,7 +34,9 @@ pub enum DropReason {
     #[error("sender is not a known node")]
     UnknownSender,
     /// Its sender is not known, and may not be: see [`Membership`].
-    #[error("its sender is of another cluster or durable server, or has another 'durable-nodes'")]
+    #[error(
+        "its sender is of another cluster or durable server, or has another 'cluster-name' or 'durable-nodes'"
+    )]
     NotOurs,
     /// An epoch that no cluster reaches by itself so soon. After the last one nothing could come.
     #[error("an epoch that no cluster can have reached by now. Is a machine's clock wrong?")]

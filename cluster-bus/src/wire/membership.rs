@@ -5,11 +5,14 @@ use holdfast_ids::ShardId;
 /// See the module's description. It decides which nodes may meet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Membership {
-    /// A node of a cluster. Also what earlier versions and Valkey say.
+    /// A node of a cluster without a name. Also what earlier versions and Valkey say.
     #[default]
     Cluster,
-    /// A node that is to be in a durable server, and is in none. With a digest of the list of the
-    /// server's nodes: two lists may have some of them in common by mistake.
+    /// A node of a cluster, with a digest of its `cluster-name`. Earlier versions read this as
+    /// [`Membership::Cluster`].
+    NamedCluster([u8; 20]),
+    /// A node that is to be in a durable server, and is in none. With a digest of the server's
+    /// name and list of nodes: two lists may have some of them in common by mistake.
     Free([u8; 20]),
     /// A node of the durable server whose shard this is.
     Server(ShardId),
@@ -21,10 +24,15 @@ pub enum Membership {
 pub(super) const MEMBERSHIP_LEN: usize = 22;
 
 impl Membership {
+    pub(crate) fn is_cluster(self) -> bool {
+        matches!(self, Membership::Cluster | Membership::NamedCluster(_))
+    }
+
     pub(super) fn encode(self) -> [u8; MEMBERSHIP_LEN] {
         let mut out = [0; MEMBERSHIP_LEN];
         let (kind, more) = match self {
             Membership::Cluster => (0, None),
+            Membership::NamedCluster(name) => (0, Some(name)),
             Membership::Free(list) => (1, Some(list)),
             Membership::Server(shard) => (2, Some(shard.0)),
             Membership::Starting => (3, None),
@@ -37,7 +45,8 @@ impl Membership {
     pub(super) fn decode(bytes: &[u8; MEMBERSHIP_LEN]) -> Membership {
         let [kind, more @ .., _] = bytes;
         match kind {
-            0 => Membership::Cluster,
+            0 if *more == [0; 20] => Membership::Cluster,
+            0 => Membership::NamedCluster(*more),
             1 => Membership::Free(*more),
             2 => Membership::Server(ShardId(*more)),
             // Of a later version, which may say more.
@@ -55,9 +64,11 @@ impl Membership {
     /// of that: one that is not would go on to serve slots that the shard has given away.
     pub(crate) fn admits(self, other: Membership, known: Option<ShardId>) -> bool {
         match (self, other) {
-            (Membership::Cluster, Membership::Cluster) => known.is_none(),
-            (Membership::Cluster | Membership::Starting, _) => false,
-            (_, Membership::Cluster | Membership::Starting) => false,
+            (Membership::Cluster | Membership::NamedCluster(_), _) => {
+                self == other && known.is_none()
+            }
+            (Membership::Starting, _) => false,
+            (_, Membership::Cluster | Membership::NamedCluster(_) | Membership::Starting) => false,
             (Membership::Free(mine), Membership::Free(list)) => mine == list,
             (_, Membership::Free(_)) => true,
             (Membership::Free(_), Membership::Server(shard)) => known.is_none_or(|it| it == shard),
@@ -75,6 +86,7 @@ mod tests {
         let shard = ShardId([7; 20]);
         for membership in [
             Membership::Cluster,
+            Membership::NamedCluster([3; 20]),
             Membership::Free([9; 20]),
             Membership::Server(shard),
             Membership::Starting,
@@ -92,7 +104,13 @@ mod tests {
             Membership::Server(a),
             Membership::Server(b),
         );
+        let [shop, blog] = [3, 4].map(|n| Membership::NamedCluster([n; 20]));
         for (one, other, known, may) in [
+            (shop, shop, None, true),
+            (shop, blog, None, false),
+            (shop, Membership::Cluster, None, false),
+            (Membership::Cluster, shop, None, false),
+            (free, shop, None, false),
             (Membership::Cluster, Membership::Cluster, None, true),
             (Membership::Cluster, Membership::Cluster, Some(a), false),
             (Membership::Cluster, free, None, false),

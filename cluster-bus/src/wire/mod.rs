@@ -19,7 +19,7 @@
 //! 2214  u16  extensions        how many
 //! 2216  8B   mark              of Holdfast nodes (`HOLDFAST_MARK`); others send zeros here, and look away
 //! 2224  u8   membership        of a Holdfast node: see `Membership`
-//! 2225  20B  shard             of a durable server's member, or the digest of a free node's list
+//! 2225  20B  shard             of a durable server's member, or a digest of name and node list
 //! 2245  1B   reserved
 //! 2246  u16  other port        TLS if `port` is plain, and the other way round
 //! 2248  u16  bus port

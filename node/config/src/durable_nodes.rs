@@ -1,5 +1,7 @@
-//! `durable-nodes`: where the nodes of a durable server are.
+//! `durable-nodes`: where the nodes of a durable server are, and what follows from that list.
 
+use crate::Config;
+use holdfast_engine::sha1::sha1;
 use std::collections::BTreeSet;
 
 /// From the clients' port to the port for nodes, unless it is given.
@@ -17,7 +19,7 @@ const FIXED: &str = "a running node can only get another list of three nodes or 
 const FOREIGN: &str = "the new list has to share a place with the present one, written in the same \
                        way. Replace one node after the other";
 
-/// Where a node is.
+/// Where a node is. Its `Debug` form is part of [`Config::admission_digest`], and must not change.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct NodePlace {
     /// A host name or an address.
@@ -98,6 +100,59 @@ pub fn read(value: &str) -> Result<Vec<NodePlace>, String> {
     }
 }
 
+impl Config {
+    /// The nodes of the durable server that this node belongs to. Empty for any other node.
+    pub fn server_nodes(&self) -> Vec<NodePlace> {
+        match self.yes("cluster-enabled") {
+            true => Vec::new(),
+            false => read(self.get("durable-nodes")).unwrap_or_default(),
+        }
+    }
+
+    /// A digest of what a new node must have in common with the node that admits it: the
+    /// `cluster-name`, and a durable server's list in any order. `None` if there is neither.
+    pub fn admission_digest(&self) -> Option<[u8; 20]> {
+        let mut places = self.server_nodes();
+        places.sort();
+        let name = self.get("cluster-name");
+        // Without a name this is the digest that earlier releases send.
+        (!places.is_empty() || !name.is_empty())
+            .then(|| sha1(format!("{places:?}{name}").as_bytes()))
+    }
+
+    /// The port at which this node listens for other nodes.
+    ///
+    /// As in Valkey, the default follows the client port of the kind that `tls-cluster` selects. But
+    /// the nodes of a durable server look for each other where their list says, with or without TLS.
+    pub fn cluster_port(&self) -> u16 {
+        let port = |name| u16::try_from(self.int(name)).unwrap_or(0);
+        if port("cluster-port") != 0 {
+            return port("cluster-port");
+        }
+        let client_ports = match self.yes("tls-cluster") {
+            true => [port("tls-port"), port("port")],
+            false => [port("port"), port("tls-port")],
+        };
+        let base = client_ports.into_iter().find(|port| *port != 0);
+        let default = base.unwrap_or(0).saturating_add(BUS_PORT_OFFSET);
+        let places = self.server_nodes();
+        // Behind address translation the list has other ports than the node.
+        let is_translated = port("cluster-announce-bus-port") != 0;
+        if is_translated || places.iter().any(|place| place.bus_port == default) {
+            return default;
+        }
+        let own = places.iter().filter(|it| client_ports.contains(&it.port));
+        let listed = common_bus_port(own).or_else(|| common_bus_port(places.iter()));
+        listed.unwrap_or(default)
+    }
+}
+
+/// The port for nodes, if all of the places have the same one.
+fn common_bus_port<'a>(mut places: impl Iterator<Item = &'a NodePlace>) -> Option<u16> {
+    let first = places.next()?.bus_port;
+    places.all(|place| place.bus_port == first).then_some(first)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -146,6 +201,68 @@ mod tests {
         for (before, after) in [("a:1 b:1 c:1", ""), ("", "a:1 b:1 c:1")] {
             assert_eq!(may_change(before, after), Err(FIXED.into()));
         }
+    }
+
+    fn server(nodes: &str, more: &str) -> Config {
+        let args = format!("--durability quorum --durable-nodes {nodes} {more}");
+        let args: Vec<&str> = args.split_whitespace().collect();
+        Config::from_args(&args).expect("a configuration")
+    }
+
+    #[test]
+    fn the_digest_covers_the_list_and_the_name() {
+        let digest = |nodes, more| server(nodes, more).admission_digest();
+        let plain = digest("a:1 b:1 c:1", "");
+        let place = |host| format!("NodePlace {{ host: \"{host}\", port: 1, bus_port: 10001 }}");
+        let released = format!("[{}]", ["a", "b", "c"].map(place).join(", "));
+        assert_eq!(plain, Some(sha1(released.as_bytes())));
+        assert_eq!(plain, digest("c:1 a:1 b:1", ""));
+        assert_ne!(plain, digest("a:1 b:1 d:1", ""));
+        assert_ne!(plain, digest("a:1 b:1 c:1", "--cluster-name shop"));
+        assert_eq!(digest("a:1 b:1 c:1", "--cluster-enabled yes"), None);
+    }
+
+    #[test]
+    fn a_node_listens_where_the_list_says() {
+        for (nodes, more, port) in [
+            ("a:1 a:2 a:3", "--port 2", 10_002),
+            (
+                "a:1 a:2 a:3",
+                "--port 2 --tls-port 9 --tls-cluster yes",
+                10_002,
+            ),
+            (
+                "a:7 a:8 a:9",
+                "--port 2 --tls-port 9 --tls-cluster yes",
+                10_009,
+            ),
+            ("a:7 a:8 a:9", "--port 2 --tls-port 9", 10_009),
+            (
+                "a:1 b:1 c:1",
+                "--port 0 --tls-port 9 --tls-cluster yes",
+                10_001,
+            ),
+            ("a:1@5 a:2@6 a:3@7", "--port 2", 6),
+            ("a:1 b:1 c:1", "--port 1 --cluster-port 5", 5),
+            (
+                "a:1 b:1 c:1",
+                "--port 2 --cluster-announce-bus-port 10001",
+                10_002,
+            ),
+            ("a:1 b:1 c:1", "--port 2 --cluster-enabled yes", 10_002),
+        ] {
+            assert_eq!(server(nodes, more).cluster_port(), port, "{nodes} {more}");
+        }
+    }
+
+    /// Nothing in the list matches this node any more, and `CONFIG REWRITE` has to keep the port.
+    #[test]
+    fn the_port_for_nodes_stays_when_client_ports_change() {
+        let mut config = server("a:1 a:2 a:3", "--port 2 --tls-port 9");
+        let set = config.set_all(&[("tls-cluster", "yes")], false);
+        assert!(set.is_ok() && !config.is_given("cluster-port"));
+        assert!(config.set_all(&[("port", "0")], false).is_ok());
+        assert_eq!(config.get("cluster-port"), "10002");
     }
 
     #[test]

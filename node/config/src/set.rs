@@ -127,6 +127,7 @@ impl Config {
             new.push(value);
         }
         let has_log = self.has_append_only_file();
+        let listens_at = (!self.server_nodes().is_empty()).then(|| self.cluster_port());
         for (id, value) in ids.iter().zip(new) {
             let before = &self.values[*id];
             match DIRECTIVES[*id].name {
@@ -141,6 +142,12 @@ impl Config {
             }
             self.values[*id] = value;
             self.given[*id] = true;
+        }
+        // The other nodes of a durable server expect this port after a restart as well.
+        if let Some(port) = listens_at.filter(|port| *port != self.cluster_port())
+            && let Some(id) = lookup("cluster-port")
+        {
+            (self.values[id], self.given[id]) = (port.to_string(), true);
         }
         Ok(ids.into_iter().map(|id| DIRECTIVES[id].name).collect())
     }

@@ -200,6 +200,7 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "cluster-manual-failover-timeout": int(1, 2147483647) => "5000";
     acts  "cluster-message-gossip-perc": int(1, 100) => "10", HIDDEN;
     acts  "cluster-migration-barrier": int(0, 2147483647) => "1";
+    acts  "cluster-name": Str => "", OWN;
     acts  "cluster-node-timeout": int(0, MAX) => "15000";
     acts  "cluster-pass-on": Bool => "no", OWN;
     acts  "cluster-ping-interval": int(0, MAX) => "0", HIDDEN;

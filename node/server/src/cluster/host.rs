@@ -51,8 +51,6 @@ use tokio::sync::mpsc;
 const PUBLISH_WAITING_MAX: usize = 4096;
 /// How often it is looked whether replicas have a command.
 const REPLICAS_ASKED: Duration = Duration::from_millis(1);
-/// From the clients' port to the bus port.
-const BUS_PORT_OFFSET: u16 = 10_000;
 
 /// A command whose client's keyspace has been looked at.
 #[derive(Debug)]
@@ -146,20 +144,9 @@ fn first_nonzero(ports: [u16; 2]) -> u16 {
     ports.into_iter().find(|port| *port != 0).unwrap_or(0)
 }
 
-/// The port of the clients that the other ports are counted from: the one that the bus is of a kind with.
-fn base_port(config: &Config) -> u16 {
-    let (plain, tls) = (port_of(config, "port"), port_of(config, "tls-port"));
-    if config.yes("tls-cluster") {
-        first_nonzero([tls, plain])
-    } else {
-        first_nonzero([plain, tls])
-    }
-}
-
 /// The port for other nodes.
 pub(crate) fn listen_port(config: &Config) -> u16 {
-    let default = base_port(config).saturating_add(BUS_PORT_OFFSET);
-    first_nonzero([port_of(config, "cluster-port"), default])
+    config.cluster_port()
 }
 
 /// The bus's settings from the server's.
@@ -205,6 +192,7 @@ pub fn bus_config(config: &Config) -> BusConfig {
         quorum: config.get("durability") == "quorum",
         witness: config.yes("witness"),
         server: config.has_bus() && !config.yes("cluster-enabled"),
+        admission_digest: config.admission_digest(),
         sentinel_port: port_of(config, "sentinel-port"),
         saves_if_possible: config.get("cluster-config-save-behavior") == "best-effort"
             && config.get("durability") != "quorum",
