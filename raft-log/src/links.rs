@@ -168,6 +168,21 @@ pub trait Links: Send + Sync {
 
     /// Whether `user`, who connects from `from`, may join a shard of this process.
     fn admission(&self, user: &str, from: IpAddr) -> Admission;
+
+    /// No voter is removed from `shard` if fewer than this would be left.
+    fn min_voters(&self, _shard: &ShardId) -> usize {
+        0
+    }
+
+    /// How many voters a shard may have, if the configuration lists its nodes.
+    fn max_voters(&self) -> Option<usize> {
+        None
+    }
+
+    /// Whether a node has no place in that list: it is not listed, or another node has its address.
+    fn is_displaced(&self, _node: &NodeId) -> bool {
+        false
+    }
 }
 
 macro_rules! each {

@@ -1,14 +1,15 @@
 //! Changes of the group: joining and leaving. Who leads next is in [`handover`].
 //!
-//! Each change of the members is one entry of the log, which adds or removes at most one voter. So a
-//! change is there or it is not, whoever leads next: nothing is left half-way. What takes several
-//! changes (a node that joins first learns the log, then votes) is driven by whoever leads, from what
-//! the log says ([`tend`]); the node that asked only hears of it.
+//! A change that adds or removes one voter is one entry of the log. A learner that takes over
+//! another member's vote ([`seats`]) needs two: a joint configuration, and the final one. Whatever
+//! takes several entries is driven by the current leader from what the log says ([`tend`]), so a
+//! new leader completes it. The node that asked is only notified of the result.
 
 mod absence;
 mod changes;
 mod handover;
 mod rehearsal;
+mod seats;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -37,6 +38,7 @@ use crate::types::{Member, Role};
 use absence::Missed;
 pub use changes::Changes;
 use holdfast_ids::{MemberId, NodeId};
+use seats::{CaughtUp, NEEDS_DATA_NODE, Seat};
 
 /// A learner may become a voter when it lacks no more entries than this.
 const LEVEL: u64 = 64;
@@ -57,6 +59,8 @@ const STRAY: Duration = Duration::from_secs(120);
 
 /// Why a node is not removed: the member that was meant is gone already.
 const REJOINED: &str = "the node has joined the shard again meanwhile";
+/// Why a change has to wait.
+const WITNESS_LEADS: &str = "a witness leads until a data node can";
 
 type WriteError = RaftError<Types, ClientWriteError<Types>>;
 
@@ -124,6 +128,7 @@ impl Draft {
 pub async fn tend(core: Arc<Core>) {
     let mut told = 0;
     let mut missed = Missed::default();
+    let mut caught_up = CaughtUp::default();
     while !core.stopping.load(Ordering::Relaxed) {
         core.doze(PAUSE).await;
         match core.leads() {
@@ -133,7 +138,9 @@ pub async fn tend(core: Arc<Core>) {
             }
             Err(_) => core.ends().0.clear(),
         }
-        let voters = core.membership().voter_ids().count();
+        let membership = core.membership();
+        let voters = membership.get_joint_config().last();
+        let voters = voters.map_or(0, BTreeSet::len);
         if core.leads().is_ok()
             && std::mem::replace(&mut told, voters) != voters
             && voters.is_multiple_of(2)
@@ -144,7 +151,7 @@ pub async fn tend(core: Arc<Core>) {
                 voters / 2 - 1
             );
         }
-        if let Err(error) = core.tend_once(&mut missed).await {
+        if let Err(error) = core.tend_once(&mut missed, &mut caught_up).await {
             tracing::debug!(shard = %core.config.shard, "the members stay as they are: {error}");
         }
     }
@@ -198,7 +205,8 @@ impl Core {
         }
     }
 
-    /// Makes the draft the group's membership, by one entry.
+    /// Makes the draft the group's membership, by one entry. If more than one voter differs, that
+    /// is a joint configuration, which [`Core::leave_joint`] completes.
     async fn change(&self, draft: Draft) -> Result<(), ChangeError> {
         let metrics = self.metrics();
         let silent = |voter: &&MemberId| !self.follows(&metrics, voter);
@@ -216,7 +224,12 @@ impl Core {
                 missing.join(", ")
             )));
         }
-        let proposed = Membership::new(vec![draft.voters], draft.nodes)
+        let before: BTreeSet<MemberId> = draft.from.membership().voter_ids().collect();
+        let configs = match before.symmetric_difference(&draft.voters).count() {
+            0 | 1 => vec![draft.voters],
+            _ => vec![before, draft.voters],
+        };
+        let proposed = Membership::new(configs, draft.nodes)
             .map_err(|e| ChangeError::Refused(e.to_string()))?;
         let only_if = Precondition::LastMembershipLogId {
             last_membership_log_id: *draft.from.log_id(),
@@ -293,10 +306,16 @@ impl Core {
         ends.unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    async fn tend_once(&self, missed: &mut Missed) -> Result<(), ChangeError> {
+    async fn tend_once(
+        &self,
+        missed: &mut Missed,
+        caught_up: &mut CaughtUp,
+    ) -> Result<(), ChangeError> {
         let metrics = self.metrics();
         if metrics.state != ServerState::Leader || self.config.role == Role::Witness {
             *missed = Missed::default();
+            *caught_up = CaughtUp::default();
+            self.changes.set_refused(BTreeSet::new());
             return Ok(());
         }
         let spare = self.spare_voter(&metrics, missed);
@@ -304,51 +323,81 @@ impl Core {
         let stored = &metrics.membership_config;
         let membership = stored.membership();
         if membership.get_joint_config().len() > 1 {
-            // Builds before this one changed the voters in two steps, and were stopped between them.
-            if *stored != metrics.committed_membership_config {
-                return Ok(());
-            }
-            let _changing = self.changes.begin();
-            let finish = ChangeMembers::AddVoterIds(BTreeSet::new());
-            return match timeout(STEP, self.raft.change_membership(finish, false)).await {
-                Ok(Ok(_)) => Ok(()),
-                Ok(Err(e)) => Err(self.change_error(e)),
-                Err(_) => Err(ChangeError::Busy("the change is not committed yet".into())),
+            return match *stored == metrics.committed_membership_config {
+                true => self.leave_joint().await,
+                false => Ok(()),
             };
         }
         if let Some((node, member)) = self.news_of(membership) {
             Draft::of(&metrics)?;
             return self.describe(node, member).await;
         }
-        // A node that joins is to vote as soon as it has the log.
-        let ready = membership
-            .learner_ids()
-            .find(|id| self.is_level(&metrics, id) && self.answers(&metrics, id));
+        let seats = self.seats(&metrics, caught_up);
+        let refused = seats.iter().filter(|it| it.1 == Seat::NeedsDataNode);
+        for witness in self.changes.set_refused(refused.map(|it| it.0).collect()) {
+            let node = self.name_of(&witness);
+            tracing::warn!(shard = %self.config.shard, %node, "{NEEDS_DATA_NODE}");
+        }
+        let ready = seats.into_iter().find_map(|(learner, seat)| match seat {
+            Seat::New => Some((learner, None)),
+            Seat::Of(voter) => Some((learner, Some(voter))),
+            Seat::Wait | Seat::NeedsDataNode => None,
+        });
         let leader_term = metrics.vote.leader_id;
         let is_own = stored
             .log_id()
             .is_some_and(|id| id.leader_id == leader_term);
         let ready = ready.filter(|_| is_own || !planted("joining_left_unfinished"));
         let is_even = membership.voter_ids().count().is_multiple_of(2);
-        if let Some(voter) = spare.filter(|_| is_even || ready.is_some()) {
-            return self.take_vote(voter, Draft::of(&metrics)?).await;
+        match (ready, spare.filter(|_| is_even), third) {
+            (Some((learner, replaced)), ..) => {
+                self.seat(learner, replaced, Draft::of(&metrics)?).await
+            }
+            (None, Some(voter), _) => self.take_vote(voter, Draft::of(&metrics)?).await,
+            (None, None, Some(absent)) => self.give_vote(absent, Draft::of(&metrics)?).await,
+            (None, None, None) => Ok(()),
         }
-        let Some(learner) = ready else {
-            return match third {
-                Some(absent) => self.give_vote(absent, Draft::of(&metrics)?).await,
-                None => Ok(()),
-            };
-        };
-        let mut draft = Draft::of(&metrics)?;
+    }
+
+    /// Gives a learner a vote: an additional one, or that of `replaced`.
+    async fn seat(
+        &self,
+        learner: MemberId,
+        replaced: Option<MemberId>,
+        mut draft: Draft,
+    ) -> Result<(), ChangeError> {
         draft.voters.insert(learner);
+        if let Some(replaced) = replaced {
+            self.speaks()?;
+            draft.voters.remove(&replaced);
+        }
         let promoted = self.promote(learner, draft).await;
         self.cuts().joining = None;
         promoted?;
-        tracing::info!(
-            shard = %self.config.shard, node = %self.name_of(&learner),
-            "a member votes from now on"
-        );
-        Ok(())
+        let (shard, node) = (self.config.shard, self.name_of(&learner));
+        let Some(replaced) = replaced else {
+            tracing::info!(%shard, %node, "a member votes from now on");
+            return Ok(());
+        };
+        let replaced = self.name_of(&replaced);
+        tracing::info!(%shard, %node, "a member votes from now on, in place of node {replaced}");
+        self.leave_joint().await
+    }
+
+    /// Replaces a committed joint configuration by its new voters.
+    async fn leave_joint(&self) -> Result<(), ChangeError> {
+        // A voter that was replaced stays a member. Early builds also removed members by a joint
+        // configuration, in which case the new voters are fewer.
+        let membership = self.membership();
+        let configs = membership.get_joint_config();
+        let retain = configs.first().map(BTreeSet::len) == configs.last().map(BTreeSet::len);
+        let _changing = self.changes.begin();
+        let finish = ChangeMembers::AddVoterIds(BTreeSet::new());
+        match timeout(STEP, self.raft.change_membership(finish, retain)).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(e)) => Err(self.change_error(e)),
+            Err(_) => Err(ChangeError::Busy("the change is not committed yet".into())),
+        }
     }
 
     /// Makes a learner a voter once it holds all that the witnesses may have cut. Should this node be lost then, nobody
@@ -421,9 +470,9 @@ impl Core {
             // Whoever hears this deletes its log. Until the removal is committed, that may be needed.
             None if has_log => Draft::of(&metrics).and(Err(ChangeError::Removed)),
             // It never hears which format level is in force. The node might not read the log.
-            None if self.config.role == Role::Witness => Err(ChangeError::Busy(
-                "a witness leads until a data node can".into(),
-            )),
+            None if self.config.role == Role::Witness => {
+                Err(ChangeError::Busy(WITNESS_LEADS.into()))
+            }
             None => {
                 let mut draft = Draft::of(&metrics)?;
                 // The node has begun anew: what it was before has no log any more.
@@ -468,6 +517,9 @@ impl Core {
                 Draft::of(&metrics)?;
                 self.describe(node, member).await?;
                 Ok(false)
+            }
+            Some(_) if self.changes.is_refused(&node) => {
+                Err(ChangeError::Refused(NEEDS_DATA_NODE.into()))
             }
             // Once it has the log, `tend` makes it a voter. One that was away may be one before.
             Some(_) => {
@@ -519,7 +571,7 @@ impl Core {
                 false => ChangeError::Busy(REJOINED.into()),
             });
         }
-        draft.voters.remove(&gone);
+        let voted = draft.voters.remove(&gone);
         draft.nodes.remove(&gone);
         let keeps_data = |id: &&MemberId| {
             let member = draft.nodes.get(id);
@@ -529,6 +581,9 @@ impl Core {
             return Err(ChangeError::Refused(
                 "it is the last data node of the shard".into(),
             ));
+        }
+        if voted {
+            self.check_min_voters(&draft)?;
         }
         if gone == self.config.me {
             let next = self
@@ -542,6 +597,21 @@ impl Core {
         }
         self.change(draft).await?;
         Ok(true)
+    }
+
+    /// Refuses a draft with fewer voters than the operator requires.
+    fn check_min_voters(&self, draft: &Draft) -> Result<(), ChangeError> {
+        let shard = self.config.shard;
+        let (min, left) = (self.context.links.min_voters(&shard), draft.voters.len());
+        match self.config.role {
+            _ if left >= min => Ok(()),
+            // It does not know whether the shard has data.
+            Role::Witness => Err(ChangeError::Busy(WITNESS_LEADS.into())),
+            Role::Data => Err(ChangeError::Refused(format!(
+                "'durability-min-voters' is {min}, and the voters of shard {shard} would be \
+                 {left}. Add a replacement first"
+            ))),
+        }
     }
 
     /// What this node knows of the standing of `member`, whose newest membership is that of entry `known`.
@@ -909,7 +979,7 @@ mod tests {
         let (first, next) = (stored(0, &[&one]), stored(5, &[&both]));
         assert!(may_change(&first, &first) && may_change(&next, &next));
         assert!(!may_change(&next, &first));
-        // As earlier versions have changed them.
+        // A joint configuration.
         let half = stored(7, &[&one, &both]);
         assert!(!may_change(&half, &half));
     }

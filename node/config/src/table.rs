@@ -230,6 +230,7 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "dual-channel-replication-enabled": Bool => "no";
     acts  "durability": Enum(&["async", "quorum"]) => "async", IMMUTABLE | OWN;
     acts  "durability-max-write-size": memory(1048576, BYTES) => "1073741824";
+    acts  "durability-min-voters": int(0, 2147483647) => "1", OWN;
     acts  "durability-reads": Enum(&["lease", "quorum"]) => "lease", OWN;
     acts  "durability-timeout": int(1, 3600000) => "4000";
     acts  "durable-nodes": Words => "", MULTI | OWN;

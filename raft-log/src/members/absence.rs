@@ -1,12 +1,8 @@
 //! Members that stay away.
 //!
-//! A majority is counted with those voters that are away. Where the number of voters is even, the
-//! shard could lose one more if an absent voter did not count. And where a new member comes in the
-//! place of a lost one, the shard would need it at once: if it failed as well, no majority would be
-//! left.
-//!
-//! So the leader takes the absent voter's vote then. That node stays a member. Like any member that
-//! has the log it gets a vote once it is back.
+//! Absent voters count towards the size of a majority. With an even number of voters, the shard
+//! could lose one more if an absent voter did not count, so the leader takes its vote. That node
+//! stays a member, and gets a vote like any learner once it is back.
 //!
 //! Other voters may be removed meanwhile, until two are left. These can lose none. If one of them
 //! was lost for good, nobody could give the absent member a vote. So it gets one before it is back.
@@ -88,6 +84,7 @@ impl Core {
     ) -> Result<(), ChangeError> {
         self.speaks()?;
         draft.voters.remove(&voter);
+        self.check_min_voters(&draft)?;
         let name = draft.nodes.get(&voter).map(|member| member.name);
         self.change(draft).await?;
         tracing::warn!(

@@ -14,7 +14,7 @@
 use super::messages::reply;
 use super::quorum::{self, Completion};
 use super::requests::has_failed;
-use super::{Control, forming};
+use super::{Control, forming, min_voters};
 use crate::cluster::{ShardError, Token};
 use crate::migrate::directory::{Directory, Peer};
 use crate::migrate::peer::{Credentials, call_shard};
@@ -146,6 +146,10 @@ async fn ask(
                 break;
             }
             NOT_FAILED if began.elapsed() < NEWS_LIMIT => tokio::time::sleep(NEWS_POLL).await,
+            // Repeating the command would not help.
+            why if why.contains(min_voters::DIRECTIVE) => {
+                return Err(ShardError::Refused(why.to_owned()));
+            }
             why => {
                 return Err(ShardError::Uncertain(format!(
                     "shard {shard} has not removed the node yet ({why}); say CLUSTER FORGET again"

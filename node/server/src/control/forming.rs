@@ -2,21 +2,21 @@
 //!
 //! There is no first node and no order of starts. Every node greets the places of the list. Once all
 //! of them are known and none is in a server yet, one of them founds it: its shard takes all slots.
-//! The others join that shard, as does a node that has lost its disk. The leader removes those that
-//! are down and whose place another node has taken. It removes none that answers: its own list may be
-//! the one that is wrong, and the node may have a copy of the data that is needed.
+//! The others join that shard, as does a node that has lost its disk. [`replacing`] deals with the
+//! nodes that they replace.
 //!
 //! Clients are served once a majority of the listed nodes vote. So a server that was founded a moment
 //! ago, and is lost or cut off, has nothing that anybody would miss.
+
+mod replacing;
 
 use super::Control;
 use crate::cluster::{ShardRequest, Token, own_slots};
 use crate::config::durable_nodes::{self, NodePlace};
 use crate::requests::AwaitServer;
 use holdfast_cluster_bus::{Bus, Membership, NodeView};
-use holdfast_engine::sha1::sha1;
 use holdfast_ids::{NodeId, SLOTS, ShardId, SlotSet};
-use holdfast_raft_log::{Group, Leadership, MemberStatus};
+use holdfast_raft_log::{Group, Leadership};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,8 +35,6 @@ const TOLD_FIRST_MS: u64 = 3000;
 const TOLD_EVERY_MS: u64 = 10_000;
 /// How long a name may take to be looked up.
 const LOOKUP_MAX: Duration = Duration::from_secs(2);
-/// A node counts as replaced when it has been silent for so long while the server was complete.
-const REPLACED_MS: u64 = 10_000;
 
 /// What this node is to its server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,6 +65,9 @@ struct View {
     wanted: usize,
     /// A node that another one has replaced, and whether the shard still counts it as a member.
     replaced: Option<(NodeId, bool)>,
+    has_vote: bool,
+    /// This node leads, and another one waits for its vote.
+    blocks_replacement: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -81,6 +82,7 @@ enum Step {
         shard: ShardId,
         primary: NodeId,
     },
+    HandOver,
     Remove(NodeId),
     Forget(NodeId),
 }
@@ -89,6 +91,7 @@ fn next(view: &View) -> Step {
     match view.standing {
         Standing::Starting => Step::Wait,
         Standing::Alone => Step::Found,
+        Standing::Member if view.blocks_replacement => Step::HandOver,
         Standing::Member => match view.replaced {
             Some((node, true)) => Step::Remove(node),
             Some((node, false)) => Step::Forget(node),
@@ -155,8 +158,6 @@ async fn addresses_of(host: &str) -> Vec<IpAddr> {
 /// What this node does to be in its server.
 pub(super) struct Forming {
     places: Vec<NodePlace>,
-    /// A digest of them, by which nodes know that they have the same list.
-    list: [u8; 20],
     /// Clients are served.
     is_formed: Arc<AtomicBool>,
     looking: Option<oneshot::Receiver<Found>>,
@@ -176,7 +177,7 @@ pub(super) struct Forming {
     was_formed: bool,
     /// A node that does not answer while the server is complete, and since when.
     silent: Option<(NodeId, u64)>,
-    /// When the log says that there are too many voters.
+    /// When the log says that there are too many members.
     spare_told_at: Option<u64>,
 }
 
@@ -184,10 +185,7 @@ impl Forming {
     /// `nodes`: the directive, which was checked.
     pub fn new(nodes: &str) -> Option<Forming> {
         let places = durable_nodes::read(nodes).unwrap_or_default();
-        let mut sorted = places.clone();
-        sorted.sort();
         (!places.is_empty()).then_some(Forming {
-            list: sha1(format!("{sorted:?}").as_bytes()),
             places,
             is_formed: Arc::default(),
             looking: None,
@@ -214,10 +212,10 @@ impl Forming {
 
     /// The directive may be another one.
     pub fn on_list(&mut self, nodes: &str) {
-        if let Some(new) = Forming::new(nodes).filter(|new| new.list != self.list) {
-            (self.places, self.list) = (new.places, new.list);
+        if let Some(new) = Forming::new(nodes).filter(|new| new.places != self.places) {
+            self.places = new.places;
             // What the old names stand for says nothing of the new ones.
-            (self.found, self.looking) = (Vec::new(), None);
+            (self.found, self.looking, self.greet_at) = (Vec::new(), None, 0);
         }
     }
 
@@ -267,7 +265,7 @@ impl Control {
             self.forming = Some(forming);
         }
         let Some(host) = &self.host else { return };
-        let group = self.own_group().or_else(|| self.witness.values().next());
+        let group = self.server_group();
         if let Some(passing) = &self.passing {
             passing.on_group(group);
         }
@@ -285,8 +283,9 @@ impl Control {
         };
         let Some(host) = &mut self.host else { return };
         let (now, bus) = (host.node.now(), &mut host.node.bus);
+        let digest = bus.config().admission_digest.unwrap_or_default();
         bus.set_membership(match (standing, shard) {
-            (Standing::Free, _) => Membership::Free(forming.list),
+            (Standing::Free, _) => Membership::Free(digest),
             (Standing::Starting, _) | (_, None) => Membership::Starting,
             (_, Some(shard)) => Membership::Server(shard),
         });
@@ -295,8 +294,15 @@ impl Control {
         let others: Vec<NodeView> = bus.nodes().into_iter().filter(|it| !it.myself).collect();
         let (others, silent): (Vec<_>, Vec<_>) = others.into_iter().partition(answers);
         let lacks_some = others.len() + 1 < forming.places.len() || !silent.is_empty();
-        // Others turn away a node that has yet to say what it is.
-        if lacks_some && standing != Standing::Starting {
+        let has_spare = others.len() + 1 > forming.places.len();
+        let displaced = forming.displaced(&bus.myself(), &others, &silent);
+        let blocks_replacement = self.blocks_replacement(&displaced, forming.places.len());
+        if let Some(links) = &self.links {
+            links.set_displaced(displaced);
+        }
+        // Others turn away a node that has yet to say what it is. Greeting also resolves the list,
+        // which shows which node is the spare one.
+        if (lacks_some || has_spare) && standing != Standing::Starting {
             self.greet(forming, &others);
         }
         if is_under_way || now.mono_ms < forming.step_at {
@@ -307,6 +313,8 @@ impl Control {
             me,
             is_witness: self.settings.witness,
             standing,
+            has_vote: self.has_vote(),
+            blocks_replacement,
             replaced: self.replaced(forming, &others, &silent, now.mono_ms),
             known: forming.count_known(&others, &silent),
             others,
@@ -342,6 +350,7 @@ impl Control {
         let Some(host) = &mut self.host else { return };
         let (request, what) = match step {
             Step::Done | Step::Wait => return,
+            Step::HandOver => return self.yield_to_replacement(),
             Step::Found => {
                 let all = SlotSet::from_ranges([(0, SLOTS - 1)]);
                 match own_slots(&mut host.node.bus, all, now) {
@@ -372,14 +381,26 @@ impl Control {
         forming.request = host.ctl.ask_silently(&mut self.shard, request, what);
     }
 
+    /// The group of this node's durable server, on a data node or a witness.
+    fn server_group(&self) -> Option<&Group> {
+        self.own_group().or_else(|| self.witness.values().next())
+    }
+
+    fn has_vote(&self) -> bool {
+        let group = self.server_group();
+        group.is_some_and(|group| group.status().all_voters().any(|it| it.node == group.me()))
+    }
+
     /// Has clients served once that is safe. A server that had data when it was alone goes on serving.
+    ///
+    /// A new node also waits for its vote: operators replace the next node when it answers `PING`.
     fn open_server(&self, forming: &Forming, standing: Standing) {
         let is_formed = match standing {
             Standing::Member if !forming.is_formed.load(Ordering::Relaxed) => {
-                let status = self.own_group().map(Group::status);
+                let status = self.server_group().map(Group::status);
                 let members = status.iter().flat_map(|status| &status.members);
                 let voters = members.filter(|member| member.voter).count();
-                self.has_data || voters * 2 > forming.places.len()
+                self.has_vote() && (self.has_data || voters * 2 > forming.places.len())
             }
             Standing::Member | Standing::Starting => return,
             Standing::Free | Standing::Alone | Standing::Outside | Standing::Removed => false,
@@ -421,69 +442,14 @@ impl Control {
         }
     }
 
-    /// Says on the leader that there are more voters than places. Only the operator knows which one is
-    /// to go.
-    fn tell_spare(&self, forming: &mut Forming, now_ms: u64) {
-        let voters = self
-            .own_group()
-            .map(|group| group.status().reachable_voters());
-        let (voters, wanted) = (voters.unwrap_or(0), forming.places.len());
-        if voters <= wanted {
-            forming.spare_told_at = None;
-            return;
-        }
-        // One that is being replaced may have failed a moment ago.
-        let tell_at = *forming.spare_told_at.get_or_insert(now_ms + REPLACED_MS);
-        if now_ms >= tell_at {
-            forming.spare_told_at = Some(u64::MAX);
-            warn!(
-                "The durable server has {voters} voters, and 'durable-nodes' names {wanted} nodes. Give \
-                 all nodes the same list, and stop a node that is not on it: it is removed then"
-            );
-        }
-    }
-
-    /// On the leader of a complete server: a node that has been silent for long, and whose place
-    /// another one has. And whether the shard counts it as a member.
-    fn replaced(
-        &self,
-        forming: &mut Forming,
-        others: &[NodeView],
-        silent: &[NodeView],
-        now_ms: u64,
-    ) -> Option<(NodeId, bool)> {
-        let group = self.own_group()?;
-        let status = group.status();
-        let id_of = |it: &MemberStatus| it.member.name;
-        let is_complete = self.shard.leads && status.reachable_voters() >= forming.places.len();
-        let lost = |id: &NodeId| match silent.iter().find(|node| node.id == *id) {
-            Some(node) => forming.has_lost_place(node, others),
-            // One that answers on the bus is only slow.
-            None => !others.iter().any(|node| node.id == *id),
-        };
-        let members = status.members.iter().filter(|it| !it.is_reachable());
-        let member = members.map(id_of).find(lost);
-        let is_member = |node: &NodeId| group.has_member(*node);
-        let other = silent.iter().filter(|it| !it.handshake).map(|it| it.id);
-        let node = member.or_else(|| other.filter(|node| !is_member(node)).find(lost));
-        let before = forming.silent.filter(|(known, _)| Some(*known) == node);
-        forming.silent = match is_complete {
-            true => before.or(node.map(|node| (node, now_ms))),
-            false => None,
-        };
-        let (node, since) = forming.silent?;
-        let has_copy = |it: &&MemberStatus| it.is_reachable() && it.keeps_up;
-        let copies = status.voters().filter(has_copy).count();
-        // The new node may be a witness by mistake, or have no room for the data. The old disk counts then.
-        let may_go = copies > 1 || !status.voters().any(|it| id_of(it) == node);
-        let is_due = now_ms.saturating_sub(since) >= REPLACED_MS;
-        (is_due && may_go).then(|| (node, is_member(&node)))
-    }
-
     /// Greets the nodes of the list that are not known, once a second.
     fn greet(&mut self, forming: &mut Forming, known: &[NodeView]) {
         let Some(host) = &mut self.host else { return };
         let now = host.node.now();
+        if forming.answering.0 != known.len() {
+            forming.answering = (known.len(), now.mono_ms);
+            forming.greet_at = forming.greet_at.min(now.mono_ms + PAUSE_MS);
+        }
         if let Some(looking) = &mut forming.looking {
             let found = match looking.try_recv() {
                 Ok(found) => found,
@@ -505,9 +471,6 @@ impl Control {
                 }
             }
         } else if now.mono_ms >= forming.greet_at {
-            if forming.answering.0 != known.len() {
-                forming.answering = (known.len(), now.mono_ms);
-            }
             let greeted_for = now.mono_ms.saturating_sub(forming.answering.1);
             let pause = (greeted_for / PAUSE_PART).clamp(PAUSE_MS, PAUSE_MAX_MS);
             forming.greet_at = now.mono_ms + pause;
@@ -547,6 +510,11 @@ fn awaited(view: &View, step: &Step, bus: &Bus, forming: &Forming) -> Option<Str
             view.wanted
         )),
         (Standing::Member, _) if is_formed => None,
+        (Standing::Member, _) if !view.has_vote => Some(
+            "Waiting for a vote in the durable server. If that takes long, the log of the primary \
+             says why"
+                .into(),
+        ),
         (Standing::Member, _) => Some(
             "Waiting for the durable server: its other nodes have yet to join. If that takes long, \
              their logs say why"
@@ -585,8 +553,9 @@ fn waits_for(view: &View, me: &NodeView, forming: &Forming) -> String {
         let missing = forming.found.iter().filter(|it| !is_there(it));
         let missing: Vec<String> = missing.map(|(place, _)| place.to_string()).collect();
         return format!(
-            "Waiting for the durable server: {answering} of its {} nodes answer and are no members \
-             of another server or of a cluster. Missing: {}",
+            "Waiting for the durable server: {answering} of its {} nodes answer, have the same \
+             'durable-nodes' and 'cluster-name', and are not in another server or a cluster. \
+             Missing: {}",
             view.wanted,
             missing.join(", ")
         );
@@ -652,6 +621,8 @@ mod tests {
             others,
             wanted: 3,
             replaced: None,
+            has_vote: false,
+            blocks_replacement: false,
         }
     }
 

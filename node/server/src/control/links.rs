@@ -1,5 +1,5 @@
 //! What the shards' groups need to know of the cluster: where nodes are now, what carries a connection,
-//! and who may join.
+//! who may join, and how many may vote.
 //!
 //! The control loop keeps it up to date from the bus and the configuration. The groups ask it anew for
 //! each connection.
@@ -12,7 +12,7 @@ use holdfast_cluster_bus::{Bus, NodeView};
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_raft_log::planted::planted;
 use holdfast_raft_log::{Admission, Credentials, Dialing, Links, Place};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -31,6 +31,13 @@ struct Known {
     /// Nobody until the executor has told.
     logins: SharedLogins,
     protected_mode: bool,
+    /// `durability-min-voters`.
+    min_voters: usize,
+    /// This node's shard, if it is known to have nothing that `min_voters` protects.
+    empty_shard: Option<ShardId>,
+    /// The length of a durable server's `durable-nodes`.
+    max_voters: Option<usize>,
+    displaced: BTreeSet<NodeId>,
 }
 
 /// A handle; clones are the same.
@@ -63,6 +70,18 @@ impl NodeLinks {
             password: config.password_for_nodes().to_owned(),
         };
         known.protected_mode = config.yes("protected-mode");
+        known.min_voters = config.size("durability-min-voters");
+        known.max_voters = Some(config.server_nodes().len()).filter(|nodes| *nodes > 0);
+    }
+
+    /// Records this node's shard if it has no slots and gets none, and `None` otherwise.
+    pub fn set_empty_shard(&self, shard: Option<ShardId>) {
+        self.lock().empty_shard = shard;
+    }
+
+    /// Records the nodes of a durable server that have no place in its list.
+    pub fn set_displaced(&self, nodes: BTreeSet<NodeId>) {
+        self.lock().displaced = nodes;
     }
 
     /// Where the executor says who may join.
@@ -157,6 +176,22 @@ impl Links for NodeLinks {
             }
             Some(Login::Free) => Admission::Open,
         }
+    }
+
+    fn min_voters(&self, shard: &ShardId) -> usize {
+        let known = self.lock();
+        match known.empty_shard == Some(*shard) {
+            true => 0,
+            false => known.min_voters,
+        }
+    }
+
+    fn max_voters(&self) -> Option<usize> {
+        self.lock().max_voters
+    }
+
+    fn is_displaced(&self, node: &NodeId) -> bool {
+        self.lock().displaced.contains(node)
     }
 }
 

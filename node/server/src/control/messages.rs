@@ -34,9 +34,15 @@ impl Control {
                 let executor = self.executor.clone();
                 let sockets = self.sockets.clone();
                 let asking = self.settings.cluster;
-                spawn(migrate::command::run(
-                    executor, sockets, token, argv, client.db, asking,
-                ));
+                let targets = self.targets_of_command(&argv);
+                spawn(async move {
+                    if let Some(targets) = targets
+                        && let Err(why) = targets.check().await
+                    {
+                        return refuse(&executor, token, &why);
+                    }
+                    migrate::command::run(executor, sockets, token, argv, client.db, asking).await;
+                });
                 return Ok(());
             }
             ToControl::Command { token, argv, .. }
@@ -133,6 +139,13 @@ impl Control {
 
     /// Passes a command to the part of a cluster node that answers it.
     fn on_cluster_command(&mut self, token: DeferredToken, argv: Vec<Bytes>, client: ClientInfo) {
+        let mut targets = None;
+        if Migration::is_ours(&argv) {
+            if let Err(why) = self.check_establish(&argv) {
+                return refuse(&self.executor, token, &why);
+            }
+            targets = self.targets_of_command(&argv);
+        }
         let Some(host) = &mut self.host else {
             return;
         };
@@ -141,7 +154,16 @@ impl Control {
                 (Some(migration), _) => {
                     let now = host.node.now();
                     self.directory.set(Directory::of(&host.node.bus, now));
-                    migration.command(token, argv, client.proto);
+                    let Some(targets) = targets else {
+                        return migration.command(token, argv, client.proto);
+                    };
+                    let (migration, executor) = (migration.clone(), self.executor.clone());
+                    spawn(async move {
+                        match targets.check().await {
+                            Ok(()) => migration.command(token, argv, client.proto),
+                            Err(why) => refuse(&executor, token, &why),
+                        }
+                    });
                 }
                 (None, Some(plain)) => {
                     let directory = Directory::of(&host.node.bus, host.node.now());
@@ -224,6 +246,12 @@ impl Control {
             );
         }
     }
+}
+
+fn refuse(executor: &ExecutorHandle, token: DeferredToken, why: &str) {
+    let mut bytes = Vec::new();
+    holdfast_resp::write::error(&mut bytes, format!("ERR {why}").as_bytes());
+    reply(executor, token, bytes);
 }
 
 /// Answers a command at once. The executor may be busy, and its queue full: the loop must not wait for it.

@@ -9,6 +9,7 @@
 //! - `messages`: what the executor tells.
 //! - `requests`, `outcomes`: what CLUSTER commands ask of the shard; [`quorum`]: how it is done.
 //! - `forgetting`: what `CLUSTER FORGET` asks of all shards.
+//! - `min_voters`: which slot moves and removals `durability-min-voters` refuses.
 //! - `standing`: what this node is to its shard; [`member`]: how it comes to be in one.
 //! - `handover`: who leads it when the process has ended.
 //! - `ready`: when a node that was started has caught up.
@@ -21,6 +22,7 @@ mod handover;
 mod inbox;
 mod links;
 mod messages;
+mod min_voters;
 mod names;
 mod outcomes;
 mod ready;
@@ -387,6 +389,9 @@ impl Control {
             }
             self.warn_of_aside(&spoken.aside);
             self.has_data = spoken.has_data;
+            if let Some(links) = &self.links {
+                links.set_empty_shard(shard.filter(|_| !spoken.has_slots));
+            }
             self.truth_heard = number;
             self.tell_bus(spoken);
             self.follow_successor();

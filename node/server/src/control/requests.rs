@@ -185,17 +185,27 @@ impl Control {
             // The loop ends before its tasks do; then nobody waits.
             let _ = completed.send(completion).await;
         };
+        let refuse = |text: &str| Err(ShardError::Refused(text.into()));
+        if let Err(why) = self.check_min_voters(&request) {
+            spawn(finish(Completion::plain(token, refuse(&why))));
+            return;
+        }
         if let Some(record) = quorum::record_of(&request) {
+            let targets = match request {
+                ShardRequest::SetMigrating { to, .. } => self.targets(&[to]),
+                _ => None,
+            };
             spawn(async move {
-                let result = match record {
-                    Ok(record) => quorum::commit(&executor, &waiters, record).await,
-                    Err(error) => Err(error),
+                let committed = async {
+                    if let Some(targets) = targets {
+                        targets.check().await.map_err(ShardError::Refused)?;
+                    }
+                    quorum::commit(&executor, &waiters, record?).await
                 };
-                finish(Completion::plain(token, result)).await;
+                finish(Completion::plain(token, committed.await)).await;
             });
             return;
         }
-        let refuse = |text: &str| Err(ShardError::Refused(text.into()));
         if self.settings.witness && !self.witness_changes.begin(token, &request) {
             spawn(finish(Completion::plain(token, refuse(UNDER_WAY))));
             return;

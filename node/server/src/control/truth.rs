@@ -16,6 +16,8 @@ pub struct Spoken {
     pub shard: Option<ShardId>,
     /// It has keys or functions.
     pub has_data: bool,
+    /// It owns or holds slots, or slots are moving to it.
+    pub has_slots: bool,
     pub owned: SlotSet,
     /// Handed off, and to which shards; nobody has confirmed it yet. Until then the bus must not take them for nobody's.
     pub leaving: Vec<(SlotSet, ShardId)>,
@@ -34,6 +36,10 @@ pub struct Spoken {
 fn spoken_for(slots: &ShardSlots) -> Spoken {
     Spoken {
         shard: Some(slots.shard()),
+        has_slots: !slots.owned().is_empty()
+            || !slots.stagings().is_empty()
+            || !slots.aside().is_empty()
+            || slots.all_importing().next().is_some(),
         owned: slots.owned().clone(),
         leaving: slots
             .handed_off()

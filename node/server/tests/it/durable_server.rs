@@ -302,61 +302,6 @@ fn a_witness_that_has_lost_its_disk_comes_back() {
     client(&mut cluster).ok("SET k v");
 }
 
-/// Starts a data node at a new address, and tells the list to it and to those that are left.
-fn start_in_place(cluster: &mut Cluster, [left, witness]: [NodeRef; 2]) -> NodeRef {
-    let new = cluster.add_node(&["cluster-enabled no", "durability quorum"]);
-    let places = [left, new, witness].map(|node| format!("127.0.0.1:{}", cluster.port(node)));
-    let places = places.join(" ");
-    cluster.configure(new, &format!("durable-nodes {places}"));
-    for node in [left, witness] {
-        let mut client = cluster.client(node);
-        let words = ["CONFIG", "SET", "durable-nodes", &places];
-        client.send(&words.map(str::as_bytes)).expect("sent");
-        assert!(client.receive().expect("a reply").is_ok());
-    }
-    cluster.start(new);
-    new
-}
-
-/// The primary says that there is one voter too many. That one stays until it is stopped.
-fn stop_spare(cluster: &mut Cluster, spare: NodeRef) {
-    cluster.wait("the primary to name the problem", |cluster| {
-        let primary = cluster.primary();
-        cluster.log(primary).contains("has 4 voters")
-    });
-    cluster.wait_complete(4);
-    cluster.stop(spare);
-    cluster.wait_complete(3);
-}
-
-/// The old node may run again, also without its disk.
-#[test]
-fn a_node_at_another_address_takes_the_place_of_a_lost_one() {
-    let (mut cluster, [a, b, witness]) = Cluster::durable_server();
-    client(&mut cluster).ok("SET k v");
-    let left = cluster.primary();
-    let lost = if left == a { b } else { a };
-    cluster.kill(lost);
-    let new = start_in_place(&mut cluster, [left, witness]);
-    cluster.wait_complete(3);
-    cluster.wipe(lost);
-    cluster.spawn(lost);
-    stop_spare(&mut cluster, lost);
-    assert_eq!(digest(&cluster, left), digest(&cluster, new));
-}
-
-/// It has the old list still, on which the new node is one too many.
-#[test]
-fn a_primary_does_not_remove_the_node_that_replaces_it() {
-    let (mut cluster, [a, b, witness]) = Cluster::durable_server();
-    client(&mut cluster).ok("SET k v");
-    let old = cluster.primary();
-    let left = if old == a { b } else { a };
-    let new = start_in_place(&mut cluster, [left, witness]);
-    stop_spare(&mut cluster, old);
-    assert_eq!(digest(&cluster, left), digest(&cluster, new));
-}
-
 #[test]
 fn a_lone_durable_server_keeps_its_data_and_others_join_it() {
     let mut cluster = Cluster::new();

@@ -1,0 +1,127 @@
+//! What the leader of a durable server does about nodes that have lost their place in the list.
+//!
+//! The shard's log moves a displaced node's vote to its replacement. This module tells it which
+//! nodes those are, and finds the ones to remove. A node that answers is never removed: the leader's
+//! own list may be the one that is wrong.
+
+use super::Forming;
+use crate::control::{Control, quorum};
+use holdfast_cluster_bus::NodeView;
+use holdfast_ids::NodeId;
+use holdfast_raft_log::MemberStatus;
+use std::collections::BTreeSet;
+use tracing::{info, warn};
+
+/// A node is removed when it has been silent for this long while the server was complete.
+const REPLACED_MS: u64 = 10_000;
+
+impl Forming {
+    /// The nodes that are not on the list, or whose address another node has taken.
+    pub(super) fn displaced(
+        &self,
+        me: &NodeView,
+        others: &[NodeView],
+        silent: &[NodeView],
+    ) -> BTreeSet<NodeId> {
+        // This node may have yet to learn its own address.
+        let running = others.iter().chain(Some(me).filter(|me| !me.ip.is_empty()));
+        let unlisted = running.filter(|node| self.is_elsewhere(node));
+        let lost = silent.iter().filter(|it| self.has_lost_place(it, others));
+        unlisted.chain(lost).map(|node| node.id).collect()
+    }
+}
+
+impl Control {
+    /// Whether this node leads, and is the only voter whose vote a waiting replacement could take.
+    pub(super) fn blocks_replacement(&self, displaced: &BTreeSet<NodeId>, wanted: usize) -> bool {
+        let leads = self.shard.leads && !displaced.is_empty();
+        let Some(group) = self.own_group().filter(|_| leads) else {
+            return false;
+        };
+        let status = group.status();
+        let is_displaced = |it: &&MemberStatus| displaced.contains(&it.member.name);
+        let waits = |it: &MemberStatus| it.is_reachable() && it.keeps_up && !is_displaced(&it);
+        let leaving = status.all_voters().filter(is_displaced).map(|it| it.node);
+        leaving.eq([group.me()])
+            && status.reachable_voters() >= wanted
+            && status.learners().any(waits)
+    }
+
+    /// Transfers the leadership, unless a transfer is in progress.
+    pub(super) fn yield_to_replacement(&self) {
+        let is_idle = self.handing_over.try_lock().is_ok();
+        let Some(group) = self.own_group().filter(|_| is_idle).cloned() else {
+            return;
+        };
+        let (executor, turn) = (self.executor.clone(), self.handing_over.clone());
+        tokio::spawn(async move {
+            match quorum::hand_over_to_successor(&executor, &turn, &group).await {
+                Some((next, Ok(()))) => {
+                    info!("Handed the shard over to {next}: this node is not in 'durable-nodes'");
+                }
+                Some((next, Err(error))) => {
+                    warn!("The shard was not handed over to {next}: {error}");
+                }
+                None => {}
+            }
+        });
+    }
+
+    /// Warns on the leader if more members run than the list names.
+    pub(super) fn tell_spare(&self, forming: &mut Forming, now_ms: u64) {
+        let group = self.own_group().filter(|_| self.shard.leads);
+        let members = group.map(|group| group.status().members);
+        let running = members.iter().flatten().filter(|it| it.is_reachable());
+        let (running, wanted) = (running.count(), forming.places.len());
+        if running <= wanted {
+            forming.spare_told_at = None;
+            return;
+        }
+        // One that is being replaced may have failed a moment ago.
+        let tell_at = *forming.spare_told_at.get_or_insert(now_ms + REPLACED_MS);
+        if now_ms >= tell_at {
+            forming.spare_told_at = Some(u64::MAX);
+            warn!(
+                "The durable server has {running} members, and 'durable-nodes' names {wanted} nodes. \
+                 Give all nodes the same list, and stop a node that is not on it: it is removed then"
+            );
+        }
+    }
+
+    /// On the leader of a complete server: a node that has been silent for long, and whose place
+    /// another one has. And whether the shard counts it as a member.
+    pub(super) fn replaced(
+        &self,
+        forming: &mut Forming,
+        others: &[NodeView],
+        silent: &[NodeView],
+        now_ms: u64,
+    ) -> Option<(NodeId, bool)> {
+        let group = self.own_group()?;
+        let status = group.status();
+        let id_of = |it: &MemberStatus| it.member.name;
+        let is_complete = self.shard.leads && status.reachable_voters() >= forming.places.len();
+        let lost = |id: &NodeId| match silent.iter().find(|node| node.id == *id) {
+            Some(node) => forming.has_lost_place(node, others),
+            // One that answers on the bus is only slow.
+            None => !others.iter().any(|node| node.id == *id),
+        };
+        let members = status.members.iter().filter(|it| !it.is_reachable());
+        let member = members.map(id_of).find(lost);
+        let is_member = |node: &NodeId| group.has_member(*node);
+        let other = silent.iter().filter(|it| !it.handshake).map(|it| it.id);
+        let node = member.or_else(|| other.filter(|node| !is_member(node)).find(lost));
+        let before = forming.silent.filter(|(known, _)| Some(*known) == node);
+        forming.silent = match is_complete {
+            true => before.or(node.map(|node| (node, now_ms))),
+            false => None,
+        };
+        let (node, since) = forming.silent?;
+        let has_copy = |it: &&MemberStatus| it.is_reachable() && it.keeps_up;
+        let copies = status.voters().filter(has_copy).count();
+        // The new node may be a witness by mistake, or have no room for the data. The old disk counts then.
+        let may_go = copies > 1 || !status.voters().any(|it| id_of(it) == node);
+        let is_due = now_ms.saturating_sub(since) >= REPLACED_MS;
+        (is_due && may_go).then(|| (node, is_member(&node)))
+    }
+}

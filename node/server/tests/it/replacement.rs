@@ -1,0 +1,335 @@
+//! Changes of membership: replacing nodes, admitting only the right ones, and
+//! `durability-min-voters`.
+
+use std::time::Duration;
+
+use crate::harness::client::words;
+use crate::harness::{Client, Cluster, NodeRef};
+use crate::tls::certificates::Authority;
+
+/// The reply to a command, or nothing if the node does not answer.
+fn reply(cluster: &Cluster, node: NodeRef, command: &str) -> String {
+    let client = Client::connect_within(cluster.port(node), Duration::from_secs(10));
+    let reply = client.and_then(|mut client| client.try_run(command));
+    reply.map(|reply| words(&reply)).unwrap_or_default()
+}
+
+#[track_caller]
+fn wait_reply(cluster: &mut Cluster, node: NodeRef, command: &str, expected: &str) {
+    cluster.wait(&format!("{command} to answer {expected}"), |cluster| {
+        reply(cluster, node, command).contains(expected)
+    });
+}
+
+#[track_caller]
+fn wait_log(cluster: &mut Cluster, node: NodeRef, text: &str) {
+    cluster.wait(&format!("the log line '{text}'"), |cluster| {
+        cluster.log(node).contains(text)
+    });
+}
+
+fn voters(cluster: &Cluster, node: NodeRef) -> String {
+    let voters = cluster.client(node).info("durability", "durability_voters");
+    voters.expect("a member of a shard")
+}
+
+/// Restarts a node with an empty directory and an empty log file.
+fn lose_disk(cluster: &mut Cluster, node: NodeRef) {
+    cluster.kill(node);
+    cluster.wipe(node);
+    let log = format!("node-{}.log", cluster.port(node));
+    std::fs::remove_file(cluster.dir().join(log)).expect("a log file");
+    cluster.spawn(node);
+}
+
+/// Waits until a new node of a durable server has its vote.
+#[track_caller]
+fn wait_joined(cluster: &mut Cluster, node: NodeRef) {
+    wait_log(cluster, node, "This node is a member of its durable server");
+}
+
+fn list(cluster: &Cluster, nodes: [NodeRef; 3]) -> String {
+    let places = nodes.map(|node| format!("127.0.0.1:{}", cluster.port(node)));
+    places.join(" ")
+}
+
+/// Changes a directive of a running node, and of its next start.
+fn set(cluster: &mut Cluster, node: NodeRef, name: &str, value: &str) {
+    let words = ["CONFIG", "SET", name, value].map(str::as_bytes);
+    let reply = cluster.client(node).try_call(&words).expect("a reply");
+    assert!(reply.is_ok(), "{name} {value}: {reply:?}");
+    cluster.configure(node, &format!("{name} {value}"));
+}
+
+/// A durable server with one key: its primary, the other data node, and the witness.
+fn server(mut cluster: Cluster) -> (Cluster, [NodeRef; 3]) {
+    let [a, b, witness] = cluster.add_durable_server();
+    let primary = cluster.primary();
+    cluster.client(primary).ok("SET k v");
+    let replica = if primary == a { b } else { a };
+    (cluster, [primary, replica, witness])
+}
+
+/// Kills a node, and checks that another one has the key and takes writes.
+#[track_caller]
+fn assert_survives(cluster: &mut Cluster, killed: NodeRef, left: NodeRef) {
+    cluster.kill(killed);
+    wait_reply(cluster, left, "SET other v", "OK");
+    assert_eq!(reply(cluster, left, "GET k"), "v");
+}
+
+#[test]
+fn all_disks_are_replaced_in_turn_without_a_pause() {
+    let (mut cluster, [a, b, witness]) = server(Cluster::new());
+    for node in [b, witness, a] {
+        lose_disk(&mut cluster, node);
+        match node == witness {
+            true => wait_joined(&mut cluster, node),
+            false => cluster.wait_answers(node),
+        }
+        let primary = cluster.primary();
+        assert_eq!(voters(&cluster, primary), "3");
+    }
+    assert_survives(&mut cluster, b, a);
+}
+
+#[test]
+fn a_replacement_with_the_wrong_role_can_be_corrected() {
+    let (mut cluster, [primary, replica, witness]) = server(Cluster::new());
+    cluster.configure(replica, "witness yes");
+    lose_disk(&mut cluster, replica);
+    wait_log(&mut cluster, replica, "cannot replace a data node");
+    assert_eq!(voters(&cluster, primary), "3");
+    cluster.configure(replica, "witness no");
+    lose_disk(&mut cluster, replica);
+    cluster.wait_answers(replica);
+
+    for role in ["witness no", "witness yes"] {
+        cluster.configure(witness, role);
+        lose_disk(&mut cluster, witness);
+        wait_joined(&mut cluster, witness);
+        assert_eq!(voters(&cluster, primary), "3");
+    }
+    assert_survives(&mut cluster, primary, replica);
+}
+
+#[test]
+fn a_replacement_with_the_wrong_role_can_be_corrected_in_a_cluster() {
+    let (mut cluster, [primary, replica, _]) = Cluster::one_durable_shard();
+    cluster.client(primary).ok("SET k v");
+    let replicate = format!("CLUSTER REPLICATE {}", cluster.id(primary));
+    for (role, expected) in [("yes", "cannot replace a data node"), ("no", "OK")] {
+        cluster.configure(replica, &format!("witness {role}"));
+        lose_disk(&mut cluster, replica);
+        let meet = format!("CLUSTER MEET 127.0.0.1 {}", cluster.port(primary));
+        wait_reply(&mut cluster, replica, &meet, "OK");
+        wait_reply(&mut cluster, replica, &replicate, expected);
+        assert_eq!(voters(&cluster, primary), "3");
+    }
+    assert_survives(&mut cluster, primary, replica);
+}
+
+/// Starts a data node at a new address, with a list of it and `left`. `told` get that list, too.
+fn start_in_place(cluster: &mut Cluster, left: [NodeRef; 2], told: &[NodeRef]) -> NodeRef {
+    let new = cluster.add_node(&["cluster-enabled no", "durability quorum"]);
+    let places = list(cluster, [left[0], new, left[1]]);
+    cluster.configure(new, &format!("durable-nodes {places}"));
+    for node in told {
+        set(cluster, *node, "durable-nodes", &places);
+    }
+    cluster.spawn(new);
+    new
+}
+
+#[test]
+fn a_node_at_another_address_replaces_a_lost_one() {
+    let (mut cluster, [primary, lost, witness]) = server(Cluster::new());
+    cluster.kill(lost);
+    let new = start_in_place(&mut cluster, [primary, witness], &[primary, witness]);
+    cluster.wait_answers(new);
+    assert_eq!(voters(&cluster, primary), "3");
+    // The old machine returns, with the old list.
+    lose_disk(&mut cluster, lost);
+    wait_log(&mut cluster, lost, "1 of its 3 nodes");
+    wait_log(&mut cluster, primary, "Removing node");
+    assert_survives(&mut cluster, primary, new);
+}
+
+#[test]
+fn a_node_at_another_address_replaces_a_running_primary() {
+    let (mut cluster, nodes @ [old, left, witness]) = server(Cluster::new());
+    let new = start_in_place(&mut cluster, [left, witness], &nodes);
+    cluster.wait_answers(new);
+    let primary = cluster.primary();
+    assert_ne!(primary, old);
+    assert_eq!(voters(&cluster, primary), "3");
+    cluster.kill(old);
+    assert_survives(&mut cluster, left, new);
+}
+
+/// It still has the old list, by which the new node is the spare one.
+#[test]
+fn a_primary_does_not_remove_the_node_that_replaces_it() {
+    let (mut cluster, [old, left, witness]) = server(Cluster::new());
+    let new = start_in_place(&mut cluster, [left, witness], &[left, witness]);
+    wait_log(&mut cluster, old, "has 4 members");
+    assert_eq!(voters(&cluster, old), "3");
+    assert!(reply(&cluster, new, "PING").starts_with("LOADING"));
+    cluster.stop(old);
+    cluster.wait_answers(new);
+    assert_survives(&mut cluster, left, new);
+}
+
+#[test]
+fn disks_are_replaced_after_tls_was_turned_on_and_off() {
+    let authority = Authority::new();
+    let mut cluster = Cluster::new().common("tls-port {tls-port}");
+    for directive in authority.directives() {
+        cluster = cluster.common(&directive);
+    }
+    let (mut cluster, nodes @ [a, b, _]) = server(cluster);
+    for (tls, lost) in [("yes", b), ("no", a)] {
+        for node in nodes {
+            set(&mut cluster, node, "tls-cluster", tls);
+        }
+        lose_disk(&mut cluster, lost);
+        cluster.wait_answers(lost);
+    }
+    assert_survives(&mut cluster, b, a);
+}
+
+#[test]
+fn disks_are_replaced_after_the_password_has_changed() {
+    let (mut cluster, nodes @ [primary, replica, witness]) = server(Cluster::new());
+    for node in nodes {
+        set(&mut cluster, node, "requirepass", "secret");
+    }
+    for node in [replica, witness] {
+        lose_disk(&mut cluster, node);
+        wait_joined(&mut cluster, node);
+    }
+    cluster.kill(primary);
+    let mut client = cluster.client(replica);
+    client.ok("AUTH secret");
+    cluster.wait("the key", |_| words(&client.run("GET k")) == "v");
+}
+
+/// Stale DNS leads a node to the addresses of another server.
+#[test]
+fn an_empty_node_with_another_name_or_list_is_not_admitted() {
+    let (mut cluster, nodes @ [primary, lost, witness]) = server(Cluster::new());
+    for node in nodes {
+        set(&mut cluster, node, "cluster-name", "shop");
+    }
+    let own = list(&cluster, nodes);
+    let unused = cluster.add_node(&[]);
+    let foreign = list(&cluster, [primary, lost, unused]);
+    for (name, places) in [("blog", &own), ("\"\"", &own), ("shop", &foreign)] {
+        cluster.configure(lost, &format!("cluster-name {name}"));
+        cluster.configure(lost, &format!("durable-nodes {places}"));
+        lose_disk(&mut cluster, lost);
+        wait_log(&mut cluster, lost, "1 of its 3 nodes");
+        let refusal = reply(&cluster, lost, "GET k");
+        assert!(refusal.contains("'cluster-name'"), "{refusal}");
+    }
+    wait_log(&mut cluster, witness, "has another 'cluster-name'");
+    set(&mut cluster, lost, "durable-nodes", &own);
+    wait_reply(&mut cluster, lost, "PING", "PONG");
+}
+
+#[test]
+fn clusters_with_different_names_do_not_meet() {
+    let mut cluster = Cluster::new();
+    let [a, b] = ["cluster-name shop", "cluster-name blog"].map(|it| cluster.add_node(&[it]));
+    cluster.start_all();
+    cluster.meet(a, b);
+    wait_log(&mut cluster, b, "has another 'cluster-name'");
+    assert!(!reply(&cluster, a, "CLUSTER NODES").contains(&cluster.id(b)));
+    assert_eq!(reply(&cluster, b, "CLUSTER NODES").lines().count(), 1);
+    set(&mut cluster, b, "cluster-name", "shop");
+    cluster.meet(b, a);
+    cluster.wait_acquainted();
+}
+
+#[track_caller]
+fn assert_too_few(cluster: &Cluster, node: NodeRef, command: &str) {
+    let error = cluster.client(node).error(command);
+    let is_refusal = error.starts_with("ERR ") && error.contains("'durability-min-voters' is 3");
+    assert!(is_refusal, "{command}: {error}");
+}
+
+#[test]
+fn slots_move_only_to_a_shard_with_enough_voters() {
+    const SLOT: u16 = 866;
+    let (mut cluster, [source, _, witness]) = Cluster::one_durable_shard();
+    cluster.client(source).ok("SET hello v");
+    let [target, replica] = [(); 2].map(|()| cluster.add_node(&["durability quorum"]));
+    cluster.start_all();
+    cluster.meet_all();
+    cluster.wait_well();
+    let (from, to) = (cluster.id(source), cluster.id(target));
+    let migrate_slots = format!("CLUSTER MIGRATESLOTS SLOTSRANGE 0 999 NODE {to}");
+    let take_empty_slot = format!("CLUSTER SETSLOT 1 NODE {to}");
+
+    // Either side's setting is enough.
+    set(&mut cluster, source, "durability-min-voters", "3");
+    let migrate = format!("MIGRATE 127.0.0.1 {} hello 0 5000", cluster.port(target));
+    let migrating = format!("CLUSTER SETSLOT {SLOT} MIGRATING {to}");
+    for command in [&migrate_slots, &migrating, &migrate] {
+        assert_too_few(&cluster, source, command);
+    }
+    assert_too_few(&cluster, target, &take_empty_slot);
+    set(&mut cluster, source, "durability-min-voters", "1");
+    set(&mut cluster, target, "durability-min-voters", "3");
+    let importing = format!("CLUSTER SETSLOT {SLOT} IMPORTING {from}");
+    for command in [&importing, &take_empty_slot] {
+        assert_too_few(&cluster, target, command);
+    }
+    cluster.client(source).ok(&migrate_slots);
+    let jobs = "CLUSTER GETSLOTMIGRATIONS";
+    wait_reply(&mut cluster, source, jobs, "'durability-min-voters' is 3");
+    assert_eq!(reply(&cluster, source, "GET hello"), "v");
+
+    set(&mut cluster, source, "durability-min-voters", "3");
+    cluster.replicate(replica, target);
+    assert_too_few(&cluster, source, &migrate_slots);
+    cluster.replicate(witness, target);
+    // A shard without slots may shrink.
+    cluster.client(replica).ok("CLUSTER REPLICATE NO ONE");
+    cluster.replicate(replica, target);
+    wait_reply(&mut cluster, source, &migrate_slots, "OK");
+    wait_reply(&mut cluster, source, jobs, "success");
+    assert_eq!(reply(&cluster, target, "GET hello"), "v");
+}
+
+#[test]
+fn a_voter_leaves_only_if_enough_are_left() {
+    let (mut cluster, [primary, replica, witness]) = Cluster::one_durable_shard();
+    let new = cluster.add_node(&["durability quorum"]);
+    cluster.start(new);
+    cluster.meet_all();
+    let forget = format!("CLUSTER FORGET {}", cluster.id(replica));
+    let leave = format!("CLUSTER REPLICATE {}", cluster.id(new));
+    // The setting of the node that is asked counts, and so does the leader's.
+    for guarded in [&[replica, witness][..], &[primary]] {
+        for node in [primary, replica, witness] {
+            let min = if guarded.contains(&node) { "3" } else { "1" };
+            set(&mut cluster, node, "durability-min-voters", min);
+        }
+        for (node, command) in [
+            (witness, forget.as_str()),
+            (witness, "CLUSTER RESET"),
+            (replica, "CLUSTER RESET"),
+            (replica, "CLUSTER REPLICATE NO ONE"),
+            (replica, leave.as_str()),
+        ] {
+            assert_too_few(&cluster, node, command);
+        }
+        assert_eq!(voters(&cluster, primary), "3");
+    }
+    cluster.kill(replica);
+    assert_too_few(&cluster, primary, &forget);
+    cluster.replicate(new, primary);
+    cluster.client(primary).ok(&forget);
+    cluster.wait_complete(3);
+}
