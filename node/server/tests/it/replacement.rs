@@ -310,7 +310,7 @@ fn a_voter_leaves_only_if_enough_are_left() {
     cluster.meet_all();
     let forget = format!("CLUSTER FORGET {}", cluster.id(replica));
     let leave = format!("CLUSTER REPLICATE {}", cluster.id(new));
-    // The setting of the node that is asked counts, and so does the leader's.
+    // Both the receiving node and the leader enforce their own setting.
     for guarded in [&[replica, witness][..], &[primary]] {
         for node in [primary, replica, witness] {
             let min = if guarded.contains(&node) { "3" } else { "1" };
