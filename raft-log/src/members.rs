@@ -595,7 +595,12 @@ impl Core {
                 "handed over to another node first".into(),
             ));
         }
+        let leaves_two = voted && draft.voters.len() == 2 && draft.nodes.len() > 2;
         self.change(draft).await?;
+        if leaves_two && let Err(error) = self.restore_third_voter().await {
+            // The removal stands, and `tend` tries again.
+            tracing::debug!(shard = %self.config.shard, "two voters are left: {error}");
+        }
         Ok(true)
     }
 

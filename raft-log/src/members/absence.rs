@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use holdfast_ids::MemberId;
 
-use super::Draft;
+use super::{Draft, PAUSE};
 use crate::clock::Moment;
 use crate::error::ChangeError;
 use crate::group::{Core, Metrics};
@@ -61,8 +61,28 @@ impl Core {
             .find(|id| !self.answers(metrics, id));
         let limit = self.config.absence_max;
         let absent = missed.learner.note(self.clock.now(), silent, limit)?;
-        let are_two = membership.voter_ids().count() == 2;
-        (are_two && self.holders(metrics, &absent) == 2).then_some(absent)
+        self.needs_third_voter(metrics, &absent).then_some(absent)
+    }
+
+    /// On the leader, after a voter's removal: the same without the wait. The absent member may have
+    /// lost its vote a moment ago, to a node that was meant to replace the removed one.
+    pub(super) async fn restore_third_voter(&self) -> Result<(), ChangeError> {
+        // The metrics show a change shortly after its commit.
+        self.doze(PAUSE).await;
+        let metrics = self.metrics();
+        let membership = metrics.membership_config.membership();
+        let absent = membership
+            .learner_ids()
+            .find(|id| !self.answers(&metrics, id) && self.needs_third_voter(&metrics, id));
+        match absent {
+            Some(absent) => self.give_vote(absent, Draft::of(&metrics)?).await,
+            None => Ok(()),
+        }
+    }
+
+    fn needs_third_voter(&self, metrics: &Metrics, absent: &MemberId) -> bool {
+        let voters = metrics.membership_config.membership().voter_ids();
+        voters.count() == 2 && self.holders(metrics, absent) == 2
     }
 
     /// How many data nodes that vote have the whole log. `absent` does not count.
