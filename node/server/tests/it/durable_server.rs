@@ -290,11 +290,11 @@ fn a_witness_that_has_lost_its_disk_comes_back() {
     let (mut cluster, [_, _, witness]) = Cluster::durable_server();
     cluster.kill(witness);
     cluster.wipe(witness);
+    // The lost witness has written to the same file.
+    let old_log = cluster.log(witness).len();
     cluster.spawn(witness);
     cluster.wait("the new witness to vote", |cluster| {
-        cluster
-            .log(witness)
-            .contains("is a member of its durable server")
+        cluster.log(witness)[old_log..].contains("is a member of its durable server")
     });
     cluster.wait_complete(3);
     let primary = cluster.primary();
