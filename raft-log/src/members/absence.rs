@@ -1,12 +1,8 @@
 //! Members that stay away.
 //!
-//! A majority is counted with those voters that are away. Where the number of voters is even, the
-//! shard could lose one more if an absent voter did not count. And where a new member comes in the
-//! place of a lost one, the shard would need it at once: if it failed as well, no majority would be
-//! left.
-//!
-//! So the leader takes the absent voter's vote then. That node stays a member. Like any member that
-//! has the log it gets a vote once it is back.
+//! Absent voters count towards the size of a majority. With an even number of voters, the shard
+//! could lose one more if an absent voter did not count, so the leader takes its vote. That node
+//! stays a member, and gets a vote like any learner once it is back.
 //!
 //! Other voters may be removed meanwhile, until two are left. These can lose none. If one of them
 //! was lost for good, nobody could give the absent member a vote. So it gets one before it is back.
@@ -16,7 +12,7 @@ use std::time::Duration;
 
 use holdfast_ids::MemberId;
 
-use super::Draft;
+use super::{Draft, PAUSE};
 use crate::clock::Moment;
 use crate::error::ChangeError;
 use crate::group::{Core, Metrics};
@@ -65,8 +61,28 @@ impl Core {
             .find(|id| !self.answers(metrics, id));
         let limit = self.config.absence_max;
         let absent = missed.learner.note(self.clock.now(), silent, limit)?;
-        let are_two = membership.voter_ids().count() == 2;
-        (are_two && self.holders(metrics, &absent) == 2).then_some(absent)
+        self.needs_third_voter(metrics, &absent).then_some(absent)
+    }
+
+    /// On the leader, after a voter's removal: the same without the wait. The absent member may have
+    /// lost its vote a moment ago, to a node that was meant to replace the removed one.
+    pub(super) async fn restore_third_voter(&self) -> Result<(), ChangeError> {
+        // The metrics show a change shortly after its commit.
+        self.doze(PAUSE).await;
+        let metrics = self.metrics();
+        let membership = metrics.membership_config.membership();
+        let absent = membership
+            .learner_ids()
+            .find(|id| !self.answers(&metrics, id) && self.needs_third_voter(&metrics, id));
+        match absent {
+            Some(absent) => self.give_vote(absent, Draft::of(&metrics)?).await,
+            None => Ok(()),
+        }
+    }
+
+    fn needs_third_voter(&self, metrics: &Metrics, absent: &MemberId) -> bool {
+        let voters = metrics.membership_config.membership().voter_ids();
+        voters.count() == 2 && self.holders(metrics, absent) == 2
     }
 
     /// How many data nodes that vote have the whole log. `absent` does not count.
@@ -88,6 +104,7 @@ impl Core {
     ) -> Result<(), ChangeError> {
         self.speaks()?;
         draft.voters.remove(&voter);
+        self.check_min_voters(&draft)?;
         let name = draft.nodes.get(&voter).map(|member| member.name);
         self.change(draft).await?;
         tracing::warn!(

@@ -42,6 +42,7 @@ mod persistence;
 mod plain_migration;
 mod rebuild;
 mod released;
+mod replacement;
 mod replication;
 mod restore;
 mod scripts;
