@@ -352,6 +352,8 @@ impl Bus {
     }
 
     /// Passes a client's message on: to all nodes, or with `sharded` to those of this node's shard.
+    /// A durable server sends both kinds to all nodes: its witness has subscribers, but is listed in
+    /// a shard of its own.
     pub fn publish(&mut self, sharded: bool, channel: &[u8], message: &[u8]) {
         let kind = if sharded {
             MessageType::PublishShard
@@ -361,7 +363,7 @@ impl Bus {
         let shard = self.my().shard;
         let mut targets = Vec::new();
         for (node, link) in self.live_links() {
-            if sharded && node.shard != shard {
+            if sharded && node.shard != shard && !self.config().server {
                 continue;
             }
             // A light message says nothing of its sender, so the other end must know it by this very link.

@@ -1,4 +1,7 @@
 //! `CLIENT`.
+//!
+//! On a durable server `LIST`, `KILL` and `UNBLOCK` add what was [gathered](crate::passing::gather)
+//! from the other nodes. Those report their own clients, so forwarded clients are left out here.
 
 use super::client_filter::Filter;
 use super::client_tracking;
@@ -72,13 +75,27 @@ fn client_info(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn client_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    if argv.len() == 3 {
-        return ex.core.reply_error(id, "ERR syntax error");
-    }
-    let filter = match Filter::parse(ex, &argv[2..]) {
-        Ok(f) => f,
+    let gathered = ex.passing.take_gathered(id);
+    let mut text = match list_clients(ex, id, argv, gathered.is_none()) {
+        Ok(text) => text.into_bytes(),
         Err(text) => return ex.core.reply_error(id, &text),
     };
+    text.extend(gathered.unwrap_or_default().text);
+    let c = &mut ex.core.conns[id];
+    write::verbatim(&mut c.out.buf, c.proto, b"txt", &text);
+}
+
+/// The lines of `CLIENT LIST` for this node.
+pub(super) fn list_clients(
+    ex: &Executor,
+    id: ConnId,
+    argv: &[&[u8]],
+    with_guests: bool,
+) -> Result<String, String> {
+    if argv.len() == 3 {
+        return Err("ERR syntax error".into());
+    }
+    let filter = Filter::parse(ex, &argv[2..])?;
     let primary = ex.following.shown_primary();
     let mut lines: Vec<(u64, String)> = ex
         .core
@@ -89,6 +106,7 @@ fn client_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         // Who has been killed is gone, though his socket may still be open.
         .filter(|c| filter.selects(ex, c) && c.close != Close::Now)
         .filter(|c| !(filter.skip_me == Some(true) && c.conn == id))
+        .filter(|c| with_guests || !c.is_guest())
         .map(|c| {
             (
                 c.id,
@@ -97,17 +115,22 @@ fn client_list(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         })
         .collect();
     lines.sort();
-    let text: String = lines.into_iter().map(|(_, l)| l + "\n").collect();
-    let c = &mut ex.core.conns[id];
-    write::verbatim(&mut c.out.buf, c.proto, b"txt", text.as_bytes());
+    Ok(lines.into_iter().map(|(_, l)| l + "\n").collect())
 }
 
-fn kill_all(ex: &mut Executor, id: ConnId, filter: &Filter, skip_me: bool) -> i64 {
+fn kill_all(
+    ex: &mut Executor,
+    id: ConnId,
+    filter: &Filter,
+    skip_me: bool,
+    with_guests: bool,
+) -> u64 {
     let doomed: Vec<ConnId> = ex
         .core
         .conns
         .iter()
         .filter(|c| filter.selects(ex, c) && !(skip_me && c.conn == id) && c.close != Close::Now)
+        .filter(|c| with_guests || !c.is_guest())
         .map(|c| c.conn)
         .collect();
     for other in &doomed {
@@ -121,33 +144,42 @@ fn kill_all(ex: &mut Executor, id: ConnId, filter: &Filter, skip_me: bool) -> i6
             },
         );
     }
-    doomed.len() as i64
+    doomed.len() as u64
 }
 
 fn client_kill(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+    let gathered = ex.passing.take_gathered(id);
+    let killed = kill_clients(ex, id, argv, gathered.is_none());
+    match (killed.map(|n| n + gathered.unwrap_or_default().count), argv) {
+        (Err(text), _) => ex.core.reply_error(id, &text),
+        (Ok(0), [_, _, _]) => ex.core.reply_error(id, "ERR No such client"),
+        (Ok(_), [_, _, _]) => write::ok(ex.core.out(id)),
+        (Ok(n), _) => write::int(ex.core.out(id), n as i64),
+    }
+}
+
+/// Executes `CLIENT KILL` for this node. Returns the number of closed connections.
+pub(super) fn kill_clients(
+    ex: &mut Executor,
+    id: ConnId,
+    argv: &[&[u8]],
+    with_guests: bool,
+) -> Result<u64, String> {
     if let [_, _, addr] = argv {
         let filter = Filter::of_address(addr);
         let is_primary = |up: &crate::following::Upstream| {
             format!("{}:{}", up.host, up.port).as_bytes() == *addr
         };
         if ex.following.primary().is_some_and(is_primary) && ex.renew_link() {
-            return write::ok(ex.core.out(id));
+            return Ok(1);
         }
-        if kill_all(ex, id, &filter, false) == 0 {
-            return ex.core.reply_error(id, "ERR No such client");
-        }
-        return write::ok(ex.core.out(id));
+        return Ok(kill_all(ex, id, &filter, false, with_guests));
     }
-    match Filter::parse(ex, &argv[2..]) {
-        Ok(filter) => {
-            let mut n = kill_all(ex, id, &filter, filter.skip_me.unwrap_or(true));
-            let primary = ex.following.shown_primary();
-            let is_meant = primary.is_some_and(|primary| filter.selects(ex, &primary));
-            n += i64::from(is_meant && ex.renew_link());
-            write::int(ex.core.out(id), n);
-        }
-        Err(text) => ex.core.reply_error(id, &text),
-    }
+    let filter = Filter::parse(ex, &argv[2..])?;
+    let n = kill_all(ex, id, &filter, filter.skip_me.unwrap_or(true), with_guests);
+    let primary = ex.following.shown_primary();
+    let is_meant = primary.is_some_and(|primary| filter.selects(ex, &primary));
+    Ok(n + u64::from(is_meant && ex.renew_link()))
 }
 
 /// `on` or `off`.
@@ -222,21 +254,22 @@ fn client_durability(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn client_unblock(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
+    let elsewhere = ex.passing.take_gathered(id).is_some_and(|it| it.count > 0);
+    match unblock_client(ex, argv) {
+        Ok(here) => write::int(ex.core.out(id), i64::from(here || elsewhere)),
+        Err(text) => ex.core.reply_error(id, text),
+    }
+}
+
+/// Executes `CLIENT UNBLOCK` for this node. Returns whether the client was blocked.
+pub(super) fn unblock_client(ex: &mut Executor, argv: &[&[u8]]) -> Result<bool, &'static str> {
     let error = match argv.get(3).map(|w| w.to_ascii_lowercase()) {
         None => false,
         Some(w) if w == b"timeout" => false,
         Some(w) if w == b"error" => true,
-        Some(_) => {
-            return ex
-                .core
-                .reply_error(id, "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR");
-        }
+        Some(_) => return Err("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR"),
     };
-    let Some(n) = parse_i64(argv[2]) else {
-        return ex
-            .core
-            .reply_error(id, "ERR value is not an integer or out of range");
-    };
+    let n = parse_i64(argv[2]).ok_or("ERR value is not an integer or out of range")?;
     let target = ex
         .core
         .conns
@@ -254,7 +287,7 @@ fn client_unblock(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             ex.unblock_as_timeout(t)
         }
     });
-    write::int(ex.core.out(id), i64::from(done));
+    Ok(done)
 }
 
 fn client_pause(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {

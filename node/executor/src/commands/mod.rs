@@ -4,6 +4,7 @@
 
 mod acl;
 mod admin;
+mod all_nodes;
 mod client;
 mod client_filter;
 mod client_tracking;

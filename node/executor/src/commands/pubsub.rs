@@ -1,4 +1,6 @@
 //! `SUBSCRIBE` and `PUBLISH` in all their kinds, and `PUBSUB`.
+//!
+//! On a durable server the counts and lists include the subscribers at the other nodes.
 
 use super::rows::*;
 use crate::connection::ConnId;
@@ -100,7 +102,9 @@ fn publish_any(ex: &mut Executor, id: ConnId, argv: &[&[u8]], sharded: bool) {
         let db = ex.core.conns[id].db;
         ex.core.fx.propagate_message(db, argv);
     }
-    write::int(ex.core.out(id), receivers as i64);
+    let peers = ex.passing.peers.counts();
+    let elsewhere: usize = peers.map(|it| it.receivers(argv[1], sharded)).sum();
+    write::int(ex.core.out(id), (receivers + elsewhere) as i64);
 }
 
 pub(crate) fn publish(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -111,15 +115,20 @@ fn spublish(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     publish_any(ex, id, argv, true);
 }
 
+/// The channels or patterns that have subscribers and for which `is_wanted` holds.
+fn subscribed(ex: &Executor, kind: Kind, is_wanted: impl Fn(&[u8]) -> bool) -> BTreeSet<&[u8]> {
+    let elsewhere = ex.passing.peers.counts().flat_map(|it| it.of(kind).keys());
+    let all = ex.listeners.channels.of(kind).keys().chain(elsewhere);
+    all.map(|name| &name[..])
+        .filter(|it| is_wanted(it))
+        .collect()
+}
+
 fn list_channels(ex: &mut Executor, id: ConnId, pattern: Option<&&[u8]>, kind: Kind) {
-    let names: Vec<Box<[u8]>> = ex
-        .listeners
-        .channels
-        .of(kind)
-        .keys()
-        .filter(|n| pattern.is_none_or(|p| glob::matches(p, n)))
-        .cloned()
-        .collect();
+    let names = subscribed(ex, kind, |name| {
+        pattern.is_none_or(|p| glob::matches(p, name))
+    });
+    let names: Vec<Box<[u8]>> = names.into_iter().map(Box::from).collect();
     let out = ex.core.out(id);
     write::array(out, names.len());
     for name in names {
@@ -131,11 +140,9 @@ fn count_subscribers(ex: &mut Executor, id: ConnId, names: &[&[u8]], kind: Kind)
     let counts: Vec<usize> = names
         .iter()
         .map(|n| {
-            ex.listeners
-                .channels
-                .of(kind)
-                .get(*n)
-                .map_or(0, BTreeSet::len)
+            let here = ex.listeners.channels.of(kind).get(*n);
+            let elsewhere = ex.passing.peers.counts().map(|it| it.subscribers(kind, n));
+            here.map_or(0, BTreeSet::len) + elsewhere.sum::<usize>()
         })
         .collect();
     let out = ex.core.out(id);
@@ -170,7 +177,10 @@ fn pubsub_shardnumsub(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn pubsub_numpat(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let n = ex.listeners.channels.of(Kind::Pattern).len();
+    let n = match ex.core.shard.is_server {
+        true => subscribed(ex, Kind::Pattern, |_| true).len(),
+        false => ex.listeners.channels.of(Kind::Pattern).len(),
+    };
     write::int(ex.core.out(id), n as i64);
 }
 

@@ -61,7 +61,7 @@ fn run_evalsha(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool
         return;
     }
     let sha = sha_of(argv[1]);
-    let found = sha.and_then(|sha| Some((sha, ex.scripts.cache.find(&sha)?)));
+    let found = sha.and_then(|sha| Some((sha, ex.scripts.by_sha(&mut ex.core, sha)?)));
     let Some((sha, known)) = found else {
         return ex.core.reply_error(id, NO_SCRIPT);
     };
@@ -114,7 +114,7 @@ fn script_load(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 fn script_exists(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let exists = |digits: &&[u8]| {
         let sha = sha_of(digits);
-        sha.is_some_and(|sha| ex.scripts.cache.peek(&sha).is_some())
+        sha.is_some_and(|sha| ex.scripts.cache.body(&sha).is_some())
     };
     let all: Vec<bool> = argv[2..].iter().map(exists).collect();
     let out = ex.core.out(id);

@@ -1,5 +1,6 @@
 //! A client whose commands another node executes: what it has sent, until that is answered.
 
+use super::OwnedArgv;
 use super::choices::DurabilityChoice;
 use super::guest::Session;
 use super::replies::Replies;
@@ -52,6 +53,15 @@ pub(crate) struct Command {
     pub(crate) slot: Option<u16>,
     /// What this node has to tell the client behind its reply.
     pub(crate) behind: Option<Box<Replies>>,
+}
+
+/// A transaction of which the primary executes only a part.
+#[derive(Debug, Default)]
+pub(crate) struct Split {
+    /// The commands for this node. `None` marks the place of one for the primary.
+    pub(crate) queue: Vec<Option<OwnedArgv>>,
+    /// The primary's reply, as far as it has arrived.
+    pub(crate) reply: Vec<u8>,
 }
 
 /// What a node does for a client, and what it was told of that one's choices.
@@ -121,6 +131,8 @@ pub(crate) struct Passed {
     pub(crate) is_owing: bool,
     /// Keys that have changed while a read was on its way whose client keeps what it reads. Empty: any.
     pub(crate) stale: Option<BTreeSet<Box<[u8]>>>,
+    /// The last command of the queue is a part of this transaction.
+    pub(crate) split: Option<Box<Split>>,
 }
 
 impl Passed {

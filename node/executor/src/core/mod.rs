@@ -67,6 +67,13 @@ fn random_id(rng: &mut Rng) -> String {
         .collect()
 }
 
+/// Each process of a durable server numbers its clients in a random range of its own, so that an id
+/// names the same client at every node. The 20 random bits keep ids exact in a JavaScript number.
+fn first_client_id(run_id: &str) -> u64 {
+    let range = u64::from_str_radix(&run_id[..5], 16).unwrap_or(0);
+    (range << 32) + 1
+}
+
 /// What all parts share: the engine, the connections, the clock and the settings.
 ///
 /// It knows no part. A part takes it as an argument.
@@ -142,8 +149,13 @@ impl Core {
             engine.set_reaper(reaper);
         }
         let ticks = host.ticks();
+        let shard = Shard::new(&settings);
+        let next_client_id = match shard.is_server {
+            true => first_client_id(&run_id),
+            false => 1,
+        };
         Core {
-            shard: Shard::new(&settings),
+            shard,
             clock: ticks.for_commands(),
             observer: Observer::new(ticks, &settings.observed),
             config,
@@ -166,7 +178,7 @@ impl Core {
             started: now,
             switches: Switches::default(),
             ending: Ending::Running,
-            next_client_id: 1,
+            next_client_id,
             next_deferred: 0,
             for_driver: ForDriver::default(),
             interest: Interest::default(),

@@ -23,7 +23,7 @@ const OUTGOING_BYTES_MAX: usize = 64 << 20;
 const EVENT_BYTES_MAX: usize = OUTGOING_BYTES_MAX / 4;
 
 /// Which of a client's three sets of subscriptions.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Channel,
     Pattern,
@@ -63,6 +63,8 @@ pub struct Channels {
     is_open: bool,
     /// What waits to be sent to other nodes of the cluster.
     link_bytes: LinkBytes,
+    /// Names whose number of subscribers has changed, while other nodes keep a copy of the numbers.
+    changed: Option<Vec<(Kind, Box<[u8]>)>>,
 }
 
 impl Channels {
@@ -96,19 +98,38 @@ impl Channels {
         if kind.of(c.subs.get_or_insert_default()).insert(name.into()) {
             let subscribers = self.of_mut(kind).entry(name.into()).or_default();
             subscribers.insert(c.conn);
+            self.note_changed(kind, name);
         }
     }
 
     /// [`Channels::note_interest`] has to follow.
     pub(crate) fn unsubscribe(&mut self, c: &mut Connection, kind: Kind, name: &[u8]) {
-        let was = c.subs.as_mut().is_some_and(|s| kind.of(s).remove(name));
+        if c.subs.as_mut().is_some_and(|s| kind.of(s).remove(name)) {
+            self.remove_subscriber(c.conn, kind, name);
+        }
+    }
+
+    fn remove_subscriber(&mut self, id: ConnId, kind: Kind, name: &[u8]) {
         let map = self.of_mut(kind);
-        if was && let Some(set) = map.get_mut(name) {
-            set.remove(&c.conn);
+        if let Some(set) = map.get_mut(name) {
+            set.remove(&id);
             if set.is_empty() {
                 map.remove(name);
             }
+            self.note_changed(kind, name);
         }
+    }
+
+    fn note_changed(&mut self, kind: Kind, name: &[u8]) {
+        if let Some(changed) = &mut self.changed {
+            changed.push((kind, name.into()));
+        }
+    }
+
+    /// The names whose number of subscribers has changed since the last call. `records`: whether to
+    /// record them until the next call.
+    pub(crate) fn take_changed(&mut self, records: bool) -> Vec<(Kind, Box<[u8]>)> {
+        std::mem::replace(&mut self.changed, records.then(Vec::new)).unwrap_or_default()
     }
 
     /// Has keyspace events listed while there are subscribers.
@@ -378,7 +399,13 @@ impl Channels {
     /// Ends the subscriptions to shard channels whose slots belong to another shard now, or to
     /// nobody, and tells the subscribers.
     pub(crate) fn drop_moved_channels(&mut self, core: &mut Core) {
-        let Some(routing) = &core.shard.routing else {
+        // The channels of a durable server never move, even while no primary is known.
+        let Some(routing) = core
+            .shard
+            .routing
+            .as_ref()
+            .filter(|_| !core.shard.is_server)
+        else {
             return;
         };
         // While a durable shard changes its leader, the table may name nobody for its slots.
@@ -422,18 +449,13 @@ impl Channels {
         let Some(subs) = core.conns.get_mut(id).and_then(|c| c.subs.take()) else {
             return;
         };
-        for (names, map) in [
-            (&subs.channels, &mut self.channels),
-            (&subs.patterns, &mut self.patterns),
-            (&subs.shard_channels, &mut self.shard_channels),
+        for (kind, names) in [
+            (Kind::Channel, &subs.channels),
+            (Kind::Pattern, &subs.patterns),
+            (Kind::Shard, &subs.shard_channels),
         ] {
             for name in names {
-                if let Some(set) = map.get_mut(name) {
-                    set.remove(&id);
-                    if set.is_empty() {
-                        map.remove(name);
-                    }
-                }
+                self.remove_subscriber(id, kind, name);
             }
         }
         self.note_interest(core);

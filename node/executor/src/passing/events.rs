@@ -2,17 +2,15 @@
 //! for them. So they take no room from published messages, which go over the bus.
 
 use super::frames;
-use super::frames::Kind;
+use super::frames::{Kind, NO_CLIENT};
 use super::lines::{Dropped, LINK_BYTES_MAX, Passing, Port};
-use crate::connection::guest::{LinkId, Session};
+use crate::connection::guest::LinkId;
 use crate::core::Core;
 
 /// With so much in flight over a link its events are dropped. Clients' commands and replies need the rest.
 const IN_FLIGHT_MAX: u64 = LINK_BYTES_MAX / 2;
 /// The log says at most this often that events were dropped.
 const WARN_MS: u64 = 60_000;
-/// In frames that are about no client.
-const NO_CLIENT: Session = Session(0);
 
 /// An event, as it is sent.
 #[derive(Debug)]
@@ -84,8 +82,7 @@ impl Passing {
     /// Tells the primary whether subscribers here may want events.
     pub(crate) fn ask_for_events(&mut self, asks: bool) {
         for (link, port) in &mut self.ports {
-            if matches!(link, LinkId::Dialled(_)) && !link.is_for_asking() && port.has_asked != asks
-            {
+            if link.is_for_forwarding() && port.has_asked != asks {
                 port.has_asked = asks;
                 frames::put_number(&mut port.out, Kind::WantEvents, NO_CLIENT, asks.into());
             }

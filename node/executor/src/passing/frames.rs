@@ -17,6 +17,8 @@ const HEAD: usize = 16;
 const KIND_SHIFT: u32 = 56;
 /// A single frame is no longer: commands and replies are cut into several.
 pub const PIECE_BYTES: usize = 1 << 20;
+/// The session of frames that concern no client.
+pub const NO_CLIENT: Session = Session(0);
 /// A longer one is no frame of this protocol. Transactions are sent in one.
 const REST_BYTES_MAX: u64 = 1 << 40;
 
@@ -47,6 +49,24 @@ pub enum Kind {
     WantEvents = 11,
     /// Down, about no client: a keyspace event. Length of the channel's name (4 bytes), the name, and the message.
     Event = 12,
+    /// Both directions: the sender shares its [scripts](super::scripts). All of them follow.
+    ShareScripts = 13,
+    /// Both directions: one script.
+    Script = 14,
+    /// Down: `SCRIPT FLUSH` was executed.
+    FlushScripts = 15,
+    /// Up: this is a [peer link](super::peers). 1 if `MONITOR` lines are wanted. Down: confirmed.
+    Watch = 16,
+    /// Down: the number of [subscribers](super::subscribers) of one channel or pattern.
+    Subscribers = 17,
+    /// Down: the primary's lines of `INFO keyspace`.
+    Keyspace = 18,
+    /// Down: one line of `MONITOR`.
+    Monitored = 19,
+    /// Up: a [request](super::gather) about the node's clients. The session is its number.
+    Request = 20,
+    /// Down: the response.
+    Response = 21,
 }
 
 impl Kind {
@@ -65,6 +85,15 @@ impl Kind {
             Closed,
             WantEvents,
             Event,
+            ShareScripts,
+            Script,
+            FlushScripts,
+            Watch,
+            Subscribers,
+            Keyspace,
+            Monitored,
+            Request,
+            Response,
         ];
         all.into_iter().find(|kind| *kind as u8 == byte)
     }

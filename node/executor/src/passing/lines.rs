@@ -2,6 +2,8 @@
 
 use super::asking::{self, Asking};
 use super::messages::{Links, ToLinks};
+use super::peers::{Peers, Watcher};
+use super::scripts::Sharing;
 use crate::connection::ConnId;
 use crate::connection::guest::{LinkId, Session};
 use crate::connection::passed::Passed;
@@ -76,6 +78,9 @@ pub(super) struct Port {
     pub queued: LinkBytes,
     /// Guests whose replies wait for room.
     pub held_up: Vec<ConnId>,
+    pub scripts: Sharing,
+    /// The other end watches this node.
+    pub watcher: Option<Watcher>,
 }
 
 impl Port {
@@ -107,6 +112,9 @@ pub(crate) struct Passing {
     is_on: bool,
     pub(super) links: Option<Links>,
     pub asking: Asking,
+    pub peers: Peers,
+    /// The primary has announced on the current link that it sends its scripts.
+    pub(super) primary_shares_scripts: bool,
     /// A witness has its shard's log, too, though the executor has nothing of it.
     shard: Option<ShardView>,
     dialled: u64,
@@ -307,11 +315,14 @@ impl Passing {
         }
         let line = self.lines.values_mut().find(|line| line.link == link);
         let is_wanted = line.map(|line| line.is_open = true).is_some();
-        if is_wanted || matches!(link, LinkId::Accepted(_)) {
-            let port = Port {
+        if is_wanted || matches!(link, LinkId::Accepted(_)) || self.peers.has_link(link) {
+            let mut port = Port {
                 takes_clients,
                 ..Port::default()
             };
+            if is_wanted && self.is_on {
+                (port.scripts, self.primary_shares_scripts) = (Sharing::Behind, false);
+            }
             self.ports.insert(link, port);
         }
     }
@@ -360,14 +371,18 @@ impl Passing {
             return Some(now_ms);
         }
         let is_replaced = |line: &Line| line.replaced_since_ms.is_some();
-        let polls = !passing.listed.is_empty() || passing.lines.values().any(is_replaced);
+        let polls = !passing.listed.is_empty()
+            || passing.lines.values().any(is_replaced)
+            || passing.has_incomplete_feed();
         let reads = !passing.owing.is_empty()
             || passing.ports.values().any(|port| !port.held_up.is_empty());
-        match (polls, reads) {
+        let poll_ms = match (polls, reads) {
             (true, _) => Some(now_ms + POLL_MS),
             (false, true) => Some(now_ms + READ_POLL_MS),
             (false, false) => None,
-        }
+        };
+        let peers_ms = passing.peers_deadline_ms().map(|at| at.max(now_ms));
+        poll_ms.into_iter().chain(peers_ms).min()
     }
 
     /// Whether this node has yet to hear something that it has said to itself.
@@ -418,6 +433,7 @@ impl Passing {
         has_refused: bool,
     ) -> Option<Option<NodeId>> {
         self.ports.remove(&link);
+        self.peers.on_lost(link, core.now.mono_ms());
         let to = self.end_of(link);
         if let Some(to) = to {
             self.lines.remove(&to);

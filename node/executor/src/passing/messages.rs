@@ -5,10 +5,22 @@ use crate::core::control::CountedBytes;
 use holdfast_ids::NodeId;
 use tokio::sync::mpsc;
 
+/// Dialled links from this number up to [`FIRST_ASKING_LINK`] are [peer links](super::peers).
+pub(super) const FIRST_PEER_LINK: u64 = 1 << 47;
 /// Dialled links from this number on carry [questions for shards](super::asking).
 pub(super) const FIRST_ASKING_LINK: u64 = 1 << 48;
 
 impl LinkId {
+    /// Whether this node forwards its clients' commands over it.
+    pub fn is_for_forwarding(self) -> bool {
+        matches!(self, LinkId::Dialled(..FIRST_PEER_LINK))
+    }
+
+    /// Whether this node watches a peer over it.
+    pub fn is_for_watching(self) -> bool {
+        matches!(self, LinkId::Dialled(FIRST_PEER_LINK..FIRST_ASKING_LINK))
+    }
+
     /// Whether this node asks over it for parts of commands, which any node of a cluster takes.
     pub fn is_for_asking(self) -> bool {
         matches!(self, LinkId::Dialled(number) if number >= FIRST_ASKING_LINK)

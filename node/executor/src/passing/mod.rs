@@ -9,6 +9,8 @@
 //! - [`guests`]: clients of other nodes, at the primary.
 //! - [`lines`]: the links, and which node they go to.
 //! - [`events`]: keyspace events for subscribers at other nodes.
+//! - [`scripts`]: the script cache, which all nodes of a durable server share.
+//! - [`peers`]: links between all its nodes, for [`subscribers`] and for commands that [`gather`] from each node.
 //! - [`asking`]: the parts of commands that concern all shards of a cluster.
 //! - [`frames`]: what is said there.
 //!
@@ -21,12 +23,16 @@
 pub(crate) mod asking;
 pub(crate) mod events;
 pub(crate) mod frames;
+pub(crate) mod gather;
 pub(crate) mod guests;
 pub(crate) mod lines;
 pub(crate) mod messages;
+pub(crate) mod peers;
 pub(crate) mod places;
 pub(crate) mod relay;
+pub(crate) mod scripts;
 pub(crate) mod sending;
+pub(crate) mod subscribers;
 
 pub use crate::connection::guest::LinkId;
 pub use lines::ShardView;

@@ -55,13 +55,32 @@ pub(crate) fn may_write(entry: &Entry, flags: Flags) -> bool {
     flags.has(Flags::WRITE) || entry.runs_scripts && flags.has(Flags::MAY_REPLICATE)
 }
 
-/// Whether the primary can execute a command as part of a transaction for another node's client. What that node answers, or tells its
-/// client later, it cannot.
-pub(crate) fn may_go_along(table: &Table, entry: &Entry) -> bool {
+/// Whether the primary executes a command as part of a transaction for another node's client.
+/// `is_server`: in a durable server it also executes those that report on the data or on all nodes.
+pub(crate) fn may_go_along(table: &Table, entry: &Entry, is_server: bool) -> bool {
     let plain = [
         "select", "ping", "echo", "time", "publish", "spublish", "unwatch",
     ];
-    needs_primary(table, entry) || entry.parent.is_none() && plain.contains(&entry.spec.name)
+    let name = entry.parent.map_or(entry, |it| table.entry(it)).spec.name;
+    needs_primary(table, entry)
+        || plain.contains(&name)
+        || is_server && ["info", "memory", "pubsub"].contains(&name)
+}
+
+/// Whether a queued command has the same effect if the client's own node executes it after the
+/// primary's part of the transaction. `is_last`: no command for the primary follows it.
+pub(crate) fn may_be_delayed(entry: &Entry, argv: &[&[u8]], is_last: bool) -> bool {
+    match &entry.full_name[..] {
+        // Messages and invalidations would be missed in between.
+        "subscribe" | "psubscribe" | "ssubscribe" => false,
+        "client|tracking" | "client|caching" => false,
+        // It applies to the reply of the whole transaction.
+        "client|durability" => false,
+        "hello" if argv.len() == 1 => true,
+        // These change how later commands are executed.
+        "auth" | "hello" | "client|no-touch" | "client|import-source" => is_last,
+        _ => true,
+    }
 }
 
 /// Whether a client watches nothing any more once this is executed.
@@ -144,7 +163,12 @@ pub(crate) fn must_go(
         has_data && reads && !may_write(entry, scripts.flags_of(core, entry, argv))
     };
     let is_reader = core.conns.get(id).is_some_and(|c| c.readonly);
-    needs_primary(core.table, entry) && !(is_reader && reads_here())
+    // `SCRIPT KILL` and the like are meant for the script that runs here, if there is one.
+    let controls_script = || {
+        let is_control = entry.spec.flags.has(Flags::ALLOW_BUSY);
+        scripts.is_paused() && entry.spec.group == Group::Scripting && is_control
+    };
+    needs_primary(core.table, entry) && !(is_reader && reads_here()) && !controls_script()
 }
 
 #[cfg(test)]

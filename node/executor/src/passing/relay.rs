@@ -155,7 +155,10 @@ impl Passing {
         while at < bytes.len() {
             let is_silent = passed.queue.front().ok_or(Invalid)?.is_silent;
             let (n, is_end) = passed.reply.on_bytes(&bytes[at..]).map_err(|_| Invalid)?;
-            if is_silent {
+            let split = passed.split.as_mut().filter(|_| passed.queue.len() == 1);
+            let is_kept =
+                (split.map(|it| it.reply.extend_from_slice(&bytes[at..at + n]))).is_some();
+            if is_silent || is_kept {
                 c.out.buf.extend_from_slice(&bytes[from..at]);
                 from = at + n;
             }

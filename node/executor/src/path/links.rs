@@ -8,6 +8,7 @@ use crate::passing::frames::{Invalid, Kind};
 use crate::passing::guests::{admit_again, on_room};
 use crate::passing::lines::{OWN_ENDS, known_primary};
 use crate::passing::messages::{FromLinks, Links};
+use crate::passing::scripts::on_script;
 use crate::sessions::ahead::{READS_MAX, Read};
 use holdfast_ids::NodeId;
 use holdfast_resp::{Limits, Parse, RequestParser};
@@ -22,6 +23,9 @@ impl Executor {
 
     /// The end of a turn: hands over what guests are told, and what clients of this node have sent.
     pub(crate) fn send_over_links(&mut self) {
+        if self.core.shard.is_server {
+            self.share_state();
+        }
         self.passing.wake_held_up(&mut self.core);
         if self.passing.guests() > 0 {
             let is_guest = |c: &Connection| c.is_guest();
@@ -41,6 +45,17 @@ impl Executor {
                 .send_passed(&mut self.core, &self.access, &self.migrate, id);
         }
         self.passing.send();
+    }
+
+    /// Sends the other nodes of a durable server what they need in order to answer as one server.
+    fn share_state(&mut self) {
+        self.passing.share_scripts(&mut self.scripts.cache);
+        self.passing.tend_peers(&self.core);
+        self.passing.finish_gathers(&mut self.core);
+        let is_due = self.upkeep.is_done() && self.core.leads();
+        let keyspace = is_due.then(|| self.keyspace_lines());
+        let channels = &mut self.listeners.channels;
+        (self.passing).feed_watchers(&mut self.core, channels, keyspace.as_deref());
     }
 
     /// Makes the link to the primary of a durable server before it is needed, and closes those that are not needed any more.
@@ -119,6 +134,12 @@ impl Executor {
             let rest = &bytes[frame.rest.clone()];
             match frame.kind {
                 Some(Kind::Event) => self.on_event(rest)?,
+                Some(Kind::ShareScripts) => self.passing.on_share_scripts(link),
+                Some(Kind::Script) => on_script(&mut self.scripts, link, rest)?,
+                Some(Kind::FlushScripts) => drop(self.scripts.forget_scripts()),
+                _ if link.is_for_watching() => {
+                    (self.passing.peers).on_frame(&mut self.core, link, &frame, rest)?;
+                }
                 _ if link.is_for_asking() => self.passing.on_asked_answer(link, &frame, rest),
                 _ => self.passing.on_answer(&mut self.core, link, &frame, rest),
             }
@@ -172,6 +193,15 @@ impl Executor {
                         link,
                         frames::number(rest) == 1,
                     );
+                }
+                // A node of a cluster has its own scripts, subscribers and clients.
+                _ if !self.core.shard.is_server => {}
+                (Some(Kind::ShareScripts), _) => self.passing.on_share_scripts(link),
+                (Some(Kind::Script), _) => on_script(&mut self.scripts, link, rest)?,
+                (Some(Kind::Watch), _) => self.passing.on_watch(link, frames::number(rest) == 1),
+                (Some(Kind::Request), _) => {
+                    let response = self.execute_for_peer(rest)?;
+                    self.passing.respond(link, frame.session, &response);
                 }
                 _ => {}
             }

@@ -22,5 +22,6 @@ mod replace;
 mod route;
 mod script;
 mod script_calls;
+mod split;
 mod transactions;
 mod turn;

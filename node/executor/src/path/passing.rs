@@ -1,13 +1,13 @@
 //! A command is passed on to another node, or executed here. See [`crate::passing`].
 
-use crate::connection::ConnId;
 use crate::connection::passed::Passed;
 use crate::connection::side::Side;
+use crate::connection::{ConnId, OwnedArgv, State};
 use crate::executor::Executor;
 use crate::passing::lines::{next_stop, primary_of};
 use crate::passing::places::{
-    Place, Step, ends_watches, goes_to_primary, is_queued, may_go_along, may_write, passes_for,
-    redirection_of,
+    Place, Step, ends_watches, goes_to_primary, is_queued, may_be_delayed, may_go_along, may_write,
+    passes_for, redirection_of,
 };
 use crate::passing::relay::wait_for_answers;
 use crate::passing::sending::is_of_shard;
@@ -15,7 +15,7 @@ use crate::table::{Entry, Run, Special};
 use holdfast_engine::fanout::SPREAD;
 use holdfast_engine::{Flags, Group};
 use holdfast_raft_log::planted::planted;
-use holdfast_resp::write;
+use holdfast_resp::{parse_i64, write};
 use smallvec::SmallVec;
 use std::borrow::Cow;
 
@@ -52,6 +52,10 @@ impl Executor {
             Some(Side::Client(passed)) => Some(passed),
             None => None,
         };
+        if passed.is_some_and(|passed| passed.split.is_some()) {
+            self.finish_split(id, argv);
+            return Step::Done;
+        }
         if leads && passed.is_none_or(|passed| !passed.is_bound()) {
             let position = self.core.shard.journal.position();
             if passed.is_some()
@@ -59,7 +63,7 @@ impl Executor {
             {
                 c.take_over_writes(position);
             }
-            return Step::Here;
+            return self.here_or_everywhere(id, entry, argv);
         }
         let is_exec = entry.special == Special::Exec;
         let may_go = c.multi.is_none() || is_exec;
@@ -71,7 +75,13 @@ impl Executor {
             ) {
                 (Some(text), _) => self.reject(id, entry, &text),
                 (None, Some((host, port))) => self.redirect(id, entry, &host, port),
-                (None, None) => self.pass_on(id, entry, argv, None),
+                (None, None) => {
+                    let split = self.split_transaction(id);
+                    self.pass_on(id, entry, argv, None);
+                    if let Some(split) = split {
+                        self.await_split(id, argv, split);
+                    }
+                }
             }
             return Step::Done;
         }
@@ -84,8 +94,48 @@ impl Executor {
         }
         match is_queued {
             true => Step::Queue,
+            false => self.here_or_everywhere(id, entry, argv),
+        }
+    }
+
+    /// For a command that is not forwarded: asks the other nodes of a durable server first, if it
+    /// concerns their clients too.
+    #[inline]
+    fn here_or_everywhere(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) -> Step {
+        let is_for_all = entry.spec.group == Group::Connection
+            && matches!(
+                &entry.full_name[..],
+                "client|list" | "client|kill" | "client|unblock"
+            );
+        match is_for_all {
+            true => self.ask_peers(id, entry, argv),
             false => Step::Here,
         }
+    }
+
+    #[cold]
+    fn ask_peers(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) -> Step {
+        if self.passing.has_gathered(id) {
+            // The peers have executed it, so it is no longer refused or delayed here.
+            self.run(id, entry, argv, true);
+            return Step::Done;
+        }
+        let is_own = |word: &[u8]| {
+            let client = parse_i64(word);
+            (self.core.conns.iter()).any(|c| Some(c.id as i64) == client)
+        };
+        let is_local =
+            self.core.conns[id].multi.is_some() || entry.spec.name == "unblock" && is_own(argv[2]);
+        // Peers must not execute what this node is about to refuse or delay.
+        let is_held = self.scripts.is_paused()
+            || self.is_paused(id, entry, argv)
+            || self.core.refuses_subscriber(id, entry).is_some();
+        let words = [&[entry.spec.name.as_bytes()], &argv[2..]].concat();
+        if is_local || is_held || !self.passing.gather(id, &words, self.core.now.mono_ms()) {
+            return Step::Here;
+        }
+        self.core.conns[id].state = State::Parked(argv.iter().map(|a| Box::from(*a)).collect());
+        Step::Done
     }
 
     /// On a node of a cluster, once it is known who is to execute a command: passes it on, has it wait until all are answered that were
@@ -201,14 +251,25 @@ impl Executor {
         if entry.special != Special::Exec {
             return None;
         }
-        let multi = self.core.conns.get_mut(id)?.multi.take()?;
-        let refusal = multi.queue.iter().find_map(|argv| {
+        let (table, is_server) = (self.core.table, self.core.shard.is_server);
+        let c = self.core.conns.get_mut(id)?;
+        // An invalidation could overtake the reply while that waits for this node's part.
+        let may_split = is_server && c.tracking.is_none();
+        let multi = c.multi.take()?;
+        let is_forwarded = |argv: &OwnedArgv| {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
-            let entry = self.core.table.find(&argv)?;
-            match may_go_along(self.core.table, entry) {
+            (table.find(&argv)).is_some_and(|entry| may_go_along(table, entry, is_server))
+        };
+        let last_forwarded = multi.queue.iter().rposition(is_forwarded);
+        let refusal = multi.queue.iter().enumerate().find_map(|(at, argv)| {
+            let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
+            let entry = table.find(&argv)?;
+            let is_taken = may_go_along(table, entry, is_server)
+                || may_split && may_be_delayed(entry, &argv, Some(at) > last_forwarded);
+            match is_taken {
                 true => self.forbids_queued(id, entry, &argv),
                 false => Some(format!(
-                    "ERR '{}' is about the node that is asked, and this transaction is the primary's",
+                    "ERR '{}' cannot be part of a transaction that is forwarded to the primary. Send it outside of MULTI",
                     entry.full_name
                 )),
             }
@@ -251,6 +312,12 @@ impl Executor {
         }
     }
 
+    fn note_passed_script(&mut self, entry: &Entry, argv: &[&[u8]]) {
+        if entry.spec.group == Group::Scripting && self.core.shard.is_server {
+            (self.passing).keep_forwarded_script(&mut self.scripts.cache, entry, argv);
+        }
+    }
+
     /// Passes a command on to the primary of `slot`.
     fn pass_on(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]], slot: Option<u16>) {
         let mut read = Vec::new();
@@ -261,11 +328,13 @@ impl Executor {
                 let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
                 if let Some(entry) = self.core.table.find(&argv) {
                     self.note_passed_read(id, entry, &argv, slot, &mut read);
+                    self.note_passed_script(entry, &argv);
                 }
             }
             self.core.conns[id].multi = Some(multi);
         }
         self.note_passed_read(id, entry, argv, slot, &mut read);
+        self.note_passed_script(entry, argv);
         self.passing.keep_command(
             &mut self.core,
             &self.scripts,

@@ -1,4 +1,7 @@
 //! Scripts that were sent once and are called by their SHA-1.
+//!
+//! The nodes of a durable server [share them](crate::passing::scripts). A script of another node is
+//! stored as text, and compiled when it is first called here.
 
 use holdfast_config::split_bytes;
 use holdfast_script::{FLAGS, Interpreter, Script};
@@ -6,17 +9,31 @@ use std::collections::BTreeMap;
 
 /// Scripts that came with `EVAL` and are kept. Those of `SCRIPT LOAD` are kept for good.
 const KEPT_MAX: usize = 500;
+/// A script in use is announced again after this many additions. Other nodes do not see its calls,
+/// and would evict it.
+const ANNOUNCE_AFTER: u64 = KEPT_MAX as u64 / 2;
 /// What a script takes beside its text, about.
 const OVERHEAD_BYTES: usize = 120;
 
 /// A script that is known.
 #[derive(Debug)]
 struct Cached {
-    script: Script,
+    /// `None` until it is compiled.
+    script: Option<Script>,
     flags: Option<u8>,
     body: Box<[u8]>,
     /// When it was used last, by count; `None` if it is kept for good.
     used: Option<u64>,
+    /// [`Cache::additions`] when other nodes were last told of it.
+    announced: u64,
+}
+
+/// A change that other nodes have to repeat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Change {
+    /// This script is new, is now pinned, or is still in use.
+    Script([u8; 20]),
+    Flush,
 }
 
 /// What is needed to run one.
@@ -35,6 +52,12 @@ pub(crate) struct Cache {
     /// How many of them may be forgotten.
     passing: usize,
     body_bytes: usize,
+    /// How many scripts were added so far.
+    additions: u64,
+    /// Evicted scripts that the interpreter has yet to free.
+    retired: Vec<Script>,
+    /// Recorded from the first call of [`Cache::take_changes`] on.
+    changes: Option<Vec<Change>>,
 }
 
 impl Cache {
@@ -52,19 +75,59 @@ impl Cache {
         self.scripts.get(sha).map(|cached| &*cached.body)
     }
 
-    /// Looks for a script, without using it.
-    pub fn peek(&self, sha: &[u8; 20]) -> Option<Known> {
-        self.scripts.get(sha).map(Cached::known)
+    /// The flags in the first line of a script, if it has such a line.
+    pub fn flags(&self, sha: &[u8; 20]) -> Option<u8> {
+        self.scripts.get(sha)?.flags
     }
 
-    /// Finds a script that is about to be run.
+    /// Whether a script is exempt from eviction.
+    pub fn is_pinned(&self, sha: &[u8; 20]) -> bool {
+        self.scripts.get(sha).is_some_and(|it| it.used.is_none())
+    }
+
+    /// All scripts: the pinned ones, then the others from the least recently used on.
+    pub fn by_last_use(&self) -> impl Iterator<Item = [u8; 20]> + use<> {
+        let mut all: Vec<_> = (self.scripts.iter().map(|(sha, it)| (it.used, *sha))).collect();
+        all.sort_unstable();
+        all.into_iter().map(|(_, sha)| sha)
+    }
+
+    /// The changes since the last call.
+    pub fn take_changes(&mut self) -> Vec<Change> {
+        self.changes.replace(Vec::new()).unwrap_or_default()
+    }
+
+    fn note(&mut self, change: Change) {
+        if let Some(changes) = &mut self.changes {
+            changes.push(change);
+        }
+    }
+
+    /// Removes all scripts, and returns them to be dropped.
+    pub fn flush(&mut self) -> Cache {
+        let flushed = std::mem::take(self);
+        self.changes = flushed.changes.as_ref().map(|_| vec![Change::Flush]);
+        flushed
+    }
+
+    /// Looks for a compiled script, without using it.
+    pub fn peek(&self, sha: &[u8; 20]) -> Option<Known> {
+        self.scripts.get(sha)?.known()
+    }
+
+    /// Finds a compiled script that is about to be run.
     pub fn find(&mut self, sha: &[u8; 20]) -> Option<Known> {
         let cached = self.scripts.get_mut(sha)?;
+        let known = cached.known();
         if let Some(used) = &mut cached.used {
             self.uses += 1;
             *used = self.uses;
+            if self.additions - cached.announced >= ANNOUNCE_AFTER {
+                cached.announced = self.additions;
+                self.note(Change::Script(*sha));
+            }
         }
-        Some(cached.known())
+        known
     }
 
     /// `SCRIPT LOAD` of a script that is there: it stays from now on. Whether it is there.
@@ -72,8 +135,31 @@ impl Cache {
         let Some(cached) = self.scripts.get_mut(sha) else {
             return false;
         };
-        self.passing -= usize::from(cached.used.take().is_some());
+        if cached.used.take().is_some() {
+            self.passing -= 1;
+            self.note(Change::Script(*sha));
+        }
         true
+    }
+
+    /// Adds a script without compiling it, or marks it as used. `announces`: whether a new one is
+    /// recorded as a change.
+    pub fn store(&mut self, sha: [u8; 20], body: &[u8], for_good: bool, announces: bool) {
+        match self.scripts.get_mut(&sha) {
+            Some(Cached { used: None, .. }) => {}
+            Some(cached) => {
+                self.uses += 1;
+                self.passing -= usize::from(for_good);
+                cached.used = (!for_good).then_some(self.uses);
+            }
+            None => {
+                let Ok(head) = Head::of(body) else { return };
+                self.insert(sha, body, head.flags, for_good);
+                if announces {
+                    self.note(Change::Script(sha));
+                }
+            }
+        }
     }
 
     /// Compiles a script and adds it. Returns how many others had to go for it.
@@ -96,42 +182,56 @@ impl Cache {
             .compile(&body[head.len..])
             .map_err(|text| format!("Error compiling script (new function): {text}"))?;
         let mut evicted = 0;
+        if !self.scripts.contains_key(&sha) {
+            evicted = self.insert(sha, body, head.flags, for_good);
+            self.note(Change::Script(sha));
+        }
+        (self.scripts.entry(sha)).and_modify(|cached| cached.script = Some(script));
+        (self.retired.drain(..)).for_each(|script| interpreter.forget(script));
+        let flags = head.flags;
+        Ok((Known { script, flags }, evicted))
+    }
+
+    /// Adds the text of a new script. Returns how many others were evicted for it.
+    fn insert(&mut self, sha: [u8; 20], body: &[u8], flags: Option<u8>, for_good: bool) -> u64 {
+        let mut evicted = 0;
         while !for_good && self.passing >= KEPT_MAX {
-            self.forget_oldest(interpreter);
+            self.forget_oldest();
             evicted += 1;
         }
         self.uses += 1;
+        self.additions += 1;
         self.passing += usize::from(!for_good);
         self.body_bytes += body.len();
         let cached = Cached {
-            script,
-            flags: head.flags,
+            script: None,
+            flags,
             body: body.into(),
             used: (!for_good).then_some(self.uses),
+            announced: self.additions,
         };
-        let known = cached.known();
         self.scripts.insert(sha, cached);
-        Ok((known, evicted))
+        evicted
     }
 
-    fn forget_oldest(&mut self, interpreter: &mut Interpreter) {
+    fn forget_oldest(&mut self) {
         let uses = self.scripts.iter();
         let uses = uses.filter_map(|(sha, cached)| Some((cached.used?, *sha)));
         let oldest = uses.min().and_then(|(_, sha)| self.scripts.remove(&sha));
         if let Some(cached) = oldest {
             self.body_bytes -= cached.body.len();
-            interpreter.forget(cached.script);
+            self.retired.extend(cached.script);
         }
         self.passing -= 1;
     }
 }
 
 impl Cached {
-    fn known(&self) -> Known {
-        Known {
-            script: self.script,
+    fn known(&self) -> Option<Known> {
+        Some(Known {
+            script: self.script?,
             flags: self.flags,
-        }
+        })
     }
 }
 

@@ -9,7 +9,7 @@ mod cache;
 mod libraries;
 pub(crate) mod running;
 
-pub(crate) use cache::Cache;
+pub(crate) use cache::{Cache, Change};
 pub(crate) use libraries::{Found, Policy};
 
 use crate::connection::replies::Replies;
@@ -251,7 +251,7 @@ impl Scripts {
     /// `SCRIPT FLUSH`: forgets all scripts, and the memory of those that ran. Returns what is to be dropped.
     pub fn forget_scripts(&mut self) -> impl Send + use<> {
         self.streamed.clear();
-        (std::mem::take(&mut self.cache), self.for_scripts.take())
+        (self.cache.flush(), self.for_scripts.take())
     }
 
     /// The texts of those that the primary may call.

@@ -35,9 +35,9 @@ impl Scripts {
         };
         let says = match entry.spec.name {
             "eval" | "eval_ro" => crate::scripts::flags_in(subject),
-            "evalsha" | "evalsha_ro" => crate::scripts::sha_of(subject)
-                .and_then(|sha| self.cache.peek(&sha))
-                .and_then(|known| known.flags),
+            "evalsha" | "evalsha_ro" => {
+                crate::scripts::sha_of(subject).and_then(|sha| self.cache.flags(&sha))
+            }
             // What it says now is known once somebody calls it.
             _ if !self
                 .loaded
@@ -230,6 +230,14 @@ impl Scripts {
         let (known, evicted) = added?;
         core.stats.evicted_scripts += evicted;
         Ok(known)
+    }
+
+    /// Finds a script for `EVALSHA`. One of another node is compiled now.
+    pub(crate) fn by_sha(&mut self, core: &mut Core, sha: [u8; 20]) -> Option<Known> {
+        self.cache.find(&sha).or_else(|| {
+            let body = self.cache.body(&sha)?.to_vec();
+            self.known(core, sha, &body, false).ok()
+        })
     }
 
     /// Functions are those of the present keyspace from now on.

@@ -113,16 +113,33 @@ impl Links {
     }
 
     /// Tells what has come, by way of `buffer`.
-    pub fn read(
+    pub fn read(&mut self, registry: &Registry, buffer: &mut [u8], tell: impl FnMut(FromLinks)) {
+        if std::mem::take(&mut self.has_unread) {
+            self.read_some(|_| true, registry, buffer, tell);
+        }
+    }
+
+    /// Reads only the links that carry subscriber counts. This precedes clients' commands, so that
+    /// `PUBLISH` counts a subscriber that another node has just confirmed.
+    pub fn read_peers(
         &mut self,
+        registry: &Registry,
+        buffer: &mut [u8],
+        tell: impl FnMut(FromLinks),
+    ) {
+        if self.has_unread {
+            self.read_some(LinkId::is_for_watching, registry, buffer, tell);
+        }
+    }
+
+    fn read_some(
+        &mut self,
+        is_wanted: fn(LinkId) -> bool,
         registry: &Registry,
         buffer: &mut [u8],
         mut tell: impl FnMut(FromLinks),
     ) {
-        if !std::mem::take(&mut self.has_unread) {
-            return;
-        }
-        let readable = self.open.iter().filter(|(_, link)| link.is_readable);
+        let readable = (self.open.iter()).filter(|(id, link)| link.is_readable && is_wanted(**id));
         for id in readable.map(|(id, _)| *id).collect::<Vec<_>>() {
             let Some(link) = self.open.get_mut(&id) else {
                 continue;

@@ -290,6 +290,9 @@ impl MioDriver {
             {
                 self.accept();
             }
+            let executor = &mut self.executor;
+            let tell = |news| executor.on_message(ToExecutor::Passing(news));
+            (self.links).read_peers(self.poll.registry(), &mut self.buffer, tell);
             self.read_all();
             let executor = &mut self.executor;
             let tell = |news| executor.on_message(ToExecutor::Passing(news));

@@ -74,7 +74,7 @@ async fn make(
                     let stream = nodes.connect(link, node).await;
                     if let Err(error) = &stream
                         && error.kind() == io::ErrorKind::Unsupported
-                        && !link.is_for_asking()
+                        && link.is_for_forwarding()
                     {
                         tracing::info!(
                             "{node} takes no commands of this node's clients. In a cluster it needs \

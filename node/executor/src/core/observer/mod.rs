@@ -106,6 +106,8 @@ pub struct Observer {
     all_noted: bool,
     settings: Observed,
     monitors: Vec<ConnId>,
+    /// Lines for the monitors at other nodes of a durable server, while there are any.
+    monitor_lines: Option<Vec<Vec<u8>>>,
     turn_ns: u64,
     /// The turn did more than to wait.
     commands_at_turn: u64,
@@ -139,6 +141,7 @@ impl Observer {
             all_noted: false,
             settings: Observed::default(),
             monitors: Vec::new(),
+            monitor_lines: None,
             turn_ns: 0,
             commands_at_turn: 0,
             log: CommandLog::default(),
@@ -174,7 +177,7 @@ impl Observer {
 
     pub(crate) fn update(&mut self) {
         self.in_whole_us = self.slots.is_some();
-        self.all_noted = !self.monitors.is_empty() || self.in_whole_us;
+        self.all_noted = self.is_monitored() || self.in_whole_us;
     }
 
     /// What the clock is called.
@@ -278,10 +281,10 @@ impl Observer {
         self.request_bytes >= self.request_bytes_noted || reply_bytes >= self.reply_bytes_noted
     }
 
-    /// Whether a client is shown every command.
+    /// Whether a client of this node or of another one is shown every command.
     #[inline]
     pub(crate) fn is_monitored(&self) -> bool {
-        !self.monitors.is_empty()
+        self.has_own_monitors() || self.monitor_lines.is_some()
     }
 }
 

@@ -4,7 +4,7 @@ use crate::connection::ConnId;
 use crate::connection::text::Text;
 use crate::core::Core;
 use crate::core::observer::commandlog::REDACTED;
-use crate::core::observer::secret_arguments;
+use crate::core::observer::{Observer, secret_arguments};
 use crate::table::Entry;
 use holdfast_engine::Flags;
 
@@ -27,6 +27,21 @@ fn repr(bytes: &[u8], out: &mut String) {
         }
     }
     out.push('"');
+}
+
+impl Observer {
+    /// Whether a client of this node has sent `MONITOR`.
+    pub(crate) fn has_own_monitors(&self) -> bool {
+        !self.monitors.is_empty()
+    }
+
+    /// The lines for other nodes since the last call. `records`: whether to record them until the
+    /// next call.
+    pub(crate) fn take_monitor_lines(&mut self, records: bool) -> Vec<Vec<u8>> {
+        let lines = std::mem::replace(&mut self.monitor_lines, records.then(Vec::new));
+        self.update();
+        lines.unwrap_or_default()
+    }
 }
 
 impl Core {
@@ -56,14 +71,14 @@ impl Core {
     #[inline]
     pub(crate) fn feed_monitors(&mut self, id: ConnId, entry: &Entry, argv: &[&[u8]]) {
         let hidden = Flags::ADMIN.and(Flags::SKIP_MONITOR);
-        if !self.observer.monitors.is_empty() && !entry.spec.flags.has_any(hidden) {
+        if self.observer.is_monitored() && !entry.spec.flags.has_any(hidden) {
             self.feed_of_client(id, entry, argv);
         }
     }
 
     /// Shows a script to those who monitor, before what it does.
     pub(crate) fn feed_script(&mut self, id: ConnId, argv: &[&[u8]]) {
-        if !self.observer.monitors.is_empty()
+        if self.observer.is_monitored()
             && let Some(entry) = self.table.find(argv)
         {
             self.feed_of_client(id, entry, argv);
@@ -93,7 +108,15 @@ impl Core {
             line.push(' ');
             repr(shown, &mut line);
         }
-        let line = Text::new(line.into_bytes());
+        if let Some(lines) = &mut self.observer.monitor_lines {
+            lines.push(line.clone().into_bytes());
+        }
+        self.show_monitor_line(line.into_bytes());
+    }
+
+    /// Sends a line to the monitors of this node.
+    pub(crate) fn show_monitor_line(&mut self, line: Vec<u8>) {
+        let line = Text::new(line);
         for monitor in self.observer.monitors.clone() {
             // What it executes itself is shown behind the reply.
             self.push_with(monitor, crate::connection::output::FREE, |out, blobs, _| {

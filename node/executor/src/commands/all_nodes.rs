@@ -1,0 +1,50 @@
+//! What a node of a durable server computes for its peers. See [`crate::passing::peers`].
+
+use super::client::{kill_clients, list_clients, unblock_client};
+use crate::connection::ConnId;
+use crate::executor::Executor;
+use crate::passing::frames::Invalid;
+use crate::passing::gather::Response;
+use holdfast_resp::{Limits, Parse, RequestParser};
+
+impl Executor {
+    /// Applies a subcommand of `CLIENT` to this node's clients, for a client of another node. That
+    /// node has checked the permissions, and reports invalid arguments itself.
+    pub(crate) fn execute_for_peer(&mut self, request: &[u8]) -> Result<Response, Invalid> {
+        let limits = Limits {
+            bulk_bytes_max: usize::MAX,
+            authenticated: true,
+        };
+        let mut parser = RequestParser::new();
+        let Ok(Parse::Command { .. }) = parser.parse(request, &limits) else {
+            return Err(Invalid);
+        };
+        let argv: Vec<&[u8]> = std::iter::once(&b"client"[..])
+            .chain(parser.args(request))
+            .collect();
+        // No connection of this node is the caller.
+        let caller = ConnId::SCRIPT;
+        let mut response = Response::default();
+        match argv[..] {
+            [_, b"list", ..] => {
+                let text = list_clients(self, caller, &argv, false);
+                response.text = text.unwrap_or_default().into_bytes();
+            }
+            [_, b"kill", _, ..] => {
+                response.count = kill_clients(self, caller, &argv, false).unwrap_or(0);
+            }
+            [_, b"unblock", _, ..] => {
+                response.count = unblock_client(self, &argv).is_ok_and(|done| done).into();
+            }
+            _ => {}
+        }
+        Ok(response)
+    }
+
+    /// The lines of `INFO keyspace`, without the heading.
+    pub(crate) fn keyspace_lines(&self) -> String {
+        let section = super::info_text(self, &["keyspace".into()]);
+        let lines = section.split_once("\r\n").map(|(_, lines)| lines);
+        lines.unwrap_or_default().into()
+    }
+}

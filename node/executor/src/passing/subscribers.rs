@@ -1,0 +1,112 @@
+//! Subscriber counts, as one node of a durable server copies them to a [peer](super::peers).
+//!
+//! ```text
+//! kind of subscription (1 byte) | subscribers (8 bytes) | channel or pattern
+//! ```
+//! A frame carries the current count, not a difference. The initial copy can therefore be spread
+//! over many turns and interleaved with updates.
+
+use super::frames::{self, Invalid, NO_CLIENT};
+use crate::listeners::pubsub::{Channels, Kind};
+use holdfast_engine::glob;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+/// The kinds of subscription. The index is the code on the wire.
+const KINDS: [Kind; 3] = [Kind::Channel, Kind::Pattern, Kind::Shard];
+/// The initial copy continues while the backlog of the link is smaller. This bounds a turn's work.
+const COPY_BYTES_MAX: u64 = 64 << 10;
+
+fn code_of(kind: Kind) -> usize {
+    match kind {
+        Kind::Channel => 0,
+        Kind::Pattern => 1,
+        Kind::Shard => 2,
+    }
+}
+
+/// How many subscribers each channel and pattern has at another node.
+#[derive(Debug, Default)]
+pub(crate) struct Counts([BTreeMap<Box<[u8]>, usize>; KINDS.len()]);
+
+impl Counts {
+    pub fn of(&self, kind: Kind) -> &BTreeMap<Box<[u8]>, usize> {
+        &self.0[code_of(kind)]
+    }
+
+    pub fn subscribers(&self, kind: Kind, name: &[u8]) -> usize {
+        self.of(kind).get(name).copied().unwrap_or(0)
+    }
+
+    /// How many copies of a message that node delivers.
+    pub fn receivers(&self, channel: &[u8], sharded: bool) -> usize {
+        if sharded {
+            return self.subscribers(Kind::Shard, channel);
+        }
+        let patterns = self.of(Kind::Pattern).iter();
+        let matching = patterns.filter(|(pattern, _)| glob::matches(pattern, channel));
+        self.subscribers(Kind::Channel, channel) + matching.map(|(_, n)| n).sum::<usize>()
+    }
+
+    /// Applies the payload of a frame.
+    pub(super) fn apply(&mut self, rest: &[u8]) -> Result<(), Invalid> {
+        let (code, rest) = rest.split_first().ok_or(Invalid)?;
+        let (count, name) = rest.split_first_chunk().ok_or(Invalid)?;
+        let count = usize::try_from(u64::from_le_bytes(*count)).map_err(|_| Invalid)?;
+        // A later version may know more kinds.
+        if let Some(counts) = self.0.get_mut(usize::from(*code)) {
+            match count {
+                0 => counts.remove(name),
+                _ => counts.insert(name.into(), count),
+            };
+        }
+        Ok(())
+    }
+}
+
+/// The sending side: how far the initial copy has come.
+#[derive(Debug, Default)]
+pub(super) struct Feed {
+    /// Index into [`KINDS`].
+    kind: usize,
+    last_sent: Option<Box<[u8]>>,
+}
+
+impl Feed {
+    pub fn is_complete(&self) -> bool {
+        self.kind == KINDS.len()
+    }
+
+    /// Appends the counts of `changed`, and the next part of the initial copy. `queued`: bytes that
+    /// the link has yet to send.
+    pub fn send(
+        &mut self,
+        out: &mut Vec<u8>,
+        queued: u64,
+        channels: &Channels,
+        changed: &[(Kind, Box<[u8]>)],
+    ) {
+        for (kind, name) in changed {
+            let count = channels.of(*kind).get(name).map_or(0, BTreeSet::len);
+            put(out, *kind, name, count);
+        }
+        let end = out.len() + COPY_BYTES_MAX.saturating_sub(queued) as usize;
+        while let Some(&kind) = KINDS.get(self.kind).filter(|_| out.len() < end) {
+            let from = (self.last_sent.as_deref()).map_or(Bound::Unbounded, Bound::Excluded);
+            let mut rest = channels.of(kind).range::<[u8], _>((from, Bound::Unbounded));
+            self.last_sent = rest.next().map(|(name, subscribers)| {
+                put(out, kind, name, subscribers.len());
+                name.clone()
+            });
+            self.kind += usize::from(self.last_sent.is_none());
+        }
+    }
+}
+
+fn put(out: &mut Vec<u8>, kind: Kind, name: &[u8], count: usize) {
+    frames::put(out, frames::Kind::Subscribers, NO_CLIENT, |out| {
+        out.push(code_of(kind) as u8);
+        out.extend_from_slice(&(count as u64).to_le_bytes());
+        out.extend_from_slice(name);
+    });
+}
