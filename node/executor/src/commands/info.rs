@@ -807,6 +807,9 @@ fn cluster(ex: &Executor, out: &mut String) {
 }
 
 fn keyspace(ex: &Executor, out: &mut String) {
+    if let Some(lines) = ex.passing.peers.primary_keyspace(&ex.core) {
+        return out.push_str(lines);
+    }
     for db in 0..ex.core.settings.databases {
         let keys = ex.core.engine.dbsize(db);
         if keys > 0 {

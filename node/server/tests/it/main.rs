@@ -36,6 +36,7 @@ mod metrics;
 mod migration;
 mod move_in;
 mod offered;
+mod one_server;
 mod operations;
 mod passing;
 mod persistence;
