@@ -59,8 +59,15 @@ impl Followers {
         persist: &mut Persistence,
     ) -> Option<(TransferPlan, SaveRequest)> {
         let is_durable = core.settings.quorum;
+        let mut databases = (0..=u16::MAX).take(core.engine.databases_len());
+        let has_expiring_fields = databases.any(|db| core.engine.expiring_hashes_len(db) > 0);
         let kind = |f: &super::Follower| {
             let version = match (f.takes_eof_mark, f.version) {
+                // A backup tool such as `valkey-cli --rdb` stores the file without reading it. It
+                // gets an older version, which more servers load, only if that can hold the data.
+                (true, 0) if has_expiring_fields && !f.is_replica() && !f.without_keys => {
+                    RdbVersion::V80
+                }
                 // Redis does not say its version, nor does Valkey 7.2: it is taken for Redis 7.0.
                 (true, 0) if !f.rdb_only => RdbVersion::V10,
                 (true, said) if said < 9 << 16 => RdbVersion::V11,
