@@ -67,8 +67,10 @@ const MARK_BYTES: usize = 40;
 enum End {
     /// It is wanted no more.
     Unwanted,
-    /// It broke, or the primary refuses. The log has the reason.
-    Broken,
+    /// It broke, or the primary refuses, for this reason.
+    Broken(String),
+    /// The primary's file cannot be loaded. The executor has recorded the reason.
+    Unloadable,
     /// The shard's log cannot take the primary's file. This node's log has the reason.
     Useless,
 }
@@ -94,7 +96,14 @@ async fn beside<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
 /// The reason goes to the log.
 fn broken(reason: impl std::fmt::Display) -> End {
     warn!("{reason}");
-    End::Broken
+    End::Broken(reason.to_string())
+}
+
+/// Delay after this many consecutive files that could not be loaded. Each attempt makes the primary
+/// save all of its data, so the delay doubles up to [`FILE_RETRY`].
+fn load_retry(failed_loads: u32) -> Duration {
+    let factor = 2_u32.saturating_pow(failed_loads.saturating_sub(1));
+    RETRY.saturating_mul(factor).min(FILE_RETRY)
 }
 
 /// Follows the primary until this link is wanted no more.
@@ -118,8 +127,16 @@ pub async fn follow(executor: ExecutorHandle, tls: Tls, files: Arc<dyn SyncFiles
         };
         let retry = match session.run(&tls).await {
             Err(End::Unwanted) => return,
-            Err(End::Useless) => FILE_RETRY,
-            Err(End::Broken) | Ok(()) => RETRY,
+            Err(End::Useless) => {
+                session.plan.failure.count_failed_load();
+                FILE_RETRY
+            }
+            Err(End::Unloadable) => load_retry(session.plan.failure.count_failed_load()),
+            Err(End::Broken(reason)) => {
+                session.plan.failure.set_reason(&reason);
+                RETRY
+            }
+            Ok(()) => RETRY,
         };
         if executor.run(EndLink(link)).await.is_err() {
             return;
@@ -186,6 +203,7 @@ impl Session {
             Answer::DualChannel => self.receive_apart(&mut stream, tls).await?,
         }
         self.has_streamed = true;
+        self.plan.failure.clear();
         self.stream(&mut stream).await
     }
 
@@ -627,7 +645,8 @@ impl Session {
                 let Some(at) = at else {
                     // What cannot be executed comes again: not at once.
                     self.has_streamed = false;
-                    return Err(End::Broken);
+                    let reason = "The primary's stream cannot be executed: see the server's log";
+                    return Err(End::Broken(reason.into()));
                 };
                 if !self.plan.is_logged {
                     density.note(commands, at.is_asked_for, Instant::now());
@@ -815,7 +834,7 @@ impl Asked {
 fn outcome(end: Option<SyncEnd>) -> Step<()> {
     match end {
         Some(SyncEnd::Loaded) => Ok(()),
-        Some(SyncEnd::Failed) => Err(End::Broken),
+        Some(SyncEnd::Failed) => Err(End::Unloadable),
         Some(SyncEnd::GivenUp) | None => Err(End::Unwanted),
     }
 }

@@ -3,7 +3,7 @@
 use super::logged::logged_file;
 use super::own::OwnKeys;
 use super::stream::Incoming;
-use super::{Ahead, Following, Stage, Upstream};
+use super::{Ahead, Following, LinkFailure, Stage, Upstream};
 use crate::core::Core;
 use crate::core::control::ToControl;
 use crate::core::files::{Databases, LoadRequest};
@@ -65,6 +65,8 @@ pub struct LinkPlan {
     pub ahead: Arc<Ahead>,
     /// With more than so many bytes of it nothing more is read until then. 0: no limit.
     pub ahead_bytes_max: usize,
+    /// Where the link records why it has failed.
+    pub failure: Arc<LinkFailure>,
     /// The primary is given up when it is silent for so many milliseconds. It may change.
     pub timeout_ms: Arc<AtomicU64>,
     /// How the primary's file is loaded.
@@ -219,6 +221,7 @@ impl Following {
             dual_channel: !is_logged && core.config.yes("dual-channel-replication-enabled"),
             ahead: up.ahead.clone(),
             ahead_bytes_max: core.settings.ahead_bytes_max,
+            failure: up.failure.clone(),
             timeout_ms: self.link_timeout_ms.clone(),
             load,
             file: [file, temporary],
@@ -254,6 +257,14 @@ impl Following {
     pub(crate) fn note_kind(&mut self, link: u64, is_redis: bool) {
         if let Some(up) = self.linked(link) {
             up.is_redis = is_redis;
+        }
+    }
+
+    /// Records why the primary's file cannot be loaded.
+    pub(crate) fn note_load_failure(&self, reason: &str) {
+        if let Some(up) = self.primary() {
+            let text = format!("The primary's file cannot be loaded: {reason}");
+            up.failure.set_reason(&text);
         }
     }
 

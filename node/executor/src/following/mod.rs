@@ -13,6 +13,7 @@
 
 mod ahead;
 pub(crate) mod cluster;
+mod failure;
 pub(crate) mod handover;
 mod link;
 pub(crate) mod logged;
@@ -22,6 +23,7 @@ pub(crate) mod stream;
 
 pub use ahead::Ahead;
 pub use cluster::StreamFacts;
+pub use failure::LinkFailure;
 pub use link::{FileCount, LinkPlan, LoadWay};
 pub use logged::{PausedPrimary, Taken};
 pub(crate) use script::{Replayed, SCRIPT_FIELD};
@@ -295,6 +297,8 @@ pub(crate) struct Upstream {
     is_named: bool,
     /// What has come of the stream before the file is loaded.
     pub ahead: Arc<Ahead>,
+    /// Why the link is down.
+    pub failure: Arc<LinkFailure>,
     stream: Incoming,
     /// The node that the primary is told to make way for it (`FAILOVER`).
     pub takes_over: bool,
@@ -344,6 +348,7 @@ impl Upstream {
             received: Arc::default(),
             is_named: false,
             ahead: Arc::default(),
+            failure: Arc::default(),
             stream: Incoming::default(),
             takes_over: false,
             reached: Reached::Nothing,

@@ -61,6 +61,8 @@ pub struct SyncLoad {
     db: Option<u16>,
     /// Which slots are open at the primary, in Valkey's words. Nothing is said if none is.
     open_slots: Vec<u8>,
+    /// Why the file cannot be loaded.
+    pub(crate) failure: Option<String>,
     done: Option<OnSynced>,
 }
 
@@ -84,6 +86,7 @@ impl SyncLoad {
             replaces: false,
             db: None,
             open_slots: Vec::new(),
+            failure: None,
             done: Some(done),
         }
     }
@@ -437,6 +440,9 @@ impl Persistence {
             Loaded::End => loading.stage = Stage::Settling,
             Loaded::Failed(failure) => {
                 failure.log();
+                if let Purpose::Sync(load) = &mut loading.purpose {
+                    load.failure = failure.lines.last().cloned();
+                }
                 let is_rdb = matches!(loading.purpose, Purpose::Start);
                 if failure.damaged && (is_rdb || log.is_loading_first_base()) {
                     core.host.report_rdb(&load_request(core).path);

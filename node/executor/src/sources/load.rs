@@ -202,6 +202,8 @@ impl Executor {
         let beside = load.take_engine();
         if !well {
             load.warn_of_failure();
+            let reason = load.failure.as_deref().unwrap_or("see the server's log");
+            self.following.note_load_failure(reason);
             if load.replaces() {
                 tracing::info!("PRIMARY <-> REPLICA sync: Discarding the half-loaded data");
                 self.empty_data();

@@ -273,24 +273,24 @@ impl Executor {
                 if modules::is_of_module(kind) && !self.core.shard.journal.logs_modules() =>
             {
                 tracing::error!("The primary's file cannot be loaded: {}", modules::NOT_YET);
-                return Taken::End(SyncEnd::Failed);
+                return self.fail_logged_file(modules::NOT_YET);
             }
             Loaded::Definition(kind, text) => {
                 if put_definition(&mut self.core, kind, &text).is_err() {
-                    return Taken::End(SyncEnd::Failed);
+                    return self.fail_logged_file("a definition has no name");
                 }
                 self.core.fx.propagate(0, &kind.load(&text));
             }
             Loaded::Keys(mut batch) => {
                 if let Err(error) = self.following.log_keys(&mut self.core, &mut batch) {
                     tracing::error!("The primary's file cannot be loaded: {error}");
-                    return Taken::End(SyncEnd::Failed);
+                    return self.fail_logged_file(&error);
                 }
                 return Taken::Piece(Some(batch));
             }
             Loaded::Failed(failure) => {
                 failure.log();
-                return Taken::End(SyncEnd::Failed);
+                return self.fail_logged_file(failure.lines.last().map_or("", String::as_str));
             }
             Loaded::End => {
                 self.following.end_logged_file(start);
@@ -313,6 +313,11 @@ impl Executor {
             | Loaded::SlotImport(..) => {}
         }
         Taken::Piece(None)
+    }
+
+    fn fail_logged_file(&self, reason: &str) -> Taken {
+        self.following.note_load_failure(reason);
+        Taken::End(SyncEnd::Failed)
     }
 
     /// All keys and definitions of the shard go.

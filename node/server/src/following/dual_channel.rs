@@ -136,7 +136,7 @@ impl Session {
                     biased;
                     answer = &mut asked => break answer?,
                     loaded = &mut file, if !is_loaded => {
-                        if matches!(loaded, Err(End::Broken)) {
+                        if matches!(loaded, Err(End::Broken(_) | End::Unloadable)) {
                             // The primary's log says why the stream cannot go on there. So it is
                             // asked all the same. Nothing else is tried before that time.
                             let _ = timeout(RETRY, &mut asked).await;
