@@ -44,6 +44,14 @@ pub fn compare(peers: [&mut Peer; 2], facts: [&Facts; 2]) -> Result<Verdict, Tro
     if of_a.keys != of_b.keys {
         return Ok(Verdict::Differs(counts(of_a, of_b)));
     }
+    if let (Some(first), Some(second)) = (of_a.libraries, of_b.libraries)
+        && first != second
+    {
+        return Ok(Verdict::Differs(format!(
+            "there are {first} function libraries at {} and {second} at {}",
+            of_a.place, of_b.place
+        )));
+    }
     let is_small = of_a.keys_total() <= DIGEST_KEYS_MAX
         && of_a.memory_bytes.max(of_b.memory_bytes) <= DIGEST_BYTES_MAX;
     if is_small

@@ -1,5 +1,7 @@
 //! What a server says of itself in `INFO`, as far as a move depends on it.
 
+use super::memory::Memory;
+use super::waits::Progress;
 use crate::command_line::Place;
 use holdfast_ids::SLOTS;
 use std::collections::BTreeMap;
@@ -76,6 +78,8 @@ pub struct Facts {
     pub has_log: bool,
     /// It writes that file anew. The one before may lack what it has copied.
     pub rewrites_log: bool,
+    /// The last attempt to write or rewrite that file has failed.
+    pub log_has_failed: bool,
     pub role: Role,
     /// Name of the replication stream. A replica that is linked has its primary's.
     pub stream: String,
@@ -86,7 +90,11 @@ pub struct Facts {
     pub keys: BTreeMap<u32, u64>,
     /// How many databases it may have, where it can be asked for that.
     pub databases: Option<u32>,
+    /// Number of function libraries, if it supports functions.
+    pub libraries: Option<u64>,
     pub memory_bytes: u64,
+    pub memory: Memory,
+    pub progress: Progress,
     /// Connections of clients that there have ever been.
     pub connections: u64,
     /// Commands of a primary that it could not execute, since `CONFIG RESETSTAT`.
@@ -118,6 +126,7 @@ impl Facts {
         // The log of a durable server keeps what is written.
         let has_log = has_quorum || number("aof_enabled") == Some(1);
         let rewrites = ["aof_rewrite_in_progress", "aof_rewrite_scheduled"];
+        let statuses = ["aof_last_bgrewrite_status", "aof_last_write_status"];
         let role = match field("role").ok_or("INFO does not name a role")? {
             "master" => Role::Primary,
             _ => {
@@ -171,13 +180,17 @@ impl Facts {
             keeps_waiting: info.lines().any(is_waiting),
             has_log,
             rewrites_log: has_log && rewrites.into_iter().any(|name| number(name) == Some(1)),
+            log_has_failed: has_log && statuses.into_iter().any(|name| field(name) == Some("err")),
             role,
             stream: field("master_replid").unwrap_or_default().to_owned(),
             offset: offset.unwrap_or(0),
             parted,
             keys: info.lines().filter_map(keys_of).collect(),
             databases,
+            libraries: number("number_of_libraries"),
             memory_bytes: number("used_memory").unwrap_or(0),
+            memory: Memory::read(info),
+            progress: Progress::read(info),
             connections: number("total_connections_received").unwrap_or(0),
             refused: number("unexpected_error_replies").unwrap_or(0),
         })
@@ -241,7 +254,7 @@ impl Facts {
 }
 
 /// A database and its keys, from a line such as `db0:keys=5,expires=0,avg_ttl=0`.
-fn keys_of(line: &str) -> Option<(u32, u64)> {
+pub fn keys_of(line: &str) -> Option<(u32, u64)> {
     let (db, rest) = line.strip_prefix("db")?.split_once(":keys=")?;
     let keys = rest.split(',').next()?;
     Some((db.parse().ok()?, keys.trim().parse().ok()?))
@@ -290,6 +303,7 @@ mod tests {
                 keeps_waiting: true,
                 has_log: true,
                 rewrites_log: true,
+                log_has_failed: false,
                 role: Role::Primary,
                 stream: "aa".to_owned(),
                 offset: 50,
@@ -299,7 +313,13 @@ mod tests {
                 }),
                 keys: BTreeMap::from([(0, 5), (12, 2)]),
                 databases: Some(16),
+                libraries: None,
                 memory_bytes: 1000,
+                memory: Memory {
+                    used: 1000,
+                    ..Memory::default()
+                },
+                progress: Progress::default(),
                 connections: 3,
                 refused: 4,
             }

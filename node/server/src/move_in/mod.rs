@@ -74,12 +74,16 @@ mod baggage;
 mod clients;
 mod compare;
 pub(crate) mod facts;
+pub(crate) mod memory;
 mod options;
 pub(crate) mod peer;
+mod preflight;
 pub(crate) mod screen;
 mod step;
 mod successor;
+pub(crate) mod waits;
 
+use crate::command_line::Place;
 use baggage::Baggage;
 use compare::Verdict;
 use facts::{Facts, Role};
@@ -92,6 +96,7 @@ use std::process::ExitCode;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 use step::{Obstacle, Step, Wait};
+use waits::{CopyError, CopyWatch, Stall};
 
 /// How long writes wait at most. Longer than three answers may take ([`PATIENCE`]).
 const PAUSE: Duration = Duration::from_secs(20);
@@ -109,9 +114,12 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 /// Writes are made to wait once `to` is no more bytes behind than this.
 const BEHIND_MAX: u64 = 1 << 20;
 
-/// How long a replica may take to come so near, or to reach its primary.
+/// How long a replica may take to come so near.
 const NEAR_MAX: Duration = Duration::from_secs(600);
-const LINK_MAX: Duration = Duration::from_secs(120);
+
+/// A rewrite of the append-only file reports no progress. It gets the timeout, plus the time that
+/// the data takes at this rate.
+const REWRITE_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
 /// How long is waited for the old server's link after a switch.
 const FOLLOW_MAX: Duration = Duration::from_secs(30);
@@ -180,6 +188,11 @@ struct Move {
     compares: bool,
     /// Where the old server has an append-only file, the new one has to have one.
     needs_log: bool,
+    ignores_maxmemory: bool,
+    /// How long a wait may last without progress.
+    timeout: Duration,
+    /// The address of `to` and its count of evicted keys when this run began to switch.
+    evicted_before: Option<(Place, u64)>,
     /// What this run is called at a server whose writes wait.
     name: String,
     screen: Screen,
@@ -204,6 +217,9 @@ impl Move {
             ignores_clients: options.ignore_clients,
             compares: options.compare,
             needs_log: options.needs_log,
+            ignores_maxmemory: options.ignore_maxmemory,
+            timeout: options.timeout,
+            evicted_before: None,
             name: clients::own_name(),
             screen: Screen::new(),
             signals,
@@ -212,6 +228,7 @@ impl Move {
 
     fn run(mut self) -> Result<(), String> {
         let [from, to] = self.look(Duration::ZERO)?;
+        let mut evicted_at_source = Some(from.memory.evicted_keys);
         for server in [&from, &to] {
             self.screen.line(&describe(server));
         }
@@ -229,14 +246,9 @@ impl Move {
         // `from` may get what only `to` has executed.
         let mut may_spread = false;
         // Since when the same thing is waited for.
-        let mut waiting: Option<(&str, Instant)> = None;
-        let mut waited = |what: &'static str| match waiting {
-            Some((before, since)) if before == what => since.elapsed(),
-            _ => {
-                waiting = Some((what, Instant::now()));
-                Duration::ZERO
-            }
-        };
+        let mut waiting = Stall::new();
+        let mut waited = |what: &'static str| waiting.observe(what, Instant::now());
+        let (mut copy, mut attachments) = (CopyWatch::new(self.timeout), 0);
         // `to` takes writes, and has noted that.
         let mut is_noted = false;
         loop {
@@ -246,7 +258,7 @@ impl Move {
             let [from, to] = self.look(PATIENCE)?;
             let step = self.next_step(&from, &to)?;
             self.keep_sentinels_out(&step, to.has_quorum)?;
-            self.demand_log(&step, &from, &to)?;
+            self.preflight(&step, &from, &to)?;
             let promotes = step != Step::Join;
             match step {
                 Step::Stop(done @ Obstacle::Final { .. }) if self.finishes => {
@@ -272,22 +284,20 @@ impl Move {
                     }
                     may_lose = Some(loses);
                 }
-                Step::Attach { .. } => self.attach(to.keys_total() > 0)?,
+                Step::Attach { .. } if attachments > TRIES => {
+                    return Err(format!(
+                        "{} keeps leaving {}: something else changes its role",
+                        to.place, from.place
+                    ));
+                }
+                Step::Attach { .. } => {
+                    self.attach(to.keys_total() > 0)?;
+                    attachments += 1;
+                    copy = CopyWatch::new(self.timeout);
+                }
                 Step::Wait(wait) => {
-                    let (what, most) = match &wait {
-                        Wait::Link => ("link", LINK_MAX),
-                        // These take as long as there are data.
-                        Wait::Copying(_) => ("copy", Duration::MAX),
-                        Wait::Loading(_) => ("file", Duration::MAX),
-                    };
-                    if waited(what) > most {
-                        return Err(format!(
-                            "{to} does not reach {from}, and goes on trying. Its log says why: a password, \
-                             protected-mode, or an address that it does not know",
-                            to = to.place,
-                            from = from.place
-                        ));
-                    }
+                    let copying = copy.check(&from, &to, Instant::now());
+                    copying.map_err(|error| self.give_up(error))?;
                     self.screen.progress(&explain(&wait, &from, &to));
                     sleep(POLL);
                 }
@@ -304,6 +314,15 @@ impl Move {
                 }
                 // Until it has done so, it would start with what it had before the copy.
                 Step::Switch { .. } if to.rewrites_log => {
+                    let seconds = to.memory_bytes / REWRITE_BYTES_PER_SECOND_MIN;
+                    let limit = self.timeout + Duration::from_secs(seconds);
+                    if waited("rewrite") > limit {
+                        return Err(format!(
+                            "{} has not finished writing its append-only file after {} s",
+                            to.place,
+                            limit.as_secs()
+                        ));
+                    }
                     let text = format!("{} writes its append-only file", to.place);
                     self.screen.progress(&text);
                     sleep(POLL);
@@ -348,7 +367,7 @@ impl Move {
                         return Ok(());
                     }
                 }
-                Step::Switch { .. } | Step::Join => match self.hand_over(promotes) {
+                Step::Switch { .. } | Step::Join => match self.hand_over(promotes, &to) {
                     Ok(()) => {
                         let any = match to.has_quorum && !to.is_clustered {
                             true => ", or any other node of that durable server,",
@@ -356,6 +375,7 @@ impl Move {
                         };
                         let text = format!("Clients should use {}{any} from now on.", to.place);
                         self.screen.line(&text);
+                        copy = CopyWatch::new(self.timeout);
                     }
                     Err(reason) if tries + 1 < TRIES => {
                         tries += 1;
@@ -367,6 +387,14 @@ impl Move {
                     Err(reason) => return Err(reason),
                 },
                 Step::Moved { .. } if !is_noted => {
+                    let before = evicted_at_source.take().unwrap_or(u64::MAX);
+                    if let count @ 1.. = from.memory.evicted_keys.saturating_sub(before) {
+                        self.screen.line(&format!(
+                            "Warning: {} evicted {count} keys during the move, because it was at its \
+                             own maxmemory. Neither server has them.",
+                            from.place
+                        ));
+                    }
                     self.note_role();
                     // If that fails, it ends by itself.
                     let _ = clients::end_left_pause(&mut self.from, &self.name, PAUSE);
@@ -380,13 +408,18 @@ impl Move {
                     }
                 }
                 Step::Moved { is_linked: false }
-                    if from.is_copying() || waited("follow") < FOLLOW_MAX =>
+                    if from.is_copying() || to.keeps_waiting || waited("follow") < FOLLOW_MAX =>
                 {
+                    let copying = copy.check(&to, &from, Instant::now());
+                    copying.map_err(|e| no_way_back(&from, &to, Some(&e.to_string())))?;
                     let text = format!("{} begins to follow {}", from.place, to.place);
                     self.screen.progress(&text);
                     sleep(POLL);
                 }
-                Step::Moved { is_linked } => match self.choose(&from, &to, is_linked) {
+                Step::Moved { is_linked } => match self
+                    .verify(&from, &to, is_linked)
+                    .map(|()| self.choose(&from, &to))?
+                {
                     Choice::Leave => return Ok(()),
                     Choice::Finish => self.finishes = true,
                     Choice::Back => {
@@ -394,9 +427,41 @@ impl Move {
                         self.is_back = !self.is_back;
                         (is_approved, self.replaces, tries) = (true, false, 0);
                         (is_noted, may_spread) = (false, false);
+                        (attachments, self.evicted_before) = (0, None);
+                        copy = CopyWatch::new(self.timeout);
                     }
                 },
             }
+        }
+    }
+
+    /// Ends a copy that has failed, and returns the message for the user.
+    fn give_up(&mut self, error: CopyError) -> String {
+        // On the way back `to` is the old server. Clients that still use it must not write there.
+        let stops = matches!(error, CopyError::Futile(_)) && !self.is_back;
+        let outcome = match stops.then(|| self.to.abandon_copy()) {
+            Some(Ok(())) => "has stopped copying and lacks data".to_owned(),
+            Some(Err(trouble)) => format!("could not be stopped ({trouble}) and keeps trying"),
+            None => "keeps trying".to_owned(),
+        };
+        let (from, to) = (&self.from.place, &self.to.place);
+        format!("{error}. Clients still use {from}. {to} {outcome}")
+    }
+
+    /// Verifies the result of a switch.
+    ///
+    /// # Errors
+    /// Keys were evicted, or the way back is not established.
+    fn verify(&self, from: &Facts, to: &Facts, is_linked: bool) -> Result<(), String> {
+        self.check_evictions(to).map_err(|reason| {
+            format!(
+                "{reason}. Clients have moved there, and {} deletes these keys too",
+                from.place
+            )
+        })?;
+        match is_linked {
+            true => Ok(()),
+            false => Err(no_way_back(from, to, from.progress.link_error.as_deref())),
         }
     }
 
@@ -520,7 +585,7 @@ impl Move {
         if matches!(step, Step::Attach { .. } | Step::Wait(_)) {
             self.say_watched();
         }
-        self.demand_log(&step, from, to)?;
+        self.preflight(&step, from, to)?;
         let text = match step {
             Step::Stop(obstacle) => return Err(obstacle.to_string()),
             Step::Attach { loses: 0 } => format!("{} would copy {}", to.place, from.place),
@@ -624,7 +689,11 @@ impl Move {
 
     /// Gives the writes to `to`. After an error clients go on with `from`, unless the error says
     /// otherwise. `promotes`: `to` is a replica still.
-    fn hand_over(&mut self, promotes: bool) -> Result<(), String> {
+    fn hand_over(&mut self, promotes: bool, to: &Facts) -> Result<(), String> {
+        // A replica has a complete copy, whatever it evicted before it got that.
+        if promotes || self.evicted_before.is_none() {
+            self.evicted_before = Some((to.place.clone(), to.memory.evicted_keys));
+        }
         // This may cost the connection, and with it the claim.
         let is_free = clients::can_write(&mut self.from, &self.name);
         let claimed = self.claim();
@@ -706,6 +775,7 @@ impl Move {
     /// `to` gets the last writes, is compared, and takes writes from then on.
     fn promote(&mut self) -> Result<(), String> {
         let facts = self.catch_up()?;
+        self.preflight(&Step::Switch { behind: 0 }, &facts[0], &facts[1])?;
         self.compare(&facts)?;
         if self.signals.have_come() {
             return Err("interrupted".to_owned());
@@ -806,7 +876,12 @@ impl Move {
         // Its reply says that writes wait from now on, whether or not they did.
         self.pause()?;
         let (from, to) = (self.from.facts()?, self.to.facts()?);
-        match step::next(&from, &to, false) {
+        let step = step::next(&from, &to, false);
+        if step == Step::Join {
+            // `from` would replicate the evictions, and has the only copy of those keys.
+            self.check_evictions(&to).map_err(Trouble::Refused)?;
+        }
+        match step {
             Step::Join if !still_lasts(clock.now().since(asked_at)) => Err(Trouble::Refused(
                 "writes have waited for too long".to_owned(),
             )),
@@ -854,13 +929,10 @@ impl Move {
     }
 
     /// The clients have moved: what now?
-    fn choose(&mut self, from: &Facts, to: &Facts, is_linked: bool) -> Choice {
-        let state = match is_linked {
-            true if !from.reads_copies() => {
-                "follows it: going back loses nothing, as long as its link holds"
-            }
+    fn choose(&mut self, from: &Facts, to: &Facts) -> Choice {
+        let state = match from.reads_copies() {
             true => "follows it: going back loses nothing",
-            false => "does not follow it yet. Its log says why",
+            false => "follows it: going back loses nothing, as long as its link holds",
         };
         self.screen.line(&format!(
             "Clients use {}. {} {state}.",
@@ -985,6 +1057,16 @@ fn describe(server: &Facts) -> String {
     )
 }
 
+/// Clients have moved to `to`, but `from` does not follow it.
+fn no_way_back(from: &Facts, to: &Facts, reason: Option<&str>) -> String {
+    format!(
+        "clients use {to}, but {from} does not follow it: {}. Until it does, there is no way back",
+        reason.unwrap_or("its log says why"),
+        from = from.place,
+        to = to.place
+    )
+}
+
 fn explain(wait: &Wait, from: &Facts, to: &Facts) -> String {
     match wait {
         Wait::Loading(place) => format!("{place} reads its file"),
@@ -1000,7 +1082,7 @@ fn explain(wait: &Wait, from: &Facts, to: &Facts) -> String {
 }
 
 /// A number of bytes for people.
-fn bytes(count: u64) -> String {
+pub(crate) fn bytes(count: u64) -> String {
     match count {
         0..1_000 => format!("{count} bytes"),
         1_000..1_000_000 => format!("{:.1} kB", count as f64 / 1e3),

@@ -1,7 +1,9 @@
 //! The command line of `holdfast migrate`.
 
+use super::waits::{STALL_TIMEOUT, parse_timeout};
 use crate::command_line::{Arguments, Server, ServerOptions, TlsFiles};
 use std::ffi::OsString;
+use std::time::Duration;
 
 /// What `holdfast migrate --help` prints.
 pub const USAGE: &str = "\
@@ -21,6 +23,9 @@ the new one, so that going back loses nothing. The same command goes on where on
   --ignore-clients        detach it although clients connect to it, such as monitoring tools
   --no-compare            switch without comparing the two copies
   --no-appendonly         switch though only the old server has an append-only file
+  --ignore-maxmemory      switch although the data exceeds maxmemory. Evicted keys are lost on both
+                          servers
+  --timeout SECONDS       give up when the copy makes no progress for this long (default: 300)
 
   --from-user NAME        who we are there, and --from-password; --to-user and --to-password.
                           The variables HOLDFAST_FROM_USER, HOLDFAST_FROM_PASSWORD, HOLDFAST_TO_USER
@@ -43,6 +48,8 @@ pub struct Options {
     pub ignore_clients: bool,
     pub compare: bool,
     pub needs_log: bool,
+    pub ignore_maxmemory: bool,
+    pub timeout: Duration,
 }
 
 /// What the command line asks for.
@@ -65,6 +72,7 @@ pub fn parse(
     let mut tls = TlsFiles::default();
     let [mut dry_run, mut replace, mut yes, mut back, mut finish] = [false; 5];
     let (mut compare, mut needs_log, mut ignore_clients) = (true, true, false);
+    let (mut ignore_maxmemory, mut timeout) = (false, STALL_TIMEOUT);
     let mut args = Arguments::new(args);
     while let Some(option) = args.next()? {
         if from.take(&option, &mut args)?
@@ -74,6 +82,7 @@ pub fn parse(
             continue;
         }
         match option.as_str() {
+            "--timeout" => timeout = parse_timeout(&args.value()?)?,
             _ if args.has_value() => {
                 return Err(format!("{option} takes no value, or is no option"));
             }
@@ -84,6 +93,7 @@ pub fn parse(
             "--back" => back = true,
             "--finish" => finish = true,
             "--ignore-clients" => ignore_clients = true,
+            "--ignore-maxmemory" => ignore_maxmemory = true,
             "--no-compare" => compare = false,
             "--no-appendonly" => needs_log = false,
             "--help" | "-h" => return Ok(Request::Help),
@@ -113,6 +123,8 @@ pub fn parse(
         ignore_clients,
         compare,
         needs_log,
+        ignore_maxmemory,
+        timeout,
     })))
 }
 

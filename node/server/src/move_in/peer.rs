@@ -359,6 +359,10 @@ impl Peer {
         if self.directive("replica-read-only")?.as_deref() == Some("no") {
             self.call(&["CONFIG", "SET", "replica-read-only", "yes"])?;
         }
+        // A replica that evicts keys has an incomplete copy.
+        if self.directive("replica-ignore-maxmemory")?.as_deref() == Some("no") {
+            self.call(&["CONFIG", "SET", "replica-ignore-maxmemory", "yes"])?;
+        }
         Ok(())
     }
 
@@ -411,6 +415,17 @@ impl Peer {
     /// Either [`Trouble`].
     pub fn lead(&mut self) -> Result<(), Trouble> {
         self.call(&["REPLICAOF", "NO", "ONE"]).map(drop)
+    }
+
+    /// Stops following a primary, even if the copy is incomplete.
+    ///
+    /// # Errors
+    /// Either [`Trouble`].
+    pub fn abandon_copy(&mut self) -> Result<(), Trouble> {
+        match self.has_quorum {
+            true => self.call(&["REPLICAOF", "NO-ONE", "FORCE"]).map(drop),
+            false => self.lead(),
+        }
     }
 
     /// Has a server that takes writes do so after a restart as well. `false`: its command line has

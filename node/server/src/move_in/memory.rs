@@ -1,0 +1,59 @@
+//! A server's memory use and limit, and whether more data fits below that limit.
+
+use super::bytes;
+use crate::command_line::Place;
+use crate::local_cluster::view::field;
+
+/// The memory figures of `INFO`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Memory {
+    /// Bytes that count towards `maxmemory`.
+    pub used: u64,
+    /// Bytes of keys and values.
+    pub dataset: u64,
+    /// `maxmemory`. 0: no limit.
+    pub limit: u64,
+    /// Whether `maxmemory-policy` evicts keys, as opposed to refusing writes.
+    pub evicts: bool,
+    /// Keys evicted since the start.
+    pub evicted_keys: u64,
+}
+
+impl Memory {
+    pub fn read(info: &str) -> Memory {
+        let number = |name| number(info, name).unwrap_or(0);
+        let policy = field(info, "maxmemory_policy");
+        Memory {
+            used: number("used_memory").saturating_sub(number("mem_not_counted_for_evict")),
+            dataset: number("used_memory_dataset"),
+            limit: number("maxmemory"),
+            evicts: policy.is_some_and(|policy| policy.trim() != "noeviction"),
+            evicted_keys: number("evicted_keys"),
+        }
+    }
+
+    /// Checks that the server at `place` can hold `needed` bytes in total.
+    ///
+    /// # Errors
+    /// It cannot. The message says what would happen, and how to proceed.
+    pub fn check_fits(&self, place: &Place, needed: u64) -> Result<(), String> {
+        if self.limit == 0 || needed <= self.limit {
+            return Ok(());
+        }
+        let consequence = match self.evicts {
+            true => "evict keys",
+            false => "refuse writes",
+        };
+        Err(format!(
+            "{place} needs about {} for the data, but its maxmemory is {}: it would {consequence}. \
+             Raise maxmemory, or accept that with --ignore-maxmemory",
+            bytes(needed),
+            bytes(self.limit)
+        ))
+    }
+}
+
+/// A numeric field of `INFO`.
+pub fn number(info: &str, name: &str) -> Option<u64> {
+    field(info, name)?.trim().parse().ok()
+}
