@@ -102,6 +102,11 @@ impl Name {
     }
 }
 
+/// Whether this catalog entry is a cluster's version record, as opposed to a user's definition.
+pub fn is_version_record(entry: &Scoped<'_>) -> bool {
+    Name::is_version(entry.name)
+}
+
 fn pack(parts: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let mut out = Vec::new();
     for part in parts.iter().map(AsRef::as_ref) {

@@ -34,6 +34,8 @@ mod state;
 mod suggest;
 mod view;
 
+pub use definitions::is_version_record;
+
 use holdfast_engine::boxed::{Module, TypeRow};
 use holdfast_engine::derived::{DERIVED, Derived};
 use holdfast_engine::{linkme, register_module};

@@ -6,6 +6,7 @@ use crate::executor::Executor;
 use crate::following::SCRIPT_FIELD;
 use crate::following::cluster::open_slots_text;
 use crate::persist::log::LOG_END_FIELD;
+use crate::persist::provenance::write_provenance;
 use crate::persist::save::{Keys, Saving, end_snapshot, is_full, write_sizes};
 use crate::persist::{SaveRequest, delay_us};
 use holdfast_rdb::{RdbVersion, RdbWriter};
@@ -130,6 +131,9 @@ impl Executor {
         number("used-mem", self.core.host.memory().0);
         number("aof-base", 0);
         writer.aux("valkey-ver", crate::COMPATIBLE_VALKEY_VERSION.as_bytes());
+        if !without_keys {
+            write_provenance(&self.core, &mut writer);
+        }
         if let Some(end) = self.log.log_end().filter(|_| !for_followers) {
             writer.aux(LOG_END_FIELD, &end);
         }

@@ -10,6 +10,7 @@ pub mod load;
 pub mod log;
 mod pace;
 pub(crate) mod pressure;
+pub mod provenance;
 pub mod save;
 
 pub use crate::core::engine::{LoggedCodec, dump_codec};

@@ -32,6 +32,8 @@ pub enum Aim {
 pub struct Entry {
     pub key: Vec<u8>,
     pub slot: u16,
+    /// See [`Key::memory_bytes`].
+    pub memory_bytes: u64,
     expire_at_ms: Option<u64>,
     access: Option<AccessNote>,
     payload: Vec<u8>,
@@ -45,6 +47,7 @@ impl Entry {
     pub fn new(key: Key, codec: &DumpCodec) -> Entry {
         Entry {
             slot: slot_of(&key.name),
+            memory_bytes: key.memory_bytes(),
             payload: codec.encode(key.value.as_ref()),
             key: key.name,
             expire_at_ms: key.expire_at_ms,

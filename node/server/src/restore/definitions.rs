@@ -5,20 +5,20 @@ use super::batch::Aim;
 use super::sender::{Destination, Sender};
 use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_rdb::crc64;
-use std::collections::HashSet;
+use std::collections::HashMap;
 
 /// Definitions for search travel together up to so many bytes: each word of a dictionary is one.
 const BATCH_BYTES: usize = 256 << 10;
 
 #[derive(Default)]
 pub struct Definitions {
-    /// Their checksums. Each file of a cluster has the same ones.
-    seen: HashSet<u64>,
+    /// Checksums of their names and texts. Each file of a cluster has the same definitions.
+    seen: HashMap<(usize, u64), u64>,
     /// Those for search that have not been sent, all of one database.
     waiting: Vec<Vec<u8>>,
     waiting_bytes: usize,
     db: u16,
-    /// For each kind.
+    /// For each kind. A dry run counts all definitions of the files as loaded.
     pub loaded: [u64; Kind::ALL.len()],
     pub kept: [u64; Kind::ALL.len()],
     pub refused: Vec<String>,
@@ -27,8 +27,20 @@ pub struct Definitions {
 impl Definitions {
     /// Sends one, at the latest with the next [`flush`](Self::flush).
     pub fn load(&mut self, to: &Destination, kind: Kind, text: Vec<u8>) -> Result<(), String> {
-        // A dry run would have to read a library's code to know its name.
-        if !self.seen.insert(crc64(&text)) || to.aim == Aim::Look {
+        let name = kind.name_of(&text);
+        let id = (kind as usize, crc64(name.as_deref().unwrap_or(&text)));
+        if let Some(first) = self.seen.get(&id) {
+            if *first != crc64(&text) {
+                self.refuse(format!(
+                    "a {} that differs between the files: the first version was used",
+                    kind.title()
+                ));
+            }
+            return Ok(());
+        }
+        self.seen.insert(id, crc64(&text));
+        if to.aim == Aim::Look {
+            self.loaded[kind as usize] += 1;
             return Ok(());
         }
         match kind {
@@ -71,13 +83,14 @@ impl Definitions {
                 self.kept[Kind::Search as usize] += kept;
                 self.loaded[Kind::Search as usize] += (texts.len() as u64).saturating_sub(kept);
             }
-            Err(reason) => {
-                let text = format!("a {}: {reason}", Kind::Search.title());
-                if !self.refused.contains(&text) {
-                    self.refused.push(text);
-                }
-            }
+            Err(reason) => self.refuse(format!("a {}: {reason}", Kind::Search.title())),
         }
         Ok(())
+    }
+
+    fn refuse(&mut self, text: String) {
+        if !self.refused.contains(&text) {
+            self.refused.push(text);
+        }
     }
 }

@@ -4,14 +4,19 @@
 //! [batches](batch) with `RESTORE`, so that a durable shard commits many at once. The keys in flight
 //! take bounded memory, apart from one long value.
 //!
-//! All files are read to their end before anything changes. So a damaged file, or a database that
-//! the server lacks, is known in time.
+//! Before anything changes, the files are [selected](selection) and [read to their end](inventory),
+//! and the [primaries] are checked. Afterwards the primaries are checked for lost keys.
 
 mod answer;
+mod append_only;
 mod batch;
+mod cluster_backup;
 mod definitions;
+mod inventory;
 mod options;
+mod primaries;
 mod queue;
+mod selection;
 mod sender;
 mod source;
 mod tally;
@@ -23,11 +28,13 @@ use batch::{Aim, Batch, Entry};
 use definitions::Definitions;
 use holdfast_engine::catalog::Kind;
 use holdfast_rdb::{DumpCodec, RdbVersion};
+use inventory::Inventory;
 use options::{Options, Request};
+use primaries::Primaries;
 use queue::Queue;
+use selection::Selection;
 use sender::{Destination, Sender};
 use source::{Item, Key, Source};
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::thread;
@@ -62,7 +69,9 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    match Restore::new(options).and_then(Restore::run) {
+    let prepared = Restore::prepare(options);
+    let prepared = prepared.map_err(|reason| format!("{reason}. Nothing was restored"));
+    match prepared.and_then(Restore::run) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(reason) => {
@@ -72,20 +81,12 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// What the files have, from the first pass.
-#[derive(Default)]
-struct Contents {
-    keys: u64,
-    databases: BTreeSet<u32>,
-    /// What will be missing, for the user.
-    missing: Vec<String>,
-}
-
 struct Restore {
     options: Options,
     sources: Vec<Source>,
-    to: Destination,
-    peer: Peer,
+    inventory: Inventory,
+    primaries: Primaries,
+    is_cluster: bool,
     codec: DumpCodec,
     /// Longest value that the server takes.
     payload_bytes_max: usize,
@@ -94,168 +95,166 @@ struct Restore {
 }
 
 impl Restore {
-    fn new(options: Options) -> Result<Restore, String> {
-        let sources = source::open(&options.files)?;
+    /// Checks the files and the server, and changes nothing.
+    fn prepare(options: Options) -> Result<Restore, String> {
+        let mut selection = selection::select(&options.files)?;
         let mut peer = Peer::new(options.to.clone());
         let failed = |trouble: Trouble| format!("{}: {trouble}", options.to.place);
         let facts = peer.facts_within(PATIENCE).map_err(failed)?;
+        let codec = codec_for(&facts)?;
         let longest = peer.directive("proto-max-bulk-len").map_err(failed)?;
         let longest = longest.and_then(|bytes| bytes.parse().ok());
-        Ok(Restore {
-            sources,
-            to: Destination {
-                target: options.to.target.clone(),
-                aim: match (options.dry_run, options.replace) {
-                    (true, _) => Aim::Look,
-                    (false, true) => Aim::Replace,
-                    (false, false) => Aim::Keep,
-                },
-                is_cluster: facts.is_clustered,
-            },
-            codec: codec_for(&facts)?,
-            payload_bytes_max: longest.unwrap_or(ARGUMENT_BYTES_MAX),
-            peer,
+
+        let mut screen = Screen::new();
+        let inventory = Inventory::take(&mut selection, options.damaged, &mut screen)?;
+        let Selection { sources, notes, .. } = selection;
+        for note in notes {
+            screen.line(&note);
+        }
+        let mut primaries = Primaries::survey(&options.to, facts.is_clustered, inventory.slots())?;
+        primaries.check_databases(&inventory.databases)?;
+        let mut restore = Restore {
             options,
-            screen: Screen::new(),
+            sources,
+            inventory,
+            primaries,
+            is_cluster: facts.is_clustered,
+            codec,
+            payload_bytes_max: longest.unwrap_or(ARGUMENT_BYTES_MAX),
+            screen,
             shown: Instant::now(),
-        })
+        };
+        restore.check_memory()?;
+        Ok(restore)
+    }
+
+    fn check_memory(&mut self) -> Result<(), String> {
+        let fits = self.primaries.check_memory(&self.inventory.memory).is_ok();
+        if fits || self.options.ignore_maxmemory {
+            return Ok(());
+        }
+        // Keys that the server has already, as after an interrupted restore, need no more memory.
+        let (tally, _) = self.pass(Aim::Look)?;
+        self.primaries.check_memory(&tally.absent)
     }
 
     /// Whether all data of the files is in the server.
     fn run(mut self) -> Result<bool, String> {
-        let contents = self.check()?;
-        self.demand_databases(&contents.databases)?;
+        let aim = match (self.options.dry_run, self.options.replace) {
+            (true, _) => Aim::Look,
+            (false, true) => Aim::Replace,
+            (false, false) => Aim::Keep,
+        };
+        let started = Instant::now();
+        let (tally, definitions) = self.pass(aim)?;
+        let mut missing = std::mem::take(&mut self.inventory.missing);
+        if aim != Aim::Look {
+            let lost = self.verify();
+            missing.extend(lost.map_err(|e| format!("the result cannot be verified: {e}"))?);
+        }
+        Ok(self.report(tally, definitions, missing, started))
+    }
+
+    /// What the primaries have lost while the keys were sent, as lines for the user.
+    fn verify(&mut self) -> Result<Vec<String>, String> {
+        let changes = self.primaries.changes()?;
+        let mut lost = changes.evictions;
+        if self.options.ignore_maxmemory {
+            for text in lost.drain(..) {
+                self.screen.line(&format!("Warning: {text}."));
+            }
+        }
+        // Keys are not looked up without such a reason, since clients may delete them meanwhile.
+        if let Some(place) = changes.replaced.first() {
+            let cause = format!("{place} restarted or was replaced. Run the command again");
+            match self.pass(Aim::Look)?.0.restored {
+                0 if self.options.replace => {
+                    lost.push(format!("possibly overwritten values, because {cause}"));
+                }
+                0 => {}
+                absent => lost.push(format!("{absent} keys, because {cause}")),
+            }
+        }
+        Ok(lost)
+    }
+
+    /// Sends a command for each key of the files.
+    fn pass(&mut self, aim: Aim) -> Result<(Tally, Definitions), String> {
+        let to = Destination {
+            target: self.options.to.target.clone(),
+            aim,
+            is_cluster: self.is_cluster,
+        };
         let (started, queue) = (Instant::now(), Queue::default());
         let mut definitions = Definitions::default();
         let mut sources = std::mem::take(&mut self.sources);
-        let to = self.to.clone();
         thread::scope(|scope| {
             for _ in 0..CONNECTIONS {
                 scope.spawn(|| send(&to, &queue));
             }
             let read = sources.iter_mut().try_for_each(|source| {
-                let watch = |screen: &mut Screen, tally: &Tally, trouble: Option<&str>| {
-                    screen.progress(&progress(tally, contents.keys, started, trouble));
-                };
-                self.send_file(source, &queue, &mut definitions, &watch)
+                self.send_file(source, &to, &queue, &mut definitions, started)
             });
-            queue.close();
+            match &read {
+                Ok(()) => queue.close(),
+                Err(reason) => queue.abort(reason),
+            }
             read
         })?;
-        Ok(self.report(queue.into_tally(), definitions, contents.missing, started))
+        self.sources = sources;
+        let tally = queue.into_tally();
+        if tally.keys() != self.inventory.keys {
+            return Err(format!(
+                "the files have changed since they were checked: they had {} keys, and now have {}",
+                self.inventory.keys,
+                tally.keys()
+            ));
+        }
+        Ok((tally, definitions))
     }
 
-    /// Reads all files once.
-    fn check(&mut self) -> Result<Contents, String> {
-        let mut contents = Contents::default();
-        let mut modules = BTreeMap::<String, u64>::new();
-        for source in &mut self.sources {
-            let (name, bytes) = (source.path.display().to_string(), source.bytes());
-            let mut items = source.items();
-            loop {
-                match items.next() {
-                    Ok(Some(Item::Key(key))) => {
-                        contents.keys += 1;
-                        contents.databases.insert(key.db);
-                    }
-                    Ok(Some(Item::Module(module))) => *modules.entry(module).or_default() += 1,
-                    Ok(Some(_)) => {}
-                    Ok(None) => break,
-                    Err(damage) if self.options.damaged => {
-                        contents.missing.push(damage);
-                        break;
-                    }
-                    Err(damage) => {
-                        return Err(format!(
-                            "{damage}. Nothing was restored. --damaged restores what comes before that"
-                        ));
-                    }
-                }
-                if is_due(&mut self.shown) {
-                    let percent = items.offset() * 100 / bytes.max(1);
-                    self.screen
-                        .progress(&format!("Checking {name}: {percent} %"));
-                }
-            }
-        }
-        for (module, count) in modules {
-            let text = format!("{count} values of the module {module}");
-            contents.missing.push(text);
-        }
-        Ok(contents)
-    }
-
-    /// Whether the server has the databases that are needed.
-    fn demand_databases(&mut self, needed: &BTreeSet<u32>) -> Result<(), String> {
-        let place = &self.options.to.place;
-        let mut lacking = Vec::new();
-        for db in needed.iter().filter(|db| **db != 0) {
-            match self.peer.call(&["SELECT", &db.to_string()]) {
-                Ok(_) => {}
-                Err(Trouble::Refused(_)) => lacking.push(db.to_string()),
-                Err(trouble) => return Err(format!("{place}: {trouble}")),
-            }
-        }
-        if lacking.is_empty() {
-            return Ok(());
-        }
-        let directive = match self.to.is_cluster {
-            true => "'cluster-databases' of all nodes",
-            false => "'databases'",
-        };
-        Err(format!(
-            "{place} does not have all databases of the files. It lacks {}. Nothing was restored. See {directive}",
-            lacking.join(", ")
-        ))
-    }
-
-    /// Sends all of a file, and waits until it is settled: of a key in two files the first one counts.
+    /// Sends all of a file, and waits until it is settled.
     fn send_file(
         &mut self,
         source: &mut Source,
+        to: &Destination,
         queue: &Queue,
         definitions: &mut Definitions,
-        watch: &dyn Fn(&mut Screen, &Tally, Option<&str>),
+        started: Instant,
     ) -> Result<(), String> {
-        let (screen, shown) = (&mut self.screen, &mut self.shown);
+        let (screen, shown, keys) = (&mut self.screen, &mut self.shown, self.inventory.keys);
         let mut show = |tally: &Tally, trouble: Option<&str>| {
             if is_due(shown) {
-                watch(screen, tally, trouble);
+                screen.progress(&progress(tally, keys, started, trouble));
             }
         };
+        let stops_on_eviction = to.aim != Aim::Look && !self.options.ignore_maxmemory;
+        let mut checked = Instant::now();
         let mut batch = Batch::default();
-        let mut arriving = Vec::new();
         let mut items = source.items();
         loop {
             let key = match items.next() {
                 Ok(Some(Item::Key(key))) => key,
                 Ok(Some(Item::Definition(kind, text))) => {
-                    definitions.load(&self.to, kind, text)?;
+                    definitions.load(to, kind, text)?;
                     continue;
                 }
-                Ok(Some(Item::Arriving(slots))) => {
-                    arriving.extend(slots);
+                Ok(Some(Item::Arriving(_))) => {
+                    queue.count(|tally| tally.arriving += 1);
                     continue;
                 }
-                Ok(Some(Item::Module(_))) => continue,
+                Ok(Some(Item::Module(_) | Item::Field(..))) => continue,
                 Ok(None) => break,
                 Err(_) if self.options.damaged => break,
                 Err(damage) => return Err(damage),
             };
-            definitions.flush(&self.to)?;
+            definitions.flush(to)?;
             if has_passed(&key) {
                 queue.count(|tally| tally.expired += 1);
                 continue;
             }
             let db = key.db;
             let entry = Entry::new(key, &self.codec);
-            if arriving
-                .iter()
-                .any(|(first, last)| (*first..=*last).contains(&entry.slot))
-            {
-                queue.count(|tally| tally.arriving += 1);
-                continue;
-            }
             if entry.payload_bytes() > self.payload_bytes_max {
                 let mb = entry.payload_bytes() >> 20;
                 let reason =
@@ -270,10 +269,13 @@ impl Restore {
                 };
                 queue.push(std::mem::replace(&mut batch, next));
                 queue.settle(FLIGHT_BYTES_MAX, &mut show)?;
+                if stops_on_eviction && is_due(&mut checked) {
+                    self.primaries.check_evictions()?;
+                }
             }
             batch.push(entry);
         }
-        definitions.flush(&self.to)?;
+        definitions.flush(to)?;
         queue.push(batch);
         queue.settle(0, &mut show)
     }
@@ -325,8 +327,12 @@ impl Restore {
                 Kind::Library => "Function libraries",
                 Kind::Search => "Definitions for search",
             };
+            let state = match self.options.dry_run {
+                true => "in the files",
+                false => "loaded",
+            };
             line(
-                &format!("{title} loaded"),
+                &format!("{title} {state}"),
                 definitions.loaded[kind as usize],
             );
             let kept = format!("{title} that are there already, and stay as they are");

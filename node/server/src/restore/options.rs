@@ -9,14 +9,15 @@ pub const USAGE: &str = "\
 Usage: holdfast restore FILE... --to HOST:PORT [options]
 
 Puts the keys and functions of RDB files (Redis, Valkey, Holdfast) into a running server or cluster,
-which clients can use meanwhile. A folder stands for its *.rdb files, such as the backup of a
-cluster. All files are checked before anything changes. If it is interrupted, run the same command
-again.
+which clients can use meanwhile. A directory stands for the backup in it, such as that of a cluster.
+The files and the server are checked before anything changes. If it is interrupted, run the same
+command again.
 
   --to HOST:PORT          the server, or any node of the cluster
   --replace               overwrite keys that are there; without it they stay as they are
-  --dry-run               say how many keys would be restored, and change nothing
+  --dry-run               run the checks, say what would be restored, and change nothing
   --damaged               restore what comes before the damage in a broken file
+  --ignore-maxmemory      restore although the keys exceed maxmemory, and accept evictions
 
   --to-user NAME          the user there, and --to-password. The variables HOLDFAST_TO_USER and
                           HOLDFAST_TO_PASSWORD serve as well
@@ -32,6 +33,7 @@ pub struct Options {
     pub replace: bool,
     pub dry_run: bool,
     pub damaged: bool,
+    pub ignore_maxmemory: bool,
 }
 
 /// What the command line asks for.
@@ -51,7 +53,7 @@ pub fn parse(
     variable: impl Fn(&str) -> Option<String>,
 ) -> Result<Request, String> {
     let (mut to, mut tls) = (ServerOptions::new("to"), TlsFiles::default());
-    let (mut replace, mut dry_run, mut damaged) = (false, false, false);
+    let [mut replace, mut dry_run, mut damaged, mut ignore_maxmemory] = [false; 4];
     let mut files = Vec::new();
     let mut args = Arguments::new(args);
     while let Some(option) = args.next()? {
@@ -65,6 +67,7 @@ pub fn parse(
             "--tls" => to.secure = true,
             "--replace" => replace = true,
             "--dry-run" => dry_run = true,
+            "--ignore-maxmemory" => ignore_maxmemory = true,
             "--damaged" => damaged = true,
             "--help" | "-h" => return Ok(Request::Help),
             file if !file.starts_with('-') => files.push(PathBuf::from(file)),
@@ -82,6 +85,7 @@ pub fn parse(
         replace,
         dry_run,
         damaged,
+        ignore_maxmemory,
     })))
 }
 

@@ -111,6 +111,14 @@ impl Queue {
         state.failure.is_none()
     }
 
+    /// Stops the connections without sending the batches that wait.
+    pub fn abort(&self, reason: &str) {
+        self.state()
+            .failure
+            .get_or_insert_with(|| reason.to_owned());
+        self.changed.notify_all();
+    }
+
     /// Nothing more comes.
     pub fn close(&self) {
         self.state().is_closed = true;

@@ -242,6 +242,9 @@ impl<'a> Sender<'a> {
                 Answer::Done => {
                     tally.restored += 1;
                     tally.bytes += entry.payload_bytes() as u64;
+                    if self.to.aim == Aim::Look {
+                        *tally.absent.entry(entry.slot).or_default() += entry.memory_bytes;
+                    }
                 }
                 Answer::Kept if entry.is_uncertain => tally.kept_or_restored += 1,
                 Answer::Kept => tally.kept += 1,

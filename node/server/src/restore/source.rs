@@ -1,50 +1,75 @@
 //! The files, and what is in them.
 
-use holdfast_engine::catalog::Kind;
-use holdfast_engine::{AccessNote, Value};
+use super::append_only::{ADVICE, starts_with_commands};
+use crate::persist::log::LOG_END_FIELD;
+use crate::persist::provenance::{SHARD_FIELD, SLOTS_FIELD};
+use holdfast_bench::cluster::slot_of;
+use holdfast_engine::catalog::{Kind, Scoped};
+use holdfast_engine::{AccessNote, Value, ValueRef};
+use holdfast_ids::{SLOTS, SlotSet};
 use holdfast_rdb::{Event, RdbReader, ReadOptions};
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{ErrorKind, Read, Seek};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 /// Bytes read at a time.
 const READ_BYTES: usize = 256 << 10;
 
-/// A file that stays open, so that both passes read the same one.
+/// Bytes that are examined to recognize the commands of an append-only file.
+const PROBE_BYTES: usize = 128;
+
+/// Estimate of a server's memory for a key, in addition to its name and value.
+const KEY_OVERHEAD_BYTES: usize = 32;
+
+/// A file that stays open, so that all passes read the same one.
 #[derive(Debug)]
 pub struct Source {
     pub path: PathBuf,
+    pub header: Header,
     file: File,
 }
 
-/// The files that the command line names. A folder stands for its `*.rdb` files.
-///
-/// # Errors
-/// A sentence for the user: one cannot be read, or a folder has none.
-pub fn open(paths: &[PathBuf]) -> Result<Vec<Source>, String> {
-    let mut sources = Vec::new();
-    for path in paths {
-        let failed = |e| format!("{}: {e}", path.display());
-        if !path.is_dir() {
-            sources.push(Source::open(path)?);
-            continue;
-        }
-        let mut files = Vec::new();
-        for entry in fs::read_dir(path).map_err(failed)? {
-            let file = entry.map_err(failed)?.path();
-            if file.extension().is_some_and(|it| it == "rdb") {
-                files.push(file);
-            }
-        }
-        if files.is_empty() {
-            return Err(format!("{} has no *.rdb file", path.display()));
-        }
-        files.sort();
-        for file in files {
-            sources.push(Source::open(&file)?);
+/// What the auxiliary fields at the start of a file say. Each of them is optional.
+#[derive(Debug, Default)]
+pub struct Header {
+    /// Unix time in seconds.
+    pub created_s: Option<u64>,
+    /// The writer's replication id.
+    pub history: Option<Vec<u8>>,
+    /// See [`SHARD_FIELD`].
+    pub shard: Option<Vec<u8>>,
+    /// See [`SLOTS_FIELD`].
+    pub slots: Option<SlotSet>,
+    /// See [`LOG_END_FIELD`].
+    pub log_end: Option<Vec<u8>>,
+    /// The writer was importing or migrating slots key by key.
+    pub has_open_slots: bool,
+}
+
+impl Header {
+    fn set(&mut self, name: &[u8], value: Vec<u8>) {
+        let text = String::from_utf8_lossy(&value);
+        match &*String::from_utf8_lossy(name) {
+            "ctime" => self.created_s = text.parse().ok(),
+            "cluster-slot-states" => self.has_open_slots = !text.is_empty(),
+            SLOTS_FIELD => self.slots = parse_slots(&text),
+            "repl-id" => self.history = Some(value),
+            SHARD_FIELD => self.shard = Some(value),
+            LOG_END_FIELD => self.log_end = Some(value),
+            _ => {}
         }
     }
-    Ok(sources)
+}
+
+fn parse_slots(text: &str) -> Option<SlotSet> {
+    let range = |range: &str| {
+        let (first, last) = range.split_once('-')?;
+        let (first, last) = (first.parse().ok()?, last.parse().ok()?);
+        (first <= last && last < SLOTS).then_some((first, last))
+    };
+    let ranges: Option<Vec<(u16, u16)>> = text.split_whitespace().map(range).collect();
+    ranges.map(SlotSet::from_ranges)
 }
 
 /// What a file holds.
@@ -54,9 +79,11 @@ pub enum Item {
     Definition(Kind, Vec<u8>),
     /// Data of this module, which nobody else can read.
     Module(String),
-    /// Slots that were on their way to the file's node, first and last. The node that they came
-    /// from had all of their keys.
-    Arriving(Vec<(u16, u16)>),
+    /// A key of this slot, which the file's writer was still importing. The node that the slot
+    /// came from had all of its keys.
+    Arriving(u16),
+    /// An auxiliary field: name and value.
+    Field(Vec<u8>, Vec<u8>),
     Key(Key),
 }
 
@@ -70,18 +97,67 @@ pub struct Key {
     pub value: Value,
 }
 
+impl Key {
+    /// Estimate of the memory that a server needs for it.
+    pub fn memory_bytes(&self) -> u64 {
+        let value = match self.value.as_ref() {
+            ValueRef::Str(text) => text.len(),
+            value => value.memory(),
+        };
+        (self.name.len() + value + KEY_OVERHEAD_BYTES) as u64
+    }
+}
+
 impl Source {
-    fn open(path: &Path) -> Result<Source, String> {
+    /// Opens a file and reads its header.
+    ///
+    /// # Errors
+    /// It cannot be opened, or is an append-only file.
+    pub fn open(path: &Path) -> Result<Source, String> {
         let failed = |e| format!("{}: {e}", path.display());
-        let file = File::open(path).map_err(failed)?;
-        // It is read twice.
-        if !file.metadata().map_err(failed)?.is_file() {
+        // It is read several times. Opening a pipe would also wait for a writer.
+        if !path.metadata().map_err(failed)?.is_file() {
             return Err(format!("{} is no regular file", path.display()));
         }
-        Ok(Source {
+        let mut source = Source {
             path: path.to_owned(),
-            file,
-        })
+            header: Header::default(),
+            file: File::open(path).map_err(failed)?,
+        };
+        if source.has_commands_at(0)? {
+            return Err(format!(
+                "{} is an append-only file, and only RDB files can be restored. {ADVICE}",
+                path.display()
+            ));
+        }
+        let mut header = Header::default();
+        let mut items = source.items();
+        // Damage is reported when the whole file is read.
+        while let Ok(Some(Item::Field(name, value))) = items.next() {
+            header.set(&name, value);
+        }
+        source.header = header;
+        Ok(source)
+    }
+
+    fn has_commands_at(&self, offset: u64) -> Result<bool, String> {
+        let mut probe = [0; PROBE_BYTES];
+        let read = self.file.read_at(&mut probe, offset);
+        let bytes = read.map_err(|e| format!("{}: {e}", self.path.display()))?;
+        Ok(starts_with_commands(&probe[..bytes]))
+    }
+
+    /// Checks what follows the RDB data. Other bytes than commands are harmless: `valkey-cli` can
+    /// leave its end mark there, or the rest of a longer file that it has overwritten.
+    fn check_end(&self, offset: u64) -> Result<(), String> {
+        match self.has_commands_at(offset)? {
+            true => Err(format!(
+                "{} is an append-only file, whose commands from offset {offset} on cannot be \
+                 restored. {ADVICE}",
+                self.path.display()
+            )),
+            false => Ok(()),
+        }
     }
 
     pub fn bytes(&self) -> u64 {
@@ -93,6 +169,7 @@ impl Source {
         Items {
             source: self,
             reader: None,
+            arriving: SlotSet::new(),
             chunk: vec![0; READ_BYTES],
         }
     }
@@ -102,6 +179,8 @@ impl Source {
 pub struct Items<'a> {
     source: &'a mut Source,
     reader: Option<RdbReader>,
+    /// Slots that the file's writer was importing.
+    arriving: SlotSet,
     chunk: Vec<u8>,
 }
 
@@ -135,12 +214,27 @@ impl Items<'_> {
         };
         loop {
             match reader.poll().map_err(damaged)? {
-                Some(Event::End) => return Ok(None),
+                Some(Event::End) => return self.source.check_end(reader.offset()).map(|()| None),
+                Some(Event::Aux { name, value }) => return Ok(Some(Item::Field(name, value))),
+                // The target has a version record of its own.
+                Some(Event::Definition(Kind::Search, text))
+                    if Scoped::parse(&text)
+                        .is_some_and(|it| holdfast_search::is_version_record(&it)) =>
+                {
+                    continue;
+                }
                 Some(Event::Definition(kind, text)) => {
                     return Ok(Some(Item::Definition(kind, text)));
                 }
                 Some(Event::Module(name)) => return Ok(Some(Item::Module(name))),
-                Some(Event::SlotImport { ranges, .. }) => return Ok(Some(Item::Arriving(ranges))),
+                Some(Event::SlotImport { ranges, .. }) => {
+                    let valid = ranges.into_iter().filter(|(a, b)| a <= b && *b < SLOTS);
+                    self.arriving.extend(&SlotSet::from_ranges(valid));
+                    continue;
+                }
+                Some(Event::Key { key, .. }) if self.arriving.contains(slot_of(&key)) => {
+                    return Ok(Some(Item::Arriving(slot_of(&key))));
+                }
                 Some(Event::Key {
                     db,
                     key,

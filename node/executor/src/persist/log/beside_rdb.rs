@@ -18,7 +18,7 @@ use crate::core::Core;
 use crate::persist::Persistence;
 
 /// A field of an RDB file: the last file that effects were appended to, and its length then.
-pub(crate) const LOG_END_FIELD: &str = "aof-end";
+pub const LOG_END_FIELD: &str = "aof-end";
 
 impl AppendOnly {
     /// What [`LOG_END_FIELD`] says in an RDB file that is begun now. `None`: effects are not logged.

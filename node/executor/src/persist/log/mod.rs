@@ -20,7 +20,7 @@ pub(crate) mod load;
 mod manifest;
 pub(crate) mod rewrite;
 
-pub(crate) use beside_rdb::LOG_END_FIELD;
+pub use beside_rdb::LOG_END_FIELD;
 pub(crate) use load::{LogLoad, NOT_RELOADED, Next};
 pub use manifest::{BadManifest, Manifest, Part, Saved};
 

@@ -1,0 +1,153 @@
+//! The directory that `valkey-cli --cluster backup` writes.
+//!
+//! It writes one file for each primary, named `…-node-HOST-PORT-ID.rdb`, and then `nodes.json`. It
+//! deletes nothing. So a directory that is used repeatedly can hold files of former primaries, and
+//! after an interrupted run files that are newer than `nodes.json`.
+
+use super::inventory::describe_slots;
+use super::selection::{Selection, has_suffix};
+use super::source::Source;
+use holdfast_ids::{SLOTS, SlotSet};
+use holdfast_json::{List, Rules, Value};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+pub const NODES_FILE: &str = "nodes.json";
+
+/// A primary of `nodes.json`.
+struct Primary {
+    id: String,
+    slots: SlotSet,
+    /// It was importing or migrating a slot.
+    has_open_slots: bool,
+}
+
+/// Adds those of `files` to the selection that belong to the backup described by `nodes`.
+///
+/// # Errors
+/// That backup is incomplete, or was partly overwritten.
+pub fn select(nodes: &Path, files: &[PathBuf], selection: &mut Selection) -> Result<(), String> {
+    let shown = nodes.display();
+    let text = fs::read(nodes).map_err(|e| format!("{shown}: {e}"))?;
+    let primaries = parse(&text).ok_or_else(|| {
+        format!("{shown} is damaged, so it is unknown which files belong to the backup")
+    })?;
+    let mut uncovered = SlotSet::full();
+    let mut others = files.to_vec();
+    for primary in &primaries {
+        let suffix = format!("-{}.rdb", primary.id);
+        let mut sources = Vec::new();
+        for path in files.iter().filter(|path| has_suffix(path, &suffix)) {
+            let source = Source::open(path)?;
+            if is_written_after(&source, nodes) {
+                return Err(format!(
+                    "{} is newer than {shown}: a later backup was interrupted, and the files are \
+                     of different times",
+                    path.display()
+                ));
+            }
+            sources.push(source);
+        }
+        // A node whose address has changed has several files.
+        sources.sort_by_key(|source| (source.header.created_s, modified(&source.path)));
+        match sources.pop() {
+            Some(source) => {
+                others.retain(|path| *path != source.path);
+                selection.sources.push(source);
+            }
+            None if primary.slots.is_empty() => {}
+            None => {
+                return Err(format!(
+                    "the backup is incomplete: {shown} lists the primary {} with the slots {}, \
+                     and its file is missing",
+                    primary.id,
+                    describe_slots(&primary.slots)
+                ));
+            }
+        }
+        uncovered.subtract(&primary.slots);
+        selection.has_open_slots |= primary.has_open_slots;
+    }
+    if !uncovered.is_empty() {
+        return Err(format!(
+            "the backup is incomplete: no primary in {shown} has the slots {}",
+            describe_slots(&uncovered)
+        ));
+    }
+    for path in others {
+        let is_of_node = path.file_name().unwrap_or_default().to_string_lossy();
+        if !is_of_node.contains("-node-") || is_written_after(&Source::open(&path)?, nodes) {
+            return Err(format!(
+                "{} is not part of the backup that {shown} describes",
+                path.display()
+            ));
+        }
+        let note = format!("Skipping {}: it is of an earlier backup.", path.display());
+        selection.notes.push(note);
+    }
+    Ok(())
+}
+
+/// Requires both the server's clock and the file system to say so. The first can be skewed, and
+/// copying a directory changes the second.
+fn is_written_after(source: &Source, nodes: &Path) -> bool {
+    let created = source.header.created_s;
+    let created = created.and_then(|s| UNIX_EPOCH.checked_add(Duration::from_secs(s)));
+    modified(nodes).is_some_and(|at| created > Some(at) && modified(&source.path) > Some(at))
+}
+
+fn modified(path: &Path) -> Option<SystemTime> {
+    fs::metadata(path).and_then(|it| it.modified()).ok()
+}
+
+fn parse(text: &[u8]) -> Option<Vec<Primary>> {
+    let rules = Rules {
+        source: holdfast_json::Source::Copy,
+        depth: holdfast_json::MAX_DEPTH,
+    };
+    let (document, _) = holdfast_json::parse(text, rules).ok()?;
+    let mut primaries = Vec::new();
+    for node in items(document.root().value())? {
+        let Value::Object(node) = node else {
+            return None;
+        };
+        if !matches!(member(node, "replicate")?, Value::Null) {
+            continue;
+        }
+        let Value::String(id) = member(node, "name")? else {
+            return None;
+        };
+        let ranges = items(member(node, "slots")?)?.map(range);
+        primaries.push(Primary {
+            id: String::from_utf8_lossy(id).into_owned(),
+            slots: SlotSet::from_ranges(ranges.collect::<Option<Vec<_>>>()?),
+            has_open_slots: member(node, "migrating")
+                .or(member(node, "importing"))
+                .is_some(),
+        });
+    }
+    Some(primaries)
+}
+
+/// `[first, last]` or `[slot]`.
+fn range(value: Value<'_>) -> Option<(u16, u16)> {
+    let mut slots = items(value)?.map(|slot| match slot {
+        Value::Int(slot) => u16::try_from(slot).ok().filter(|slot| *slot < SLOTS),
+        _ => None,
+    });
+    let first = slots.next()??;
+    let last = slots.next().unwrap_or(Some(first))?;
+    (first <= last).then_some((first, last))
+}
+
+fn items(value: Value<'_>) -> Option<impl Iterator<Item = Value<'_>>> {
+    let Value::Array(list) = value else {
+        return None;
+    };
+    Some((0..list.len()).filter_map(move |at| Some(list.get(at)?.value())))
+}
+
+fn member<'a>(object: List<'a>, name: &str) -> Option<Value<'a>> {
+    Some(object.member(name.as_bytes())?.1.value())
+}

@@ -1,0 +1,143 @@
+//! Resolves the paths on the command line to RDB files.
+//!
+//! A directory stands for all data in it, so it is refused unless its RDB files hold that data. A
+//! file that is named explicitly stands only for itself.
+
+use super::source::Source;
+use super::{append_only, cluster_backup};
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+/// The way around a refused directory.
+pub const NAME_THE_FILES: &str = "To restore single RDB files regardless, name them instead of the \
+                                  directory";
+
+/// The files to restore.
+#[derive(Debug, Default)]
+pub struct Selection {
+    pub sources: Vec<Source>,
+    /// A directory was named: the files are expected to be a complete backup.
+    pub has_directory: bool,
+    /// Slots were being moved key by key while the files were written.
+    pub has_open_slots: bool,
+    /// Lines for the user.
+    pub notes: Vec<String>,
+}
+
+/// Opens the files that the paths stand for.
+///
+/// # Errors
+/// A path cannot be read, or its RDB files are not all of its data.
+pub fn select(paths: &[PathBuf]) -> Result<Selection, String> {
+    let mut selection = Selection::default();
+    for path in paths {
+        match path.is_dir() {
+            true => selection.add_directory(path)?,
+            false => selection.add_file(path)?,
+        }
+    }
+    let mut sources = selection.sources.iter();
+    selection.has_open_slots |= sources.len() > 1 && sources.any(|it| it.header.has_open_slots);
+    Ok(selection)
+}
+
+impl Selection {
+    fn add_directory(&mut self, dir: &Path) -> Result<(), String> {
+        let all = entries(dir)?;
+        let mut files = all.clone();
+        files.retain(|path| has_suffix(path, ".rdb"));
+        if all.iter().any(|path| append_only::is_part(path)) {
+            self.sources
+                .push(Source::open(&append_only::complete_base(dir)?)?);
+            return Ok(());
+        }
+        if files.is_empty() {
+            let hint = match all.iter().find(|path| is_append_only_directory(path)) {
+                Some(log) => format!(
+                    ", only the append-only file in {}. {}",
+                    log.display(),
+                    append_only::ADVICE
+                ),
+                None => String::new(),
+            };
+            return Err(format!("{} has no *.rdb file{hint}", dir.display()));
+        }
+        self.has_directory = true;
+        let nodes = dir.join(cluster_backup::NODES_FILE);
+        if nodes.exists() {
+            let selected = cluster_backup::select(&nodes, &files, self);
+            return selected.map_err(|reason| format!("{reason}. {NAME_THE_FILES}"));
+        }
+        for file in files {
+            let source = Source::open(&file)?;
+            if let Some(reason) = outdated(&source, &all) {
+                return Err(format!("{reason}. {NAME_THE_FILES}"));
+            }
+            self.sources.push(source);
+        }
+        Ok(())
+    }
+
+    fn add_file(&mut self, path: &Path) -> Result<(), String> {
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+        let dir = dir.unwrap_or(Path::new("."));
+        if has_suffix(path, ".manifest") && path.is_file() {
+            self.sources
+                .push(Source::open(&append_only::complete_base(dir)?)?);
+            return Ok(());
+        }
+        let source = Source::open(path)?;
+        if has_suffix(path, ".base.rdb") && is_append_only_directory(dir) {
+            let base = append_only::complete_base(dir)?;
+            if base.file_name() != path.file_name() {
+                let (path, base) = (path.display(), base.display());
+                return Err(format!("{path} is outdated: {base} has replaced it"));
+            }
+        } else if let Some(reason) = outdated(&source, &entries(dir).unwrap_or_default()) {
+            self.notes.push(format!("Warning: {reason}."));
+        }
+        self.sources.push(source);
+        Ok(())
+    }
+}
+
+/// Why the file may be older than other data in its directory, whose entries are `siblings`.
+fn outdated(source: &Source, siblings: &[PathBuf]) -> Option<String> {
+    let log_end = source.header.log_end.as_deref();
+    siblings.iter().find_map(|path| {
+        let what = if path.file_name() == Some("raft".as_ref()) && path.is_dir() {
+            "the log of a durable node"
+        } else if has_suffix(path, ".aof") && *path != source.path
+            || is_append_only_directory(path) && append_only::may_be_newer(path, log_end)
+        {
+            "the append-only file"
+        } else {
+            return None;
+        };
+        Some(format!(
+            "{} may lack writes that {what} in {} has",
+            source.path.display(),
+            path.display()
+        ))
+    })
+}
+
+fn is_append_only_directory(path: &Path) -> bool {
+    path.is_dir() && entries(path).is_ok_and(|all| all.iter().any(|it| append_only::is_part(it)))
+}
+
+/// The entries of a directory, sorted by name.
+///
+/// # Errors
+/// It cannot be read.
+pub fn entries(dir: &Path) -> Result<Vec<PathBuf>, String> {
+    let paths = fs::read_dir(dir).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
+    let mut paths: Vec<PathBuf> = paths.map_err(|e| format!("{}: {e}", dir.display()))?;
+    paths.sort();
+    Ok(paths)
+}
+
+pub fn has_suffix(path: &Path, suffix: &str) -> bool {
+    path.as_os_str().as_bytes().ends_with(suffix.as_bytes())
+}
