@@ -2,19 +2,22 @@
 //!
 //! Its nodes have all that this takes. Each one changes when it starts with `cluster-enabled yes`, and
 //! they may do so one after the other. So this command changes nothing: it says what clients will miss,
-//! and which node comes next.
+//! and which node comes next. It verifies each restarted node before it names the next one.
 
 use crate::command_line::{Arguments, Place, Server, ServerOptions, TlsFiles};
 use crate::config::durable_nodes;
 use crate::local_cluster::view::field;
+use crate::move_in::facts::keys_of;
 use crate::move_in::peer::{Peer, Trouble};
 use crate::move_in::screen::Screen;
+use crate::move_in::waits::{Stall, parse_timeout};
 use holdfast_bench::net::Address;
+use holdfast_ids::SLOTS;
 use holdfast_resp::reply::Reply;
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const USAGE: &str = "\
 Usage: holdfast make-cluster --node HOST:PORT [options]
@@ -25,6 +28,7 @@ interrupted and started again.
 
   --node HOST:PORT        any node of the durable server
   --dry-run               only say what clients will not find
+  --timeout SECONDS       give up when one step takes longer than this (default: 900)
 
   --node-user NAME        the user there, and --node-password. The variables HOLDFAST_NODE_USER and
                           HOLDFAST_NODE_PASSWORD serve as well
@@ -35,10 +39,17 @@ interrupted and started again.
 
 const POLL: Duration = Duration::from_millis(500);
 
+/// Default for how long one step may take. An operator has to restart a node within it.
+const STEP_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// How long a node may be unreachable at the start. No node is restarted while another is down.
+const REACH_TIMEOUT: Duration = Duration::from_secs(10);
+
 #[derive(Debug)]
 struct Options {
     node: Server,
     dry_run: bool,
+    timeout: Duration,
 }
 
 /// Reads the command line. `None`: it asks for [`USAGE`].
@@ -47,13 +58,14 @@ fn parse(
     variable: impl Fn(&str) -> Option<String>,
 ) -> Result<Option<Options>, String> {
     let (mut node, mut tls) = (ServerOptions::new("node"), TlsFiles::default());
-    let mut dry_run = false;
+    let (mut dry_run, mut timeout) = (false, STEP_TIMEOUT);
     let mut args = Arguments::new(args);
     while let Some(option) = args.next()? {
         if node.take(&option, &mut args)? || tls.take(&option, &mut args)? {
             continue;
         }
         match option.as_str() {
+            "--timeout" => timeout = parse_timeout(&args.value()?)?,
             _ if args.has_value() => {
                 return Err(format!("{option} takes no value, or is no option"));
             }
@@ -65,7 +77,11 @@ fn parse(
     }
     let tls = tls.read(node.secure)?;
     let node = node.server(tls.as_ref(), &variable)?;
-    Ok(Some(Options { node, dry_run }))
+    Ok(Some(Options {
+        node,
+        dry_run,
+        timeout,
+    }))
 }
 
 /// Runs the command with the arguments behind `make-cluster`. The exit code is 2 for a wrong command line.
@@ -154,6 +170,7 @@ fn lead_over(options: &Options) -> Result<(), String> {
             Peer::new(server)
         })
         .collect();
+    reach_all(&mut peers, REACH_TIMEOUT.min(options.timeout))?;
     let mut screen = Screen::new();
     if !Node::read(&info).is_clustered {
         for text in missed(&mut first).map_err(failed)? {
@@ -163,42 +180,144 @@ fn lead_over(options: &Options) -> Result<(), String> {
     if options.dry_run {
         return Ok(());
     }
-    let mut said = Step::Wait;
+    let mut expected = Expected::default();
+    let (mut said, mut stall) = (Step::Wait, Stall::new());
     loop {
-        let nodes: Vec<Option<Node>> = (peers.iter_mut())
-            .map(|peer| {
-                let info = peer.call(&["PING"]).and_then(|_| peer.text(&["INFO"]));
-                info.ok().map(|info| Node::read(&info))
-            })
+        let answers: Vec<Result<String, Trouble>> = (peers.iter_mut())
+            .map(|peer| peer.call(&["PING"]).and_then(|_| peer.text(&["INFO"])))
             .collect();
-        match next(&nodes) {
+        let answered = || answers.iter().map(|answer| answer.as_deref().ok());
+        answered().flatten().for_each(|info| expected.learn(info));
+        for (peer, info) in peers.iter_mut().zip(answered()) {
+            info.map_or(Ok(()), |info| expected.check(peer, info))?;
+        }
+        let nodes: Vec<Option<Node>> = answered().map(|info| info.map(Node::read)).collect();
+        let step = next(&nodes);
+        let awaited = match step {
             Step::Wait => {
-                let away = peers.iter().zip(&nodes).find(|(_, node)| node.is_none());
-                let whom = away.map_or("all nodes to have the data".to_owned(), |(peer, _)| {
-                    peer.place.to_string()
-                });
-                screen.progress(&format!("Waiting for {whom}"));
+                let mut all = peers.iter().zip(&answers);
+                let away = all.find_map(|(peer, it)| Some((&peer.place, it.as_ref().err()?)));
+                away.map_or("all nodes to have the data".to_owned(), |(place, why)| {
+                    format!("{place} ({why})")
+                })
             }
-            Step::Restart(at) if said != Step::Restart(at) => {
+            Step::Restart(at) => {
+                format!("{} to restart with 'cluster-enabled yes'", peers[at].place)
+            }
+            Step::Done => match own_slots(&mut peers).and_then(|()| serve_slots(&mut peers)) {
+                Ok(()) => {
+                    screen.line("All nodes are in a cluster of one shard, which others can join.");
+                    return Ok(());
+                }
+                Err(why) => format!("the cluster to serve all slots ({why})"),
+            },
+        };
+        match step {
+            Step::Restart(at) if said != step => {
                 if said == Step::Wait {
                     screen.line(
                         "Add 'cluster-enabled yes' to the configuration of each node, and take \
                          'sentinel-port' away.",
                     );
                 }
-                said = Step::Restart(at);
+                said = step;
                 screen.line(&format!("Restart {} now.", peers[at].place));
             }
             Step::Restart(_) => {}
-            Step::Done => {
-                let owned = own_slots(&mut peers);
-                owned.map_err(|trouble| trouble.to_string())?;
-                screen.line("All nodes are in a cluster of one shard, which others can join.");
-                return Ok(());
-            }
+            Step::Wait | Step::Done => screen.progress(&format!("Waiting for {awaited}")),
+        }
+        // Only naming another node is progress: one that crashes repeatedly changes `step`, too.
+        if stall.observe(said, Instant::now()) > options.timeout {
+            return Err(format!(
+                "gave up after {} s of waiting for {awaited}. The same command continues from here",
+                options.timeout.as_secs()
+            ));
         }
         sleep(POLL);
     }
+}
+
+/// # Errors
+/// A node does not answer within `timeout`.
+fn reach_all(peers: &mut [Peer], timeout: Duration) -> Result<(), String> {
+    let deadline = Instant::now() + timeout;
+    for peer in peers {
+        while let Err(trouble) = peer.text(&["INFO", "server"]) {
+            if Instant::now() > deadline {
+                return Err(format!(
+                    "{}: {trouble}. All nodes must be up before one is restarted",
+                    peer.place
+                ));
+            }
+            sleep(POLL);
+        }
+    }
+    Ok(())
+}
+
+/// What the nodes must still have after their restarts.
+#[derive(Default)]
+struct Expected {
+    /// The id of the durable server, which its shard keeps.
+    shard: Option<String>,
+    /// The highest database with keys at any node.
+    last_db: u32,
+}
+
+impl Expected {
+    fn learn(&mut self, info: &str) {
+        let last_db = info.lines().filter_map(keys_of).map(|(db, _)| db).max();
+        self.last_db = self.last_db.max(last_db.unwrap_or(0));
+        let node = Node::read(info);
+        if self.shard.is_none() && node.leads && !node.is_clustered {
+            self.shard = field(info, "durability_shard").map(str::to_owned);
+        }
+    }
+
+    /// # Errors
+    /// The node does not serve all data of the durable server.
+    fn check(&self, peer: &mut Peer, info: &str) -> Result<(), String> {
+        let (place, node) = (peer.place.clone(), Node::read(info));
+        let shard = field(info, "durability_shard");
+        let is_another = node.leads && self.shard.is_some() && shard != self.shard.as_deref();
+        if is_another || field(info, "durability_mode") != Some("quorum") {
+            return Err(format!(
+                "{place} does not have the durable server's data. Restart it with its former \
+                 directory and 'durability quorum'"
+            ));
+        }
+        if !node.is_clustered || self.last_db == 0 {
+            return Ok(());
+        }
+        // A user who may not read directives cannot have this checked.
+        let mut directive = |name| peer.directive(name).ok().flatten();
+        let databases = directive("cluster-databases").and_then(|it| it.parse::<u32>().ok());
+        let lacks_keys = databases.is_some_and(|count| count <= self.last_db);
+        match lacks_keys && directive("witness").as_deref() != Some("yes") {
+            true => Err(format!(
+                "clients of {place} cannot reach the keys in database {}. Restart it with \
+                 'cluster-databases {}', and run this command again",
+                self.last_db,
+                self.last_db + 1
+            )),
+            false => Ok(()),
+        }
+    }
+}
+
+/// # Errors
+/// A node does not see all slots served.
+fn serve_slots(peers: &mut [Peer]) -> Result<(), Trouble> {
+    for peer in peers {
+        let info = peer.text(&["CLUSTER", "INFO"])?;
+        let state = field(&info, "cluster_state").unwrap_or_default();
+        let slots = field(&info, "cluster_slots_assigned").unwrap_or_default();
+        if state != "ok" || slots != SLOTS.to_string() {
+            let text = format!("{} has the state {state} and {slots} slots", peer.place);
+            return Err(Trouble::Refused(text));
+        }
+    }
+    Ok(())
 }
 
 /// Where the nodes are.

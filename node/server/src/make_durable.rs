@@ -1,25 +1,33 @@
 //! `holdfast make-durable`: a plain server with its data becomes durable in its directory.
 //!
 //! A plain server loads a copy of the old files, and a durable one copies its data into a shard's log.
-//! Both are processes of their own, at ports of this machine that nobody was told of. The old files are
-//! only read. They are moved away when the log is whole and has its place.
+//! Both are temporary processes. The old files are only read. They are moved away when the log is
+//! complete, verified, and in its place.
+
+mod helper;
+mod in_use;
+mod old_files;
+
+pub(crate) use in_use::mark_in_use;
 
 use crate::config;
 use crate::config::Config;
 use crate::control::raft_dir;
-use crate::local_cluster::client::{Client, ClientError};
-use crate::local_cluster::process::{self, Process};
-use crate::local_cluster::view::field;
+use crate::local_cluster::process;
+use crate::move_in::bytes;
+use crate::move_in::facts::{Facts, Link, Role};
+use crate::move_in::peer::Trouble;
+use crate::move_in::waits::{CopyWatch, STALL_TIMEOUT};
+use helper::{Credentials, Helper, POLL};
 use holdfast_raft_log::disk::sync_names;
+use old_files::OldFiles;
 use std::ffi::OsString;
 use std::fs;
 use std::io;
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
-use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const USAGE: &str = "\
 Usage: holdfast make-durable [file.conf] [--directive value ...]
@@ -33,10 +41,17 @@ The old files go to 'before-durable' in its directory.
 const MAKING: &str = "making-durable";
 /// Where the old files go.
 const BEFORE: &str = "before-durable";
-const POLL: Duration = Duration::from_millis(200);
-/// How long a server may take for one answer. It reads all data for a digest.
-const PATIENCE: Duration = Duration::from_secs(3600);
-const STOP_PATIENCE: Duration = Duration::from_secs(60);
+/// How long a server may take for a digest, for which it reads all data.
+const DIGEST_TIMEOUT: Duration = Duration::from_secs(3600);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Directives that affect how data is read. Both helper servers get the user's values.
+const INHERITED: [&str; 5] = [
+    "databases",
+    "extended-redis-compatibility",
+    "proto-max-bulk-len",
+    "rdb-version-check",
+    "rdbchecksum",
+];
 /// Keys that expire while one of the two is read make a difference that is none.
 const DIGESTS: usize = 10;
 
@@ -74,84 +89,17 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// One of the two servers.
-struct Server {
-    what: &'static str,
-    process: Process,
-    port: u16,
-    log: PathBuf,
-}
-
-impl Server {
-    fn start(
-        what: &'static str,
-        log: PathBuf,
-        directives: &[(&str, &str)],
-    ) -> Result<Self, String> {
-        let begin = || {
-            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-            let port = listener.local_addr()?.port();
-            drop(listener);
-            let number = port.to_string();
-            let common = [
-                ("--port", number.as_str()),
-                ("--bind", "127.0.0.1"),
-                ("--save", ""),
-                ("--enable-debug-command", "yes"),
-            ];
-            let all = common.iter().chain(directives);
-            let args = all.flat_map(|(name, value)| [*name, *value]);
-            let process = process::spawn(args, Path::new("/"), &log)?;
-            Ok::<_, io::Error>((port, process))
-        };
-        let (port, process) = begin().map_err(|error| format!("{what} cannot start: {error}"))?;
-        Ok(Server {
-            what,
-            process,
-            port,
-            log,
-        })
-    }
-
-    /// # Errors
-    /// The server has ended.
-    fn check(&mut self) -> Result<(), String> {
-        match self.process.ended() {
-            Ok(None) => Ok(()),
-            _ => Err(format!(
-                "{} has ended. It said last:\n{}",
-                self.what,
-                process::tail(&self.log)
-            )),
-        }
-    }
-
-    /// Waits until it has read its data, and answers.
-    fn client(&mut self) -> Result<Client, String> {
-        loop {
-            self.check()?;
-            let client = Client::connect(self.port, PATIENCE);
-            let answer = client.and_then(|mut client| client.call(&["PING"]).map(|_| client));
-            match answer {
-                Ok(client) => return Ok(client),
-                Err(ClientError::Garbled(reason)) => return Err(reason),
-                Err(_) => sleep(POLL),
-            }
-        }
-    }
-}
-
-/// A field of `INFO replication`.
-fn replication(client: &mut Client, name: &str) -> Result<String, String> {
-    let info = client.text(&["INFO", "replication"]);
-    let info = info.map_err(|error| error.to_string())?;
-    Ok(field(&info, name).unwrap_or_default().to_owned())
-}
-
 fn make(config: &Config) -> Result<(), String> {
     let at = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
     if config.yes("cluster-enabled") || config.yes("witness") {
         return Err("this is for servers without a cluster that have data".into());
+    }
+    if !config.get("replicaof").is_empty() {
+        return Err(format!(
+            "this is a replica of {}, and its files may lack that server's latest writes. Convert \
+             the primary, or remove 'replicaof'",
+            config.get("replicaof")
+        ));
     }
     let (dir, logs) = (config.dir(), raft_dir(config));
     if logs.exists() {
@@ -160,35 +108,9 @@ fn make(config: &Config) -> Result<(), String> {
             logs.display()
         ));
     }
-    if let Some(place) = answers(config) {
-        return Err(format!(
-            "something answers at {place}. Stop the server first"
-        ));
-    }
-    let names = ["dbfilename", "appenddirname"].map(|name| config.get(name));
-    let old: Vec<&str> = names
-        .into_iter()
-        .filter(|name| config.path(name).exists())
-        .collect();
-    let has_log = match old[..] {
-        [] => {
-            return Err(format!(
-                "there is no data in {}. Start the server with 'durability quorum'",
-                dir.display()
-            ));
-        }
-        [only] => only == names[1],
-        // Whichever the server did not use is old.
-        _ if config.yes("appendonly") => true,
-        _ => {
-            return Err(format!(
-                "{} and {} are both there. If the server ran with 'appendonly yes', add --appendonly \
-                 yes. If not, move the second one away",
-                config.path(names[0]).display(),
-                config.path(names[1]).display()
-            ));
-        }
-    };
+    in_use::check_addresses(config)?;
+    let _lock = in_use::lock_out_servers(config)?;
+    let old = OldFiles::find(config)?;
     let (making, before) = (dir.join(MAKING), dir.join(BEFORE));
     if before.exists() {
         return Err(format!(
@@ -201,23 +123,23 @@ fn make(config: &Config) -> Result<(), String> {
         _ => {}
     }
     fs::create_dir_all(&making).map_err(|error| at(&making, error))?;
-    let files = making.join("old");
-    fs::create_dir_all(&files).map_err(|error| at(&files, error))?;
-    let used = names[usize::from(has_log)];
-    copy_files(&config.path(used), &files.join(used)).map_err(|error| at(&files, error))?;
-    copy(config, &files, &making, has_log)?;
+    let converted = convert(config, &old, &making).and_then(|keys| {
+        // A server that takes no lock may have started meanwhile.
+        in_use::check_addresses(config)?;
+        old.check_unchanged().map(|()| keys)
+    });
+    let keys = converted.inspect_err(|_| {
+        // It holds only copies. If this fails, the next run removes it.
+        let _ = fs::remove_dir_all(&making);
+    })?;
 
     // The log first: with it the server starts, whatever else is there.
-    let step = |from: &Path, to: &Path| fs::rename(from, to).map_err(|error| at(from, error));
-    step(&making.join("raft"), &logs)?;
+    fs::rename(making.join("raft"), &logs).map_err(|error| at(&logs, error))?;
     sync_names(&dir).map_err(|error| at(&dir, error))?;
-    fs::create_dir_all(&before).map_err(|error| at(&before, error))?;
-    for name in old {
-        step(&config.path(name), &before.join(name))?;
-    }
+    old.move_to(&before).map_err(|error| at(&before, error))?;
     fs::remove_dir_all(&making).map_err(|error| at(&making, error))?;
     println!(
-        "The data are in {}, and the old files in {}.",
+        "The {keys} keys are in {}, and the old files in {}.",
         logs.display(),
         before.display()
     );
@@ -225,101 +147,116 @@ fn make(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-/// Where a server answers that has one of the addresses of this configuration on this machine.
-fn answers(config: &Config) -> Option<String> {
-    let is_there = |port: u16| {
-        let address = (Ipv4Addr::LOCALHOST, port).into();
-        port != 0 && TcpStream::connect_timeout(&address, POLL).is_ok()
+/// Builds a log in `making` with the data of the old files. Returns the number of keys.
+fn convert(config: &Config, files: &OldFiles, making: &Path) -> Result<u64, String> {
+    let credentials = Credentials::create(making);
+    let credentials = credentials.map_err(|e| format!("{}: {e}", making.display()))?;
+    let start = |what, log: &str, own: &[(&str, &str)]| {
+        let inherited = INHERITED.map(|name| (name, config.get(name)));
+        let directives = [own, &inherited].concat();
+        Helper::start(what, making.join(log), &credentials, &directives)
     };
-    let ports = ["port", "tls-port"].map(|name| u16::try_from(config.int(name)).unwrap_or(0));
-    let port = ports.into_iter().find(|port| is_there(*port));
-    let socket = Some(config.get("unixsocket")).filter(|path| !path.is_empty());
-    let socket = socket.filter(|path| UnixStream::connect(config.path(path)).is_ok());
-    port.map(|port| format!("port {port}"))
-        .or(socket.map(str::to_owned))
-}
-
-/// Copies a file, or a directory of files.
-fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
-    if !from.is_dir() {
-        return fs::copy(from, to).map(drop);
-    }
-    fs::create_dir_all(to)?;
-    for entry in fs::read_dir(from)? {
-        let entry = entry?;
-        fs::copy(entry.path(), to.join(entry.file_name()))?;
-    }
-    Ok(())
-}
-
-/// Has a durable server in `making` copy the data of the files in `dir`.
-fn copy(config: &Config, dir: &Path, making: &Path, has_log: bool) -> Result<(), String> {
-    let (dir, place) = (dir.to_string_lossy(), making.to_string_lossy());
-    let databases = ("--databases", config.get("databases"));
-    let old = [
-        ("--dir", &*dir),
-        ("--dbfilename", config.get("dbfilename")),
-        ("--appenddirname", config.get("appenddirname")),
-        ("--appendfilename", config.get("appendfilename")),
-        ("--appendonly", if has_log { "yes" } else { "no" }),
-        databases,
-    ];
-    println!("Loading the old files.");
-    let mut old = Server::start(
+    println!(
+        "Loading the old files, last written {} s ago.",
+        files.age_s()
+    );
+    let copies = making.join("old");
+    files.copy_to(&copies)?;
+    let mut old = start(
         "the server with the old files",
-        making.join("old.log"),
-        &old,
+        "old.log",
+        &[
+            ("dir", &copies.to_string_lossy()),
+            ("dbfilename", config.get("dbfilename")),
+            ("appenddirname", config.get("appenddirname")),
+            ("appendfilename", config.get("appendfilename")),
+            ("appendonly", if files.has_log { "yes" } else { "no" }),
+            ("aof-load-truncated", load_truncated(config)),
+        ],
     )?;
-    let mut from = old.client()?;
-    let new = [("--dir", &*place), ("--durability", "quorum"), databases];
-    let mut new = Server::start("the durable server", making.join("new.log"), &new)?;
-    let mut to = new.client()?;
+    if let Some((path, cut)) = files.truncated_in(&copies) {
+        println!(
+            "Warning: {} is truncated. Its last {cut} bytes were skipped ('aof-load-truncated yes').",
+            path.display()
+        );
+    }
+    check_memory(config, &old.facts()?)?;
+    let directives = [
+        ("dir", &*making.to_string_lossy()),
+        ("durability", "quorum"),
+    ];
+    let mut new = start("the durable server", "new.log", &directives)?;
 
     println!("Copying the data into the log.");
-    let said = |error: ClientError| error.to_string();
-    let port = old.port.to_string();
-    loop {
-        // It may have yet to lead the shard that it is alone in.
-        match to.call(&["REPLICAOF", "127.0.0.1", &port]) {
-            Ok(_) => break,
-            Err(ClientError::Refused(reason)) if reason.starts_with("ERR") => return Err(reason),
-            Err(ClientError::Refused(_)) => sleep(POLL),
-            Err(error) => return Err(said(error)),
-        }
-    }
-    loop {
-        old.check()?;
-        new.check()?;
-        let end = replication(&mut from, "master_repl_offset")?;
-        let is_up = replication(&mut to, "master_link_status")? == "up";
-        if is_up && replication(&mut to, "slave_repl_offset")? == end {
-            break;
-        }
-        sleep(POLL);
-    }
+    let source = old.peer.place.clone();
+    new.call_when_ready(&["REPLICAOF", &source.host, &source.port.to_string()])?;
+    wait_for_copy(&mut old, &mut new)?;
     println!("Comparing.");
-    let mut digest = || {
-        let [a, b] = [&mut from, &mut to].map(|client| client.text(&["DEBUG", "DIGEST"]));
-        Ok::<_, String>(a.map_err(said)? == b.map_err(said)?)
-    };
-    let mut is_equal = false;
-    for _ in 0..DIGESTS {
-        is_equal = digest()?;
-        if is_equal {
-            break;
-        }
-        sleep(POLL);
-    }
-    if !is_equal {
-        return Err("the copy differs from the old data, which are as they were".into());
-    }
-    to.call(&["REPLICAOF", "NO", "ONE"]).map_err(said)?;
-    let killed = process::stop_all([new.process, old.process].into_iter(), STOP_PATIENCE);
-    match killed {
-        0 => Ok(()),
+    let keys = compare(&mut old, &mut new)?;
+    new.call_when_ready(&["REPLICAOF", "NO", "ONE"])?;
+    match process::stop_all([new.process, old.process].into_iter(), STOP_TIMEOUT) {
+        0 => Ok(keys),
         _ => Err(format!(
             "a server did not stop in {} s",
-            STOP_PATIENCE.as_secs()
+            STOP_TIMEOUT.as_secs()
         )),
     }
+}
+
+/// A truncated file may be a crash's harmless leftover, or an incomplete copy. So it is loaded only
+/// if the user says so, whatever the directive's default.
+fn load_truncated(config: &Config) -> &str {
+    match config.is_given("aof-load-truncated") {
+        true => config.get("aof-load-truncated"),
+        false => "no",
+    }
+}
+
+/// # Errors
+/// The durable server would evict keys as soon as it starts.
+fn check_memory(config: &Config, loaded: &Facts) -> Result<(), String> {
+    let limit = config.size("maxmemory") as u64;
+    let evicts = config.get("maxmemory-policy") != "noeviction";
+    match evicts && limit > 0 && loaded.memory.used > limit {
+        true => Err(format!(
+            "the data needs {}, but maxmemory is {}: the durable server would evict keys. Raise \
+             maxmemory, or accept that by adding --maxmemory 0 to this command",
+            bytes(loaded.memory.used),
+            bytes(limit)
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Waits until `new` has committed all that `old` has.
+fn wait_for_copy(old: &mut Helper, new: &mut Helper) -> Result<(), String> {
+    let mut watch = CopyWatch::new(STALL_TIMEOUT);
+    loop {
+        let (from, to) = (old.facts()?, new.facts()?);
+        let is_up = matches!(to.role, Role::Replica { link: Link::Up, .. });
+        if is_up && to.offset >= from.offset {
+            return Ok(());
+        }
+        let copying = watch.check(&from, &to, Instant::now());
+        copying.map_err(|error| format!("copying into the log failed: {error}"))?;
+        sleep(POLL);
+    }
+}
+
+/// Compares the keys and function libraries of both servers. Returns the number of keys.
+fn compare(old: &mut Helper, new: &mut Helper) -> Result<u64, String> {
+    let digest = |helper: &mut Helper| {
+        let digest = helper
+            .peer
+            .call_within(&["DEBUG", "DIGEST"], DIGEST_TIMEOUT);
+        digest.map_err(|error: Trouble| format!("comparing failed: {error}"))
+    };
+    for _ in 0..DIGESTS {
+        let (from, to) = (old.facts()?, new.facts()?);
+        if from.libraries == to.libraries && digest(old)? == digest(new)? {
+            return Ok(to.keys_total());
+        }
+        sleep(POLL);
+    }
+    Err("the copy differs from the old data, which is unchanged".into())
 }
