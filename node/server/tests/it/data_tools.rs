@@ -1,0 +1,543 @@
+//! `restore`, `migrate`, `make-durable` and `make-cluster` fail with the cause instead of reporting
+//! success for incomplete or stale data.
+
+use crate::harness::client::Reply;
+use crate::harness::cluster::{PATIENCE, free_port};
+use crate::harness::{Client, Cluster, NodeRef};
+use crate::tools;
+use rustix::process::{Pid, Signal, kill_process};
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::thread;
+use std::time::{Duration, SystemTime};
+
+const PLAIN: [&str; 3] = [
+    "cluster-enabled no",
+    "save \"\"",
+    "repl-diskless-sync-delay 0",
+];
+const SMALL_CACHE: [&str; 2] = ["maxmemory 6mb", "maxmemory-policy allkeys-lru"];
+const LIBRARY: &[u8] = b"#!lua name=lib\nserver.register_function('f', function() return 5 end)";
+
+/// Whether a command succeeded, and its output.
+type Outcome = (bool, String);
+
+#[track_caller]
+fn assert_outcome((success, output): Outcome, expected: bool, parts: &[&str]) {
+    assert_eq!(success, expected, "{output}");
+    for part in parts {
+        assert!(output.contains(part), "'{part}' is not in:\n{output}");
+    }
+}
+
+#[track_caller]
+fn succeeds(outcome: Outcome, parts: &[&str]) {
+    assert_outcome(outcome, true, parts);
+}
+
+#[track_caller]
+fn fails(outcome: Outcome, parts: &[&str]) {
+    assert_outcome(outcome, false, parts);
+}
+
+fn holdfast(command: &str) -> Command {
+    let mut program = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+    program.arg(command);
+    program
+}
+
+fn address(port: u16) -> String {
+    format!("127.0.0.1:{port}")
+}
+
+fn restore(port: u16, paths: &[&Path], options: &[&str]) -> Outcome {
+    let mut command = holdfast("restore");
+    command.args(paths).args(["--to", &address(port)]);
+    tools::run(command.args(options), PATIENCE)
+}
+
+fn migrate(from: u16, to: u16, options: &[&str]) -> Outcome {
+    let mut command = holdfast("migrate");
+    command.args(["--from", &address(from), "--to", &address(to), "--yes"]);
+    tools::run(command.args(options), PATIENCE)
+}
+
+fn make_durable_command(cluster: &Cluster, node: NodeRef, options: &[&str]) -> Command {
+    let config = format!("node-{}.conf", cluster.port(node));
+    let mut command = holdfast("make-durable");
+    command.arg(cluster.dir().join(config)).args(options);
+    command
+}
+
+fn make_durable(cluster: &Cluster, node: NodeRef, options: &[&str]) -> Outcome {
+    tools::run(&mut make_durable_command(cluster, node, options), PATIENCE)
+}
+
+fn make_cluster(port: u16, options: &[&str]) -> Outcome {
+    let mut command = holdfast("make-cluster");
+    command.args(["--node", &address(port)]).args(options);
+    tools::run(&mut command, PATIENCE)
+}
+
+/// Starts a plain server. Returns it and a connection to it.
+fn plain(cluster: &mut Cluster, config: &[&str]) -> (NodeRef, Client) {
+    let node = cluster.add_node(&[&PLAIN[..], config].concat());
+    cluster.start(node);
+    (node, cluster.client(node))
+}
+
+/// Saves the node's data, and moves the file to `name` in the test's directory.
+fn saved(cluster: &Cluster, node: NodeRef, name: &str) -> PathBuf {
+    cluster.client(node).ok("SAVE");
+    let file = cluster.dir().join(name);
+    fs::create_dir_all(file.parent().expect("a directory")).expect("created");
+    fs::rename(cluster.node_dir(node).join("dump.rdb"), &file).expect("moved");
+    file
+}
+
+/// The files in `dir` whose names end with `suffix`, sorted.
+fn files(dir: &Path, suffix: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).expect("a directory");
+    let mut paths: Vec<PathBuf> = entries.map(|it| it.expect("an entry").path()).collect();
+    paths.retain(|path| path.to_string_lossy().ends_with(suffix));
+    paths.sort();
+    paths
+}
+
+fn load_library(client: &mut Client) {
+    let reply = client.try_call(&[b"FUNCTION", b"LOAD", LIBRARY]);
+    assert_eq!(reply.expect("a reply").as_bytes(), Some(&b"lib"[..]));
+}
+
+/// Runs `valkey-cli`, which must succeed. `false`: it is not installed.
+fn valkey_cli(args: &[&str], path: &Path) -> bool {
+    let Some(program) = tools::find("valkey-cli") else {
+        tools::skipped("backups", "valkey-cli is not installed");
+        return false;
+    };
+    let mut command = Command::new(program);
+    succeeds(tools::run(command.args(args).arg(path), PATIENCE), &[]);
+    true
+}
+
+fn rewrite_log(cluster: &mut Cluster, node: NodeRef) {
+    cluster.client(node).ask("BGREWRITEAOF");
+    cluster.wait("the rewrite to end", |cluster| {
+        let mut client = cluster.client(node);
+        let fields = ["aof_rewrite_scheduled", "aof_rewrite_in_progress"];
+        let mut is_zero = |name| client.info("persistence", name).as_deref() == Some("0");
+        fields.into_iter().all(&mut is_zero)
+    });
+}
+
+#[test]
+fn restore_refuses_an_rdb_file_that_lacks_logged_writes() {
+    let mut cluster = Cluster::new();
+    let (old, mut source) = plain(&mut cluster, &["appendonly yes", "appendfsync always"]);
+    let (new, mut target) = plain(&mut cluster, &[]);
+    let (port, dir) = (cluster.port(new), cluster.node_dir(old).to_owned());
+    let log = dir.join("appendonlydir");
+    source.ok("SET balance 10");
+    rewrite_log(&mut cluster, old);
+    source.ok("SAVE");
+    for current in [&log, &dir] {
+        succeeds(restore(port, &[current], &[]), &["Keys restored: 1 "]);
+        target.ok("FLUSHALL");
+    }
+
+    source.ok("SET balance 99");
+    let [base, commands, manifest] =
+        [".base.rdb", ".incr.aof", ".manifest"].map(|it| files(&log, it).pop().expect("a file"));
+    let with_preamble = cluster.dir().join("old-style");
+    let parts = [&base, &commands].map(|path| fs::read(path).expect("read"));
+    fs::write(&with_preamble, parts.concat()).expect("written");
+    for stale in [&log, &dir, &base, &commands, &manifest, &with_preamble] {
+        let outcome = restore(port, &[stale], &[]);
+        fails(outcome, &["append-only file", "Nothing was restored"]);
+    }
+    assert_eq!(target.ask("DBSIZE"), "0");
+
+    let named = restore(port, &[&dir.join("dump.rdb")], &[]);
+    succeeds(named, &["Warning", "may lack writes"]);
+    assert_eq!(target.ask("GET balance"), "10");
+
+    // `valkey-cli --rdb -` cannot remove the end mark from its output.
+    let piped = cluster.dir().join("piped.rdb");
+    fs::write(&piped, [&parts[0][..], &[b'a'; 40]].concat()).expect("written");
+    succeeds(restore(port, &[&piped], &["--replace"]), &["restored: 1 "]);
+}
+
+#[test]
+fn restore_refuses_two_backups_of_one_server() {
+    let mut cluster = Cluster::new();
+    let (node, mut client) = plain(&mut cluster, &[]);
+    client.ok("MSET balance monday revoked 1");
+    let monday = saved(&cluster, node, "backup/monday.rdb");
+    client.ok("FLUSHALL");
+    client.ok("SET balance tuesday");
+    saved(&cluster, node, "backup/tuesday.rdb");
+    client.ok("FLUSHALL");
+    let dir = monday.parent().expect("a directory");
+    let outcome = restore(cluster.port(node), &[dir], &[]);
+    fails(outcome, &["both have the key 'balance'"]);
+    assert_eq!(client.ask("DBSIZE"), "0");
+}
+
+#[test]
+fn restore_takes_exactly_one_backup_of_a_cluster() {
+    let mut cluster = Cluster::new().common("repl-diskless-sync-delay 0");
+    let (shards, _) = cluster.add_durable_shards(2);
+    let (new, mut target) = plain(&mut cluster, &[]);
+    let (entry, port) = (address(cluster.port(shards[0][0])), cluster.port(new));
+    let back_up = |dir: &Path| {
+        fs::create_dir_all(dir).expect("created");
+        valkey_cli(&["--cluster", "backup", &entry], dir)
+    };
+    let [monday, tuesday] = ["monday", "tuesday"].map(|name| cluster.dir().join(name));
+    let mut router = cluster.router();
+    // `a` and `b` are in different shards.
+    assert!(router.run("SET b revoked").is_ok());
+    if !back_up(&monday) {
+        return;
+    }
+    router.run("DEL b");
+    assert!(router.run("SET a tuesday").is_ok());
+    let index = "FT.CREATE index SCHEMA title TEXT";
+    cluster.client(shards[0][0]).ok(index);
+    back_up(&tuesday);
+    let (old, current) = (files(&monday, ".rdb"), files(&tuesday, ".rdb"));
+
+    // The two nights have no key in common.
+    let outcome = restore(port, &[&monday, &tuesday], &[]);
+    fails(outcome, &["backups of the same data"]);
+
+    // After a failover the directory keeps the file of the former primary.
+    for (at, file) in old.iter().enumerate() {
+        let name = format!("valkey-node-127.0.0.1-1-{at:040}.rdb");
+        fs::rename(file, tuesday.join(name)).expect("moved");
+    }
+    let outcome = restore(port, &[&tuesday], &["--dry-run"]);
+    succeeds(outcome, &["Definitions for search in the files: 1\n"]);
+    let outcome = restore(port, &[&tuesday], &[]);
+    succeeds(outcome, &["Skipping", "Definitions for search loaded: 1\n"]);
+    assert_eq!(target.ask("GET a"), "tuesday");
+    assert_eq!(target.ask("DBSIZE"), "1");
+
+    let nodes = File::open(tuesday.join("nodes.json")).expect("opened");
+    let yesterday = SystemTime::now() - Duration::from_secs(86_400);
+    nodes.set_modified(yesterday).expect("set");
+    fails(restore(port, &[&tuesday], &[]), &["was interrupted"]);
+    nodes.set_modified(SystemTime::now()).expect("set");
+
+    // One shard's file is missing, with and without `nodes.json`.
+    fs::remove_file(monday.join("nodes.json")).expect("removed");
+    let single = monday.join("single.rdb");
+    fs::rename(&current[0], &single).expect("moved");
+    fails(restore(port, &[&tuesday], &[]), &["its file is missing"]);
+    fails(
+        restore(port, &[&monday], &[]),
+        &["no file covers the slots"],
+    );
+    succeeds(restore(port, &[&single], &[]), &[]);
+}
+
+#[test]
+fn restore_does_not_evict() {
+    let mut cluster = Cluster::new();
+    let (old, mut source) = plain(&mut cluster, &[]);
+    let (new, mut target) = plain(&mut cluster, &SMALL_CACHE);
+    let port = cluster.port(new);
+    source.ok("DEBUG POPULATE 10000 key 1000");
+    let file = saved(&cluster, old, "large.rdb");
+    target.ok("SET own 1");
+    for options in [&[][..], &["--dry-run"]] {
+        let outcome = restore(port, &[&file], options);
+        fails(outcome, &["maxmemory", "evict", "Nothing was restored"]);
+    }
+    assert_eq!(target.ask("DBSIZE"), "1");
+
+    // The keys that a first run has restored do not count twice.
+    target.ok("CONFIG SET maxmemory 20mb");
+    succeeds(restore(port, &[&file], &[]), &["restored: 10000 "]);
+    succeeds(restore(port, &[&file], &[]), &["as they are: 10000"]);
+
+    // The limit is lowered after the check.
+    target.ok("FLUSHALL");
+    target.ok("CONFIG SET maxmemory 0");
+    target.ok("CLIENT PAUSE 60000 WRITE");
+    let restoring = thread::spawn(move || restore(port, &[&file], &[]));
+    // The checks use two connections. More are opened to send keys.
+    cluster.wait("the first RESTORE", |_| {
+        target.ask("CLIENT LIST").lines().count() > 3
+    });
+    target.ok("CONFIG SET maxmemory 9mb");
+    target.ok("CLIENT UNPAUSE");
+    fails(restoring.join().expect("no panic"), &["has evicted"]);
+}
+
+#[test]
+fn restore_notices_a_restart_that_loses_keys() {
+    let mut cluster = Cluster::new();
+    let (node, mut client) = plain(&mut cluster, &[]);
+    client.ok("DEBUG POPULATE 100000 key 10");
+    let file = saved(&cluster, node, "keys.rdb");
+    client.ok("FLUSHALL");
+    let port = cluster.port(node);
+    let restoring = thread::spawn(move || restore(port, &[&file], &[]));
+    // More keys than are in flight, and would be sent again.
+    cluster.wait("the first keys", |_| {
+        client.ask("DBSIZE").parse::<u32>().expect("a number") > 5000
+    });
+    cluster.kill(node);
+    cluster.start(node);
+    let outcome = restoring.join().expect("no panic");
+    fails(outcome, &["keys, because", "restarted"]);
+}
+
+#[test]
+fn a_backup_has_the_oldest_version_that_holds_the_data() {
+    let mut cluster = Cluster::new();
+    let (node, mut client) = plain(&mut cluster, &[]);
+    let (port, file) = (cluster.port(node), cluster.dir().join("backup.rdb"));
+    for (command, magic) in [
+        ("HSET session code 1234", b"REDIS0011"),
+        ("HEXPIRE session 600 FIELDS 1 code", b"VALKEY080"),
+    ] {
+        client.run(command);
+        if !valkey_cli(&["-p", &port.to_string(), "--rdb"], &file) {
+            return;
+        }
+        assert!(fs::read(&file).expect("read").starts_with(magic));
+    }
+    let digest = client.ask("DEBUG DIGEST");
+    client.ok("FLUSHALL");
+    succeeds(restore(port, &[&file], &[]), &[]);
+    assert_eq!(client.ask("DEBUG DIGEST"), digest);
+}
+
+#[test]
+fn migrate_does_not_switch_to_a_server_that_would_evict() {
+    let mut cluster = Cluster::new();
+    let (old, mut source) = plain(&mut cluster, &[]);
+    let (new, mut target) = plain(&mut cluster, &SMALL_CACHE);
+    let [from, to] = [old, new].map(|node| cluster.port(node));
+    source.ok("DEBUG POPULATE 10000 key 1000");
+    fails(migrate(from, to, &[]), &["maxmemory", "evict"]);
+    assert_eq!(source.info("stats", "sync_full").as_deref(), Some("0"));
+
+    // The copy exists already, so only its actual size can prevent the switch.
+    target.ok(&format!("REPLICAOF 127.0.0.1 {from}"));
+    fails(migrate(from, to, &[]), &["maxmemory", "evict"]);
+    assert_eq!(
+        source.info("replication", "role").as_deref(),
+        Some("master")
+    );
+
+    target.ok("CONFIG SET maxmemory 100mb");
+    succeeds(migrate(from, to, &[]), &["going back loses nothing"]);
+    source.ok("CONFIG SET maxmemory 6mb");
+    fails(migrate(from, to, &["--back"]), &["refuse writes"]);
+    for client in [&mut source, &mut target] {
+        assert_eq!(client.ask("DBSIZE"), "10000");
+    }
+}
+
+/// Forwards connections to `port`, and gives the string key `marked` an unknown type in RDB data.
+fn corrupting_relay(port: u16) -> u16 {
+    fn forward(mut from: TcpStream, mut to: TcpStream) {
+        let mut buffer = vec![0; 1 << 16];
+        while let Ok(bytes @ 1..) = from.read(&mut buffer) {
+            let chunk = &mut buffer[..bytes];
+            if let Some(at) = chunk.windows(8).position(|it| it == b"\x00\x06marked") {
+                chunk[at] = 0x63;
+            }
+            if to.write_all(chunk).is_err() {
+                break;
+            }
+        }
+        let _ = to.shutdown(Shutdown::Both);
+    }
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let own = listener.local_addr().expect("bound").port();
+    thread::spawn(move || {
+        while let Ok((client, _)) = listener.accept()
+            && let Ok(server) = TcpStream::connect(address(port))
+        {
+            let [a, b] = [&client, &server].map(|it| it.try_clone().expect("a handle"));
+            thread::spawn(move || forward(a, b));
+            thread::spawn(move || forward(server, client));
+        }
+    });
+    own
+}
+
+#[test]
+fn migrate_stops_a_copy_that_cannot_be_read() {
+    let mut cluster = Cluster::new();
+    let (old, mut source) = plain(&mut cluster, &[]);
+    source.ok("SET marked value");
+    let relay = corrupting_relay(cluster.port(old));
+    for durability in ["durability async", "durability quorum"] {
+        let (new, mut target) = plain(&mut cluster, &[durability]);
+        cluster.wait("a primary", |_| target.run("FLUSHALL").is_ok());
+        let outcome = migrate(relay, cluster.port(new), &[]);
+        fails(
+            outcome,
+            &["cannot be loaded", "type", "has stopped copying"],
+        );
+        assert_eq!(
+            target.info("replication", "role").as_deref(),
+            Some("master")
+        );
+    }
+}
+
+#[test]
+fn migrate_names_what_keeps_the_copy_from_starting() {
+    let mut cluster = Cluster::new();
+    let (old, mut source) = plain(&mut cluster, &[]);
+    let (new, mut target) = plain(&mut cluster, &[]);
+    let [from, to] = [old, new].map(|node| cluster.port(node));
+    load_library(&mut target);
+    fails(
+        migrate(from, to, &[]),
+        &["1 function libraries", "--replace"],
+    );
+    assert_eq!(target.ask("FCALL f 0"), "5");
+
+    source.ok("ACL SETUSER default -psync");
+    let outcome = migrate(from, to, &["--replace", "--timeout", "3"]);
+    fails(outcome, &["does not reach", "NOPERM"]);
+
+    // The old server starts the file, and then takes a minute for each key.
+    source.ok("DEBUG POPULATE 10");
+    source.ok("CONFIG SET rdb-key-save-delay 60000000");
+    source.ok("ACL SETUSER default +psync");
+    cluster.wait("the copy to start", |_| {
+        source.info("stats", "sync_full").as_deref() == Some("1")
+    });
+    fails(
+        migrate(from, to, &["--timeout", "1"]),
+        &["no progress for 1 s"],
+    );
+}
+
+#[test]
+fn make_durable_finds_a_server_that_still_runs() {
+    let mut cluster = Cluster::new();
+    let (node, mut client) = plain(&mut cluster, &[]);
+    client.ok("SET k v");
+    client.ok("SAVE");
+    let outcome = make_durable(&cluster, node, &["--port", &free_port().to_string()]);
+    fails(outcome, &["a server or another make-durable uses"]);
+    cluster.stop(node);
+
+    // A Valkey takes no lock.
+    let _listener = TcpListener::bind(("127.0.0.2", cluster.port(node))).expect("bound");
+    for bind in ["127.0.0.2", "*"] {
+        let outcome = make_durable(&cluster, node, &["--bind", bind]);
+        fails(outcome, &["something answers at port"]);
+    }
+    assert!(!cluster.node_dir(node).join("raft").exists());
+}
+
+#[test]
+fn make_durable_converts_the_newest_data_or_nothing() {
+    let mut cluster = Cluster::new();
+    let (node, mut client) = plain(&mut cluster, &["appendonly yes"]);
+    let dir = cluster.node_dir(node).to_owned();
+    client.ok("SET balance 10");
+    client.ok("SELECT 5");
+    client.ok("DEBUG POPULATE 3000 key 1000");
+    client.ok("SAVE");
+    cluster.stop(node);
+    let log = dir.join("appendonlydir");
+    fs::remove_file(&files(&log, ".manifest")[0]).expect("removed");
+    fails(make_durable(&cluster, node, &[]), &["manifest is missing"]);
+    fs::remove_dir_all(&log).expect("removed");
+
+    let outcome = make_durable(&cluster, node, &["--databases", "2"]);
+    fails(outcome, &["'databases 6'"]);
+    let cache = ["--maxmemory", "2mb", "--maxmemory-policy", "allkeys-lru"];
+    fails(make_durable(&cluster, node, &cache), &["would evict"]);
+
+    // The single append-only file of Redis 6, newer than the RDB file, and truncated.
+    let commands = "*3\r\n$3\r\nSET\r\n$7\r\nbalance\r\n$2\r\n99\r\n*3\r\n$3\r\nSE";
+    fs::write(dir.join("appendonly.aof"), commands).expect("written");
+    fails(make_durable(&cluster, node, &[]), &["aof-load-truncated"]);
+    assert!(!dir.join("raft").exists() && !dir.join("making-durable").exists());
+    let outcome = make_durable(&cluster, node, &["--aof-load-truncated", "yes"]);
+    succeeds(outcome, &["is truncated", "The 1 keys"]);
+
+    cluster.configure(node, "appendonly no");
+    cluster.configure(node, "durability quorum");
+    cluster.start(node);
+    cluster.wait("the newest value", |cluster| {
+        cluster.client(node).run("GET balance").as_bytes() == Some(b"99")
+    });
+}
+
+/// The port of the server that writes this log, from its process title.
+fn port_of_writer(log: &Path) -> Option<u16> {
+    let text = fs::read_to_string(log).ok()?;
+    let (pid, _) = text.split_once(':')?;
+    let title = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
+    let (_, rest) = title.split_once("127.0.0.1:")?;
+    rest.split([' ', '\0']).next()?.parse().ok()
+}
+
+#[test]
+fn the_helper_servers_of_make_durable_require_a_password() {
+    let mut cluster = Cluster::new();
+    let (node, mut client) = plain(&mut cluster, &[]);
+    client.ok("DEBUG POPULATE 20000");
+    client.ok("SAVE");
+    cluster.stop(node);
+    let making = cluster.node_dir(node).join("making-durable");
+    let mut command = make_durable_command(&cluster, node, &[]);
+    let mut tool = command.stdout(Stdio::null()).spawn().expect("it starts");
+    let mut ports = Vec::new();
+    cluster.wait("both helper servers", |_| {
+        let logs = ["old.log", "new.log"].map(|name| making.join(name));
+        ports = logs.iter().filter_map(|log| port_of_writer(log)).collect();
+        ports.len() == 2
+    });
+    let pid = Pid::from_child(&tool);
+    kill_process(pid, Signal::STOP).expect("stopped");
+    let mut replies = Vec::new();
+    cluster.wait("both to answer", |_| {
+        let ask = |port: &u16| Client::connect(*port).ok()?.try_run("DBSIZE").ok();
+        replies = ports.iter().filter_map(ask).collect();
+        replies.len() == 2
+    });
+    kill_process(pid, Signal::CONT).expect("continued");
+    assert!(tool.wait().expect("it ends").success());
+    for reply in replies {
+        let is_refused = |text: &[u8]| text.starts_with(b"NOAUTH");
+        assert!(matches!(&reply, Reply::Error(text) if is_refused(text)));
+    }
+}
+
+#[test]
+fn make_cluster_verifies_the_nodes_and_limits_its_waits() {
+    let (mut cluster, [a, b, witness]) = Cluster::durable_server();
+    let primary = cluster.primary();
+    let (replica, port) = (if primary == a { b } else { a }, cluster.port(primary));
+    let mut client = cluster.client(primary);
+    client.ok("SELECT 5");
+    client.ok("SET k v");
+    let outcome = make_cluster(port, &["--timeout", "1"]);
+    fails(outcome, &["gave up after 1 s of waiting for"]);
+
+    cluster.stop(replica);
+    let outcome = make_cluster(port, &["--timeout", "1"]);
+    fails(outcome, &[&address(cluster.port(replica)), "must be up"]);
+
+    cluster.configure(replica, "cluster-enabled yes");
+    cluster.start(replica);
+    let outcome = make_cluster(cluster.port(witness), &[]);
+    fails(outcome, &["database 5", "'cluster-databases 6'"]);
+}
