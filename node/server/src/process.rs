@@ -256,6 +256,7 @@ fn start(
     })?;
     // Held until the process ends, however it ends.
     let _locks = (lock_dir(&config)?, lock_cluster_file(&config)?);
+    let _in_use = crate::make_durable::mark_in_use(&config)?;
     umask::close_secrets(&crate::control::raft_dir(&config));
     crate::leftovers::remove(&config);
     reads_what_is_kept(&config)?;

@@ -713,6 +713,7 @@ fn upstream(ex: &Executor, up: &Upstream, out: &mut String) {
             out,
             "master_link_down_since_seconds" = up.down_s(ex.core.now),
         );
+        up.failure.write_info(out);
     }
     lines!(
         out,

@@ -15,6 +15,7 @@ mod cli;
 mod clients;
 mod config;
 mod damage;
+mod data_tools;
 mod disk;
 mod durable_server;
 mod durable_shard;
