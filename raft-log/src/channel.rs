@@ -1,5 +1,5 @@
-//! What follows the handshake on a connection without TLS: records that only its two ends can read
-//! and make.
+//! What follows the handshake: records that only the two ends of the connection can read and make.
+//! They are used inside TLS too, because a certificate does not prove membership of a shard.
 //!
 //! ```text
 //! record    length of the content 4, little-endian | content | tag 16
@@ -13,6 +13,9 @@
 //! record's number: none can be left out, repeated or moved. The length is authenticated, too. A
 //! connection may end between two records. Frames and HTTP/2 say themselves where a message ends.
 //!
+//! Both ends count how much each key has processed, and replace it after the same record
+//! ([`KeyPolicy`]). The next key is `HMAC-SHA256(key, "next key")`, and its nonces start at zero.
+//!
 //! What is written is gathered until somebody flushes, or a record is full. So a small message is
 //! one record, in however many pieces it is written.
 
@@ -24,6 +27,7 @@ use std::task::{Context, Poll, ready};
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, Tag, UnboundKey};
 use ring::error::Unspecified;
+use ring::hmac;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::links::{Carried, Duplex};
@@ -40,37 +44,83 @@ const CONTENT_MAX: usize = RECORD_MAX - HEAD - TAG;
 const READ_MIN: usize = 4 << 10;
 const _: () = assert!(RECORD_MAX.is_power_of_two() && READ_MIN.is_power_of_two());
 
+/// What happens before a key reaches the usage limit of AES-GCM, which is 2^34.5 blocks for a
+/// safety margin of 2^-57 (RFC 8446, section 5.5). The handshake negotiates it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyPolicy {
+    /// The key is replaced after 16 GiB.
+    Rotate,
+    /// The peer's version cannot rotate keys. The connection fails after 256 GiB, and the next one
+    /// has new keys.
+    Reconnect,
+}
+
+impl KeyPolicy {
+    fn blocks_max(self) -> u64 {
+        match self {
+            KeyPolicy::Rotate => 1 << 30,
+            KeyPolicy::Reconnect => 1 << 34,
+        }
+    }
+}
+
 /// The key for one direction.
 struct Key {
     key: LessSafeKey,
+    /// The key that follows this one.
+    next: [u8; 32],
+    policy: KeyPolicy,
     /// Records that were sealed or opened with it.
     count: u64,
+    /// AES blocks that these records have used.
+    blocks: u64,
 }
 
 impl Key {
-    fn new(key: &[u8; 32]) -> Result<Key, Unspecified> {
-        let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key)?);
-        Ok(Key { key, count: 0 })
+    fn new(key: &[u8; 32], policy: KeyPolicy) -> Result<Key, Unspecified> {
+        let next = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), b"next key");
+        Ok(Key {
+            key: LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key)?),
+            next: next.as_ref().try_into()?,
+            policy,
+            count: 0,
+            blocks: 0,
+        })
     }
 
-    fn nonce(&self) -> Nonce {
+    /// The nonce for the next record. Applies the policy first if the key is used up.
+    fn next_nonce(&mut self) -> io::Result<Nonce> {
+        if self.blocks >= self.policy.blocks_max() {
+            let next = match self.policy {
+                KeyPolicy::Rotate => Key::new(&self.next, self.policy).ok(),
+                KeyPolicy::Reconnect => None,
+            };
+            let why = "the connection's key has reached its usage limit";
+            *self = next.ok_or_else(|| io::Error::new(io::ErrorKind::ConnectionAborted, why))?;
+        }
         let mut nonce = [0; NONCE_LEN];
         nonce[..8].copy_from_slice(&self.count.to_le_bytes());
-        Nonce::assume_unique_for_key(nonce)
+        Ok(Nonce::assume_unique_for_key(nonce))
+    }
+
+    fn on_record(&mut self, content_len: usize) {
+        self.count += 1;
+        // The tag takes one more block.
+        self.blocks += content_len.div_ceil(16) as u64 + 1;
     }
 
     fn seal(&mut self, head: &[u8], content: &mut [u8]) -> io::Result<Tag> {
-        let nonce = self.nonce();
-        self.count += 1;
+        let nonce = self.next_nonce()?;
+        self.on_record(content.len());
         let tag = (self.key).seal_in_place_separate_tag(nonce, Aad::from(head), content);
         tag.map_err(|_| io::Error::other("a record cannot be sealed"))
     }
 
     /// Opens content with its tag behind it. A record that is refused is refused again.
     fn open(&mut self, head: &[u8], sealed: &mut [u8]) -> io::Result<()> {
-        let opened = (self.key).open_in_place(self.nonce(), Aad::from(head), sealed);
-        opened.map_err(|_| forged())?;
-        self.count += 1;
+        let nonce = self.next_nonce()?;
+        let opened = (self.key).open_in_place(nonce, Aad::from(head), sealed);
+        self.on_record(opened.map_err(|_| forged())?.len());
         Ok(())
     }
 }
@@ -219,17 +269,18 @@ impl Channel {
         stream: Carried,
         reads: &[u8; 32],
         writes: &[u8; 32],
+        policy: KeyPolicy,
     ) -> Result<Channel, Unspecified> {
         Ok(Channel {
             stream,
             incoming: Incoming {
-                key: Key::new(reads)?,
+                key: Key::new(reads, policy)?,
                 bytes: Vec::new(),
                 content: 0..0,
                 sealed: 0..0,
             },
             outgoing: Outgoing {
-                key: Key::new(writes)?,
+                key: Key::new(writes, policy)?,
                 record: vec![0; HEAD],
                 is_sealed: false,
                 sent: 0,
@@ -310,7 +361,7 @@ impl AsyncWrite for Channel {
 /// Says whether only sealed connections of a shard are taken by now.
 pub type AllSeal = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// A connection without TLS that is not sealed, since one end says that it is of an earlier
+/// A connection that is not sealed, since one end says that it is of an earlier
 /// version. An attacker may have said so. So the connection ends soon after the last member of such
 /// a version was upgraded or removed.
 pub struct Unsealed {
@@ -385,12 +436,12 @@ mod tests {
 
     fn writer(stream: DuplexStream) -> Channel {
         let stream = Carried::Other(Box::new(stream));
-        Channel::new(stream, &KEYS[1], &KEYS[0]).expect("keys")
+        Channel::new(stream, &KEYS[1], &KEYS[0], KeyPolicy::Rotate).expect("keys")
     }
 
     fn reader(stream: DuplexStream) -> Channel {
         let stream = Carried::Other(Box::new(stream));
-        Channel::new(stream, &KEYS[0], &KEYS[1]).expect("keys")
+        Channel::new(stream, &KEYS[0], &KEYS[1], KeyPolicy::Rotate).expect("keys")
     }
 
     /// The records that carry these texts, one each.
@@ -468,6 +519,50 @@ mod tests {
                 assert!(end.is_some(), "byte {at}");
             }
         });
+    }
+
+    /// Both ends of one direction, two short records before the limit of their key.
+    fn nearly_used_up(policy: KeyPolicy) -> [Key; 2] {
+        [(); 2].map(|()| Key {
+            blocks: policy.blocks_max() - 3,
+            ..Key::new(&KEYS[0], policy).expect("a key")
+        })
+    }
+
+    fn encrypted(key: &mut Key) -> io::Result<Vec<u8>> {
+        let mut content = b"text".to_vec();
+        let tag = key.seal(b"head", &mut content)?;
+        Ok([&content, tag.as_ref()].concat())
+    }
+
+    #[test]
+    fn both_ends_rotate_the_key_after_the_same_record() {
+        let [mut writer, mut reader] = nearly_used_up(KeyPolicy::Rotate);
+        let mut first_key = Key::new(&KEYS[0], KeyPolicy::Rotate).expect("a key");
+        let mut seen = Vec::new();
+        for number in 0..5 {
+            let mut record = encrypted(&mut writer).expect("a record");
+            let has_first_key = record == encrypted(&mut first_key).expect("a record");
+            assert_eq!(has_first_key, number < 2, "record {number}");
+            assert!(!seen.contains(&record), "a key and nonce were reused");
+            seen.push(record.clone());
+            reader.open(b"head", &mut record).expect("the same key");
+            assert_eq!(&record[..4], b"text");
+        }
+    }
+
+    #[test]
+    fn a_key_that_cannot_be_rotated_ends_the_connection() {
+        let [mut writer, mut reader] = nearly_used_up(KeyPolicy::Reconnect);
+        let mut unlimited = Key::new(&KEYS[0], KeyPolicy::Reconnect).expect("a key");
+        for number in 0..3 {
+            let mut record = encrypted(&mut unlimited).expect("a record");
+            assert_eq!(
+                encrypted(&mut writer).ok().as_ref(),
+                (number < 2).then_some(&record)
+            );
+            assert_eq!(reader.open(b"head", &mut record).is_ok(), number < 2);
+        }
     }
 
     #[test]

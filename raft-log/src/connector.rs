@@ -37,8 +37,8 @@ impl Connector {
 /// Tries the places of a node until `talk` succeeds at one, each for as long as `limit`. A refusal
 /// counts more than silence elsewhere.
 ///
-/// `talk` is told whether this node seals the connection. Without TLS it does, unless the node
-/// there does not know that. Once `all_seal`, it must.
+/// The second argument of `talk` says whether to encrypt. That is tried first, also inside TLS. If
+/// the peer's version cannot, `talk` is retried without encryption, but never once `all_seal`.
 async fn at_any_place<T, F>(
     links: &dyn Links,
     name: &NodeId,
@@ -55,9 +55,8 @@ where
         let at = format!("{host}:{port}");
         let attempt = async {
             let stream = links.dial(place.clone()).await?;
-            let seals = matches!(stream, Carried::Tcp(_));
-            match talk(stream, seals).await {
-                Err(Failure::Refused(Refusal::Unknown)) if seals && !all_seal() => {}
+            match talk(stream, true).await {
+                Err(Failure::Refused(Refusal::Unknown)) if !all_seal() => {}
                 done => return done,
             }
             let stream = links.dial(place.clone()).await?;

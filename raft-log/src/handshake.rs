@@ -7,7 +7,7 @@
 //! caller    proof 32
 //! receiver  status 1 | proof 32
 //!
-//! to join, sealed or by TLS:
+//! to join, encrypted:
 //! caller    password length 2 | password
 //! receiver  status 1 | number of secrets 1 | secrets 32 each
 //! ```
@@ -30,12 +30,22 @@
 //!
 //! An attacker can pass the words of two members on. For that it need not be on the way between
 //! them: the cluster bus believes whoever says that a node has moved. So what follows the
-//! handshake is sealed with keys that come from the session ([`crate::channel`]), unless TLS does
-//! so already. The attacker can cut the two off from each other, and no more.
+//! handshake is sealed with keys that come from the session ([`crate::channel`]). This also
+//! holds inside TLS, where any client certificate is enough to relay a connection. The attacker can
+//! cut the two off from each other, and no more.
 //!
 //! # Earlier versions
 //!
-//! They do not seal, and know no purpose that has the bit [`SEALS`]. While a member may be of such
+//! A member's connection needs no `user`, and earlier versions ignore the field. The caller puts
+//! [`OFFER`] there, and a receiver that understands it proves itself with [`RECEIVER_ROTATES`]. The
+//! proofs cover both, so a relay can remove neither. Keys are rotated only then. Some versions that
+//! make no offer do not encrypt inside TLS when they call. That is accepted: only a member can
+//! choose it.
+//!
+//! A relay can make a caller retry without encryption, as described next. The retry still has the
+//! offer, and a receiver that understands the offer refuses it.
+//!
+//! The oldest versions do not seal, and know no purpose that has the bit [`SEALS`]. While a member may be of such
 //! a version, whoever calls does without the bit if it is not understood. A minute after the
 //! shard's log says that all members know the level [`SEALED`](crate::channel::SEALED), nobody
 //! takes a connection without it any more, and those that are left end. Until then the last member
@@ -57,7 +67,7 @@ use ring::hmac;
 use ring::rand::SystemRandom;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::channel::{AllSeal, Channel, Unsealed};
+use crate::channel::{AllSeal, Channel, KeyPolicy, Unsealed};
 use crate::links::{Admission, Carried, Credentials, PasswordHash, Speech, password_hash};
 use crate::secret::{FORMER_MAX, Secret, Secrets};
 
@@ -79,6 +89,9 @@ const TAG: usize = 16;
 
 /// Added to a purpose: the caller seals what follows. If nothing follows, it says that it could.
 const SEALS: u8 = 16;
+
+/// In place of a user: the caller rotates keys, and encrypts whenever the receiver can.
+const OFFER: &str = "rotate-keys";
 
 /// What the caller wants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -223,7 +236,10 @@ fn shared(own: EphemeralPrivateKey, theirs: &[u8]) -> Result<Shared, Failure> {
 }
 
 /// What both sides have in common after the keys have been exchanged.
-struct Session(hmac::Key);
+struct Session {
+    key: hmac::Key,
+    policy: KeyPolicy,
+}
 
 impl Session {
     fn new(known: &[u8; 32], shared: &Shared, transcript: &[&[u8]]) -> Session {
@@ -232,17 +248,20 @@ impl Session {
         for part in transcript {
             context.update(part);
         }
-        Session(hmac::Key::new(hmac::HMAC_SHA256, context.sign().as_ref()))
+        Session {
+            key: hmac::Key::new(hmac::HMAC_SHA256, context.sign().as_ref()),
+            policy: KeyPolicy::Reconnect,
+        }
     }
 
     fn proof(&self, of: &[u8]) -> [u8; 32] {
         let mut proof = [0; 32];
-        proof.copy_from_slice(hmac::sign(&self.0, of).as_ref());
+        proof.copy_from_slice(hmac::sign(&self.key, of).as_ref());
         proof
     }
 
     fn proves(&self, of: &[u8], proof: &[u8]) -> bool {
-        hmac::verify(&self.0, of, proof).is_ok()
+        hmac::verify(&self.key, of, proof).is_ok()
     }
 
     fn sealer(&self) -> Result<LessSafeKey, Failure> {
@@ -271,13 +290,15 @@ impl Session {
 
     /// Seals what follows on the connection.
     fn seal(&self, stream: Carried, reads: &[u8], writes: &[u8]) -> Result<Carried, Failure> {
-        let channel = Channel::new(stream, &self.proof(reads), &self.proof(writes))?;
+        let channel = Channel::new(stream, &self.proof(reads), &self.proof(writes), self.policy)?;
         Ok(Carried::Other(Box::new(channel)))
     }
 }
 
 const CALLER: &[u8] = b"caller";
 const RECEIVER: &[u8] = b"receiver";
+/// Replaces [`RECEIVER`] to accept an [`OFFER`].
+const RECEIVER_ROTATES: &[u8] = b"receiver that rotates keys";
 /// What the keys for records are made of, by who writes with them.
 const BY_CALLER: &[u8] = b"records of the caller";
 const BY_RECEIVER: &[u8] = b"records of the receiver";
@@ -325,13 +346,15 @@ async fn call(stream: &mut Carried, call: Call<'_>) -> Result<Session, Failure> 
     }
     let mut theirs = [0; 32];
     stream.read_exact(&mut theirs).await?;
-    let session = Session::new(call.known, &shared(own, &theirs)?, &[&hello, user, &theirs]);
+    let mut session = Session::new(call.known, &shared(own, &theirs)?, &[&hello, user, &theirs]);
     stream.write_all(&session.proof(CALLER)).await?;
     stream.flush().await?;
     Refusal::check(stream.read_u8().await?)?;
     let mut proof = [0; 32];
     stream.read_exact(&mut proof).await?;
-    if !session.proves(RECEIVER, &proof) {
+    if session.proves(RECEIVER_ROTATES, &proof) {
+        session.policy = KeyPolicy::Rotate;
+    } else if !session.proves(RECEIVER, &proof) {
         return Err(Refusal::WrongSecret.into());
     }
     Ok(session)
@@ -362,7 +385,7 @@ pub async fn connect(
         seals,
         shard,
         to,
-        user: "",
+        user: OFFER,
         known,
     };
     let session = call(&mut stream, member).await?;
@@ -380,7 +403,7 @@ fn known_of(credentials: &Credentials) -> PasswordHash {
     }
 }
 
-/// Learns the shard's secrets from any member, as a node that may join. `seals`: without TLS.
+/// Learns the shard's secrets from any member, as a node that may join.
 ///
 /// # Errors
 /// As [`connect`]. [`Refusal::Unknown`]: the member is of an earlier version, which knows [`enroll`].
@@ -499,6 +522,9 @@ pub struct Known {
     /// This node's identity there.
     pub me: MemberId,
     pub secrets: Secrets,
+    /// Whether this node understands an [`OFFER`]. Not while it imitates a version that does not
+    /// encrypt.
+    pub takes_offers: bool,
     /// Whether its members seal their connections.
     pub all_seal: AllSeal,
     /// Whether all of them know [`Purpose::Join`].
@@ -534,6 +560,7 @@ pub async fn accept(
     let Some(Known {
         me,
         secrets,
+        takes_offers,
         all_seal,
         all_admit,
         takes_clients,
@@ -582,15 +609,21 @@ pub async fn accept(
         .map(|key| Session::new(key, &shared, &transcript))
         .enumerate()
         .find(|(_, session)| session.proves(CALLER, &proof));
-    let Some((at, session)) = session else {
+    let Some((at, mut session)) = session else {
         return refuse(&mut stream, refusal).await;
     };
     let given_up = !joins && at > 0;
     let is_unsealed = is_plain && !given_up;
-    if is_unsealed && all_seal() {
+    let is_offered = takes_offers && !joins && user == OFFER.as_bytes();
+    let is_downgraded = is_offered && !seals;
+    if is_downgraded || is_unsealed && all_seal() {
         return refuse(&mut stream, Refusal::Unknown).await;
     }
-    let mut answer = [&[OK][..], &session.proof(RECEIVER)].concat();
+    let mut role = RECEIVER;
+    if is_offered {
+        (role, session.policy) = (RECEIVER_ROTATES, KeyPolicy::Rotate);
+    }
+    let mut answer = [&[OK][..], &session.proof(role)].concat();
     match purpose {
         Purpose::Enroll => answer.extend(session.hide(&secrets.present.0)?),
         Purpose::Line => answer.extend(session.hide(&secrets.present.line().to_le_bytes())?),
@@ -687,6 +720,7 @@ mod tests {
             (*shard == SHARD).then(|| Known {
                 me: ME,
                 secrets: secrets(),
+                takes_offers: true,
                 all_seal: Arc::new(move || all_seal),
                 all_admit: all_seal,
                 takes_clients: all_seal,
@@ -718,7 +752,7 @@ mod tests {
     fn members_prove_that_they_know_the_secret() {
         let speak = |shard, to, secret: Secret, speech| {
             talk(Admission::Open, async move |stream| {
-                let connected = connect(stream, shard, to, &secret, speech, false).await;
+                let connected = connect(stream, shard, to, &secret, speech, true).await;
                 connected.map(drop)
             })
         };
@@ -861,7 +895,7 @@ mod tests {
                     connected.map(drop)
                 };
                 let impostor = async move {
-                    let mut hello = [0; 4 + HELLO];
+                    let mut hello = [0; 4 + HELLO + OFFER.len()];
                     b.read_exact(&mut hello).await?;
                     let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new())?;
                     let public = own.compute_public_key()?;
@@ -928,7 +962,7 @@ mod tests {
                     Ok::<_, Failure>(heard)
                 };
                 let intruder = async move {
-                    pass(&mut to_a, &mut to_b, 4 + HELLO).await?;
+                    pass(&mut to_a, &mut to_b, 4 + HELLO + OFFER.len()).await?;
                     pass(&mut to_b, &mut to_a, 33).await?;
                     pass(&mut to_a, &mut to_b, 32).await?;
                     pass(&mut to_b, &mut to_a, 33).await?;
@@ -950,12 +984,58 @@ mod tests {
         }
     }
 
+    /// Calls as a member. Earlier versions send an empty `user`.
+    async fn call_with(
+        mut stream: Carried,
+        secret: &Secret,
+        user: &str,
+        seals: bool,
+    ) -> Result<KeyPolicy, Failure> {
+        let member = Call {
+            purpose: Purpose::Member,
+            seals,
+            shard: SHARD,
+            to: ME,
+            user,
+            known: &secret.0,
+        };
+        Ok(call(&mut stream, member).await?.policy)
+    }
+
+    #[test]
+    fn keys_are_rotated_only_if_the_caller_offers_it() {
+        for (user, seals, policy) in [
+            (OFFER, true, KeyPolicy::Rotate),
+            ("", true, KeyPolicy::Reconnect),
+            ("", false, KeyPolicy::Reconnect),
+        ] {
+            let (caller, receiver) = talk(Admission::Open, async |stream| {
+                call_with(stream, &SECRET, user, seals).await
+            });
+            assert_eq!(caller.unwrap(), policy);
+            assert_eq!(receiver.unwrap(), Proven::Member(SHARD));
+        }
+    }
+
+    /// A relay can claim that the receiver is too old to encrypt. The caller then retries without.
+    #[test]
+    fn current_versions_cannot_be_downgraded() {
+        run(async {
+            for (a, b) in [with_tls(), without_tls().await] {
+                let caller = connect(a, SHARD, ME, &SECRET, Speech::Entries, false);
+                let (caller, receiver) = tokio::join!(caller, receive(b, Admission::Open, false));
+                assert_eq!(refused(caller.map(drop)), Refusal::Unknown);
+                assert_eq!(refused(receiver.map(drop)), Refusal::Unknown);
+            }
+        });
+    }
+
     #[test]
     fn nobody_does_without_seals_once_all_members_know_them() {
         let speak = |secret: Secret, seals, all_seal| {
             run(async {
                 let (a, b) = without_tls().await;
-                let caller = connect(a, SHARD, ME, &secret, Speech::Calls, seals);
+                let caller = call_with(a, &secret, "", seals);
                 let receiver = receive(b, Admission::Open, all_seal);
                 let (caller, receiver) = tokio::join!(caller, receiver);
                 (caller.map(drop), receiver.map(|(proven, _)| proven))

@@ -265,6 +265,7 @@ impl RaftServer {
                 return Some(Known {
                     me: Default::default(),
                     secrets: Secrets::first(self.shared.cluster_secret.get()?.clone()),
+                    takes_offers: true,
                     all_seal: Arc::new(|| true),
                     all_admit: true,
                     takes_clients: true,
@@ -275,6 +276,7 @@ impl RaftServer {
             Some(Known {
                 me: core.config.me,
                 secrets: core.context.secrets.get()?.clone(),
+                takes_offers: core.config.level >= crate::channel::SEALED,
                 all_seal: core.context.all_seal(),
                 all_admit: level >= Some(PASSWORDS),
                 takes_clients: self.shared.takes_clients.load(Ordering::Relaxed),

@@ -34,7 +34,7 @@ pub fn run(test: impl Future<Output = ()>) {
         .block_on(test);
 }
 
-/// A connection, as a node has it. One of an earlier version speaks on it as others do within TLS.
+/// A connection, as a node has it. One of an earlier version accepts it unencrypted, as within TLS.
 pub fn carried(stream: TcpStream, is_older: bool) -> Carried {
     match is_older {
         true => Carried::Other(Box::new(stream)),
@@ -166,7 +166,10 @@ impl Cluster {
                     }
                     let _ = stream.peek(&mut purpose).await;
                     if is_older && purpose[0] & SEALS != 0 {
-                        let _ = stream.read_exact(&mut [0; HELLO]).await;
+                        let mut hello = [0; HELLO];
+                        let _ = stream.read_exact(&mut hello).await;
+                        let mut user = vec![0; usize::from(hello[HELLO - 1])];
+                        let _ = stream.read_exact(&mut user).await;
                         let _ = stream.write_u8(UNKNOWN).await;
                         return;
                     }
