@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use holdfast_trust::{Authorities, HostNames, Peers};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{self, CryptoProvider};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, SignatureScheme};
@@ -39,7 +39,7 @@ impl Tls {
     /// # Errors
     /// What is wrong with them, for the user.
     pub fn new(options: &TlsOptions) -> Result<Tls, String> {
-        let provider = Arc::new(crypto::ring::default_provider());
+        let provider = Arc::new(holdfast_trust::provider());
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(|e| e.to_string())?;

@@ -1,6 +1,7 @@
 //! The configured authorities.
 
 use crate::path;
+use crate::unsupported::{Signs, Unsupported, check_key};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use rustls::{CertificateError, DistinguishedName, Error, OtherError};
@@ -65,6 +66,19 @@ impl Authorities {
         self.anchors.len()
     }
 
+    /// For each authority whose key cannot verify certificates: its name and the reason.
+    pub fn unsupported(&self) -> Vec<(String, Unsupported)> {
+        let all = self.anchors.iter().zip(&self.certificates);
+        all.filter_map(|(anchor, authority)| {
+            let key = path::key_of(anchor).ok()?;
+            let reason = check_key(&key, Signs::Certificates, &self.algorithms).err()?;
+            let parsed = authority.parsed.as_ref();
+            let name = parsed.map(|it| it.tbs_certificate.subject.to_string());
+            Some((name.unwrap_or_default(), reason))
+        })
+        .collect()
+    }
+
     /// Their names, which tell a client which of its certificates to show.
     pub(crate) fn names(&self) -> Vec<DistinguishedName> {
         let names = self.anchors.iter();
@@ -108,9 +122,13 @@ impl Authorities {
             Ok(())
         });
         match verified {
-            Err(webpki::Error::UnsupportedCertVersion | webpki::Error::CaUsedAsEndEntity) => {
-                path::verify(self, leaf, intermediates, now, usage)
-            }
+            Err(
+                webpki::Error::UnsupportedCertVersion
+                | webpki::Error::CaUsedAsEndEntity
+                | webpki::Error::UnsupportedCriticalExtension
+                | webpki::Error::UnsupportedSignatureAlgorithmContext(_)
+                | webpki::Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_),
+            ) => path::verify(self, leaf, intermediates, now, usage),
             other => other,
         }
         .map_err(error)
@@ -169,6 +187,12 @@ fn error(error: webpki::Error) -> Error {
         webpki::Error::InvalidSignatureForPublicKey => CertificateError::BadSignature,
         webpki::Error::BadDer | webpki::Error::BadDerTime | webpki::Error::TrailingData(_) => {
             CertificateError::BadEncoding
+        }
+        webpki::Error::UnsupportedSignatureAlgorithmContext(context) => {
+            return Unsupported::signature(&context.signature_algorithm_id).into();
+        }
+        webpki::Error::UnsupportedSignatureAlgorithmForPublicKeyContext(context) => {
+            return Unsupported::key(&context.public_key_algorithm_id).into();
         }
         other => CertificateError::Other(OtherError(Arc::new(other))),
     }

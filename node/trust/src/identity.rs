@@ -1,6 +1,7 @@
 //! What a node or a client shows of itself.
 
 use crate::peers::public_key;
+use crate::unsupported::{Signs, check_key};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -18,6 +19,9 @@ pub fn identity(
 ) -> Result<Arc<SingleCertAndKey>, Error> {
     let leaf = chain.first().ok_or(Error::NoCertificatesPresented)?;
     let of_certificate = public_key(leaf)?;
+    let algorithms = &provider.signature_verification_algorithms;
+    check_key(&of_certificate, Signs::Handshakes, algorithms)
+        .map_err(|unsupported| Error::General(unsupported.to_string()))?;
     let key = provider.key_provider.load_private_key(key)?;
     if key.public_key().is_some_and(|own| own != of_certificate) {
         return Err(InconsistentKeys::KeyMismatch.into());

@@ -1,7 +1,8 @@
-//! Paths from certificates that webpki refuses as leaves to an authority, under OpenSSL's conditions.
+//! Paths from certificates that webpki refuses to an authority, under OpenSSL's conditions.
 
 use crate::Usage;
 use crate::authorities::{Authorities, encoded};
+use crate::rsa_keys::{PSS, PssParameters};
 use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer, TrustAnchor, UnixTime};
 use webpki::{
     Error, RawPublicKeyEntity, RequiredEkuNotFoundContext, UnsupportedSignatureAlgorithmContext,
@@ -10,7 +11,8 @@ use x509_cert::der::asn1::{AnyRef, ObjectIdentifier};
 use x509_cert::der::oid::AssociatedOid;
 use x509_cert::der::{Decode, Encode, Tag};
 use x509_cert::ext::pkix::{
-    BasicConstraints, ExtendedKeyUsage, KeyUsage, NameConstraints, SubjectAltName,
+    BasicConstraints, CertificatePolicies, ExtendedKeyUsage, InhibitAnyPolicy, KeyUsage,
+    NameConstraints, PolicyConstraints, PolicyMappings, SubjectAltName,
 };
 use x509_cert::{Certificate, Version};
 
@@ -19,8 +21,11 @@ const INTERMEDIATES_MAX: usize = 8;
 
 const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1");
 const CLIENT_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2");
+const CRL_DISTRIBUTION_POINTS: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.31");
+const OCSP_NO_CHECK: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.48.1.5");
 
-/// Verifies a leaf of version 1 or 2, or one that is an authority itself.
+/// Verifies a leaf of version 1 or 2, one that is an authority itself, or a path with an extension
+/// or a signature that webpki does not support.
 pub(crate) fn verify(
     authorities: &Authorities,
     leaf: &CertificateDer<'_>,
@@ -48,11 +53,16 @@ pub(crate) fn verify(
             }
         }
         let issuer = sent.iter().find(|issuer| {
-            issuer.tbs_certificate.subject == head.tbs_certificate.issuer
-                && check_intermediate(issuer, below, now, usage).is_ok()
-                && encoded(&issuer.tbs_certificate.subject_public_key_info)
-                    .and_then(|key| check_signature(authorities, &head, &key))
-                    .is_ok()
+            if issuer.tbs_certificate.subject != head.tbs_certificate.issuer {
+                return false;
+            }
+            let signed = check_intermediate(issuer, below, now, usage)
+                .and_then(|()| encoded(&issuer.tbs_certificate.subject_public_key_info))
+                .and_then(|key| check_signature(authorities, &head, &key));
+            if let (Err(cause), Error::UnknownIssuer) = (&signed, &reason) {
+                reason = cause.clone();
+            }
+            signed.is_ok()
         });
         match issuer {
             Some(issuer) => head = issuer.clone(),
@@ -99,11 +109,18 @@ fn check_any(certificate: &Certificate, now: UnixTime) -> Result<(), Error> {
             not_after,
         });
     }
-    const KNOWN: [ObjectIdentifier; 4] = [
+    const KNOWN: [ObjectIdentifier; 10] = [
         BasicConstraints::OID,
         KeyUsage::OID,
         ExtendedKeyUsage::OID,
         SubjectAltName::OID,
+        // OpenSSL evaluates these only on request, which Valkey does not make.
+        CertificatePolicies::OID,
+        PolicyMappings::OID,
+        PolicyConstraints::OID,
+        InhibitAnyPolicy::OID,
+        CRL_DISTRIBUTION_POINTS,
+        OCSP_NO_CHECK,
     ];
     let extensions = certificate.tbs_certificate.extensions.iter().flatten();
     match extensions
@@ -202,7 +219,7 @@ fn check_signer(certificate: &Certificate, below: usize) -> Result<(), Error> {
 }
 
 /// The public key of an authority, as DER.
-fn key_of(anchor: &TrustAnchor<'_>) -> Result<Vec<u8>, Error> {
+pub(crate) fn key_of(anchor: &TrustAnchor<'_>) -> Result<Vec<u8>, Error> {
     let key = AnyRef::new(Tag::Sequence, &anchor.subject_public_key_info);
     key.and_then(|key| key.to_der()).map_err(|_| Error::BadDer)
 }
@@ -213,12 +230,18 @@ fn check_signature(
     certificate: &Certificate,
     key: &[u8],
 ) -> Result<(), Error> {
+    let body = encoded(&certificate.tbs_certificate)?;
+    let signature = certificate.signature.as_bytes().ok_or(Error::BadDer)?;
+    let used = &certificate.signature_algorithm;
+    let parameters = used.parameters.as_ref().filter(|_| used.oid == PSS);
+    if let Some(pss) = parameters.and_then(|it| PssParameters::parse(it.into())) {
+        let verified = pss.verify(key, &body, signature);
+        return verified.ok_or(Error::InvalidSignatureForPublicKey);
+    }
     let key = SubjectPublicKeyInfoDer::from(key);
     let key = RawPublicKeyEntity::try_from(&key)?;
-    let body = encoded(&certificate.tbs_certificate)?;
     let algorithm = encoded(&certificate.signature_algorithm)?;
     let algorithm = AnyRef::from_der(&algorithm).map_err(|_| Error::BadDer)?;
-    let signature = certificate.signature.as_bytes().ok_or(Error::BadDer)?;
     let all = authorities.algorithms().all;
     let unknown = UnsupportedSignatureAlgorithmContext {
         signature_algorithm_id: algorithm.value().to_vec(),

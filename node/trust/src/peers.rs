@@ -1,5 +1,6 @@
 //! What rustls asks about the other side of a connection.
 
+use crate::unsupported::{Signs, check_key};
 use crate::{Authorities, Usage};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
@@ -103,6 +104,7 @@ pub fn verify_tls12(
         return Err(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme.into());
     };
     let key = public_key(certificate)?;
+    check_key(&key, Signs::Handshakes, algorithms)?;
     let key = RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
     let mut candidates = candidates.iter();
     match candidates.any(|a| {
@@ -124,7 +126,9 @@ pub fn verify_tls13(
     signed: &DigitallySignedStruct,
     algorithms: &WebPkiSupportedAlgorithms,
 ) -> Result<HandshakeSignatureValid, Error> {
-    verify_tls13_signature_with_raw_key(message, &public_key(certificate)?, signed, algorithms)
+    let key = public_key(certificate)?;
+    check_key(&key, Signs::Handshakes, algorithms)?;
+    verify_tls13_signature_with_raw_key(message, &key, signed, algorithms)
 }
 
 impl ServerCertVerifier for Peers {

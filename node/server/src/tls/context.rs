@@ -155,7 +155,7 @@ impl Contexts {
                 "tls-dh-params-file is ignored: keys are exchanged on elliptic curves only"
             );
         }
-        let mut provider = rustls::crypto::ring::default_provider();
+        let mut provider = holdfast_trust::provider();
         provider.cipher_suites = ciphers::suites(
             config.get("tls-ciphers"),
             config.get("tls-ciphersuites"),
@@ -164,7 +164,11 @@ impl Contexts {
         let has_roots = file.is_some() || dir.is_some();
         let authorities = files::authorities(file, dir)?;
         let trusted = match has_roots {
-            true => Some(Arc::new(files::trusted(&authorities, &provider)?)),
+            true => Some(Arc::new(files::trusted(
+                &authorities,
+                &provider,
+                needs_roots,
+            )?)),
             false => None,
         };
         let base = Base {

@@ -111,10 +111,12 @@ pub(super) fn authorities(
     Ok(found)
 }
 
-/// Those among the certificates that can be used.
+/// Those among the certificates that can be used. If they are `needed`, at least one must have a
+/// supported key.
 pub(super) fn trusted(
     certificates: &[CertificateDer<'static>],
     provider: &CryptoProvider,
+    needed: bool,
 ) -> Result<Authorities, Problem> {
     let trusted = Authorities::new(certificates, provider);
     if trusted.count() == 0 {
@@ -122,6 +124,14 @@ pub(super) fn trusted(
             "Failed to configure CA certificate(s) file/directory: there is no usable certificate"
                 .into(),
         ));
+    }
+    let unsupported = trusted.unsupported();
+    for (name, reason) in &unsupported {
+        let text = format!("The CA certificate '{name}' cannot be used: {reason}");
+        if needed && unsupported.len() == trusted.count() {
+            return Err(Problem(text));
+        }
+        tracing::warn!("{text}");
     }
     let ignored = certificates.len() - trusted.count();
     if ignored > 0 {

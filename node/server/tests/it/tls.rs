@@ -1,7 +1,9 @@
 //! TLS: for clients, and between nodes.
 
+mod algorithms;
 pub mod certificates;
 mod made_by_openssl;
+mod relay;
 
 use crate::harness::{Cluster, NodeRef};
 use crate::io_threads::assert_idle;
