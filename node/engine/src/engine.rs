@@ -26,6 +26,9 @@ use crate::spec::{Command, Flags};
 use crate::types::{TypeLimits, ZsetValue};
 use crate::value::{DataType, StrRef, Value, ValueRef};
 
+/// Compares two strings by the rules of a locale, as `strcoll` does.
+pub type Collate = fn(&std::ffi::CStr, &std::ffi::CStr) -> std::cmp::Ordering;
+
 /// How an engine is set up. `cluster`, `databases`, `hash_seed` and `shares_cursors` are fixed for
 /// its life, the rest may be changed with [`Engine::config_mut`].
 #[derive(Clone, Debug)]
@@ -56,6 +59,8 @@ pub struct EngineConfig {
     /// The most bytes that the members of a sorted set take: see [`ZsetValue::bytes`]. Holes
     /// between them may take a third more, and not the same on all nodes.
     pub zset_bytes_max: usize,
+    /// The order of `SORT … ALPHA` replies (`locale-collate`). `None` compares bytes.
+    pub collate: Option<Collate>,
     /// Encodings of small values.
     pub limits: TypeLimits,
     /// Which keys go when memory is full, and how accesses are noted for that.
@@ -156,6 +161,7 @@ impl Default for EngineConfig {
             shared_bytes_min: 16 * 1024,
             hll_sparse_bytes_max: 3000,
             zset_bytes_max: 10 << 30,
+            collate: None,
             limits: TypeLimits::default(),
             eviction: Eviction::default(),
             names_redis: false,

@@ -100,8 +100,8 @@ pub use call::{Block, Call, CmdError, CmdResult, DONE, Mode, Outcome, Wakes};
 pub use changes::{Changes, Listening};
 pub use effects::{Effects, KeyList, LoggedArgument, Omitted, Sinks};
 pub use engine::{
-    BadPayload, BloomConfig, CuckooConfig, Engine, EngineConfig, EngineStats, SEARCH_DIRECTIVES,
-    Ttl, ValueCodec,
+    BadPayload, BloomConfig, Collate, CuckooConfig, Engine, EngineConfig, EngineStats,
+    SEARCH_DIRECTIVES, Ttl, ValueCodec,
 };
 pub use events::{EventClass, EventList};
 pub use evict::{AccessNote, Eviction, EvictionRank};

@@ -77,6 +77,13 @@ impl Engine {
         self.dbs.iter().filter_map(|db| db.next_expiry()).min()
     }
 
+    /// When [`active_expire_step`](Self::active_expire_step) next has fields to delete, or earlier,
+    /// in Unix milliseconds. These times are multiples of 64 ms.
+    pub fn next_field_expiry_ms(&self) -> Option<u64> {
+        let first = self.dbs.iter().filter_map(|db| db.fields().next((0, 0)));
+        first.map(|(at_ms, ..)| at_ms).min()
+    }
+
     fn expire_keys_step(&mut self, now_ms: u64, budget: usize, fx: &mut Effects) -> bool {
         let mut budget = budget;
         for db in 0..self.dbs.len() {

@@ -1,5 +1,8 @@
 //! `holdfast-server`: from the command line to a running executor, and back. Signals.
 
+mod collation;
+pub(crate) mod runtime_files;
+
 use crate::affinity::{self, Part};
 use crate::background;
 use crate::config;
@@ -18,15 +21,15 @@ use crate::supervised::Manager;
 use crate::ticks::Ticks;
 use crate::tls::Tls;
 use crate::umask;
-use holdfast_engine::Reaper;
+use holdfast_engine::{Collate, Reaper};
 use holdfast_raft_log::disk::{self, StdDisk};
 use std::ffi::OsString;
 use std::fs::{File, TryLockError};
 use std::io::{self, Read};
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, ExitCode};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 const USAGE: &str = "\
@@ -128,6 +131,8 @@ pub fn run(program: &str, args: impl Iterator<Item = OsString>) -> ExitCode {
             ExitCode::FAILURE
         }
         Err(e) => {
+            // Without a log line: the error has to be the last one.
+            runtime_files::remove_all();
             tracing::error!("{e}");
             eprintln!("{e}");
             ExitCode::FAILURE
@@ -261,7 +266,7 @@ fn start(
     reads_what_is_kept(&config)?;
     let factors = config.hash_numbers().map(|[_, _, factors @ ..]| factors);
     holdfast_engine::hash_with_secret(factors.unwrap_or_else(rand::random));
-    let pidfile = PidFile::create(&config);
+    select_locale(config.get("locale-collate"))?;
     let tls = Tls::default();
     let prepared = Tls::prepare(&config).map_err(|reason| {
         tracing::warn!("{reason}");
@@ -289,6 +294,7 @@ fn start(
         oom_score: OomScore::default(),
     };
     let mut executor = executor(config.clone(), control, clock, host)?;
+    executor.core.engine.config_mut().collate = collation::current();
     let mut began = Ok(());
     if config.get("durability") != "quorum" && !config.yes("witness") {
         began = executor.begin_persistence();
@@ -304,6 +310,13 @@ fn start(
         start_control(&config, handle.clone(), inbox, clock, tls, links)?;
     }
     watch_signals(handle)?;
+    if crate::control::is_needed(&config) {
+        // A node that cannot start must not answer clients or report that it is ready. If the
+        // control thread fails, it ends the process.
+        CONTROL_LISTENS.wait();
+    }
+    // Only now: a second server that fails on a busy port must not replace the first one's file.
+    write_pid_file(&config);
     tracing::info!("Server initialized");
     began.map_err(io::Error::other)?;
     background::on_listening();
@@ -316,13 +329,39 @@ fn start(
     // Whoever writes a file that was given up may hear of it too late to remove it.
     let _unfinished = crate::persist::file::remove_unfinished();
     if let Some(reason) = executor.fatal() {
-        // The reason is to be the last that the log says.
-        pidfile.remove_quietly();
         return Err(io::Error::other(reason));
     }
-    drop(pidfile);
+    for removed in runtime_files::remove_all() {
+        match removed {
+            runtime_files::Kind::Pid => tracing::info!("Removing the pid file."),
+            runtime_files::Kind::Socket => tracing::info!("Removing the unix socket file."),
+        }
+    }
     tracing::warn!("Holdfast is now ready to exit, bye bye...");
     Ok(executor.core.restart_after())
+}
+
+static CONTROL_LISTENS: OnceLock<()> = OnceLock::new();
+
+/// Lets the server accept clients. The control thread calls this once it has read `nodes.conf` and
+/// bound its ports. Until then it must not wait for the executor, which does not run yet.
+pub(crate) fn on_control_listening() {
+    CONTROL_LISTENS.get_or_init(|| ());
+}
+
+/// Selects the locale at startup. Only one that the configuration names has to exist: environments
+/// often name a locale that is not installed, for example over SSH.
+fn select_locale(configured: &str) -> io::Result<()> {
+    match collation::select(&collation::name(configured)) {
+        Ok(()) => Ok(()),
+        Err(reason) if configured.is_empty() => {
+            tracing::warn!("SORT and scripts compare strings byte by byte: {reason}");
+            Ok(())
+        }
+        Err(reason) => Err(io::Error::other(format!(
+            "Failed to configure LOCALE for invalid locale name. Check 'locale-collate': {reason}"
+        ))),
+    }
 }
 
 /// Where the process's title can be shown, if `set-proc-title` wants that.
@@ -485,45 +524,19 @@ fn reads_what_is_kept(config: &Config) -> io::Result<()> {
     Ok(())
 }
 
-struct PidFile(Option<PathBuf>);
-
-impl PidFile {
-    fn create(config: &Config) -> PidFile {
-        let name = config.get("pidfile");
-        if name.is_empty() {
-            return PidFile(None);
-        }
-        let path = config.path(name);
-        match std::fs::write(&path, format!("{}\n", std::process::id())) {
-            Ok(()) => {
-                // Others may watch the process.
-                umask::open_to_others(&path, 0o666);
-                PidFile(Some(path))
-            }
-            Err(e) => {
-                tracing::warn!("Failed to write PID file '{}': {e}", path.display());
-                PidFile(None)
-            }
-        }
+fn write_pid_file(config: &Config) {
+    let name = config.get("pidfile");
+    if name.is_empty() {
+        return;
     }
-}
-
-impl PidFile {
-    fn remove_quietly(mut self) {
-        if let Some(path) = self.0.take() {
-            // It may be gone already.
-            let _ = std::fs::remove_file(path);
+    let path = config.path(name);
+    match std::fs::write(&path, format!("{}\n", std::process::id())) {
+        Ok(()) => {
+            // Others may watch the process.
+            umask::open_to_others(&path, 0o666);
+            runtime_files::register(&path, runtime_files::Kind::Pid);
         }
-    }
-}
-
-impl Drop for PidFile {
-    fn drop(&mut self) {
-        if let Some(path) = &self.0 {
-            tracing::info!("Removing the pid file.");
-            // It may be gone already.
-            let _ = std::fs::remove_file(path);
-        }
+        Err(e) => tracing::warn!("Failed to write PID file '{}': {e}", path.display()),
     }
 }
 
@@ -780,6 +793,21 @@ impl Host for StdHost {
 
     fn replace_file(&self, path: &std::path::Path, content: &[u8]) -> io::Result<()> {
         disk::replace_now(path, content)
+    }
+
+    fn has_locale(&self, name: &str) -> bool {
+        name.is_empty() || collation::exists(name)
+    }
+
+    fn use_locale(&self, name: &str) {
+        if let Err(reason) = collation::select(&collation::name(name)) {
+            tracing::warn!("SORT and scripts compare strings byte by byte: {reason}");
+            collation::reset();
+        }
+    }
+
+    fn collation(&self) -> Option<Collate> {
+        collation::current()
     }
 
     fn use_tls(&self, config: &Config) -> Result<(), String> {

@@ -1,10 +1,12 @@
 //! `SORT` and `SORT_RO`.
 
 use std::cmp::Ordering;
+use std::collections::BinaryHeap;
+use std::ffi::CStr;
 
 use super::scan::pattern_slot;
 use crate::call::{Call, CmdError, CmdResult, DONE, Mode};
-use crate::engine::{Engine, Ttl};
+use crate::engine::{Collate, Engine, Ttl};
 use crate::events::EventClass;
 use crate::slots::key_slot;
 use crate::spec::{Acl, Begin, Command, CommandSpec, Find, Flags, Group, Key, KeySpec};
@@ -240,6 +242,14 @@ fn sorted(
         }
         weighed.push((weight, score, element));
     }
+    // As in Valkey, a stored result does not depend on the locale.
+    if let (true, None, Some(collate)) = (o.alpha, o.store, engine.config().collate) {
+        let texts = weighed.into_iter().map(|(weight, _, element)| match o.by {
+            Some(_) => (weight, element),
+            None => (Some(element.clone()), element),
+        });
+        return Ok(collated(texts, collate, o.desc));
+    }
     weighed.sort_by(|(weight_a, score_a, a), (weight_b, score_b, b)| {
         directed(match (o.alpha, o.by) {
             // Equal scores: by the elements, so that the order is determined.
@@ -250,6 +260,72 @@ fn sorted(
         })
     });
     Ok(weighed.into_iter().map(|(_, _, element)| element).collect())
+}
+
+/// An element with the text that a locale orders it by.
+struct Collated {
+    /// Ends with a zero byte. A missing weight comes first.
+    text: Option<Vec<u8>>,
+    /// Elements with equal texts keep their order.
+    position: usize,
+    element: Vec<u8>,
+    collate: Collate,
+    desc: bool,
+}
+
+impl Collated {
+    fn c_text(&self) -> Option<&CStr> {
+        CStr::from_bytes_until_nul(self.text.as_ref()?).ok()
+    }
+}
+
+impl Ord for Collated {
+    fn cmp(&self, other: &Self) -> Ordering {
+        let texts = self.c_text().zip(other.c_text());
+        let order = texts.map_or(Ordering::Equal, |(a, b)| (self.collate)(a, b));
+        let order = order.then_with(|| self.text.cmp(&other.text));
+        let order = if self.desc { order.reverse() } else { order };
+        order.then(self.position.cmp(&other.position))
+    }
+}
+
+impl PartialOrd for Collated {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Collated {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Collated {}
+
+/// Sorts pairs of text and element by the text, and returns the elements.
+///
+/// This is a heapsort because `sort_by` may panic if the order is not total, and `strcoll` does not
+/// promise a total order for invalid text.
+fn collated(
+    texts: impl Iterator<Item = (Option<Vec<u8>>, Vec<u8>)>,
+    collate: Collate,
+    desc: bool,
+) -> Vec<Vec<u8>> {
+    let items = texts.enumerate().map(|(position, (mut text, element))| {
+        if let Some(text) = &mut text {
+            text.push(0);
+        }
+        Collated {
+            text,
+            position,
+            element,
+            collate,
+            desc,
+        }
+    });
+    let sorted = items.collect::<BinaryHeap<_>>().into_sorted_vec();
+    sorted.into_iter().map(|item| item.element).collect()
 }
 
 fn sort(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {

@@ -12,6 +12,8 @@ use holdfast_config::{Config, SetError};
 use holdfast_resp::write;
 use std::io;
 
+const LOCALE: &str = "locale-collate";
+
 /// Whom this node of a cluster follows: host and port, or nothing.
 fn primary_place(ex: &Executor) -> String {
     let place = match ex.following.primary() {
@@ -64,6 +66,9 @@ fn config_set(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let mut new = ex.core.config.clone();
     match set_checked(ex, &mut new, &pairs, protected) {
         Ok(names) => {
+            if names.contains(&LOCALE) {
+                ex.core.host.use_locale(new.get(LOCALE));
+            }
             ex.core.config = new;
             ex.apply_config();
             ex.access.take_settings(&ex.core, &names);
@@ -144,6 +149,15 @@ fn set_checked(
             }),
             _ => Ok(names),
         }
+    });
+    let set = set.and_then(|names| {
+        if names.contains(&LOCALE) && !ex.core.host.has_locale(new.get(LOCALE)) {
+            return Err(SetError::Refused {
+                name: LOCALE.into(),
+                reason: "Invalid locale name".into(),
+            });
+        }
+        Ok(names)
     });
     // Last, since these take effect at once.
     let set = set.and_then(|names| {

@@ -66,6 +66,7 @@ impl Core {
         let present = self.engine.config();
         EngineConfig {
             shares_cursors: present.shares_cursors,
+            collate: self.host.collation(),
             ..engine_config(&self.config, &self.settings, present.hash_seed)
         }
     }

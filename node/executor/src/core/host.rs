@@ -3,7 +3,7 @@
 use super::files::{LoadRequest, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy};
 use crate::ticks::Ticks;
 use holdfast_config::Config;
-use holdfast_engine::Reaper;
+use holdfast_engine::{Collate, Reaper};
 use std::io;
 use std::time::Duration;
 
@@ -227,6 +227,19 @@ pub trait Host: Send {
     /// It cannot be written, or this host has no files.
     fn replace_file(&self, _path: &std::path::Path, _content: &[u8]) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Whether a value of `locale-collate` selects a locale that is installed.
+    fn has_locale(&self, _name: &str) -> bool {
+        true
+    }
+
+    /// Orders strings by this value of `locale-collate` from now on.
+    fn use_locale(&self, _name: &str) {}
+
+    /// The order of strings in the current locale, unless it is that of their bytes.
+    fn collation(&self) -> Option<Collate> {
+        None
     }
 
     /// Puts TLS in force as a configuration says: at once, and for new connections.

@@ -19,6 +19,8 @@ pub fn engine_config(c: &Config, settings: &Settings, hash_seed: [u64; 2]) -> En
         lazyfree_lazy_server_del: c.yes("lazyfree-lazy-server-del"),
         hll_sparse_bytes_max: c.size("hll-sparse-max-bytes"),
         zset_bytes_max: EngineConfig::default().zset_bytes_max,
+        // The host provides it.
+        collate: None,
         eviction: Eviction {
             samples: c.size("maxmemory-samples"),
             lfu_log_factor: u32::try_from(c.int("lfu-log-factor")).unwrap_or(10),

@@ -8,6 +8,7 @@ pub(crate) mod memory;
 pub(crate) mod shutdown;
 
 use crate::core::control::ControlOut;
+use crate::core::host::Now;
 
 /// See the module's description.
 #[derive(Debug)]
@@ -20,6 +21,8 @@ pub(crate) struct Upkeep {
     next_client: usize,
     /// There is more to expire or to free, which does not wait for the clock.
     expires_more: bool,
+    /// When hash fields are due, by the monotonic clock in milliseconds.
+    fields_due_ms: Option<u64>,
     /// Commands executed until the last look at expiry and freeing.
     commands_seen: u64,
     /// The queue to the control thread has been full, and clients have yet to go on.
@@ -35,6 +38,7 @@ impl Upkeep {
             is_done: false,
             next_client: 0,
             expires_more: false,
+            fields_due_ms: None,
             commands_seen: 0,
             was_congested: false,
             is_disk_behind: false,
@@ -75,12 +79,29 @@ impl Upkeep {
     /// A look at expiry and freeing begins, after so many commands. Returns whether there were any since the last one.
     pub fn begin_expiry(&mut self, commands: u64) -> bool {
         self.expires_more = false;
+        self.fields_due_ms = None;
         std::mem::replace(&mut self.commands_seen, commands) != commands
     }
 
     /// It has more to do than one turn may take.
     pub fn go_on_expiring(&mut self) {
         self.expires_more = true;
+    }
+
+    /// Schedules an expiry cycle for hash fields that are due at `due_unix_ms`.
+    ///
+    /// A hash exists until its last field is deleted. Fields become due up to 64 ms after they
+    /// expire, and the wait for the next regular cycle must not add to that.
+    pub fn plan_field_expiry(&mut self, due_unix_ms: Option<u64>, now: Now) {
+        // Fields that are overdue after a cycle exceed its budget, or are in hidden slots.
+        let left_ms = due_unix_ms.and_then(|due_ms| due_ms.checked_sub(now.unix_ms()));
+        let left_ms = left_ms.filter(|left_ms| *left_ms > 0);
+        self.fields_due_ms = left_ms.map(|left_ms| now.mono_ms() + left_ms);
+    }
+
+    /// When hash fields are due, by the monotonic clock in milliseconds.
+    pub fn fields_due_ms(&self) -> u64 {
+        self.fields_due_ms.unwrap_or(u64::MAX)
     }
 
     pub fn expires_more(&self) -> bool {

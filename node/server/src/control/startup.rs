@@ -245,6 +245,8 @@ impl Control {
                 control.sentinel = Sentinel::start(&config, tls).await?;
             }
         }
+        #[cfg(not(madsim))]
+        crate::process::on_control_listening();
         control.links = Some(links);
         if !settings.quorum {
             // It has these links for commands that concern all shards.

@@ -4,7 +4,7 @@ use super::stream::Stream;
 use crate::config::Config;
 use crate::executor::AcceptInfo;
 use crate::listen::{is_absent, listen_tcp};
-use crate::process::system_words;
+use crate::process::{runtime_files, system_words};
 use crate::tls::Tls;
 use crate::tls::session::TlsStream;
 use mio::event::Source;
@@ -173,7 +173,11 @@ pub(super) fn listeners(config: &Config, tls: &Tls, runs: bool) -> io::Result<Ve
         let path = config.path(path);
         // One that a dead process left behind would be in the way.
         let _ = std::fs::remove_file(&path);
-        let listener = UnixListener::bind(&path)?;
+        let listener = UnixListener::bind(&path).map_err(|e| {
+            let text = format!("Failed opening Unix socket {}: {e}", path.display());
+            io::Error::new(e.kind(), text)
+        })?;
+        runtime_files::register(&path, runtime_files::Kind::Socket);
         let group = config.get("unixsocketgroup");
         if !group.is_empty() {
             std::os::unix::fs::chown(&path, None, Some(group_id(group)?))?;

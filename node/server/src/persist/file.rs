@@ -63,6 +63,7 @@ pub fn remove_unfinished() -> impl Sized {
 /// fills the disk, and nobody else would remove it.
 pub fn end_process() -> ! {
     let _unfinished = remove_unfinished();
+    crate::process::runtime_files::remove_all();
     std::process::exit(1);
 }
 
