@@ -62,12 +62,14 @@ fn members_seal_their_connections_once_all_are_upgraded() {
             until("all have it", LONG, || nodes.iter().all(has_all)).await;
         }
         nodes.remove(0).stop().await;
-        cluster.older.lock().unwrap().insert(0);
-        let older = cluster.start(0, Role::Data).await;
+        // An older version cannot call the others: it does not encrypt, but this build would.
+        let mut outdated = cluster.apart();
+        outdated.book = Book::default();
+        outdated.older.lock().unwrap().insert(0);
+        let older = outdated.start(0, Role::Data).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert!(!older.group.status().is_led());
         older.stop().await;
-        cluster.older.lock().unwrap().clear();
         let upgraded = cluster.start(0, Role::Data).await;
         until("it follows", LONG, || upgraded.group.status().is_led()).await;
         nodes.push(upgraded);
