@@ -51,6 +51,7 @@ impl Executor {
         if let Some(due) = self.defrag.deadline_ms() {
             at = at.min(due);
         }
+        at = at.min(self.upkeep.fields_due_ms());
         if self.upkeep.expires_more()
             || self.listeners.caching.has_work()
             || self.gives_huge_values()
@@ -182,7 +183,10 @@ impl Executor {
             }
         }
         // Flushed keys count as used memory. So they do not wait for the clock.
-        if self.core.engine.has_more_to_free() || self.upkeep.expires_more() {
+        if self.core.engine.has_more_to_free()
+            || self.upkeep.expires_more()
+            || self.upkeep.fields_due_ms() <= now
+        {
             self.expire_cycle();
         }
         self.evict_keys();
@@ -341,6 +345,8 @@ impl Executor {
         if engine.active_expire_step(now_ms, EXPIRE_STEP_KEYS, fx) {
             self.upkeep.go_on_expiring();
         }
+        let due_ms = self.core.engine.next_field_expiry_ms();
+        self.upkeep.plan_field_expiry(due_ms, self.core.now);
         self.core.note_expired(before);
         self.note_background_writes();
     }

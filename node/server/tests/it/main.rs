@@ -16,6 +16,7 @@ mod clients;
 mod config;
 mod damage;
 mod data_tools;
+mod differences;
 mod disk;
 mod durable_server;
 mod durable_shard;
