@@ -82,6 +82,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: the witness cannot write the log of {{ $value }} of its shards"
+      # The node repairs the file, but the disk may damage the next one too.
+      - alert: HoldfastFileWasDamaged
+        expr: holdfast_durability_damaged_files > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: the node has found damaged files since its start; check its disk"
       # A snapshot needs room beside the previous one. Raise the share if the data fills much of the disk.
       - alert: HoldfastDiskSpaceIsLow
         expr: holdfast_disk_available_bytes / holdfast_disk_size_bytes < 0.15

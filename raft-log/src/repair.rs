@@ -131,11 +131,6 @@ impl Repair {
         self.lock().damage.is_some()
     }
 
-    /// The damage that is being repaired.
-    pub fn cause(&self) -> Option<String> {
-        self.lock().damage.as_ref().map(|it| it.what.clone())
-    }
-
     /// The floor that binds this member: `Ok(None)` without damage.
     ///
     /// # Errors

@@ -341,8 +341,8 @@ pub struct GroupStatus {
     pub stalled: Option<String>,
     /// Why the group has stopped for good, once it has.
     pub failed: Option<String>,
-    /// The damage from which the log is being repaired. This node cannot lead meanwhile.
-    pub repairing: Option<String>,
+    /// See [`crate::Group::is_repairing`].
+    pub is_repairing: bool,
     /// Of all groups of this process.
     pub scrub: crate::ScrubStats,
 }

@@ -301,7 +301,7 @@ impl Core {
             },
             stalled: self.log.stalled(),
             failed,
-            repairing: self.repair.cause(),
+            is_repairing: self.repair.is_pending(),
             scrub: self.server.scrub_counters().get(),
         }
     }

@@ -640,6 +640,7 @@ fn durability(ex: &Executor, out: &mut String) {
     }
     if ex.core.settings.quorum {
         witness_logs(ex, out);
+        damage(ex, out);
     }
     if ex.core.shard.commits.waited.total() > 0 {
         let _ = write!(
@@ -649,6 +650,24 @@ fn durability(ex: &Executor, out: &mut String) {
         );
     }
     ex.core.shard.journal.info(out);
+}
+
+/// The scrub and the repair of this node's logs.
+fn damage(ex: &Executor, out: &mut String) {
+    let mut logs = ex.witness_logs();
+    logs.extend(ex.shard_status());
+    // The counters are those of the process, whichever log reports them.
+    let Some(scrub) = logs.first().map(|log| log.scrub) else {
+        return;
+    };
+    let is_repairing = logs.iter().any(|log| log.is_repairing);
+    lines!(
+        out,
+        "durability_scrubbed_bytes" = scrub.bytes,
+        "durability_scrub_passes" = scrub.passes,
+        "durability_damaged_files" = scrub.damaged_files,
+        "durability_repairing" = u8::from(is_repairing),
+    );
 }
 
 /// The logs that this node keeps as a witness. A data node has none.

@@ -2,34 +2,40 @@
 
 use std::fs;
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 
 use crate::harness::{Cluster, NodeRef};
 
-/// Flips one bit of `text` in the log of a node.
-fn flip(cluster: &Cluster, node: NodeRef, text: &str) {
+/// The offset and the segment of `text` in the log of a node.
+fn find(cluster: &Cluster, node: NodeRef, text: &str) -> Option<(usize, PathBuf)> {
     let shards = fs::read_dir(cluster.node_dir(node).join("raft")).expect("a directory");
     let shards = shards
         .flatten()
         .filter_map(|it| fs::read_dir(it.path()).ok());
     let paths = shards.flatten().flatten().map(|file| file.path());
     let mut segments = paths.filter(|path| path.extension().is_some_and(|it| it == "log"));
-    let found = segments.find_map(|path| {
+    segments.find_map(|path| {
         let content = fs::read(&path).ok()?;
         let mut windows = content.windows(text.len());
         Some((windows.position(|it| it == text.as_bytes())?, path))
-    });
-    let (offset, path) = found.expect("the log has the text");
+    })
+}
+
+/// Flips one bit of the first byte of `text`: `a` becomes `c`.
+fn flip(cluster: &Cluster, node: NodeRef, text: &str) {
+    let (offset, path) = find(cluster, node, text).expect("the log has the text");
     let file = fs::File::options().write(true).open(path).expect("opened");
     let flipped = [text.as_bytes()[0] ^ 2];
     file.write_all_at(&flipped, offset as u64).expect("written");
 }
 
-/// Waits until a node has found one damaged file, and is ready again.
+/// Waits until a node has found damage, and is ready again.
 fn wait_repaired(cluster: &mut Cluster, node: NodeRef) {
     cluster.wait("the repair", |cluster| {
         let mut client = cluster.client(node);
-        let mut has = |field, value| client.info("durability", field).as_deref() == Some(value);
-        has("durability_damaged_files", "1") && has("durability_repairing", "0")
+        let mut field = |name| client.info("durability", name);
+        field("durability_damaged_files").is_some_and(|count| count != "0")
+            && field("durability_ready").as_deref() == Some("1")
     });
 }
 
@@ -53,6 +59,10 @@ fn the_scrub_finds_damage_at_the_primary_and_at_the_witness() {
     for node in damaged {
         wait_repaired(&mut cluster, node);
     }
+    // The primary reports the damage before it has replaced the file.
+    cluster.wait("the damaged segment to go", |cluster| {
+        find(cluster, damaged[0], "ccknowledged").is_none()
+    });
     for node in nodes {
         assert_eq!(cluster.ended(node), None);
         cluster.kill(node);
