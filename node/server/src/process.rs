@@ -267,7 +267,7 @@ fn start(
     reads_what_is_kept(&config)?;
     let factors = config.hash_numbers().map(|[_, _, factors @ ..]| factors);
     holdfast_engine::hash_with_secret(factors.unwrap_or_else(rand::random));
-    select_locale(config.get("locale-collate"))?;
+    select_locale(config.get("locale-collate"));
     let tls = Tls::default();
     let prepared = Tls::prepare(&config).map_err(|reason| {
         tracing::warn!("{reason}");
@@ -350,18 +350,11 @@ pub(crate) fn on_control_listening() {
     CONTROL_LISTENS.get_or_init(|| ());
 }
 
-/// Selects the locale at startup. Only one that the configuration names has to exist: environments
-/// often name a locale that is not installed, for example over SSH.
-fn select_locale(configured: &str) -> io::Result<()> {
-    match collation::select(&collation::name(configured)) {
-        Ok(()) => Ok(()),
-        Err(reason) if configured.is_empty() => {
-            tracing::warn!("SORT and scripts compare strings byte by byte: {reason}");
-            Ok(())
-        }
-        Err(reason) => Err(io::Error::other(format!(
-            "Failed to configure LOCALE for invalid locale name. Check 'locale-collate': {reason}"
-        ))),
+/// Selects the locale at startup. A missing one is no error: environments often name one, for
+/// example over SSH, and configuration files that earlier releases accepted must still load.
+fn select_locale(configured: &str) {
+    if let Err(reason) = collation::select(&collation::name(configured)) {
+        tracing::warn!("SORT and scripts compare strings byte by byte: {reason}");
     }
 }
 

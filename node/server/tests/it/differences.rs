@@ -179,7 +179,7 @@ fn strings_are_ordered_by_the_locale() {
 }
 
 #[test]
-fn only_a_configured_locale_has_to_exist() {
+fn a_missing_locale_is_a_warning_at_startup() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&[ALONE]);
     let mut command = cluster.command(node);
@@ -189,5 +189,6 @@ fn only_a_configured_locale_has_to_exist() {
     assert!(cluster.log(node).contains("'xx_XX' is not installed"));
 
     let node = cluster.add_node(&[ALONE, "locale-collate xx_XX"]);
-    assert_fails_silently(&mut cluster, node, "invalid locale name");
+    cluster.start(node);
+    assert!(cluster.log(node).contains("'xx_XX' is not installed"));
 }
