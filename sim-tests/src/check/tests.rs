@@ -319,3 +319,40 @@ fn long_histories_are_judged_in_time() {
         oracle::check_all(&h).unwrap();
     }
 }
+
+/// The definition of linearizability: tries every order, without any shortcut.
+fn has_an_order(left: &[&Operation], state: &State) -> bool {
+    let Some(deadline) = left.iter().filter_map(|o| o.ret_us).min() else {
+        return true;
+    };
+    (0..left.len())
+        .filter(|i| left[*i].call_us <= deadline)
+        .any(|i| {
+            let (mut rest, mut after) = (left.to_vec(), state.clone());
+            let first = rest.remove(i);
+            let ret = after.run(&first.op);
+            first.ret.as_ref().is_none_or(|r| *r == ret) && has_an_order(&rest, &after)
+        })
+}
+
+#[test]
+fn the_search_agrees_with_brute_force() {
+    let mut violations = 0;
+    for seed in 0..4000 {
+        let mut rng = Rng::new(seed);
+        let mut h = correct_history(&mut rng, seed % 4, 8);
+        for i in 0..h.len() {
+            let other = h[rng.index(h.len())].clone();
+            if rng.chance(0.25) {
+                (h[i].ret_us, h[i].ret) = (None, None);
+            } else if h[i].op == other.op && h[i].ret.is_some() && other.ret.is_some() {
+                h[i].ret = other.ret;
+            }
+        }
+        let expected = has_an_order(&h.iter().collect::<Vec<_>>(), &State::default());
+        let verdict = check(&h, usize::MAX);
+        assert_eq!(verdict == Verdict::Linearizable, expected, "seed {seed}");
+        violations += usize::from(!expected);
+    }
+    assert!((100..3900).contains(&violations), "{violations}");
+}
