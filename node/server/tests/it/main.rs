@@ -1,8 +1,7 @@
 //! Stories about real processes: nodes, clients and tools as users run them.
 //!
 //! A test that lacks a tool prints `SKIPPED` with the reason and passes; where `CI` is set it fails.
-//! `.ci/tools` installs all tools. Where the system's Redis is too new to be moved in, its tests
-//! are skipped in CI as well.
+//! `.ci/tools` installs all tools.
 
 mod harness;
 
