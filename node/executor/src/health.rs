@@ -168,7 +168,7 @@ impl Executor {
         }
     }
 
-    /// Why this node's shard serves nobody, in words for clients.
+    /// Why this node's shard cannot serve, as a message for clients.
     fn outage(&self) -> Option<String> {
         let shard = self.shard_status()?;
         let timeout = Duration::from_millis(self.core.settings.durability_timeout_ms);

@@ -21,7 +21,7 @@ impl Core {
     /// a network is broken in one direction. Then another one is better.
     pub async fn next_leader(&self) -> Option<MemberId> {
         let mut possible = self.possible_leaders();
-        // A member that is loading would be elected, and serve nobody until it has finished.
+        // A member that is loading can be elected, but cannot serve until it has finished.
         let now = self.clock.now();
         let condition = |id| self.context.health.lock().replied(&id, now);
         possible.sort_by_cached_key(|(id, matched)| (condition(*id).map(Reverse), *matched));

@@ -164,7 +164,7 @@ impl Group {
             },
             voter: true,
             matched: None,
-            heard: None,
+            heard: (node == ME).then_some(Duration::ZERO),
             keeps_up: true,
             greeted: None,
         };

@@ -322,7 +322,7 @@ impl Context {
     pub fn return_to(&self, shard: ShardId) {
         let context = self.clone();
         spawn(async move {
-            // Without an executor nobody asks for this node's health.
+            // This fails only if the executor has ended.
             let _ = context.executor.begin_now(NoteFailedLog(shard, true)).await;
             context.reopen(shard).await;
             let _ = context

@@ -36,7 +36,7 @@ pub struct Way {
 fn is_down(node: &NodeView, status: Option<&GroupStatus>) -> bool {
     let is_silent = status.is_some_and(|status| {
         let member = status.members.iter().find(|it| it.member.name == node.id);
-        // A new leader has heard from nobody yet, so its own observation is not enough.
+        // A new leader has no replies yet, so its own observation is not enough.
         member.is_some_and(|it| {
             let has_left = it.greeted.is_some_and(|it| it.silent >= SILENCE_MAX);
             has_left && status.condition_of(it) == Condition::Down
