@@ -340,7 +340,7 @@ impl Context {
     fn return_after(&self, shard: ShardId, pause: Duration) {
         let context = self.clone();
         spawn(async move {
-            // Without an executor nobody asks for this node's health.
+            // This fails only if the executor has ended.
             let _ = context.executor.begin_now(NoteFailedLog(shard, true)).await;
             context.reopen(shard, pause).await;
             let _ = context
