@@ -83,6 +83,12 @@ pub async fn greet(core: Arc<Core>) {
             // Members may live elsewhere by now, and copies of them where they were.
             core.context.kept.renew();
         }
+        let is_settled = metrics.membership_config == metrics.committed_membership_config;
+        let members = metrics.membership_config.membership().nodes().count();
+        let leads = metrics.current_leader == Some(core.config.me) && !core.repair.is_pending();
+        if leads && is_settled && members == 1 {
+            core.context.incarnations.forget_others().await;
+        }
         let held = core.held();
         let grown = !told.covers(held) && told_at.elapsed() > MARK_PAUSE;
         let condition = Some(core.condition(&metrics));

@@ -25,6 +25,8 @@ pub enum Condition {
     /// It votes, has applied the log and can reach a quorum.
     #[default]
     Ready = 0,
+    /// It is ready, but has a damaged file that it has yet to replace.
+    Damaged = 5,
     /// It is ready, but queries would wait for an index if it became the primary.
     Indexing = 10,
     /// A node that it replaces still votes.
@@ -55,8 +57,9 @@ pub enum Condition {
 
 impl Condition {
     /// All conditions, with their names and descriptions.
-    const ALL: [(Condition, &str, &str); 14] = [
+    const ALL: [(Condition, &str, &str); 15] = [
         (Self::Ready, "ready", "is ready"),
+        (Self::Damaged, "damaged", "has a damaged file"),
         (Self::Indexing, "indexing", "is building an index"),
         (
             Self::Replacing,

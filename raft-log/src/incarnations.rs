@@ -185,7 +185,7 @@ pub async fn check_directory(disk: &dyn Disk, dir: &Path) -> Result<(), StartErr
     }
 }
 
-/// Whether the member with this directory has ever met another one.
+/// Whether the member with this directory has met another one since it was last alone.
 ///
 /// # Errors
 /// The disk's.
@@ -367,6 +367,14 @@ impl Incarnations {
         }
         self.note(member, incarnation, mark).await;
         Ok(())
+    }
+
+    /// Forgets all other members, since this one is alone. [`has_met_others`] is then false.
+    pub async fn forget_others(&self) {
+        if !std::mem::take(&mut *self.lock()).is_empty() {
+            self.unsaved.store(true, Ordering::Relaxed);
+            self.settle().await;
+        }
     }
 
     /// Writes what members hold, if that is news.

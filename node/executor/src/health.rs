@@ -126,6 +126,8 @@ impl Executor {
             Condition::Behind
         } else if is_alone && self.is_unassigned() {
             Condition::Joining
+        } else if routing.is_some_and(|it| it.is_in_minority) {
+            Condition::NoQuorum
         } else {
             Condition::Ready
         }

@@ -104,6 +104,8 @@ pub struct Routing {
     pub state_ok: bool,
     /// All slots are served, as far as this node knows. For those who watch.
     pub is_well: bool,
+    /// This node reaches only a minority of the cluster's primaries.
+    pub is_in_minority: bool,
     /// `cluster-allow-reads-when-down`.
     pub reads_when_down: bool,
     /// `cluster-allow-pubsubshard-when-down`.
@@ -284,6 +286,7 @@ impl Routing {
             failed: BTreeSet::new(),
             state_ok: false,
             is_well: false,
+            is_in_minority: false,
             reads_when_down: false,
             pubsubshard_when_down: true,
             migrating: BTreeMap::new(),

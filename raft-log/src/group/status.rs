@@ -188,6 +188,7 @@ impl Core {
             (votes && !self.is_current(metrics), Condition::Behind),
             (!votes || !may_vote, Condition::Joining),
             (is_new, Condition::Replacing),
+            (self.damage().is_some(), Condition::Damaged),
         ];
         let of_app = self.context.health.lock().of_app(self.clock.now());
         let present = reasons.into_iter().filter(|(applies, _)| *applies);

@@ -12,7 +12,7 @@ use super::format::{self, Record, Salt, SegmentHead, State};
 use super::identity::{self, Identity};
 use super::recover::{self, Owner, Segment, segment_path};
 use super::replay::Replay;
-use super::scan::read_run;
+use super::scan::{read_head, read_run};
 use super::watermark::Watermark;
 use crate::disk::{self, Disk, DiskLock, OpenMode};
 use crate::error::StartError;
@@ -20,8 +20,8 @@ use crate::raft::LogId;
 
 /// The suffix of files that hold what was removed from a damaged log.
 const QUARANTINED: &str = "quarantined";
-/// How much is copied at once.
-const CHUNK: usize = 1 << 20;
+/// How much is copied at once. Zeros replace a chunk with an unreadable sector.
+const CHUNK: usize = 64 << 10;
 /// No record is shorter.
 const RECORD_MIN: u64 = 40;
 
@@ -99,6 +99,28 @@ impl<'a> DamagedLog<'a> {
         last.await.is_ok_and(has_data)
     }
 
+    /// Whether [`DamagedLog::truncate`] would keep every entry after `covered`, and the vote.
+    pub async fn is_intact_after(&self, covered: Option<LogId>) -> Result<bool, StartError> {
+        let watermark = Watermark::read(self.disk, self.owner).await?;
+        let mut log = Replay::new(self.owner, &self.identity, watermark);
+        let needed = self.needed_segments(covered).await?;
+        let is_valid = unless_corrupt(log.read(self.disk, needed).await)?.is_some();
+        let has_newest = needed.last() >= Some(&self.identity.segment);
+        Ok(is_valid && has_newest && continues(&log, covered).await)
+    }
+
+    /// The segments from the one with entry `covered` on. Damage in earlier ones costs nothing.
+    async fn needed_segments(&self, covered: Option<LogId>) -> io::Result<&[u64]> {
+        let end = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
+        for (at, number) in self.numbers.iter().enumerate().rev() {
+            let head = read_head(self.disk, &segment_path(&self.owner.dir, *number)).await?;
+            if head.is_some_and(|(head, _)| end(head.state.last) < end(covered)) {
+                return Ok(&self.numbers[at..]);
+            }
+        }
+        Ok(&self.numbers)
+    }
+
     /// Keeps the valid prefix if it continues the snapshot that ends with `covered`, and starts an
     /// empty log after that snapshot otherwise. The rest is quarantined.
     ///
@@ -106,30 +128,26 @@ impl<'a> DamagedLog<'a> {
     pub async fn truncate(mut self, covered: Option<LogId>) -> Result<(), StartError> {
         let (disk, dir) = (self.disk, &self.owner.dir);
         let mut log = Replay::new(self.owner, &self.identity, None);
-        unless_corrupt(log.read(disk, &self.numbers).await)?;
-        let kept = match continues(&log, covered).await {
-            true => log.segments.pop_last(),
-            false => None,
-        };
+        unless_corrupt(log.read(disk, self.needed_segments(covered).await?).await)?;
+        if !continues(&log, covered).await {
+            log.segments.clear();
+        }
+        let kept = log.segments.last_key_value();
         Watermark::remove(disk, dir).await?;
-        if let Some((number, _)) = &kept {
+        if let Some((number, _)) = kept {
             self.identity.segment = *number;
             recover::write_identity(disk, dir, &self.identity).await?;
         }
-        let last_kept = kept.as_ref().map(|(number, _)| *number);
-        for number in self
-            .numbers
-            .iter()
-            .rev()
-            .filter(|it| Some(**it) > last_kept)
-        {
-            quarantine(disk, &segment_path(dir, *number)).await?;
+        for number in self.numbers.iter().rev() {
+            if !log.segments.contains_key(number) {
+                quarantine(disk, &segment_path(dir, *number)).await?;
+            }
         }
         disk.sync_dir(dir).await?;
         let Some((_, segment)) = kept else {
             return Ok(self.start_after(covered).await?);
         };
-        if let Err(error) = quarantine_tail(disk, &segment).await {
+        if let Err(error) = quarantine_tail(disk, segment).await {
             tracing::warn!("The damaged end of the log is not kept: {error}");
         }
         segment.file.set_len(segment.len).await?;
@@ -191,16 +209,16 @@ async fn quarantine_tail(disk: &dyn Disk, segment: &Segment) -> io::Result<()> {
     let path = segment.path.with_added_extension(suffix);
     let copied = async {
         let copy = disk.open(&path, OpenMode::Truncate).await?;
-        let mut done = 0;
-        loop {
-            let data = segment.file.read_at(segment.len + done, CHUNK).await?;
-            if data.is_empty() {
-                return copy.sync().await;
-            }
-            let len = data.len() as u64;
+        let (mut done, end) = (0, segment.file.len().await?);
+        while segment.len + done < end {
+            let data = match segment.file.read_at(segment.len + done, CHUNK).await {
+                Err(error) if disk::is_unreadable(&error) => vec![0; CHUNK],
+                data => data?,
+            };
             copy.write_at(done, data.into()).await?;
-            done += len;
+            done += CHUNK as u64;
         }
+        copy.sync().await
     };
     let copied = copied.await;
     if copied.is_err() {

@@ -1,13 +1,18 @@
 //! Reads and verifies the records of one segment file.
 
+use std::io;
+use std::path::Path;
+
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::format::{self, Bad, Frame, Record, Salt};
+use super::format::{self, Bad, Frame, Record, Salt, SegmentHead};
 use super::index::Run;
-use crate::disk::DiskFile;
+use crate::disk::{self, Disk, DiskFile, OpenMode};
 use crate::raft::Entry;
 
 pub const OUT_OF_ORDER: &str = "a record that does not follow the one before it";
+/// Longer than any segment head.
+pub const HEAD_MAX: usize = 512;
 /// How much is read at once.
 const CHUNK: usize = 1 << 20;
 /// The smallest unit that a disk writes atomically.
@@ -42,7 +47,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Has at least `want` bytes in the buffer, or all that the file has.
-    async fn fill(&mut self, want: usize) -> std::io::Result<()> {
+    async fn fill(&mut self, want: usize) -> io::Result<()> {
         while self.buf.len() < want {
             let at = self.offset + self.buf.len() as u64;
             let left = self.len.saturating_sub(at);
@@ -61,7 +66,7 @@ impl<'a> Scanner<'a> {
         Ok(())
     }
 
-    pub async fn next(&mut self) -> std::io::Result<Next> {
+    pub async fn next(&mut self) -> io::Result<Next> {
         if self.offset >= self.len {
             return Ok(Next::End);
         }
@@ -86,7 +91,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Whether there is nothing but zeros from the offset on.
-    pub async fn is_blank(&mut self) -> std::io::Result<bool> {
+    pub async fn is_blank(&mut self) -> io::Result<bool> {
         let mut at = self.offset;
         let blank = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
         if !blank(&self.buf) {
@@ -111,7 +116,7 @@ impl<'a> Scanner<'a> {
     /// Records are written over zeros or past the end of the file, so an interrupted write leaves
     /// a short file, sectors of zeros, or zeros up to the end. A value can contain such zeros too,
     /// so a record that is one bit away from a valid one is never torn.
-    pub async fn looks_torn(&mut self) -> std::io::Result<bool> {
+    pub async fn looks_torn(&mut self) -> io::Result<bool> {
         self.fill(format::HEADER).await?;
         let Some(header) = self.buf.get(..format::HEADER) else {
             return Ok(true);
@@ -142,7 +147,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Whether any valid record behind the bad one says that the bad one was durable.
-    pub async fn vouched_for(&mut self, bad: u64) -> std::io::Result<bool> {
+    pub async fn vouched_for(&mut self, bad: u64) -> io::Result<bool> {
         loop {
             self.fill(format::HEADER).await?;
             if self.buf.len() < format::HEADER {
@@ -164,6 +169,22 @@ impl<'a> Scanner<'a> {
             self.buf.advance(format::ALIGN);
             self.offset += format::ALIGN as u64;
         }
+    }
+}
+
+/// The segment head at the start of a file, with its `synced` field. `None` if it is invalid.
+pub async fn read_head(disk: &dyn Disk, path: &Path) -> io::Result<Option<(SegmentHead, u64)>> {
+    let file = disk.open(path, OpenMode::Read).await?;
+    let data = match file.read_at(0, HEAD_MAX).await {
+        Err(error) if disk::is_unreadable(&error) => return Ok(None),
+        data => Bytes::from(data?),
+    };
+    let Ok(frame) = format::frame(&data, Salt::NONE) else {
+        return Ok(None);
+    };
+    match format::decode(frame.kind, data.slice(frame.body)) {
+        Ok(Record::Segment(head)) => Ok(Some((head, frame.synced))),
+        _ => Ok(None),
     }
 }
 

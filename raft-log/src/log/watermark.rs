@@ -18,11 +18,10 @@ use bytes::{Bytes, BytesMut};
 
 use super::format::{self, Record, Salt, SegmentHead};
 use super::recover::Owner;
+use super::scan::{HEAD_MAX, read_head};
 use crate::disk::{self, Disk, DiskFile, OpenMode};
 
 const FILE: &str = "synced";
-/// Longer than any segment head.
-const FILE_MAX: usize = 512;
 
 #[derive(Clone, Debug)]
 pub struct Watermark {
@@ -42,11 +41,8 @@ impl Watermark {
         if disk.stat(&path).await?.is_none() {
             return Ok(None);
         }
-        let file = disk.open(&path, OpenMode::Read).await?;
-        let watermark = match file.read_at(0, FILE_MAX).await {
-            Err(error) if disk::is_unreadable(&error) => None,
-            read => Watermark::decode(read?.into()),
-        };
+        let head = read_head(disk, &path).await?;
+        let watermark = head.map(|(head, offset)| Watermark { head, offset });
         let is_ours = |it: &Watermark| (it.head.shard, it.head.node) == (owner.shard, owner.node);
         Ok(watermark.filter(is_ours))
     }
@@ -57,17 +53,8 @@ impl Watermark {
         disk.sync_dir(dir).await
     }
 
-    fn decode(data: Bytes) -> Option<Watermark> {
-        let frame = format::frame(&data, Salt::NONE).ok()?;
-        let offset = frame.synced;
-        match format::decode(frame.kind, data.slice(frame.body)) {
-            Ok(Record::Segment(head)) => Some(Watermark { head, offset }),
-            _ => None,
-        }
-    }
-
     fn encode(self) -> Bytes {
-        let mut buf = BytesMut::with_capacity(FILE_MAX);
+        let mut buf = BytesMut::with_capacity(HEAD_MAX);
         let record = Record::Segment(self.head);
         format::encode(&mut buf, &record, self.offset, 0, Salt::NONE);
         buf.freeze()

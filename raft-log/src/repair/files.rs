@@ -56,12 +56,12 @@ pub async fn open(
         Err(error @ StartError::Corrupt { .. }) => error,
         opened => return opened,
     };
-    if !has_met_others(&**disk, &owner.dir).await? {
+    if !has_met_others(&**disk, &owner.dir).await? && !is_harmless(disk, owner).await? {
         return Err(error.with_advice(NO_PEER));
     }
     tracing::error!(
         shard = %owner.shard,
-        "{error}. This node repairs its log from the other members, and cannot lead until then. \
+        "{error}. This node repairs its log, and cannot lead until it has all entries again. \
          Check the disk"
     );
     truncate(disk, owner, &error).await?;
@@ -70,6 +70,24 @@ pub async fn open(
         was_salvaged: true,
         ..opened
     })
+}
+
+/// Whether only segments are damaged that the snapshot covers.
+async fn is_harmless(disk: &Arc<dyn Disk>, owner: &Owner) -> Result<bool, StartError> {
+    let log = DamagedLog::open(&**disk, owner).await?;
+    match intact_snapshot(disk, &owner.dir).await? {
+        Some(covered) => log.is_intact_after(Some(covered)).await,
+        None => Ok(false),
+    }
+}
+
+/// The last entry of the snapshot, if there is an undamaged one.
+async fn intact_snapshot(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Option<LogId>, StartError> {
+    match verified_snapshots(disk, dir).await {
+        Ok(snapshots) => Ok(snapshots.current().and_then(|it| it.meta.last_log_id)),
+        Err(StartError::Corrupt { .. }) => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 async fn open_intact(
@@ -129,12 +147,7 @@ async fn truncate(
     let what = cause.to_string().replace(['\r', '\n'], " ");
     let text = encode(&Damage { what, floor });
     sealed::replace_when_room(&**disk, &owner.dir.join(FILE), text.into()).await?;
-    let current = match verified_snapshots(disk, &owner.dir).await {
-        Ok(snapshots) => snapshots.current(),
-        Err(StartError::Corrupt { .. }) => None,
-        Err(error) => return Err(error),
-    };
-    let covered = current.and_then(|stored| stored.meta.last_log_id);
+    let covered = intact_snapshot(disk, &owner.dir).await?;
     if covered.is_none() {
         Snapshots::quarantine(&**disk, &owner.dir).await?;
     }

@@ -8,7 +8,7 @@ use holdfast_raft_log::disk::{Disk, MemDisk};
 use holdfast_raft_log::{Amends, GroupConfig, Role, StartError, find_damage, rebuild, salvage};
 
 use crate::common::cluster::{Cluster, LONG, cut_early, run};
-use crate::common::{Node, until};
+use crate::common::{Node, id, until};
 
 fn files(disk: &MemDisk, node: u8, extension: &str) -> Vec<PathBuf> {
     let mut files = disk.files();
@@ -162,6 +162,46 @@ fn the_only_member_refuses_to_start_until_it_is_rebuilt() {
         let a = cluster.start(0, Role::Data).await;
         until("it leads", LONG, || a.leadership().is_some()).await;
         assert_eq!(a.items(), ["first"]);
+    });
+}
+
+#[test]
+fn damage_that_the_snapshot_covers_needs_no_peer() {
+    run(async {
+        let cluster = Cluster::new(|config| config.segment_bytes = 16 << 10);
+        let a = cluster.one().await;
+        assert!(a.write("covered").await);
+        a.write_many(40, 1000).await;
+        a.group.request_snapshot();
+        until("a snapshot", LONG, || a.group.latest_snapshot().is_some()).await;
+        assert!(a.write("later").await);
+        let items = a.items();
+        a.stop().await;
+        flip(&cluster.disk, 0, "covered");
+        let a = cluster.start(0, Role::Data).await;
+        until_repaired(&a, &items).await;
+        assert_eq!(a.group.status().scrub.damaged_files, 1);
+    });
+}
+
+#[test]
+fn a_member_whose_peers_were_removed_does_not_wait_for_them() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let a = cluster.one().await;
+        let b = cluster.join(1, Role::Data).await;
+        b.group.leave().await.unwrap();
+        b.stop().await;
+        assert!(a.write("last").await);
+        until("the peer is forgotten", LONG, || {
+            let lives = cluster.disk.content(Path::new("/node0/lives")).unwrap();
+            !String::from_utf8_lossy(&lives).contains(&id(1).to_string())
+        })
+        .await;
+        a.stop().await;
+        flip(&cluster.disk, 0, "last");
+        let started = cluster.try_start(0, Role::Data).await;
+        assert!(matches!(started, Err(StartError::Corrupt { .. })));
     });
 }
 

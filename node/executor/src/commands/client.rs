@@ -150,6 +150,11 @@ fn kill_all(
 fn client_kill(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let gathered = ex.passing.take_gathered(id);
     let killed = kill_clients(ex, id, argv, gathered.is_none());
+    if gathered.is_some() {
+        // Closes the forwarded clients of nodes that did not answer. Those of the other nodes are
+        // counted already, and `killed` has any error.
+        let _ = kill_clients(ex, id, argv, true);
+    }
     match (killed.map(|n| n + gathered.unwrap_or_default().count), argv) {
         (Err(text), _) => ex.core.reply_error(id, &text),
         (Ok(0), [_, _, _]) => ex.core.reply_error(id, "ERR No such client"),

@@ -2,7 +2,7 @@
 
 use super::{ClusterOptions, replies};
 use crate::routing::{Endpoint, Routing};
-use holdfast_cluster_bus::{Bus, NodeView, Reach};
+use holdfast_cluster_bus::{Bus, DownReason, NodeView, Reach};
 use holdfast_ids::{NodeId, ShardRole};
 use std::collections::BTreeMap;
 
@@ -84,6 +84,7 @@ fn table(
     routing.failed = failed.map(|node| node.id).collect();
     routing.state_ok = bus.serves();
     routing.is_well = bus.is_well();
+    routing.is_in_minority = bus.down_reason() == Some(DownReason::Minority);
     routing.reads_when_down = options.reads_when_down;
     routing.pubsubshard_when_down = options.pubsubshard_when_down;
     for (slot, to) in bus.migrating() {

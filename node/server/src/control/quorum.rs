@@ -429,6 +429,10 @@ fn in_order_of_removal(mut members: Vec<MemberStatus>) -> Vec<MemberStatus> {
 /// Has the shard remove this node, and returns once that is committed: only then may the log be forgotten.
 async fn leave(group: &Group) -> Result<(), ShardError> {
     let status = group.status();
+    if status.is_repairing && !status.removed {
+        // Its log may have lost the entries that name the other members.
+        return Err(refused("this node is repairing a damaged log"));
+    }
     let mut others = status.members;
     others.retain(|member| member.node != group.me());
     // The shard counts it as a member, and its log does not say so yet.

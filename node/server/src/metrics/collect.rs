@@ -5,11 +5,15 @@ use crate::executor::{Executor, Histogram, SlotTraffic};
 use crate::migrate::exec::MigrationFigures;
 use crate::seam::{ExecutorGone, ExecutorHandle};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::sync::Semaphore;
 
 /// Commands that are looked at in one step.
 const COMMANDS_A_STEP: usize = 64;
 /// Slots that are looked at in one step.
 const SLOTS_A_STEP: u16 = 2048;
+/// A scrape omits the disk space if the file system takes longer to report it.
+const DISK_TIMEOUT: Duration = Duration::from_secs(2);
 const SLOTS: u16 = 16384;
 /// The sections of `INFO` whose figures are metrics, too.
 const SECTIONS: [&str; 8] = [
@@ -56,6 +60,21 @@ pub(super) struct DiskSpace {
 }
 
 impl DiskSpace {
+    /// Asks on another thread, because a file system can hang and `/livez` must not. While one
+    /// call hangs, no other is made.
+    async fn query(dir: PathBuf) -> Option<DiskSpace> {
+        static CALLS: Semaphore = Semaphore::const_new(1);
+        let call = async {
+            let permit = CALLS.acquire().await.ok()?;
+            let space = tokio::task::spawn_blocking(move || {
+                let _permit = permit;
+                DiskSpace::of(&dir)
+            });
+            space.await.ok()?
+        };
+        tokio::time::timeout(DISK_TIMEOUT, call).await.ok()?
+    }
+
     fn of(dir: &Path) -> Option<DiskSpace> {
         let disk = rustix::fs::statvfs(dir).ok()?;
         Some(DiskSpace {
@@ -113,7 +132,7 @@ pub async fn collect(executor: &ExecutorHandle) -> Result<Notes, ExecutorGone> {
     let (mut notes, commands) = executor
         .read_now(|ex| (head(ex), ex.core.table.entries().len()))
         .await?;
-    notes.disk = DiskSpace::of(&notes.dir);
+    notes.disk = DiskSpace::query(notes.dir.clone()).await;
     for from in (0..commands).step_by(COMMANDS_A_STEP) {
         let more = executor.read_now(move |ex| some_commands(ex, from)).await?;
         notes.commands.extend(more);

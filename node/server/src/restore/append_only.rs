@@ -36,7 +36,15 @@ pub fn is_part(path: &Path) -> bool {
 /// # Errors
 /// There are commands in addition to it, or that cannot be ruled out.
 pub fn complete_base(dir: &Path) -> Result<PathBuf, String> {
-    let base = manifest_in(dir).and_then(|manifest| {
+    let manifest = manifest_in(dir);
+    if manifest.as_ref().is_some_and(|it| it.saved != Saved::No) {
+        return Err(format!(
+            "{} is outdated: the server has saved its data since, with 'appendonly no'. Restore \
+             the RDB file next to this directory",
+            dir.display()
+        ));
+    }
+    let base = manifest.and_then(|manifest| {
         let is_empty = |name| length(&part_path(dir, name)) == Some(0);
         let has_no_commands = manifest.incr.iter().all(|part| is_empty(&part.name));
         let base = manifest.base.as_ref();

@@ -182,6 +182,10 @@ impl Primaries {
         for Primary { facts, .. } in &self.all {
             match now.iter().find(|it| it.facts.run == facts.run) {
                 Some(same) => {
+                    // A node of a durable server forwards to its successor, which may have evicted.
+                    if !facts.is_clustered && same.facts.role != facts.role {
+                        changes.replaced.push(facts.place.clone());
+                    }
                     let evicted = same.facts.memory.evicted_keys;
                     changes.evictions.extend(evictions(facts, evicted));
                 }

@@ -85,6 +85,22 @@ impl Probed {
 }
 
 #[test]
+fn a_plain_cluster_node_in_a_minority_is_not_ready() {
+    let mut cluster = Cluster::new().common("cluster-node-timeout 1000");
+    let nodes = [0, 1, 2].map(|_| cluster.add_node(&["durability async"]));
+    let mut plain = Probed::start(cluster);
+    for (node, slots) in nodes.into_iter().zip([(0, 99), (100, 199), (200, 16383)]) {
+        plain.cluster.add_slots(node, slots.0, slots.1);
+    }
+    plain.cluster.meet_all();
+    plain.cluster.wait_well();
+    plain.wait_readyz(nodes[0], "200 ok");
+    plain.cluster.kill(nodes[1]);
+    plain.cluster.kill(nodes[2]);
+    plain.wait_readyz(nodes[0], "503 no_quorum");
+}
+
+#[test]
 fn a_plain_server_is_live_but_not_ready_while_it_loads() {
     let mut cluster = Cluster::new();
     let node = cluster.add_node(&["cluster-enabled no"]);
