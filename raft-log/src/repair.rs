@@ -17,7 +17,7 @@
 //! last log id. The greatest of each is a safe floor: an entry or a vote can matter only if its
 //! leader or candidate has it too. A quorum of reports is not enough, since the leader that counted
 //! an acknowledgement may be outside of it. Reports also lower a known floor that names an entry
-//! which nobody else received.
+//! that no other member received.
 //!
 //! If a majority of the voters cannot tell their floors, an acknowledged entry may be gone from
 //! every disk. The shard then stays unavailable until an operator rebuilds it.
@@ -175,7 +175,7 @@ impl Repair {
 }
 
 /// The floor of member `me` according to the others, if the reports suffice. `known` is the id of
-/// `membership`, the newest one that `me` has heard of.
+/// `membership`, the newest one that `me` knows.
 fn reported_floor(
     reports: &BTreeMap<MemberId, Report>,
     me: MemberId,
@@ -247,7 +247,7 @@ impl Core {
         if is_restored() {
             return true;
         }
-        // openraft takes no request from itself. A vote for nobody in the next term binds as much.
+        // openraft cannot grant its own request. A vote for an unused id in the next term is greater.
         let leader = match floor.vote.node_id == self.config.me {
             true => LeaderId {
                 term: floor.vote.term + 1,

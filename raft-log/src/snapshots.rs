@@ -33,7 +33,8 @@ const CURRENT_MAX: u64 = 1 << 20;
 const SUFFIX: &str = ".snapshot";
 /// What is wrong with a snapshot that ends before the log begins.
 const HAS_GAP: &str = "the log was cut behind a later snapshot than the one that is here, as in a \
-                       copy that was made while the node ran";
+                       copy that was made while the node ran. A part of the data is gone. If this \
+                       directory is all that is left, keep it: a .snapshot file is an RDB file";
 /// How much of a snapshot is verified at once.
 const VERIFY_CHUNK: usize = 1 << 20;
 

@@ -261,7 +261,7 @@ pub fn is_one_bit_away(buf: &[u8], salt: Salt) -> bool {
     const POLYNOMIAL: u32 = 0x82f6_3b78;
     let stored = u32_at(buf, 20);
     let syndrome = |body_len: u32| {
-        let body = buf[HEADER..].get(..body_len as usize)?;
+        let body = &buf.get(..padded(body_len as usize))?[HEADER..][..body_len as usize];
         let mut header = [0; 20];
         header.copy_from_slice(&buf[..20]);
         header[4..8].copy_from_slice(&body_len.to_le_bytes());

@@ -114,7 +114,7 @@ impl<'a> Scanner<'a> {
     /// Whether an interrupted write explains the invalid record at the offset.
     ///
     /// Records are written over zeros or past the end of the file, so an interrupted write leaves
-    /// a short file, sectors of zeros, or zeros up to the end. A value can contain such zeros too,
+    /// a short file, sectors of zeros, or zeros up to the record's end. A value can contain such zeros too,
     /// so a record that is one bit away from a valid one is never torn.
     pub async fn looks_torn(&mut self) -> io::Result<bool> {
         self.fill(format::HEADER).await?;
@@ -140,10 +140,13 @@ impl<'a> Scanner<'a> {
         };
         let first_end = SECTOR - (self.offset % SECTOR as u64) as usize;
         let mut later_sectors = (first_end..len).step_by(SECTOR);
-        let last_byte = format::unpadded_len(&self.buf).min(len) - 1;
-        Ok(is_zero(0, first_end)
-            || later_sectors.any(|start| is_zero(start, start + SECTOR))
-            || is_zero(last_byte, last_byte + SECTOR))
+        let lacks_end = match format::peek_len(&self.buf) {
+            Ok(_) => self.buf[format::unpadded_len(&self.buf) - 1] == 0,
+            Err(_) => is_zero(size_of::<u32>(), format::HEADER),
+        };
+        Ok(lacks_end
+            || is_zero(0, first_end)
+            || later_sectors.any(|start| is_zero(start, start + SECTOR)))
     }
 
     /// Whether any valid record behind the bad one says that the bad one was durable.

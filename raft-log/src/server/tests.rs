@@ -779,7 +779,7 @@ async fn a_log_that_begins_behind_the_snapshot_is_not_gone_on_with() {
     log.purge(log_id(1, me, 9)).await.expect("it is cut");
     group.stop().await;
     let refused = start().await.err().expect("there is no snapshot");
-    assert!(refused.to_string().contains("CLUSTER MEET"), "{refused}");
+    assert!(refused.to_string().contains("Keep all files"), "{refused}");
     server.stop().await;
 }
 
