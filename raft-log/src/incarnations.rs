@@ -191,7 +191,7 @@ pub async fn check_directory(disk: &dyn Disk, dir: &Path) -> Result<(), StartErr
 /// The disk's.
 pub async fn has_met_others(disk: &dyn Disk, dir: &Path) -> std::io::Result<bool> {
     let path = dir.join(FILE);
-    if disk.stat(&path).await?.is_none() {
+    if !sealed::exists(disk, &path).await? {
         return Ok(false);
     }
     let text = sealed::read(disk, &path, FILE_MAX).await?;

@@ -1,8 +1,8 @@
 //! Small text files: a title that names their version, lines, and a checksum as the last line.
 //!
-//! Peers cannot supply these files, so each has a copy next to it, which is read if the checksum of
-//! the original fails. After a crash either file has the old or the new content, and both are valid
-//! outcomes of the interrupted write. A missing original counts as missing.
+//! Peers cannot supply these files, so each has a copy next to it, which is read if the original
+//! is damaged or missing. After a crash either file has the old or the new content, and both are valid
+//! outcomes of the interrupted write.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -47,6 +47,14 @@ fn verify(text: &[u8]) -> Result<&str, &'static str> {
 
 fn copy_of(path: &Path) -> PathBuf {
     path.with_added_extension("copy")
+}
+
+/// Whether a file or its copy exists.
+///
+/// # Errors
+/// Those of the disk.
+pub async fn exists(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
+    Ok(disk.stat(path).await?.is_some() || disk.stat(&copy_of(path)).await?.is_some())
 }
 
 /// The content of a file, unless it is missing or damaged.
@@ -126,7 +134,7 @@ pub enum Condition {
 /// # Errors
 /// Those of the disk.
 pub async fn mend(disk: &dyn Disk, path: &Path, is_idle: bool) -> io::Result<Condition> {
-    if disk.stat(path).await?.is_none() {
+    if !exists(disk, path).await? {
         return Ok(Condition::Intact);
     }
     let copy = copy_of(path);

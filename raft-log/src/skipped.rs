@@ -31,7 +31,7 @@ impl Skipped {
     /// The disk's, and a damaged list.
     pub async fn read(disk: &dyn Disk, dir: &Path) -> Result<Skipped, StartError> {
         let path = dir.join(FILE);
-        if disk.stat(&path).await?.is_none() {
+        if !sealed::exists(disk, &path).await? {
             return Ok(Skipped::default());
         }
         let text = sealed::read(disk, &path, FILE_MAX).await?;

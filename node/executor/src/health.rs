@@ -158,6 +158,7 @@ impl Executor {
     pub(crate) fn address_of(&self, node: &NodeId) -> String {
         let routing = self.core.shard.routing.as_deref();
         let endpoint = routing.and_then(|routing| routing.any_endpoint(node));
+        let endpoint = endpoint.filter(|it| !it.is_nowhere());
         endpoint.map_or_else(|| node.to_string(), Endpoint::address)
     }
 

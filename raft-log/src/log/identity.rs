@@ -64,7 +64,7 @@ pub async fn role_of(disk: &dyn Disk, dir: &Path) -> Result<Option<Role>, StartE
 /// The disk's, and a damaged file.
 pub async fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, StartError> {
     let path = path(dir);
-    if disk.stat(&path).await?.is_none() {
+    if !sealed::exists(disk, &path).await? {
         return Ok(None);
     }
     let text = sealed::read(disk, &path, MAX_LEN).await?;

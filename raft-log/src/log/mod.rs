@@ -23,4 +23,5 @@ pub use recover::Owner;
 pub use salvage::{DamagedLog, is_quarantined, quarantine, remove_quarantined};
 pub use scan::Verifier;
 pub use store::{Extent, Limits, LogStore, READ_BYTES, gap_in};
+pub use watermark::Watermark;
 pub use writer::FULL_RETRY;

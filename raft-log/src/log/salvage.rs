@@ -11,7 +11,7 @@ use bytes::BytesMut;
 use super::format::{self, Record, Salt, SegmentHead, State};
 use super::identity::{self, Identity};
 use super::recover::{self, Owner, Segment, segment_path};
-use super::replay::Replay;
+use super::replay::{Replay, Tail};
 use super::scan::{read_head, read_run};
 use super::watermark::Watermark;
 use crate::disk::{self, Disk, DiskLock, OpenMode};
@@ -58,6 +58,9 @@ impl<'a> DamagedLog<'a> {
 
     /// The state after the log's last record. `None` if the damage hides it.
     pub async fn final_state(&self) -> Result<Option<State>, StartError> {
+        if unless_corrupt(Watermark::verify(self.disk, &self.owner.dir).await)?.is_none() {
+            return Ok(None);
+        }
         let watermark = Watermark::read(self.disk, self.owner).await?;
         let from_head = Replay::new(self.owner, &self.identity, watermark.clone());
         if let Some(state) = self.replay_from(from_head, self.identity.segment).await? {
@@ -71,6 +74,14 @@ impl<'a> DamagedLog<'a> {
             }
             _ => Ok(None),
         }
+    }
+
+    /// Whether the newest segment ends with a complete record.
+    pub async fn ends_cleanly(&self) -> Result<bool, StartError> {
+        let mut log = Replay::new(self.owner, &self.identity, None);
+        let newest = &self.numbers[self.numbers.len().saturating_sub(1)..];
+        let tail = unless_corrupt(log.read(self.disk, newest).await)?;
+        Ok(matches!(tail, Some(Tail::Records { torn: None, .. })))
     }
 
     async fn replay_from(

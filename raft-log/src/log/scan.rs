@@ -12,7 +12,7 @@ use crate::raft::Entry;
 
 pub const OUT_OF_ORDER: &str = "a record that does not follow the one before it";
 /// Longer than any segment head.
-pub const HEAD_MAX: usize = 512;
+pub const HEAD_MAX: usize = 256;
 /// How much is read at once.
 const CHUNK: usize = 1 << 20;
 /// The smallest unit that a disk writes atomically.

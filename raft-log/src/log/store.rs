@@ -352,7 +352,7 @@ impl LogStore {
             ending: AtomicBool::new(false),
         });
         let (commands, receiver) = mpsc::unbounded_channel();
-        let writer = Writer::new(
+        let mut writer = Writer::new(
             disk,
             owner,
             limits.segment_bytes,
@@ -360,6 +360,7 @@ impl LogStore {
             receiver,
             opened,
         );
+        writer.begin().await;
         writer::spawn(writer)?;
         Ok((LogStore { shared, commands }, fresh))
     }

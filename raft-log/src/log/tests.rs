@@ -313,6 +313,11 @@ fn a_start_removes_what_was_to_replace_a_file() {
     });
 }
 
+async fn lose_identity(disk: &MemDisk) {
+    let removed = crate::sealed::remove(disk, Path::new("/log"), IDENTITY_FILE);
+    removed.await.unwrap();
+}
+
 fn newest_segment(disk: &MemDisk) -> PathBuf {
     disk.files()
         .into_iter()
@@ -605,7 +610,7 @@ fn a_lost_log_does_not_start() {
             matches!(open(&disk).await, Err(StartError::Corrupt { .. })),
             "all are gone"
         );
-        disk.remove(Path::new("/log/identity")).await.unwrap();
+        lose_identity(&disk).await;
         let lost = Owner {
             must_exist: true,
             ..owner()
@@ -1175,7 +1180,7 @@ fn a_log_that_has_lost_its_identity_stays_as_it_is() {
                 assert!(append(&mut log, vec![entry(1, index)]).await);
             }
             log.close().await;
-            disk.remove(Path::new("/log/identity")).await.unwrap();
+            lose_identity(&disk).await;
             let contents = || -> Vec<_> {
                 let files = disk.files().into_iter();
                 files.map(|path| disk.content(&path)).collect()

@@ -5,8 +5,9 @@
 //! the last log id when the records that hold them are damaged.
 //!
 //! The writer overwrites the file after each sync and before it acknowledges the batch, but syncs
-//! it only on close. So the watermark is never ahead of the log. It is exact after the process has
-//! died, and can be old or missing after a power failure. An invalid file is ignored.
+//! it only on open and close. So the watermark is never ahead of the log. It is exact after the process has
+//! died, and can be old or empty after a power failure. It has a fixed length within one sector, so
+//! no crash leaves it invalid. An invalid file is damage, and the end of the log is unverified then.
 //!
 //! The content is one segment head ([`format`]). Its `synced` field is the offset, and its running
 //! checksum and state are those after the last record before that offset.
@@ -20,6 +21,7 @@ use super::format::{self, Record, Salt, SegmentHead};
 use super::recover::Owner;
 use super::scan::{HEAD_MAX, read_head};
 use crate::disk::{self, Disk, DiskFile, OpenMode};
+use crate::error::StartError;
 
 const FILE: &str = "synced";
 
@@ -47,6 +49,23 @@ impl Watermark {
         Ok(watermark.filter(is_ours))
     }
 
+    /// Checks the file itself.
+    ///
+    /// # Errors
+    /// [`StartError::Corrupt`] if it has invalid content, and those of the disk.
+    pub async fn verify(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
+        let file = path(dir);
+        let has_content = disk.stat(&file).await?.is_some_and(|it| it.len > 0);
+        if !has_content || read_head(disk, &file).await?.is_some() {
+            return Ok(());
+        }
+        Err(StartError::Corrupt {
+            file,
+            offset: 0,
+            what: "the end of the log cannot be verified".into(),
+        })
+    }
+
     /// Removes the file durably. Must precede any change that shortens the log.
     pub async fn remove(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
         disk::remove_if_present(disk, &path(dir)).await?;
@@ -57,11 +76,12 @@ impl Watermark {
         let mut buf = BytesMut::with_capacity(HEAD_MAX);
         let record = Record::Segment(self.head);
         format::encode(&mut buf, &record, self.offset, 0, Salt::NONE);
+        buf.resize(HEAD_MAX, 0);
         buf.freeze()
     }
 }
 
-/// Writes watermarks. A failure, such as a full disk, only leaves an older watermark.
+/// Writes watermarks. A failure, such as a full disk, leaves none.
 #[derive(Default)]
 pub struct WatermarkFile(Option<Box<dyn DiskFile>>);
 
@@ -74,6 +94,8 @@ impl WatermarkFile {
             && let Err(error) = file.write_at(0, watermark.encode()).await
         {
             tracing::debug!("the log's watermark was not written: {error}");
+            // A partial write would look like damage.
+            let _ = file.set_len(0).await;
         }
     }
 

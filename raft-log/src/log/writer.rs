@@ -155,9 +155,14 @@ impl Writer {
         }
     }
 
+    /// Records durably how far the log reaches when it is opened.
+    pub async fn begin(&mut self) {
+        self.write_watermark().await;
+        self.watermark.sync().await;
+    }
+
     /// Runs until all senders are gone or the disk fails.
     pub async fn run(mut self) {
-        self.write_watermark().await;
         let error = loop {
             let Some(first) = self.commands.recv().await else {
                 tracing::debug!(shard = %self.owner.shard, "log writer ends");

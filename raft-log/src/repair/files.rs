@@ -21,7 +21,7 @@ use super::{Damage, Floor, uncommitted};
 use crate::disk::Disk;
 use crate::error::StartError;
 use crate::incarnations::has_met_others;
-use crate::log::{DamagedLog, Limits, LogStore, Offline, Owner, owner_of};
+use crate::log::{DamagedLog, Limits, LogStore, Offline, Owner, Watermark, owner_of};
 use crate::raft::{LeaderId, LogId};
 use crate::sealed;
 use crate::snapshots::Snapshots;
@@ -52,11 +52,17 @@ pub async fn open(
     owner: &Owner,
     limits: Limits,
 ) -> Result<Opened, StartError> {
-    let error = match open_intact(disk, owner, limits).await {
+    let has_peers = has_met_others(&**disk, &owner.dir).await?;
+    let opened = match Watermark::verify(&**disk, &owner.dir).await {
+        // A lone member has no better evidence than a log that ends with a complete record.
+        Err(error) if has_peers || !ends_cleanly(disk, owner).await? => Err(error),
+        _ => open_intact(disk, owner, limits).await,
+    };
+    let error = match opened {
         Err(error @ StartError::Corrupt { .. }) => error,
         opened => return opened,
     };
-    if !has_met_others(&**disk, &owner.dir).await? && !is_harmless(disk, owner).await? {
+    if !has_peers && !is_harmless(disk, owner).await? {
         return Err(error.with_advice(NO_PEER));
     }
     tracing::error!(
@@ -72,9 +78,16 @@ pub async fn open(
     })
 }
 
+async fn ends_cleanly(disk: &Arc<dyn Disk>, owner: &Owner) -> Result<bool, StartError> {
+    DamagedLog::open(&**disk, owner).await?.ends_cleanly().await
+}
+
 /// Whether only segments are damaged that the snapshot covers.
 async fn is_harmless(disk: &Arc<dyn Disk>, owner: &Owner) -> Result<bool, StartError> {
     let log = DamagedLog::open(&**disk, owner).await?;
+    if log.final_state().await?.is_none() {
+        return Ok(false);
+    }
     match intact_snapshot(disk, &owner.dir).await? {
         Some(covered) => log.is_intact_after(Some(covered)).await,
         None => Ok(false),

@@ -53,7 +53,7 @@ fn scrub_often(config: &mut GroupConfig) {
 /// Only the stopped leader has an intact copy of the write, so nobody else may lead.
 #[test]
 fn a_damaged_last_entry_is_not_lost_in_an_election() {
-    for knows_floor in [true, false] {
+    for damage in 0..3 {
         run(async {
             let cluster = Cluster::new(|_| {});
             let [a, b, witness] = cluster.three(Role::Witness).await;
@@ -63,8 +63,18 @@ fn a_damaged_last_entry_is_not_lost_in_an_election() {
             b.stop().await;
             a.stop().await;
             flip(&cluster.disk, 1, "acknowledged");
-            if !knows_floor {
-                lose_watermark(&cluster.disk, 1);
+            match damage {
+                0 => {}
+                1 => lose_watermark(&cluster.disk, 1),
+                // What is left looks like a torn write.
+                _ => {
+                    let segment = files(&cluster.disk, 1, "log").pop().unwrap();
+                    let mut content = cluster.disk.content(&segment).unwrap();
+                    let at = content.windows(5).position(|it| it == b"cckno").unwrap();
+                    content[at..].fill(0);
+                    cluster.disk.set_content(&segment, content);
+                    flip_at(&cluster.disk, Path::new("/node1/synced"), 50);
+                }
             }
 
             // The damage is remembered across a restart, when the log looks intact.
@@ -264,6 +274,14 @@ fn a_damaged_small_file_is_restored_from_its_copy_at_a_start() {
             let path = Path::new("/node0").join(name);
             let len = cluster.disk.content(&path).unwrap().len();
             cluster.disk.set_content(&path, vec![0; len]);
+        }
+        let a = cluster.start(0, Role::Data).await;
+        until("it has its data", LONG, || a.items() == ["kept"]).await;
+        assert_eq!(a.group.status().scrub.damaged_files, 4);
+        a.stop().await;
+        for name in &names[..4] {
+            let path = Path::new("/node0").join(name);
+            cluster.disk.remove(&path).await.unwrap();
         }
         let a = cluster.start(0, Role::Data).await;
         until("it has its data", LONG, || a.items() == ["kept"]).await;

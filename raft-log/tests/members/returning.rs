@@ -35,7 +35,9 @@ fn a_member_that_lost_the_secret_learns_it_again() {
         let [a, b, c] = cluster.three(Role::Witness).await;
         b.stop().await;
         let secret = Path::new("/node1/secret");
-        cluster.disk.remove(secret).await.unwrap();
+        for file in [secret, Path::new("/node1/secret.copy")] {
+            cluster.disk.remove(file).await.unwrap();
+        }
         let b = cluster.start(1, Role::Data).await;
         c.stop().await;
         until("a leads", LONG, || a.leadership().is_some()).await;

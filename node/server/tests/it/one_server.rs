@@ -310,3 +310,18 @@ fn bullmq_adds_flows_after_a_failover_and_finds_all_workers() {
     let (passed, output) = tools::run(command.env("NODE_PATH", modules), 2 * PATIENCE);
     assert!(passed, "{output}");
 }
+
+#[test]
+fn unwatch_inside_a_transaction_keeps_the_watch() {
+    let (cluster, nodes) = Cluster::durable_server();
+    for node in nodes {
+        let (mut watcher, mut writer) = (cluster.client(node), cluster.client(node));
+        watcher.ok("WATCH key");
+        writer.ok("SET key other");
+        watcher.ok("MULTI");
+        watcher.run("SET key mine");
+        watcher.run("UNWATCH");
+        watcher.run("EXEC");
+        assert_eq!(writer.ask("GET key"), "other");
+    }
+}
