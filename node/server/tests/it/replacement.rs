@@ -315,6 +315,8 @@ fn a_voter_leaves_only_if_enough_are_left() {
         for node in [primary, replica, witness] {
             let min = if guarded.contains(&node) { "3" } else { "1" };
             set(&mut cluster, node, "durability-min-voters", min);
+            // The control thread answers this after it has applied the setting.
+            cluster.client(node).run("CLUSTER LINKS");
         }
         for (node, command) in [
             (witness, forget.as_str()),
