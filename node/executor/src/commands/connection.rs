@@ -217,7 +217,10 @@ fn reset(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     c.no_evict = false;
     c.no_touch = false;
     c.import_source = false;
-    c.reply = ReplyMode::On;
+    // A preceding `CLIENT REPLY SKIP` applies to this command too.
+    if c.reply != ReplyMode::Skip {
+        c.reply = ReplyMode::On;
+    }
     c.durability = DurabilityChoice::Server;
     (c.user, c.authenticated) = (UserId::DEFAULT, authenticated);
     if may_answer {

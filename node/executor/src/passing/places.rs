@@ -83,12 +83,11 @@ pub(crate) fn may_be_delayed(entry: &Entry, argv: &[&[u8]], is_last: bool) -> bo
     }
 }
 
-/// Whether a client watches nothing any more once this is executed.
+/// Whether a command ends the client's transaction, and with it the watches. `UNWATCH` can still be
+/// queued or refused at this point, so it ends the watches itself.
 pub(crate) fn ends_watches(c: &Connection, entry: &Entry) -> bool {
     match entry.spec.name {
         "reset" => true,
-        // Inside a transaction it is only queued, and `EXEC` must still check the watched keys.
-        "unwatch" => c.multi.is_none(),
         "exec" | "discard" => c.multi.is_some(),
         _ => false,
     }

@@ -325,3 +325,37 @@ fn unwatch_inside_a_transaction_keeps_the_watch() {
         assert_eq!(writer.ask("GET key"), "other");
     }
 }
+
+#[test]
+fn unwatch_ends_the_watch_only_if_it_is_executed() {
+    let (cluster, nodes) = Cluster::durable_server();
+    for node in nodes {
+        let (mut watcher, mut writer) = (cluster.client(node), cluster.client(node));
+        for (is_refused, value) in [(true, "other"), (false, "mine")] {
+            watcher.ok("WATCH key");
+            writer.ok("SET key other");
+            if is_refused {
+                watcher.run("SUBSCRIBE channel");
+                watcher.run("UNWATCH");
+                watcher.run("UNSUBSCRIBE channel");
+            } else {
+                watcher.ok("UNWATCH");
+            }
+            watcher.ok("MULTI");
+            watcher.run("SET key mine");
+            watcher.run("EXEC");
+            assert_eq!(writer.ask("GET key"), value);
+        }
+    }
+}
+
+#[test]
+fn the_reply_to_reset_can_be_skipped() {
+    let (cluster, nodes) = Cluster::durable_server();
+    for node in nodes {
+        let mut client = cluster.client(node);
+        client.send(&[b"CLIENT", b"REPLY", b"SKIP"]).unwrap();
+        client.send(&[b"RESET"]).unwrap();
+        assert_eq!(client.ask("ECHO next"), "next");
+    }
+}
