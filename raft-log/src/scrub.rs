@@ -148,7 +148,10 @@ impl Core {
         let (disk, counters) = (&*self.context.disk, self.server.scrub_counters());
         let small_files = mend_small_files(disk, &self.config.dir, false, counters);
         self.context.incarnations.unless_closed(small_files).await;
-        if let Some(path) = self.snapshots.mend_current().await? {
+        // The pass continues after an error here, so that it finds the log missing too if the whole
+        // directory is gone.
+        let mended = self.snapshots.mend_current().await;
+        if let Ok(Some(path)) = &mended {
             let file = path.display();
             tracing::error!("{file} was damaged, and is restored. Check the disk");
             counters.count_damage();
@@ -160,7 +163,7 @@ impl Core {
                 self.scrub_segment(&extent).await?;
             }
         }
-        Ok(())
+        mended.map(drop)
     }
 
     async fn scrub_snapshot(&self) -> io::Result<()> {

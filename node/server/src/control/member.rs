@@ -355,7 +355,12 @@ impl Context {
         loop {
             tokio::time::sleep(pause).await;
             match self.known_shards().await {
-                Ok(known) if !known.contains(&shard) => return,
+                Ok(known) if !known.contains(&shard) => {
+                    return error!(
+                        "This witness has no directory for shard {shard} and no longer votes in \
+                         it. If the shard needs it, run CLUSTER REPLICATE on this witness"
+                    );
+                }
                 _ => {}
             }
             if self.server.group(&shard).is_some() {
