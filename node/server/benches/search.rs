@@ -2,7 +2,7 @@
 //!
 //! `HOLDFAST_REDIS_STACK=/opt/redis-stack VECTORS=words.fvecs cargo bench -p holdfast-server --bench search`
 //!
-//! That is the folder of a Redis Stack, with `bin` and `lib`. `node/vector/benches/peers.py words FILE` writes the vectors.
+//! That is the folder of a Redis Stack, with `bin` and `lib`. `node/modules/vector/benches/peers.py words FILE` writes the vectors.
 //! Without `VECTORS` they are generated. `PART` chooses `text` or `vectors`. `DOCUMENTS` (100,000 of text, 50,000 vectors)
 //! is the size of the index, and `ROUNDS` (3) how often each query is measured. `GET` is timed for `SECONDS` (3).
 

@@ -3,7 +3,7 @@
 //! The heart is `holdfast-executor`, which owns the engine and does no I/O. [`driver`] moves bytes between sockets and it.
 
 // Links the value types that live in crates of their own.
-use holdfast_types as _;
+use holdfast_modules as _;
 
 #[cfg(not(madsim))]
 mod affinity;

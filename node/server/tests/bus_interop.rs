@@ -3,9 +3,9 @@
 //! Skipped, with a message, where `valkey-server` and `valkey-cli` are not installed.
 #![cfg(not(madsim))]
 
-#[path = "../../engine/tests/common/ports.rs"]
+#[path = "../../data/engine/tests/common/ports.rs"]
 mod ports;
-#[path = "../../engine/tests/common/tools.rs"]
+#[path = "../../data/engine/tests/common/tools.rs"]
 mod tools;
 
 use holdfast_cluster_bus::{BusConfig, Reach};

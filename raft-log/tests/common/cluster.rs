@@ -15,7 +15,7 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use super::{Book, Door, List, ListApp, Node, config, id, name, until};
 
-#[path = "../../../node/engine/tests/common/ports.rs"]
+#[path = "../../../node/data/engine/tests/common/ports.rs"]
 mod ports;
 
 fn free_addr() -> SocketAddr {

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::net::SocketAddr;
 
-#[path = "../../../node/engine/tests/common/held.rs"]
+#[path = "../../../node/data/engine/tests/common/held.rs"]
 mod held;
 
 /// Keys that are named when copies differ.

@@ -16,7 +16,7 @@ use madsim::time::{sleep, timeout};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-#[path = "../../../node/engine/tests/common/calls.rs"]
+#[path = "../../../node/data/engine/tests/common/calls.rs"]
 mod calls;
 
 /// The first one's number in the history.

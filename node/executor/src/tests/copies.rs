@@ -19,13 +19,13 @@ use holdfast_rdb::DumpCodec;
 use holdfast_resp::write;
 use rare::Rare;
 
-#[path = "../../../engine/tests/common/calls.rs"]
+#[path = "../../../data/engine/tests/common/calls.rs"]
 mod calls;
-#[path = "../../../engine/tests/common/diary.rs"]
+#[path = "../../../data/engine/tests/common/diary.rs"]
 mod diary;
-#[path = "../../../engine/tests/common/held.rs"]
+#[path = "../../../data/engine/tests/common/held.rs"]
 mod held;
-#[path = "../../../engine/tests/common/rare.rs"]
+#[path = "../../../data/engine/tests/common/rare.rs"]
 mod rare;
 
 const SEEDS: u64 = 8;

@@ -71,7 +71,7 @@ fn answers(t: &mut Test, lines: &[(&str, &str)]) {
 /// Clients ask for modules, and users' rules name what these bring.
 #[test]
 fn a_module_and_its_commands_are_known() {
-    use {holdfast_trail as _, holdfast_types as _};
+    use {holdfast_example_type as _, holdfast_modules as _};
     let mut t = Test::new(false);
     let client = t.connect();
     let mut ask = |line: &str| {

@@ -9,11 +9,11 @@ use crate::migrate::exec::ExecEvent;
 use crate::persist::load::SyncEnd;
 use holdfast_engine::{Flags, LoadBatch, LoadHead, Value, boxed, key_slot};
 use holdfast_ids::{JobId, ShardId, SlotRanges};
+use holdfast_modules as _;
 use holdfast_rdb::{DumpCodec, KeyChunk};
 use holdfast_resp::write;
 use holdfast_shard::entry::Level;
 use holdfast_slot_migration::ShardSlots;
-use holdfast_types as _;
 
 /// What `DUMP` answers for a document.
 fn payload() -> Vec<u8> {
@@ -87,7 +87,7 @@ fn the_log_takes_documents_from_their_level_on() {
 /// release needs a new level, and `durable/modules.rs` must hold it back until that is in force.
 #[test]
 fn the_level_of_modules_stands_for_these_types() {
-    use holdfast_trail as _;
+    use holdfast_example_type as _;
     let mut types: Vec<_> = boxed::types().map(|row| row.name).collect();
     types.retain(|name| *name != "holdtrail");
     types.sort_unstable();

@@ -294,7 +294,7 @@ fn the_append_only_file_says_when_a_key_goes() {
 /// RedisJSON writes numbers anew. The append-only file does not say whose module the primary had.
 #[test]
 fn a_document_becomes_what_the_module_of_the_primary_makes_of_it() {
-    use holdfast_types as _;
+    use holdfast_modules as _;
     for (is_redis, text) in [(false, "1e3"), (true, "1000.0")] {
         let mut t = replica();
         let log = Log::default();

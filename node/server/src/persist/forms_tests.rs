@@ -36,7 +36,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-#[path = "../../../engine/tests/common/mod.rs"]
+#[path = "../../../data/engine/tests/common/mod.rs"]
 mod common;
 
 const SEEDS: u64 = 8;

@@ -2,7 +2,7 @@
 
 use super::{TlsInfo, certificate, ciphers, files};
 use crate::config::Config;
-use holdfast_trust::{Authorities, HostNames, Peers};
+use holdfast_certificates::{Authorities, HostNames, Peers};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{NoServerSessionStorage, StoresServerSessions};
@@ -75,7 +75,7 @@ struct Base<'a> {
 impl Base<'_> {
     fn shown(&self, identity: &Identity) -> Result<Arc<SingleCertAndKey>, Problem> {
         let (chain, key) = (identity.chain.clone(), identity.key.clone_key());
-        holdfast_trust::identity(chain, key, &self.provider)
+        holdfast_certificates::identity(chain, key, &self.provider)
             .map_err(Problem::of("Failed to load certificate or private key"))
     }
 
@@ -155,7 +155,7 @@ impl Contexts {
                 "tls-dh-params-file is ignored: keys are exchanged on elliptic curves only"
             );
         }
-        let mut provider = holdfast_trust::provider();
+        let mut provider = holdfast_certificates::provider();
         provider.cipher_suites = ciphers::suites(
             config.get("tls-ciphers"),
             config.get("tls-ciphersuites"),

@@ -1,7 +1,7 @@
 //! Certificates and keys from files.
 
 use super::context::Problem;
-use holdfast_trust::Authorities;
+use holdfast_certificates::Authorities;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};

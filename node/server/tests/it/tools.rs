@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-#[path = "../../../engine/tests/common/tools.rs"]
+#[path = "../../../data/engine/tests/common/tools.rs"]
 mod shared;
 pub use shared::*;
 

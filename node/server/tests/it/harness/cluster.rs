@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::client::{Client, text};
 use super::router::Router;
 
-#[path = "../../../../engine/tests/common/ports.rs"]
+#[path = "../../../../data/engine/tests/common/ports.rs"]
 mod ports;
 
 const BUS: u16 = 10_000;

@@ -56,7 +56,7 @@ async fn relay(listener: TcpListener, port: u16, tls: (TlsAcceptor, TlsConnector
 fn a_relay_reads_neither_the_log_nor_forwarded_commands_nor_the_password() {
     let authority = Authority::new();
     let key = PrivateKeyDer::from_pem_file(authority.path("client.key")).expect("a key");
-    let server = ServerConfig::builder_with_provider(Arc::new(holdfast_trust::provider()))
+    let server = ServerConfig::builder_with_provider(Arc::new(holdfast_certificates::provider()))
         .with_safe_default_protocol_versions()
         .and_then(|builder| {
             let chain = vec![certificate(&authority.path("client.crt"))];

@@ -1,0 +1,347 @@
+//! Which certificates are trusted. Most are of a form that rcgen does not make.
+
+use holdfast_certificates::{Authorities, HostNames, Peers, Usage, identity};
+use rcgen::{KeyPair, PublicKeyData, SigningKey};
+use rustls::crypto::ring::default_provider;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::version::{TLS12, TLS13};
+use rustls::{
+    ClientConfig, ClientConnection, Error, ServerConfig, ServerConnection, SupportedProtocolVersion,
+};
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+use x509_cert::der::asn1::{BitString, ObjectIdentifier, OctetString, UtcTime};
+use x509_cert::der::oid::AssociatedOid;
+use x509_cert::der::{Decode, Encode};
+use x509_cert::ext::Extension;
+use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage, KeyUsages};
+use x509_cert::name::Name;
+use x509_cert::serial_number::SerialNumber;
+use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
+use x509_cert::time::{Time, Validity};
+use x509_cert::{Certificate, TbsCertificate, Version};
+
+const DAY: u64 = 24 * 3600;
+const NOW: u64 = 20_000 * DAY;
+
+/// A certificate with its key.
+struct Made {
+    der: CertificateDer<'static>,
+    name: String,
+    key: KeyPair,
+}
+
+/// How a certificate is to be, beside its name and signer.
+struct Form {
+    version: Version,
+    days: std::ops::Range<u64>,
+    extensions: Vec<Extension>,
+}
+
+/// Of version 1, and valid.
+fn v1() -> Form {
+    Form {
+        version: Version::V1,
+        days: 19_990..20_010,
+        extensions: Vec::new(),
+    }
+}
+
+/// Of version 3, and valid.
+fn v3(extensions: Vec<Extension>) -> Form {
+    Form {
+        version: Version::V3,
+        extensions,
+        ..v1()
+    }
+}
+
+fn on(days: std::ops::Range<u64>, form: Form) -> Form {
+    Form { days, ..form }
+}
+
+fn extension<T: AssociatedOid + Encode>(value: &T) -> Extension {
+    Extension {
+        extn_id: T::OID,
+        critical: true,
+        extn_value: OctetString::new(value.to_der().expect("DER")).expect("short"),
+    }
+}
+
+fn ca(path_len_constraint: Option<u8>) -> Extension {
+    extension(&BasicConstraints {
+        ca: true,
+        path_len_constraint,
+    })
+}
+
+fn no_ca() -> Extension {
+    extension(&BasicConstraints {
+        ca: false,
+        path_len_constraint: None,
+    })
+}
+
+/// `signer`: `None` if it signs itself.
+fn make(name: &str, form: Form, signer: Option<&Made>) -> Made {
+    let key = KeyPair::generate().expect("a key");
+    let (issuer, signing) = signer.map_or((name, &key), |by| (&by.name, &by.key));
+    let time = |day: u64| {
+        Time::UtcTime(UtcTime::from_unix_duration(Duration::from_secs(day * DAY)).expect("a time"))
+    };
+    let named = |name: &str| Name::from_str(&format!("CN={name}")).expect("a name");
+    let ecdsa_with_sha256 = AlgorithmIdentifierOwned {
+        oid: ObjectIdentifier::new_unwrap("1.2.840.10045.4.3.2"),
+        parameters: None,
+    };
+    let body = TbsCertificate {
+        version: form.version,
+        serial_number: SerialNumber::new(&[7]).expect("a number"),
+        signature: ecdsa_with_sha256.clone(),
+        issuer: named(issuer),
+        validity: Validity {
+            not_before: time(form.days.start),
+            not_after: time(form.days.end),
+        },
+        subject: named(name),
+        subject_public_key_info: SubjectPublicKeyInfoOwned::from_der(
+            &key.subject_public_key_info(),
+        )
+        .expect("a key"),
+        issuer_unique_id: None,
+        subject_unique_id: None,
+        extensions: (!form.extensions.is_empty()).then_some(form.extensions),
+    };
+    let signature = signing.sign(&body.to_der().expect("DER")).expect("signed");
+    let certificate = Certificate {
+        tbs_certificate: body,
+        signature_algorithm: ecdsa_with_sha256,
+        signature: BitString::from_bytes(&signature).expect("bits"),
+    };
+    let name = name.to_owned();
+    let der = certificate.to_der().expect("DER").into();
+    Made { der, name, key }
+}
+
+fn trusting(authorities: &[&Made]) -> Authorities {
+    let all: Vec<_> = authorities.iter().map(|made| made.der.clone()).collect();
+    let trusted = Authorities::new(&all, &default_provider());
+    assert_eq!(trusted.count(), all.len());
+    trusted
+}
+
+/// What a client thinks of a server with this certificate.
+fn verify(trusted: &Authorities, chain: &[&Made]) -> Result<(), Error> {
+    verify_as(Usage::Server, trusted, chain)
+}
+
+fn verify_as(usage: Usage, trusted: &Authorities, chain: &[&Made]) -> Result<(), Error> {
+    let now = UnixTime::since_unix_epoch(Duration::from_secs(NOW));
+    let sent: Vec<_> = chain.iter().map(|made| made.der.clone()).collect();
+    trusted.verify(&sent[0], &sent[1..], now, usage)
+}
+
+#[track_caller]
+fn refused(why: &str, result: Result<(), Error>) {
+    let text = format!("{:?}", result.expect_err("it is trusted"));
+    assert!(text.contains(why), "{text}");
+}
+
+#[test]
+fn a_certificate_of_version_1_is_trusted_while_its_authority_vouches_for_it() {
+    let authority = make("authority", v3(vec![ca(None)]), None);
+    let trusted = trusting(&[&authority]);
+    let node = make("node", v1(), Some(&authority));
+    for usage in [Usage::Server, Usage::Client] {
+        assert_eq!(verify_as(usage, &trusted, &[&node]), Ok(()));
+    }
+
+    let old = make("node", on(19_000..19_999, v1()), Some(&authority));
+    refused("Expired", verify(&trusted, &[&old]));
+    let early = make("node", on(20_001..20_100, v1()), Some(&authority));
+    refused("NotValidYet", verify(&trusted, &[&early]));
+    let namesake = make("authority", v3(vec![ca(None)]), None);
+    let foreign = make("node", v1(), Some(&namesake));
+    refused("BadSignature", verify(&trusted, &[&foreign]));
+    let stranger = make("stranger", v3(vec![ca(None)]), None);
+    let foreign = make("node", v1(), Some(&stranger));
+    refused("UnknownIssuer", verify(&trusted, &[&foreign, &stranger]));
+    let own = make("node", v1(), None);
+    refused("UnknownIssuer", verify(&trusted, &[&own]));
+    // Its extensions would say what it is for. In this version there are none.
+    let extended = Form {
+        version: Version::V1,
+        ..v3(vec![no_ca()])
+    };
+    let odd = make("node", extended, Some(&authority));
+    refused("UnsupportedCertVersion", verify(&trusted, &[&odd]));
+}
+
+#[test]
+fn a_certificate_of_version_1_signs_no_others() {
+    let authority = make("authority", v3(vec![ca(None)]), None);
+    let trusted = trusting(&[&authority]);
+    let node = make("node", v1(), Some(&authority));
+    for form in [v1(), v3(vec![no_ca()]), v3(vec![ca(None)])] {
+        let forged = make("forged", form, Some(&node));
+        refused("", verify(&trusted, &[&forged, &node]));
+        // Nor if it was taken for an authority by mistake.
+        refused("", verify(&trusting(&[&authority, &node]), &[&forged]));
+    }
+    // One that has signed itself is an authority, as for OpenSSL.
+    let old = make("old authority", v1(), None);
+    for form in [v1(), v3(vec![no_ca()])] {
+        let node = make("node", form, Some(&old));
+        assert_eq!(verify(&trusting(&[&old]), &[&node]), Ok(()));
+    }
+}
+
+#[test]
+fn certificates_between_it_and_the_authority_are_checked() {
+    let authority = make("authority", v3(vec![ca(Some(1))]), None);
+    let trusted = trusting(&[&authority]);
+    let through = |form: Form| {
+        let between = make("between", form, Some(&authority));
+        let node = make("node", v1(), Some(&between));
+        verify(&trusted, &[&node, &between])
+    };
+    assert_eq!(through(v3(vec![ca(None)])), Ok(()));
+    refused("", through(v3(vec![no_ca()])));
+    refused("", through(v3(Vec::new())));
+    refused("", through(on(19_000..19_999, v3(vec![ca(None)]))));
+    let signs_nothing = extension(&KeyUsage(KeyUsages::DigitalSignature.into()));
+    refused("", through(v3(vec![ca(None), signs_nothing])));
+
+    let first = make("first", v3(vec![ca(None)]), Some(&authority));
+    let second = make("second", v3(vec![ca(None)]), Some(&first));
+    let deep = make("node", v1(), Some(&second));
+    let chain = [&deep, &second, &first];
+    refused("PathLenConstraintViolated", verify(&trusted, &chain));
+    let without_limit = make("authority", v3(vec![ca(None)]), None);
+    let first = make("first", v3(vec![ca(None)]), Some(&without_limit));
+    let second = make("second", v3(vec![ca(None)]), Some(&first));
+    let deep = make("node", v1(), Some(&second));
+    // In whatever order they are sent.
+    for chain in [[&deep, &second, &first], [&deep, &first, &second]] {
+        assert_eq!(verify(&trusting(&[&without_limit]), &chain), Ok(()));
+    }
+}
+
+#[test]
+fn a_configured_certificate_that_signed_itself_may_be_shown() {
+    for form in [v1(), v3(vec![ca(None)]), v3(vec![no_ca()])] {
+        let shared = make("site", form, None);
+        let trusted = trusting(&[&shared]);
+        for usage in [Usage::Server, Usage::Client] {
+            assert_eq!(verify_as(usage, &trusted, &[&shared]), Ok(()));
+        }
+        let other = make("site", v3(vec![ca(None)]), None);
+        refused("", verify(&trusted, &[&other]));
+    }
+    let old = make("site", on(19_000..19_999, v3(vec![ca(None)])), None);
+    refused("Expired", verify(&trusting(&[&old]), &[&old]));
+    // Who says what it is for is taken by its word.
+    let signs = extension(&KeyUsage(KeyUsages::KeyCertSign.into()));
+    let authority = make("authority", v3(vec![ca(None), signs]), None);
+    refused("", verify(&trusting(&[&authority]), &[&authority]));
+    let client = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2");
+    let client = extension(&ExtendedKeyUsage(vec![client]));
+    let client = make("client", v3(vec![ca(None), client]), None);
+    let trusted = trusting(&[&client]);
+    assert_eq!(verify_as(Usage::Client, &trusted, &[&client]), Ok(()));
+    refused("RequiredEkuNotFound", verify(&trusted, &[&client]));
+}
+
+/// `openssl req -x509 -CA …` makes such.
+#[test]
+fn a_leaf_that_calls_itself_an_authority_is_trusted_by_its_signature() {
+    let authority = make("authority", v3(vec![ca(None)]), None);
+    let node = make("node", v3(vec![ca(None)]), Some(&authority));
+    assert_eq!(verify(&trusting(&[&authority]), &[&node]), Ok(()));
+    let stranger = make("authority", v3(vec![ca(None)]), None);
+    refused("BadSignature", verify(&trusting(&[&stranger]), &[&node]));
+}
+
+#[test]
+fn only_authorities_that_are_valid_vouch_for_others() {
+    for leaf in [v1, || v3(vec![no_ca()])] {
+        let old = make("authority", on(19_000..19_999, v3(vec![ca(None)])), None);
+        let node = make("node", leaf(), Some(&old));
+        refused("Expired", verify(&trusting(&[&old]), &[&node]));
+        // Each node has its own, and all are configured everywhere.
+        let other = make("other", v3(vec![no_ca()]), None);
+        let forged = make("node", leaf(), Some(&other));
+        refused(
+            "EndEntityUsedAsCa",
+            verify(&trusting(&[&other]), &[&forged]),
+        );
+    }
+}
+
+type Side = (Arc<SingleCertAndKey>, Arc<Authorities>);
+
+/// Shakes hands in memory, with certificates on both sides.
+fn shake_hands(
+    version: &'static SupportedProtocolVersion,
+    (client_shows, client_trusts): Side,
+    (server_shows, server_trusts): Side,
+) -> Result<(), Error> {
+    let provider = Arc::new(default_provider());
+    let client = ClientConfig::builder_with_provider(provider.clone())
+        .with_protocol_versions(&[version])?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(Peers::servers(
+            client_trusts,
+            HostNames::ComparedIfAny,
+        )))
+        .with_client_cert_resolver(client_shows);
+    let server = ServerConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[version])?
+        .with_client_cert_verifier(Arc::new(Peers::clients(server_trusts, true)))
+        .with_cert_resolver(server_shows);
+    let name = ServerName::try_from("localhost").expect("a name");
+    let mut client = ClientConnection::new(Arc::new(client), name)?;
+    let mut server = ServerConnection::new(Arc::new(server))?;
+    for _ in 0..8 {
+        let mut bytes = Vec::new();
+        client.write_tls(&mut bytes).expect("written");
+        server.read_tls(&mut &bytes[..]).expect("read");
+        server.process_new_packets()?;
+        bytes.clear();
+        server.write_tls(&mut bytes).expect("written");
+        client.read_tls(&mut &bytes[..]).expect("read");
+        client.process_new_packets()?;
+    }
+    assert!(!client.is_handshaking() && !server.is_handshaking());
+    Ok(())
+}
+
+/// A certificate is public: what counts is the key.
+#[test]
+fn both_sides_must_have_the_keys_of_their_certificates() {
+    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    let today = now.expect("a clock").as_secs() / DAY;
+    let days = today - 1..today + 1;
+    let authority = make("authority", on(days.clone(), v3(vec![ca(None)])), None);
+    let node = make("node", on(days, v1()), Some(&authority));
+    let provider = default_provider();
+    let trusted = Arc::new(trusting(&[&authority]));
+    let key = |of: &Made| PrivateKeyDer::try_from(of.key.serialize_der()).expect("a key");
+    let chain = || vec![node.der.clone()];
+    let right = identity(chain(), key(&node), &provider).expect("they belong together");
+    let mixed = identity(chain(), key(&authority), &provider);
+    assert!(matches!(mixed, Err(Error::InconsistentKeys(_))));
+    let stolen = provider.key_provider.load_private_key(key(&authority));
+    let stolen = CertifiedKey::new(chain(), stolen.expect("a key"));
+    let stolen = Arc::new(SingleCertAndKey::from(stolen));
+    for version in [&TLS12, &TLS13] {
+        let side = |shown: &Arc<SingleCertAndKey>| (shown.clone(), trusted.clone());
+        assert_eq!(shake_hands(version, side(&right), side(&right)), Ok(()));
+        for (client, server) in [(&stolen, &right), (&right, &stolen)] {
+            let result = shake_hands(version, side(client), side(server));
+            refused("BadSignature", result);
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! Vector sets as the values of keys.
+
+#[path = "../../../../data/engine/tests/common/mod.rs"]
+mod common;
+
+mod commands;
+mod files;
+mod filters;
+
+use common::Node;
+use holdfast_engine::Rng;
+use holdfast_rdb::DumpCodec;
+use holdfast_resp::reply::{self, Reply};
+
+fn node(seed: u64) -> Node {
+    let mut node = Node::new(false, seed);
+    node.engine.set_codec(Box::new(DumpCodec {
+        ignore_checksum: true,
+        relaxed: true,
+        ..DumpCodec::default()
+    }));
+    node
+}
+
+fn ask(node: &mut Node, line: &str) -> Reply {
+    let words = common::words(line);
+    let raw = node.raw(&words.iter().map(Vec::as_slice).collect::<Vec<_>>());
+    reply::parse(&raw).expect(line).expect(line).0
+}
+
+/// The strings that a command answers with.
+fn names(node: &mut Node, line: &str) -> Vec<String> {
+    let Reply::Array(items) = ask(node, line) else {
+        panic!("{line}: no array");
+    };
+    let text = |item: &Reply| String::from_utf8_lossy(item.as_bytes().expect(line)).into_owned();
+    items.iter().map(text).collect()
+}
+
+/// A vector as arguments.
+fn vector(rng: &mut Rng, dims: usize) -> String {
+    let numbers = (0..dims).map(|_| format!(" {:.3}", rng.unit() - 0.5));
+    format!("VALUES {dims}{}", numbers.collect::<String>())
+}
+
+/// Adds the elements `e0`, `e1` and so on to the set `k`, with their numbers as the attribute `n`.
+fn fill(node: &mut Node, rng: &mut Rng, (len, dims): (usize, usize), options: &str) {
+    for n in 0..len {
+        let vector = vector(rng, dims);
+        let line = format!("VADD k {vector} e{n} SETATTR '{{\"n\":{n}}}' {options}");
+        assert_eq!(node.run(&line), "1");
+    }
+}
