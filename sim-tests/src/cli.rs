@@ -251,7 +251,7 @@ fn name_of(subject: Subject) -> &'static str {
 fn one(seed: u64, subject: Subject, options: &Options) -> ExitCode {
     if let Some(mistake) = &options.plant {
         holdfast_raft_log::planted::plant(mistake);
-        holdfast_server::cluster::plant(mistake);
+        holdfast_control::cluster::plant(mistake);
         holdfast_engine::plant(mistake);
     }
     if std::env::var_os("RUST_LOG").is_some() {

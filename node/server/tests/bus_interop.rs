@@ -9,10 +9,10 @@ mod ports;
 mod tools;
 
 use holdfast_cluster_bus::{BusConfig, Reach};
+use holdfast_control::bus::{BusEvent, BusNode, BusOutput};
 use holdfast_ids::{NodeId, SlotSet};
+use holdfast_net::tls::Tls;
 use holdfast_raft_log::disk::StdDisk;
-use holdfast_server::bus::{BusEvent, BusNode, BusOutput};
-use holdfast_server::tls::Tls;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;

@@ -9,18 +9,18 @@ use super::world::Machine;
 use crate::plan::{Fault, Plan, Subject, Target};
 use crate::record::Recorder;
 use crate::rng::Rng;
-use holdfast_raft_log::disk::Disk;
-use holdfast_rdb::DumpCodec;
-use holdfast_server::config::{self, Config, Settings};
-use holdfast_server::control;
-use holdfast_server::driver::{self, Clock};
-use holdfast_server::executor::{Executor, Host, engine_config};
-use holdfast_server::persist::{
+use holdfast_control::clock::Clock;
+use holdfast_control::control;
+use holdfast_executor::config::{self, Config, Settings};
+use holdfast_executor::executor::{Executor, Host, engine_config};
+use holdfast_executor::persist::{
     LoadRequest, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy,
 };
-use holdfast_server::seam::{
+use holdfast_executor::seam::{
     ControlOut, ExecutorHandle, ExecutorInbox, Wake, control_queue, executor_queue,
 };
+use holdfast_raft_log::disk::Disk;
+use holdfast_rdb::DumpCodec;
 use std::io;
 use std::path::Path;
 use std::pin::pin;
@@ -136,7 +136,7 @@ async fn serve(
     clock: Clock,
 ) -> io::Result<()> {
     let listener = TcpListener::bind((machine.ip(), PORT)).await?;
-    let executor = driver::tokio::run(executor, inbox, listener, clock).await?;
+    let executor = super::driver::run(executor, inbox, listener, clock).await?;
     match executor.fatal() {
         Some(reason) => Err(io::Error::other(reason)),
         None => Ok(()),
@@ -372,6 +372,7 @@ async fn run<W: Future<Output = ()>>(
     }
     let watching = watch(handle.clone());
     let parts = control::Parts {
+        on_listening: || (),
         config,
         executor: handle,
         disk,

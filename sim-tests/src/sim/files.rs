@@ -4,13 +4,13 @@
 //! what a thread would write is written at once, and only a sync takes time.
 
 use crate::disk::{Inode, SimDisk};
-use holdfast_raft_log::disk::{Disk, OpenMode};
-use holdfast_rdb::{Draft, Packer};
-use holdfast_server::persist::{
+use holdfast_executor::persist::{
     Framing, Kept, LoadRequest, Loaded, LogIn, LogOut, Pieces, RdbIn, RdbOut, SaveRequest,
     SyncFiles, SyncPolicy, read_at_once,
 };
-use holdfast_server::seam::{ExecutorHandle, ToExecutor};
+use holdfast_executor::seam::{ExecutorHandle, ToExecutor};
+use holdfast_raft_log::disk::{Disk, OpenMode};
+use holdfast_rdb::{Draft, Packer};
 use madsim::task::spawn;
 use std::collections::VecDeque;
 use std::io;

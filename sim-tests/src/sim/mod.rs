@@ -5,6 +5,7 @@ mod boot;
 mod by_hand;
 pub mod cluster_client;
 mod copies;
+mod driver;
 mod expiries;
 pub mod files;
 pub mod formation;

@@ -1,7 +1,8 @@
 //! The files of a process, through crashes and broken copies.
 
-use holdfast_server::persist::{Kept, SyncFiles, SyncPolicy};
-use holdfast_server::seam::{Wake, executor_queue};
+use holdfast_control::sync_files::{Kept, SyncFiles};
+use holdfast_executor::persist::SyncPolicy;
+use holdfast_executor::seam::{Wake, executor_queue};
 use holdfast_sim_tests::disk::{Faults, SimDisk};
 use holdfast_sim_tests::rng::Rng;
 use holdfast_sim_tests::sim::files::Files;

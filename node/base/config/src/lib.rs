@@ -224,6 +224,11 @@ impl Config {
     pub fn path(&self, relative: &str) -> PathBuf {
         self.dir().join(relative)
     }
+
+    /// The directory that holds one subdirectory for the log of each shard.
+    pub fn raft_dir(&self) -> PathBuf {
+        self.path("raft")
+    }
 }
 
 /// As [`Config::hash_numbers`], for any secret.

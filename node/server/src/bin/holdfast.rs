@@ -1,8 +1,8 @@
 //! The same program as `holdfast-server`, under the name that people type.
 
 #[global_allocator]
-static ALLOCATOR: holdfast_server::memory::Counting = holdfast_server::memory::Counting;
+static ALLOCATOR: holdfast_os::memory::Counting = holdfast_os::memory::Counting;
 
 fn main() -> std::process::ExitCode {
-    holdfast_server::program::main()
+    holdfast_server::main()
 }

@@ -478,13 +478,13 @@ fn both_programs_say_their_version_and_that_of_valkey() {
         let (success, said) = tools::run(Command::new(program).arg("--version"), PATIENCE);
         assert!(success, "{said}");
         assert!(
-            said.contains(&format!("Holdfast/{} ", holdfast_server::VERSION)),
+            said.contains(&format!("Holdfast/{} ", holdfast_executor::VERSION)),
             "{said}"
         );
         let third = said.split(' ').nth(2).expect("words");
         assert_eq!(
             third,
-            format!("v={}", holdfast_server::COMPATIBLE_VALKEY_VERSION)
+            format!("v={}", holdfast_executor::COMPATIBLE_VALKEY_VERSION)
         );
     }
 }

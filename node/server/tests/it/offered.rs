@@ -8,8 +8,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use holdfast_executor::config::{DEPRECATED, DIRECTIVES, Kind};
 use holdfast_resp::reply::Reply;
-use holdfast_server::config::{DEPRECATED, DIRECTIVES, Kind};
 
 use crate::harness::cluster::{free_port, server_program};
 use crate::harness::{Client, Cluster, text};

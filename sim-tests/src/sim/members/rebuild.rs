@@ -6,10 +6,10 @@
 
 use super::{Late, Operator, value};
 use crate::disk::SimDisk;
+use holdfast_control::survivor;
 use holdfast_raft_log::EntryId;
 use holdfast_raft_log::disk::Disk;
 use holdfast_resp::reply::Reply;
-use holdfast_server::survivor;
 use madsim::time::{sleep, timeout};
 use std::path::Path;
 use std::sync::Arc;

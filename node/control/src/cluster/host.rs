@@ -1,0 +1,767 @@
+//! The cluster's part of the control thread: bus, CLUSTER commands, routing table, messages for subscribers.
+//!
+//! [`ClusterHost`] brings [`BusNode`] and [`ClusterCtl`] together with the executor. Its owner runs one loop, handing in
+//! the shard's [`ShardControl`] with each call; see `control`.
+//!
+//! ```text
+//! loop {
+//!     select! {
+//!         event = host.next_event() => host.on_event(event, &mut shard),
+//!         ToControl::Command { … }  => host.on_command(token, argv, client, &mut shard),
+//!         a request has an outcome  => host.complete(token, result),
+//!         the log's news            => host.node.bus.set_self(…),
+//!     }
+//!     host.settle().await?;
+//! }
+//! ```
+//!
+//! Nothing here waits for the executor: what does not fit into its queue stays in [`ClusterHost`]'s own and is tried again
+//! at the next step, so that a long script does not make this node look dead.
+
+use super::{
+    Call, ClusterCtl, ClusterOptions, EndpointType, Outcome, ShardControl, ShardError, Token,
+    last_known_routing, next_routing,
+};
+use crate::bus::{BusEvent, BusNode, BusOutput, BusStartError};
+use crate::migration::exec::PauseId;
+use crate::migration::plain::{Claim, PlainMigration};
+use bytes::Bytes;
+use holdfast_cluster_bus::{Bus, BusConfig, Now};
+use holdfast_executor::config::{Config, is_plain};
+use holdfast_executor::following::StreamFacts;
+use holdfast_executor::requests::{
+    AdoptPlainImport, Ask, CountLinkBytes, EndTakeoverPause, FollowInCluster, LeadInCluster,
+    LookForSetslot, LoseSlots, PauseForTakeover, ResumeSlots, SendOnImport, SendSetslot,
+    ShowStreamIn,
+};
+use holdfast_executor::routing::Routing;
+use holdfast_executor::seam::{
+    ClientInfo, DeferredToken, ExecutorGone, ExecutorHandle, ToExecutor,
+};
+use holdfast_ids::{JobId, NodeId};
+use holdfast_net::tls::Tls;
+use holdfast_raft_log::disk::Disk;
+use holdfast_resp::write;
+use holdfast_slot_migration::LinkMessage;
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc;
+
+/// Messages for subscribers that wait for the executor; older ones are dropped, as for a subscriber that is too slow.
+const PUBLISH_WAITING_MAX: usize = 4096;
+/// How often it is looked whether replicas have a command.
+const REPLICAS_ASKED: Duration = Duration::from_millis(1);
+
+/// A command whose client's keyspace has been looked at.
+#[derive(Debug)]
+pub struct LookedUp {
+    token: DeferredToken,
+    argv: Vec<Bytes>,
+    client: ClientInfo,
+    keyspace_empty: bool,
+    keys_in_slot: u64,
+    /// What has become of it on this node's replicas, if they were to take it first.
+    replicated: Option<bool>,
+}
+
+/// What has happened; made by [`ClusterHost::next_event`], taken by [`ClusterHost::on_event`].
+#[derive(Debug)]
+pub enum HostEvent {
+    Bus(BusEvent),
+    /// The executor has said what a command needs to know.
+    LookedUp(LookedUp),
+    /// Writes wait for a takeover: which pause it is, and where the stream ends.
+    Paused(u64, u64),
+}
+
+/// See the module's description.
+#[derive(Debug)]
+pub struct ClusterHost {
+    /// The bus. After a change, call [`ClusterHost::settle`].
+    pub node: BusNode,
+    pub ctl: ClusterCtl,
+    /// Under `durability async`: while its jobs run no slot is opened by hand.
+    pub plain: Option<PlainMigration>,
+    executor: ExecutorHandle,
+    clients: BTreeMap<Token, DeferredToken>,
+    /// Who has said `CLUSTER SAVECONFIG`. Only [`ClusterHost::settle`] may wait for the disk: the
+    /// executor does not serve on for long meanwhile.
+    saving: Vec<DeferredToken>,
+    /// What must come before the next routing table.
+    first: VecDeque<ToExecutor>,
+    /// Whom the executor is to follow, once it has the next table.
+    follow: VecDeque<ToExecutor>,
+    replies: VecDeque<ToExecutor>,
+    publishes: VecDeque<ToExecutor>,
+    /// The newest routing table.
+    table: Option<Arc<Routing>>,
+    routing_due: bool,
+    failover_to: Option<NodeId>,
+    /// Where the bus listens.
+    listen_port: u16,
+    looked_up: mpsc::UnboundedReceiver<LookedUp>,
+    looked_up_in: mpsc::UnboundedSender<LookedUp>,
+    /// This node's data and their stream.
+    stream: StreamNews,
+    paused: mpsc::UnboundedReceiver<(u64, u64)>,
+    paused_in: mpsc::UnboundedSender<(u64, u64)>,
+}
+
+/// What the executor says of this node's data, and when it has said something new.
+#[derive(Debug, Default)]
+struct StreamNews {
+    facts: Arc<StreamFacts>,
+    heard: u64,
+    heard_at_ms: Option<u64>,
+}
+
+impl StreamNews {
+    /// Tells the bus. Some times a second.
+    fn tell(&mut self, bus: &mut Bus, now: Now) {
+        let (offset, heard) = (self.facts.offset(), self.facts.heard());
+        if bus.config().quorum || !bus.myself().replica {
+            // Of a durable shard the log knows the rest.
+            return bus.set_offset(offset);
+        }
+        if !self.facts.has_data() {
+            // They are not there yet, or not any more: it may be loading them.
+            self.heard_at_ms = None;
+        } else if heard != self.heard {
+            (self.heard, self.heard_at_ms) = (heard, Some(now.mono_ms));
+        }
+        bus.set_loading(self.facts.is_loading());
+        bus.set_linked(self.facts.can_take_over());
+        let silent_ms = self.heard_at_ms.map(|at| now.mono_ms.saturating_sub(at));
+        bus.set_replica_state(offset, silent_ms, now);
+    }
+}
+
+fn port_of(config: &Config, name: &str) -> u16 {
+    u16::try_from(config.int(name)).unwrap_or(0)
+}
+
+fn first_nonzero(ports: [u16; 2]) -> u16 {
+    ports.into_iter().find(|port| *port != 0).unwrap_or(0)
+}
+
+/// The port for other nodes.
+pub(crate) fn listen_port(config: &Config) -> u16 {
+    config.cluster_port()
+}
+
+/// The bus's settings from the server's.
+pub fn bus_config(config: &Config) -> BusConfig {
+    let port = port_of(config, "port");
+    let text = |name: &str| config.get(name).to_owned();
+    let number = |name: &str| u64::try_from(config.int(name)).unwrap_or(0);
+    BusConfig {
+        node_timeout_ms: number("cluster-node-timeout").max(1),
+        ping_interval_ms: Some(number("cluster-ping-interval")).filter(|interval| *interval != 0),
+        require_full_coverage: config.yes("cluster-require-full-coverage"),
+        blacklist_ttl_s: number("cluster-blacklist-ttl"),
+        gossip_percent: u8::try_from(config.int("cluster-message-gossip-perc")).unwrap_or(10),
+        link_sendbuf_limit: config.size("cluster-link-sendbuf-limit") as u64,
+        announce_ip: text("cluster-announce-ip"),
+        port: first_nonzero([port_of(config, "cluster-announce-port"), port]),
+        tls_port: first_nonzero([
+            port_of(config, "cluster-announce-tls-port"),
+            port_of(config, "tls-port"),
+        ]),
+        tls: config.yes("tls-cluster"),
+        bus_port: first_nonzero([
+            port_of(config, "cluster-announce-bus-port"),
+            listen_port(config),
+        ]),
+        hostname: text("cluster-announce-hostname"),
+        human_nodename: text("cluster-announce-human-nodename"),
+        // Any text is accepted, also what others could not read in `nodes.conf`.
+        availability_zone: Some(text("availability-zone"))
+            .filter(|zone| is_plain(zone))
+            .unwrap_or_default(),
+        client_ipv4: text("cluster-announce-client-ipv4"),
+        client_ipv6: text("cluster-announce-client-ipv6"),
+        client_port: port_of(config, "cluster-announce-client-port"),
+        client_tls_port: port_of(config, "cluster-announce-client-tls-port"),
+        no_failover: config.yes("cluster-replica-no-failover"),
+        replica_validity_factor: number("cluster-replica-validity-factor"),
+        stream_ping_ms: number("repl-ping-replica-period") * 1000,
+        manual_failover_timeout_ms: number("cluster-manual-failover-timeout"),
+        migration_barrier: config.size("cluster-migration-barrier"),
+        allow_replica_migration: config.yes("cluster-allow-replica-migration"),
+        tls_replication: config.yes("tls-replication"),
+        quorum: config.get("durability") == "quorum",
+        witness: config.yes("witness"),
+        server: config.has_bus() && !config.yes("cluster-enabled"),
+        admission_digest: config.admission_digest(),
+        sentinel_port: port_of(config, "sentinel-port"),
+        saves_if_possible: config.get("cluster-config-save-behavior") == "best-effort"
+            && config.get("durability") != "quorum",
+    }
+}
+
+/// The settings of what clients are told.
+pub fn cluster_options(config: &Config) -> ClusterOptions {
+    ClusterOptions {
+        endpoint: match config.get("cluster-preferred-endpoint-type") {
+            "hostname" => EndpointType::Hostname,
+            "unknown-endpoint" => EndpointType::Unknown,
+            _ => EndpointType::Ip,
+        },
+        reads_when_down: config.yes("cluster-allow-reads-when-down"),
+        pubsubshard_when_down: config.yes("cluster-allow-pubsubshard-when-down"),
+    }
+}
+
+impl ClusterHost {
+    /// Reads or makes `nodes.conf` and listens on the bus port. `id` is this node's name if its log has given it one.
+    pub async fn start(
+        config: &Config,
+        disk: Arc<dyn Disk>,
+        executor: ExecutorHandle,
+        id: Option<NodeId>,
+        tls: Tls,
+    ) -> Result<ClusterHost, BusStartError> {
+        let bind: Vec<String> = config
+            .get("bind")
+            .split_whitespace()
+            .map(str::to_owned)
+            .collect();
+        let conf_path = crate::control::nodes_conf(config);
+        let bus = bus_config(config);
+        let port = listen_port(config);
+        let node = BusNode::start(bus, disk, conf_path, &bind, port, id, tls).await?;
+        let ctl = ClusterCtl::new(cluster_options(config));
+        let mut host = ClusterHost::over(node, ctl, executor, port);
+        let link_bytes = host.node.link_bytes.clone();
+        host.request(CountLinkBytes(link_bytes));
+        host.watch_stream_anew();
+        Ok(host)
+    }
+
+    fn over(
+        node: BusNode,
+        ctl: ClusterCtl,
+        executor: ExecutorHandle,
+        listen_port: u16,
+    ) -> ClusterHost {
+        let (looked_up_in, looked_up) = mpsc::unbounded_channel();
+        let (paused_in, paused) = mpsc::unbounded_channel();
+        ClusterHost {
+            node,
+            ctl,
+            plain: None,
+            executor,
+            clients: BTreeMap::new(),
+            saving: Vec::new(),
+            first: VecDeque::new(),
+            follow: VecDeque::new(),
+            replies: VecDeque::new(),
+            publishes: VecDeque::new(),
+            table: None,
+            routing_due: true,
+            failover_to: None,
+            listen_port,
+            looked_up,
+            looked_up_in,
+            stream: StreamNews::default(),
+            paused,
+            paused_in,
+        }
+    }
+
+    /// What was said of this node's data until now is true of others.
+    fn watch_stream_anew(&mut self) {
+        self.stream = StreamNews::default();
+        let facts = self.stream.facts.clone();
+        self.request(ShowStreamIn(facts));
+    }
+
+    /// Has the executor do something once it has the newest routing table.
+    fn request(&mut self, ask: impl Ask) {
+        self.replies.push_back(ToExecutor::request(ask));
+    }
+
+    /// The next thing that happens. May be dropped and called again without loss.
+    pub async fn next_event(&mut self) -> HostEvent {
+        tokio::select! {
+            biased;
+            Some(command) = self.looked_up.recv() => HostEvent::LookedUp(command),
+            Some((pause, end)) = self.paused.recv() => HostEvent::Paused(pause, end),
+            event = self.node.next_event() => HostEvent::Bus(event),
+        }
+    }
+
+    pub fn on_event(&mut self, event: HostEvent, shard: &mut dyn ShardControl) {
+        match event {
+            HostEvent::Bus(event) => {
+                let tick = matches!(event, BusEvent::Tick);
+                if tick {
+                    let now = self.node.now();
+                    self.stream.tell(&mut self.node.bus, now);
+                }
+                self.node.on_event(event);
+                if tick {
+                    let now = self.node.now();
+                    for done in self.ctl.on_tick(&mut self.node.bus, shard, now) {
+                        self.reply(done.token, done.reply);
+                    }
+                } else {
+                    self.node.hear_more();
+                }
+            }
+            HostEvent::LookedUp(command) => {
+                let (client, is_last) = (command.token, command.replicated.is_some());
+                self.run(command, shard);
+                if is_last {
+                    // Behind the table that says whose the slot is now.
+                    self.request(ResumeSlots(PauseId::Command(client)));
+                }
+            }
+            HostEvent::Paused(pause, end) => {
+                let now = self.node.now();
+                self.node.bus.on_writes_paused(pause, end, now);
+            }
+        }
+    }
+
+    /// A client's CLUSTER command, or an `INFO` with what stands before and behind `# Cluster Info`'s lines.
+    pub fn on_command(
+        &mut self,
+        token: DeferredToken,
+        argv: Vec<Bytes>,
+        client: ClientInfo,
+        shard: &mut dyn ShardControl,
+    ) {
+        let mut command = LookedUp {
+            token,
+            argv,
+            keyspace_empty: false,
+            // Before a slot is given away its keys are counted once more.
+            keys_in_slot: client.keys_in_slot,
+            client,
+            replicated: None,
+        };
+        let looks = ["flushslots", "replicate", "reset"];
+        let named = command.argv.get(1).is_some_and(|name| {
+            looks
+                .iter()
+                .any(|l| name.eq_ignore_ascii_case(l.as_bytes()))
+        });
+        if !named {
+            return self.run(command, shard);
+        }
+        // The executor may be busy: this must not hold the bus up.
+        let (executor, back) = (self.executor.clone(), self.looked_up_in.clone());
+        tokio::task::spawn(async move {
+            let is_empty = executor.read(|executor| executor.core.is_known_empty());
+            if let Ok(is_empty) = is_empty.await {
+                command.keyspace_empty = is_empty;
+                // The control thread ends only with the process.
+                let _ = back.send(command);
+            }
+        });
+    }
+
+    /// The primary of this replica has executed a `CLUSTER` command.
+    pub fn on_command_of_primary(&mut self, argv: &[Bytes]) {
+        let now = self.node.now();
+        super::changes::follow_command(&mut self.node.bus, argv, now);
+    }
+
+    /// This replica has loaded its primary's file. Exactly these slots are open there.
+    pub fn on_open_slots_of_primary(
+        &mut self,
+        migrating: &[(u16, NodeId)],
+        importing: &[(u16, NodeId)],
+    ) {
+        let bus = &mut self.node.bus;
+        if bus.myself().replica {
+            bus.set_open_slots(migrating, importing);
+        }
+    }
+
+    fn run(&mut self, mut command: LookedUp, shard: &mut dyn ShardControl) {
+        let mut reply = Vec::new();
+        // The rest of the text is the executor's.
+        if let [name, before, behind] = &command.argv[..]
+            && name.eq_ignore_ascii_case(b"info")
+        {
+            let text = [&before[..], self.node.bus.info().as_bytes(), behind].concat();
+            write::verbatim(&mut reply, command.client.proto, b"txt", &text);
+            return self.replies.push_back(ToExecutor::Reply {
+                token: command.token,
+                bytes: reply,
+            });
+        }
+        if let [name, words @ ..] = &command.argv[..]
+            && name.eq_ignore_ascii_case(b"debug")
+        {
+            let now = self.node.now();
+            super::debug::debug(&mut self.node.bus, words, now, &mut reply);
+            return self.replies.push_back(ToExecutor::Reply {
+                token: command.token,
+                bytes: reply,
+            });
+        }
+        if command.replicated == Some(false) {
+            write::error(&mut reply, b"NOREPLICAS Not enough good replicas to write.");
+            return self.replies.push_back(ToExecutor::Reply {
+                token: command.token,
+                bytes: reply,
+            });
+        }
+        // A job may have begun while the replicas took the command.
+        let plain = self.plain.as_ref();
+        if let Some(refusal) = plain.and_then(|plain| plain.refusal(&command.argv)) {
+            return self.replies.push_back(ToExecutor::Reply {
+                token: command.token,
+                bytes: refusal.to_vec(),
+            });
+        }
+        let call = Call {
+            is_replicated: command.replicated.is_some(),
+            argv: &command.argv,
+            proto: command.client.proto,
+            keyspace_empty: command.keyspace_empty,
+            keys_in_slot: command.keys_in_slot,
+            reach: command.client.reach,
+            now: self.node.now(),
+        };
+        match self
+            .ctl
+            .command(&mut self.node.bus, shard, &call, &mut reply)
+        {
+            Outcome::Done => {}
+            Outcome::Pending(token) => {
+                self.clients.insert(token, command.token);
+                return;
+            }
+            Outcome::ReplicasFirst(timeout_ms) => {
+                let (executor, back) = (self.executor.clone(), self.looked_up_in.clone());
+                tokio::task::spawn(async move {
+                    let keys = replicas_first(&executor, &command, timeout_ms).await;
+                    let keys = keys.unwrap_or_default();
+                    command.replicated = Some(keys.is_some());
+                    command.keys_in_slot = keys.unwrap_or(0);
+                    // The control thread ends only with the process.
+                    let _ = back.send(command);
+                });
+                return;
+            }
+            Outcome::SaveConf => return self.saving.push(command.token),
+        }
+        // What a client has been told must be true after a restart, too: `settle` writes nodes.conf before this leaves.
+        self.replies.push_back(ToExecutor::Reply {
+            token: command.token,
+            bytes: reply,
+        });
+    }
+
+    /// A request to the shard has an outcome.
+    pub fn complete(&mut self, token: Token, result: Result<(), ShardError>) {
+        let now = self.node.now();
+        if let Some(done) = self.ctl.complete(&mut self.node.bus, token, result, now) {
+            self.reply(done.token, done.reply);
+        }
+    }
+
+    fn reply(&mut self, token: Token, bytes: Vec<u8>) {
+        if let Some(token) = self.clients.remove(&token) {
+            self.replies.push_back(ToExecutor::Reply { token, bytes });
+        }
+    }
+
+    /// Under `durability async`: takes the slots of a migration that their owner has granted. Their keys are shown
+    /// before clients are sent here. `false`: they are no longer that node's, or this one is no primary, or will
+    /// soon be none, or others would hear of it too late.
+    pub async fn take_over(&mut self, claim: &Claim) -> bool {
+        let bus = &self.node.bus;
+        let is_its = |slot| bus.slot_owner(slot) == Some(claim.source);
+        if bus.myself().replica || !claim.slots.iter().all(is_its) {
+            return false;
+        }
+        if !self
+            .node
+            .take_granted(&claim.slots.to_set(), claim.until())
+            .await
+        {
+            return false;
+        }
+        let job = claim.job;
+        self.first
+            .push_back(ToExecutor::request(AdoptPlainImport(job)));
+        true
+    }
+
+    /// Under `durability async`: the writes go on that have waited since a migration was about to
+    /// give their slots away. If the bus has heard who has them, the executor hears of that first.
+    pub fn end_pause(&mut self, job: JobId) {
+        self.request(ResumeSlots(PauseId::Job(job)));
+    }
+
+    /// Under `durability async`: asks the source of a migration to this node to let writes wait.
+    pub fn ask_for_pause(&mut self, job: JobId) {
+        self.request(SendOnImport(job, LinkMessage::RequestPause));
+    }
+
+    /// Under `durability quorum`: the table for the executor until [`ClusterHost::settle`] sends
+    /// another one. The shard's log is read before that, which may take long.
+    pub fn last_known(&self) -> ToExecutor {
+        let table = last_known_routing(&self.node.bus, &self.ctl.options);
+        ToExecutor::Routing(Arc::new(table))
+    }
+
+    /// The newest routing table, once there is one.
+    pub fn table(&self) -> Option<Arc<Routing>> {
+        self.table.clone()
+    }
+
+    /// Whether the executor has been sent the newest routing table.
+    pub fn is_routed(&self) -> bool {
+        !self.routing_due
+    }
+
+    /// The replica that has asked for the leadership of this node's shard, once: to be looked at after
+    /// [`ClusterHost::settle`].
+    pub fn take_failover(&mut self) -> Option<NodeId> {
+        self.failover_to.take()
+    }
+
+    /// `CONFIG SET` has changed directives.
+    pub fn on_config(&mut self, config: &Config) {
+        let mut bus = bus_config(config);
+        // The bus goes on listening where it began to.
+        bus.bus_port = first_nonzero([
+            port_of(config, "cluster-announce-bus-port"),
+            self.listen_port,
+        ]);
+        self.node.bus.reconfigure(bus);
+        self.ctl.options = cluster_options(config);
+        self.routing_due = true;
+    }
+
+    /// Carries out what the bus wants, publishes a new routing table if there is one, and hands replies to the executor.
+    /// An error is `nodes.conf` that cannot be written; the process must stop.
+    /// Returns whether the bus's view has changed.
+    ///
+    /// After each new table the thread's other tasks have their turn: the shard's log is among
+    /// them. In a large cluster a table takes milliseconds, and when a zone fails, hundreds are due
+    /// at once. Whoever waits for the next event may hear something else first, and not let them.
+    pub async fn settle(&mut self) -> io::Result<bool> {
+        for token in std::mem::take(&mut self.saving) {
+            let mut bytes = Vec::new();
+            ClusterCtl::saved(self.node.save_conf().await, &mut bytes);
+            self.replies.push_back(ToExecutor::Reply { token, bytes });
+        }
+        let mut changed = false;
+        for output in self.node.carry_out().await? {
+            match output {
+                BusOutput::FailoverRequested(replica) => self.failover_to = Some(replica),
+                BusOutput::ViewChanged => {
+                    self.routing_due = true;
+                    changed = true;
+                }
+                BusOutput::Publish {
+                    sharded,
+                    channel,
+                    message,
+                } => {
+                    if self.publishes.len() == PUBLISH_WAITING_MAX {
+                        self.publishes.pop_front();
+                    }
+                    self.publishes.push_back(ToExecutor::Publish {
+                        channel,
+                        message,
+                        sharded,
+                    });
+                }
+                BusOutput::SlotsLost(slots) => {
+                    self.request(LoseSlots(slots));
+                }
+                BusOutput::Follow {
+                    host,
+                    port,
+                    is_foreign,
+                } => {
+                    let follow = FollowInCluster(host, port, is_foreign);
+                    self.follow.push_back(ToExecutor::request(follow));
+                    if is_foreign {
+                        self.watch_stream_anew();
+                    }
+                }
+                BusOutput::Lead { drop_data } => {
+                    // Before the table that sends clients here.
+                    self.first
+                        .push_back(ToExecutor::request(LeadInCluster(drop_data)));
+                    // An older wish, if it still waits.
+                    self.follow.clear();
+                    self.watch_stream_anew();
+                }
+                BusOutput::PauseWrites { pause, for_ms } => {
+                    let paused = self.paused_in.clone();
+                    self.request(PauseForTakeover(pause, for_ms, paused));
+                }
+                BusOutput::ResumeWrites => self.request(EndTakeoverPause()),
+            }
+        }
+        send_all(&self.executor, &mut self.first);
+        let makes_table = self.routing_due && self.first.is_empty();
+        if makes_table {
+            let before = self.table.as_deref();
+            let table = Arc::new(next_routing(&self.node.bus, &self.ctl.options, before));
+            let shown = ToExecutor::Routing(table.clone());
+            self.routing_due = self.executor.try_send(shown).is_err();
+            self.table = Some(table);
+        }
+        // A reply must not overtake the table that it speaks of.
+        if !self.routing_due {
+            send_all(&self.executor, &mut self.follow);
+        }
+        if !self.routing_due && self.follow.is_empty() {
+            send_all(&self.executor, &mut self.replies);
+            send_all(&self.executor, &mut self.publishes);
+        }
+        if makes_table {
+            tokio::task::yield_now().await;
+        }
+        Ok(changed)
+    }
+}
+
+/// Has this node's replicas take a `SETSLOT`. Once all have, or if there are none, writes to its
+/// slot wait. Returns how many keys that has then. `None` if not all have it in time, or while one
+/// of them is about to take over.
+///
+/// A tool moves slots one by one, with several of these for each. If the machine is busy, each look
+/// at the executor takes long. So there are as few as possible.
+async fn replicas_first(
+    executor: &ExecutorHandle,
+    command: &LookedUp,
+    timeout_ms: Option<u64>,
+) -> Result<Option<u64>, ExecutorGone> {
+    let (argv, client) = (command.argv.clone(), command.token);
+    let slot = ClusterCtl::setslot_slot(&command.argv);
+    let Some((upto, count)) = executor.run(SendSetslot(argv)).await? else {
+        return Ok(None);
+    };
+    let began = Instant::now();
+    let limit = timeout_ms.map(Duration::from_millis);
+    loop {
+        if count > 0 {
+            tokio::time::sleep(REPLICAS_ASKED).await;
+        }
+        let look = LookForSetslot(upto, count, client, slot);
+        let (is_wanted, keys) = executor.run(look).await?;
+        let is_late = limit.is_some_and(|limit| began.elapsed() >= limit);
+        if keys.is_some() || !is_wanted || is_late {
+            return Ok(keys);
+        }
+    }
+}
+
+/// Sends what there is room for.
+fn send_all(executor: &ExecutorHandle, queue: &mut VecDeque<ToExecutor>) {
+    while let Some(message) = queue.pop_front() {
+        if let Err(message) = executor.try_send(message) {
+            return queue.push_front(message);
+        }
+    }
+}
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use super::*;
+    use crate::cluster::AsyncShard;
+    use holdfast_cluster_bus::Reach;
+    use holdfast_executor::executor::ConnId;
+    use holdfast_executor::seam::{ExecutorInbox, Wake, executor_queue};
+    use holdfast_raft_log::disk::MemDisk;
+    use holdfast_resp::Proto;
+    use std::path::Path;
+
+    /// The host of a node that is alone, and what it tells its executor.
+    async fn host(disk: MemDisk) -> (ClusterHost, ExecutorInbox) {
+        let dir = Path::new("/node");
+        disk.create_dir_all(dir).await.expect("a folder");
+        let (files, conf) = (Arc::new(disk), dir.join("nodes.conf"));
+        let (cfg, bind) = (BusConfig::default(), ["127.0.0.1".to_owned()]);
+        let started = BusNode::start(cfg, files, conf, &bind, 0, None, Tls::default());
+        let node = started.await.expect("the bus starts");
+        let (executor, inbox) = executor_queue(Wake::Channel);
+        let host = ClusterHost::over(node, ClusterCtl::default(), executor, 0);
+        (host, inbox)
+    }
+
+    fn client() -> ClientInfo {
+        ClientInfo {
+            id: 1,
+            proto: Proto::Resp2,
+            db: 0,
+            peer: None,
+            keys_in_slot: 0,
+            local: None,
+            reach: Reach::default(),
+        }
+    }
+
+    /// Others may elect this node's replica meanwhile. Only while the node settles is the executor
+    /// told to serve nobody then.
+    #[tokio::test]
+    async fn no_command_waits_for_the_disk_before_the_node_settles() {
+        let disk = MemDisk::new();
+        let (mut host, mut inbox) = host(disk.clone()).await;
+        host.settle().await.expect("there is room");
+
+        disk.hold_syncs(true);
+        let (index, serial, seq) = (0, 0, 0);
+        let conn = ConnId { index, serial };
+        let token = DeferredToken { conn, seq };
+        let argv = ["CLUSTER", "SAVECONFIG"].map(Bytes::from).into();
+        host.on_command(token, argv, client(), &mut AsyncShard);
+        let settled = tokio::time::timeout(Duration::from_millis(50), host.settle()).await;
+        assert!(settled.is_err(), "it waits for the disk");
+        let mut told = std::iter::from_fn(|| inbox.try_next());
+        assert!(!told.any(|it| matches!(it, ToExecutor::Reply { .. })));
+    }
+
+    /// The job's target would take the slot without the keys that have gone elsewhere by hand.
+    #[tokio::test]
+    async fn no_slot_is_opened_once_a_job_has_begun() {
+        let (mut host, mut inbox) = host(MemDisk::new()).await;
+        host.plain = Some(PlainMigration::exporting());
+
+        let (index, serial, seq) = (0, 0, 0);
+        let conn = ConnId { index, serial };
+        let argv = ["CLUSTER", "SETSLOT", "0", "STABLE"].map(Bytes::from);
+        let command = LookedUp {
+            token: DeferredToken { conn, seq },
+            argv: argv.into(),
+            client: client(),
+            keyspace_empty: false,
+            keys_in_slot: 0,
+            replicated: Some(true),
+        };
+        host.on_event(HostEvent::LookedUp(command), &mut AsyncShard);
+        host.settle().await.expect("there is room");
+        let mut told = std::iter::from_fn(|| inbox.try_next());
+        let answer = told.find_map(|it| match it {
+            ToExecutor::Reply { bytes, .. } => Some(bytes),
+            _ => None,
+        });
+        assert!(answer.is_some_and(|answer| answer.starts_with(b"-ERR Slot export")));
+    }
+
+    /// When a zone fails, the news of each of its nodes make a table.
+    #[tokio::test]
+    async fn other_tasks_go_on_after_a_new_table() {
+        let (mut host, _inbox) = host(MemDisk::new()).await;
+        host.settle().await.expect("there is room");
+
+        host.routing_due = true;
+        let other = tokio::spawn(async {});
+        host.settle().await.expect("there is room");
+        assert!(other.is_finished());
+    }
+}

@@ -1,0 +1,99 @@
+//! From the bus's view to the executor's routing table.
+
+use super::{ClusterOptions, replies};
+use holdfast_cluster_bus::{Bus, DownReason, NodeView, Reach};
+use holdfast_executor::routing::{Endpoint, Routing};
+use holdfast_ids::{NodeId, ShardRole};
+use std::collections::BTreeMap;
+
+/// The routing table for the bus's view as it is now.
+pub fn routing_of(bus: &Bus, options: &ClusterOptions) -> Routing {
+    next_routing(bus, options, None)
+}
+
+/// The same, which shares with the table `before` what has not changed.
+pub fn next_routing(bus: &Bus, options: &ClusterOptions, before: Option<&Routing>) -> Routing {
+    table(bus, options, |_| true, before)
+}
+
+/// The routing table while a node of a durable shard reads its log: what `nodes.conf` says.
+///
+/// The bus has yet to hear anybody. A leader of this node's shard that had failed is not named: it
+/// has a successor.
+pub fn last_known_routing(bus: &Bus, options: &ClusterOptions) -> Routing {
+    let shard = bus.my_shard();
+    let named = |owner: &NodeId| {
+        let owner = bus.node(owner);
+        owner.is_some_and(|owner| owner.shard != shard || !owner.failed)
+    };
+    table(bus, options, named, None)
+}
+
+/// Slots of owners that are not `named` are left without one.
+fn table(
+    bus: &Bus,
+    options: &ClusterOptions,
+    named: impl Fn(&NodeId) -> bool,
+    before: Option<&Routing>,
+) -> Routing {
+    let host = |node: &NodeView, ipv6: bool| {
+        let reach = Reach { tls: false, ipv6 };
+        replies::endpoint(node, options, reach).unwrap_or_default()
+    };
+    let endpoint = |node: &NodeView| Endpoint {
+        node: node.id,
+        ip: node.ip.clone(),
+        host: host(node, false),
+        host_v6: host(node, true),
+        port: node.port,
+        tls_port: node.tls_port,
+    };
+    let nodes = bus.nodes();
+    // Clients are never sent to a witness, nor to a node whose name is not known yet. A witness
+    // has no slots of its own, and names itself as its primary.
+    let shown: Vec<Endpoint> = nodes
+        .iter()
+        .filter(|node| (!node.witness || node.myself) && !node.handshake)
+        .map(endpoint)
+        .collect();
+    let places: BTreeMap<NodeId, u16> = shown.iter().map(|shown| shown.node).zip(0..).collect();
+    let owners = bus.slot_owners(&|owner| places.get(owner).copied().filter(|_| named(owner)));
+    let me = bus.myself();
+    let mut routing = Routing::with_owners(me.id, shown, owners, before);
+    routing.version = bus.view_version();
+    (routing.role, routing.primary) = match bus.truth().map(|truth| (truth.role, truth.primary)) {
+        _ if me.witness => (ShardRole::Witness, Some(me.id)),
+        Some((ShardRole::Witness, _)) => (ShardRole::Witness, Some(me.id)),
+        // Its journal refuses what clients ask of the data.
+        Some((ShardRole::Removed, _)) => (ShardRole::Replica, None),
+        Some(of_log) => of_log,
+        // A node of a quorum shard serves nothing before its log has said what it is.
+        None if bus.config().quorum => (ShardRole::Replica, None),
+        None if me.replica => (ShardRole::Replica, me.primary),
+        None => (ShardRole::Primary, None),
+    };
+    let siblings = nodes.iter().filter(|node| node.shard == bus.my_shard());
+    routing.shard.extend(siblings.map(|node| node.id));
+    routing.nodes = nodes.len();
+    let witnesses = nodes.iter().filter(|node| node.witness && !node.myself);
+    routing.witnesses = witnesses.map(endpoint).collect();
+    let replicas = nodes.iter().filter(|node| node.replica && !node.witness);
+    let replicas = replicas.filter_map(|node| Some((node.id, node.primary?)));
+    routing.primaries = replicas.collect();
+    let failed = nodes.iter().filter(|node| node.failed && !node.myself);
+    routing.failed = failed.map(|node| node.id).collect();
+    routing.state_ok = bus.serves();
+    routing.is_well = bus.is_well();
+    routing.is_in_minority = bus.down_reason() == Some(DownReason::Minority);
+    routing.reads_when_down = options.reads_when_down;
+    routing.pubsubshard_when_down = options.pubsubshard_when_down;
+    for (slot, to) in bus.migrating() {
+        if let Some(target) = routing.endpoint(&to).cloned() {
+            routing.migrating.insert(slot, target);
+        }
+    }
+    routing.importing = bus.importing();
+    routing.claims = bus.slot_claims().clone();
+    routing.introduced = bus.is_introduced();
+    routing
+}

@@ -1,0 +1,172 @@
+//! `CLUSTER FORGET`: each shard that has the node as a member removes it, whichever node was told.
+//!
+//! That a node is forgotten spreads by the bus. But a shard does not remove members on the bus's
+//! word. So the node that was told asks the other shards as an operator would, with the password.
+//!
+//! ```text
+//! CLUSTER SYNCSLOTS FORGET <node>      +OK
+//! ```
+//!
+//! A shard that was not told itself removes only a member that has failed. One that is away for a
+//! moment comes back with its data, which may be the only other copy. The shard judges that by its
+//! own view: the node that asks may be cut off.
+
+use super::messages::reply;
+use super::quorum::{self, Completion};
+use super::requests::has_failed;
+use super::{Control, forming, min_voters};
+use crate::cluster::{ShardError, Token};
+use crate::migration::directory::{Directory, Peer};
+use crate::migration::peer::{Credentials, call_shard};
+use bytes::Bytes;
+use holdfast_executor::seam::DeferredToken;
+use holdfast_ids::{NodeId, ShardId};
+use holdfast_raft_log::Group;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+use tracing::warn;
+
+/// What a node of an earlier version answers, which cannot be asked.
+const UNKNOWN: &str = "syntax error";
+/// What a shard answers that keeps the node.
+const NOT_FAILED: &str = "wait until CLUSTER NODES shows it as 'fail'";
+
+/// The news that a node has failed may reach its shard so much later than the node that was told.
+const NEWS_LIMIT: Duration = Duration::from_secs(1);
+/// How often the shard is asked meanwhile.
+const NEWS_POLL: Duration = Duration::from_millis(100);
+
+/// The node that another one asks this shard to remove.
+pub(super) fn asked(argv: &[Bytes]) -> Option<NodeId> {
+    let [cluster, syncslots, forget, node] = argv else {
+        return None;
+    };
+    let words = [
+        (cluster, "cluster"),
+        (syncslots, "syncslots"),
+        (forget, "forget"),
+    ];
+    let is_it = words
+        .iter()
+        .all(|(arg, word)| arg.eq_ignore_ascii_case(word.as_bytes()));
+    NodeId::parse(node).filter(|_| is_it)
+}
+
+impl Control {
+    /// Has all shards remove a node that an operator wants forgotten.
+    pub(super) fn forget(&mut self, token: Token, node: NodeId) {
+        let groups = self.groups_to_leave(&node);
+        let others = match groups {
+            Ok(_) => self.other_shards_of(&node).into_iter(),
+            Err(_) => BTreeMap::new().into_iter(),
+        };
+        let begin = |(shard, peers): (ShardId, Vec<Peer>)| {
+            let credentials = self.settings.credentials.clone();
+            tokio::spawn(async move { ask(shard, &peers, &credentials, node).await })
+        };
+        // All at once: each may take seconds.
+        let asked: Vec<_> = others.map(begin).collect();
+        let completed = self.completed.clone();
+        tokio::spawn(async move {
+            let mut result = remove_from(groups, node).await;
+            for shard in asked {
+                result = result.and(shard.await.unwrap_or(Ok(())));
+            }
+            // The loop ends before its tasks do; then nobody waits.
+            let _ = completed.send(Completion::plain(token, result)).await;
+        });
+    }
+
+    /// Has this node's shards alone remove a node that has failed: another one was told, and asks
+    /// them all.
+    pub(super) fn forget_for_other(&mut self, token: DeferredToken, node: NodeId) {
+        let bus = self.host.as_ref().map(|host| &host.node.bus);
+        let view = bus.and_then(|bus| Some((bus, bus.node(&node)?)));
+        let is_lost = view.is_some_and(|(bus, view)| has_failed(bus, &view));
+        let is_member = |group: &Group| group.has_member(node);
+        let groups = match is_lost || !self.groups().iter().any(is_member) {
+            true => self.groups_to_leave(&node),
+            false => Err(ShardError::Refused(NOT_FAILED.into())),
+        };
+        let executor = self.executor.clone();
+        tokio::spawn(async move {
+            let bytes = match remove_from(groups, node).await {
+                Ok(()) => b"+OK\r\n".to_vec(),
+                Err(why) => format!("-ERR {why}\r\n").into_bytes(),
+            };
+            reply(&executor, token, bytes);
+        });
+    }
+
+    /// Other durable shards that may have the node as a member, with their nodes that answer. In
+    /// which ones a witness votes is not known. A shard without such nodes is lost, and removes
+    /// nobody.
+    fn other_shards_of(&self, node: &NodeId) -> BTreeMap<ShardId, Vec<Peer>> {
+        let host = self.host.as_ref().filter(|_| self.settings.cluster);
+        let known = host.and_then(|host| Some((host, host.node.bus.node(node)?)));
+        let Some((host, view)) = known else {
+            return BTreeMap::new();
+        };
+        if forming::answers(&view) {
+            return BTreeMap::new();
+        }
+        let own: Vec<ShardId> = self.groups().iter().map(Group::shard).collect();
+        let bus = &host.node.bus;
+        let mut shards = BTreeMap::<ShardId, Vec<Peer>>::new();
+        for peer in Directory::of(bus, host.node.now()).into_peers() {
+            let id = peer.node;
+            let may_have = view.witness || view.shard == peer.shard;
+            let is_asked = may_have && peer.has_log == Some(true) && !own.contains(&peer.shard);
+            if is_asked && id != *node && bus.node(&id).as_ref().is_some_and(forming::answers) {
+                shards.entry(peer.shard).or_default().push(peer);
+            }
+        }
+        for peers in shards.values_mut() {
+            peers.sort_by_key(|peer| !peer.primary);
+        }
+        shards
+    }
+}
+
+/// Asks another shard to remove a member.
+async fn ask(
+    shard: ShardId,
+    peers: &[Peer],
+    credentials: &Credentials,
+    node: NodeId,
+) -> Result<(), ShardError> {
+    let argv = ["CLUSTER", "SYNCSLOTS", "FORGET", &node.to_string()].map(Vec::from);
+    let began = Instant::now();
+    while let Err(why) = call_shard(peers, credentials, &argv).await {
+        match why.strip_prefix("ERR ").unwrap_or(&why) {
+            UNKNOWN => {
+                warn!(
+                    "Shard {shard} runs an earlier version: say CLUSTER FORGET {node} there, too"
+                );
+                break;
+            }
+            NOT_FAILED if began.elapsed() < NEWS_LIMIT => tokio::time::sleep(NEWS_POLL).await,
+            // Repeating the command would not help.
+            why if why.contains(min_voters::DIRECTIVE) => {
+                return Err(ShardError::Refused(why.to_owned()));
+            }
+            why => {
+                return Err(ShardError::Uncertain(format!(
+                    "shard {shard} has not removed the node yet ({why}); say CLUSTER FORGET again"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn remove_from(
+    groups: Result<Vec<Group>, ShardError>,
+    node: NodeId,
+) -> Result<(), ShardError> {
+    let mut result = Ok(());
+    for group in groups? {
+        result = result.and(quorum::remove_member(group, node).await);
+    }
+    result
+}

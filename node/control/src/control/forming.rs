@@ -1,0 +1,718 @@
+//! How several nodes with the same `durable-nodes` become one durable server, and stay complete.
+//!
+//! There is no first node and no order of starts. Every node greets the places of the list. Once all
+//! of them are known and none is in a server yet, one of them founds it: its shard takes all slots.
+//! The others join that shard, as does a node that has lost its disk. [`replacing`] deals with the
+//! nodes that they replace.
+//!
+//! Clients are served once a majority of the listed nodes vote. So a server that was founded a moment
+//! ago, and is lost or cut off, has nothing that anybody would miss.
+
+mod replacing;
+
+use super::Control;
+use crate::cluster::{ShardRequest, Token, own_slots};
+use holdfast_cluster_bus::{Bus, Membership, NodeView};
+use holdfast_executor::config::durable_nodes::{self, NodePlace};
+use holdfast_executor::requests::AwaitServer;
+use holdfast_ids::{NodeId, SLOTS, ShardId, SlotSet};
+use holdfast_raft_log::{Group, Leadership};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tracing::{info, warn};
+
+/// Between two attempts to join, and at first between two greetings of a node that does not answer.
+const PAUSE_MS: u64 = 1000;
+/// The pause between two greetings grows to this part of the time that they have taken so far, and to
+/// no more than this. A node that starts greets the others itself.
+const PAUSE_PART: u64 = 10;
+const PAUSE_MAX_MS: u64 = 30_000;
+/// When the log first says whom this node waits for, and how often then.
+const TOLD_FIRST_MS: u64 = 3000;
+const TOLD_EVERY_MS: u64 = 10_000;
+/// How long a name may take to be looked up.
+const LOOKUP_MAX: Duration = Duration::from_secs(2);
+
+/// What this node is to its server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Standing {
+    /// It has yet to read its log, or to lead the shard that it is alone in.
+    Starting,
+    /// It has no data, and is in no server.
+    Free,
+    /// It was a server by itself, and has data.
+    Alone,
+    Member,
+    /// One that the server has yet to take in.
+    Outside,
+    /// The server has let it go.
+    Removed,
+}
+
+/// What the next step depends on.
+struct View {
+    me: NodeId,
+    is_witness: bool,
+    standing: Standing,
+    /// All other nodes that answer.
+    others: Vec<NodeView>,
+    /// How many others there are, with those that are away and may come back to their places.
+    known: usize,
+    /// How many nodes the server is to have.
+    wanted: usize,
+    /// A node that another one has replaced, and whether the shard still counts it as a member.
+    replaced: Option<(NodeId, bool)>,
+    has_vote: bool,
+    /// This node leads, and another one waits for its vote.
+    blocks_replacement: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Step {
+    /// The server is as it is to be, as far as this node can tell.
+    Done,
+    /// For other nodes.
+    Wait,
+    /// This node's shard becomes the server's.
+    Found,
+    Join {
+        shard: ShardId,
+        primary: NodeId,
+    },
+    HandOver,
+    Remove(NodeId),
+    Forget(NodeId),
+}
+
+fn next(view: &View) -> Step {
+    match view.standing {
+        Standing::Starting => Step::Wait,
+        Standing::Alone => Step::Found,
+        Standing::Member if view.blocks_replacement => Step::HandOver,
+        Standing::Member => match view.replaced {
+            Some((node, true)) => Step::Remove(node),
+            Some((node, false)) => Step::Forget(node),
+            None => Step::Done,
+        },
+        // Others have taken its place. As one more voter it would only make a majority harder to reach.
+        Standing::Removed if view.known >= view.wanted => Step::Wait,
+        Standing::Free | Standing::Outside | Standing::Removed => {
+            let leads = |node: &&NodeView| {
+                node.quorum && !node.replica && !node.slots.is_empty() && !node.shard_is_guessed
+            };
+            if let Some(leader) = view.others.iter().find(leads) {
+                return Step::Join {
+                    shard: leader.shard,
+                    primary: leader.id,
+                };
+            }
+            // Any other one may remember a server that is only down for now.
+            let are_free = view.others.iter().all(|it| is_free(it.membership));
+            let is_complete = view.others.len() + 1 >= view.wanted;
+            let data = |node: &&NodeView| !node.witness && !node.undeclared;
+            let first = view.others.iter().filter(data).map(|node| node.id).min();
+            let is_first = !view.is_witness && first.is_none_or(|first| view.me < first);
+            let is_declared = view.others.iter().all(|node| !node.undeclared);
+            match view.standing == Standing::Free && are_free && is_complete && is_declared {
+                true if is_first => Step::Found,
+                _ => Step::Wait,
+            }
+        }
+    }
+}
+
+/// Where the places of the list are now: a container comes back with another address.
+type Found = Vec<(NodePlace, Vec<IpAddr>)>;
+
+async fn look_up(places: Vec<NodePlace>) -> Found {
+    let look = |place: &NodePlace| {
+        let host = place.host.clone();
+        let addresses = async move { addresses_of(&host).await };
+        tokio::spawn(tokio::time::timeout(LOOKUP_MAX, addresses))
+    };
+    // The name of a container that is not there yet may take long.
+    let looking: Vec<_> = places.iter().map(look).collect();
+    let mut found = Vec::new();
+    for (place, addresses) in places.into_iter().zip(looking) {
+        let addresses = addresses.await.ok().and_then(Result::ok);
+        found.push((place, addresses.unwrap_or_default()));
+    }
+    found
+}
+
+#[cfg(not(madsim))]
+async fn addresses_of(host: &str) -> Vec<IpAddr> {
+    let found = tokio::net::lookup_host((host, 0)).await;
+    found.map_or_else(|_| Vec::new(), |all| all.map(|it| it.ip()).collect())
+}
+
+/// The simulator has no names.
+#[cfg(madsim)]
+async fn addresses_of(host: &str) -> Vec<IpAddr> {
+    host.parse().into_iter().collect()
+}
+
+/// What this node does to be in its server.
+pub(super) struct Forming {
+    places: Vec<NodePlace>,
+    /// Clients are served.
+    is_formed: Arc<AtomicBool>,
+    looking: Option<oneshot::Receiver<Found>>,
+    /// What was found last.
+    found: Found,
+    /// Names may have several addresses, which are tried in turn.
+    attempt: usize,
+    /// Times of the bus, in milliseconds.
+    greet_at: u64,
+    /// How many nodes were there last, and since when.
+    answering: (usize, u64),
+    step_at: u64,
+    told_at: Option<u64>,
+    /// What clients are told that they wait for.
+    awaited: Option<String>,
+    request: Option<Token>,
+    was_formed: bool,
+    /// A node that does not answer while the server is complete, and since when.
+    silent: Option<(NodeId, u64)>,
+    /// When the log says that there are too many members.
+    spare_told_at: Option<u64>,
+}
+
+impl Forming {
+    /// `nodes`: the directive, which was checked.
+    pub fn new(nodes: &str) -> Option<Forming> {
+        let places = durable_nodes::read(nodes).unwrap_or_default();
+        (!places.is_empty()).then_some(Forming {
+            places,
+            is_formed: Arc::default(),
+            looking: None,
+            found: Vec::new(),
+            attempt: 0,
+            greet_at: 0,
+            answering: (0, 0),
+            step_at: 0,
+            told_at: None,
+            awaited: None,
+            request: None,
+            was_formed: false,
+            silent: None,
+            spare_told_at: None,
+        })
+    }
+}
+
+impl Forming {
+    /// Whether clients are served, for the journal.
+    pub fn is_formed(&self) -> Arc<AtomicBool> {
+        self.is_formed.clone()
+    }
+
+    /// The directive may be another one.
+    pub fn on_list(&mut self, nodes: &str) {
+        if let Some(new) = Forming::new(nodes).filter(|new| new.places != self.places) {
+            self.places = new.places;
+            // What the old names stand for says nothing of the new ones.
+            (self.found, self.looking, self.greet_at) = (Vec::new(), None, 0);
+        }
+    }
+
+    /// How many other nodes have a place in the server, or may have one. Another node has that of a
+    /// silent one that is elsewhere, or is to get it.
+    fn count_known(&self, others: &[NodeView], silent: &[NodeView]) -> usize {
+        let away = silent.iter().filter(|node| !self.is_elsewhere(node));
+        others.len() + away.count()
+    }
+
+    /// Whether a node is at no place of the list.
+    fn is_elsewhere(&self, node: &NodeView) -> bool {
+        let is_listed = |(place, addresses): &(NodePlace, Vec<IpAddr>)| {
+            let mut addresses = addresses.iter().map(IpAddr::to_string);
+            place.bus_port == node.bus_port && addresses.any(|ip| ip == node.ip)
+        };
+        let are_found = !self.found.is_empty() && self.found.iter().all(|(_, it)| !it.is_empty());
+        are_found && !self.found.iter().any(is_listed)
+    }
+
+    /// Whether another node has the place of one that does not answer: its address, or the one that
+    /// its name has by now. It may only be down otherwise.
+    fn has_lost_place(&self, node: &NodeView, others: &[NodeView]) -> bool {
+        let is_there = |it: &NodeView| it.ip == node.ip && it.bus_port == node.bus_port;
+        // The bus forgets an address at which another node answers.
+        node.ip.is_empty() || others.iter().any(is_there) || self.is_elsewhere(node)
+    }
+}
+
+fn is_free(membership: Membership) -> bool {
+    matches!(membership, Membership::Free(_))
+}
+
+pub(super) fn answers(node: &NodeView) -> bool {
+    node.connected && !node.handshake && !node.failed && !node.suspect
+}
+
+impl Control {
+    /// With each tick of the bus: the next step of forming the server, and what its other parts have
+    /// to know of its nodes.
+    pub(super) fn show_server(&mut self) {
+        if self.settings.cluster || self.host.is_none() {
+            return;
+        }
+        if let Some(mut forming) = self.forming.take() {
+            self.form(&mut forming);
+            self.forming = Some(forming);
+        }
+        let Some(host) = &self.host else { return };
+        let group = self.server_group();
+        if let Some(passing) = &self.passing {
+            passing.on_group(group);
+        }
+        if let Some(sentinel) = &self.sentinel {
+            sentinel.show(&host.node.bus, group);
+        }
+    }
+
+    fn form(&mut self, forming: &mut Forming) {
+        let standing = self.standing();
+        self.open_server(forming, standing);
+        let shard = match self.settings.witness {
+            true => self.witness.keys().next().copied(),
+            false => self.own_group().map(Group::shard),
+        };
+        let Some(host) = &mut self.host else { return };
+        let (now, bus) = (host.node.now(), &mut host.node.bus);
+        let digest = bus.config().admission_digest.unwrap_or_default();
+        bus.set_membership(match (standing, shard) {
+            (Standing::Free, _) => Membership::Free(digest),
+            (Standing::Starting, _) | (_, None) => Membership::Starting,
+            (_, Some(shard)) => Membership::Server(shard),
+        });
+        let me = bus.my_id();
+        let is_under_way = forming.request.is_some_and(|it| host.ctl.awaits(it));
+        let others: Vec<NodeView> = bus.nodes().into_iter().filter(|it| !it.myself).collect();
+        let (others, silent): (Vec<_>, Vec<_>) = others.into_iter().partition(answers);
+        let lacks_some = others.len() + 1 < forming.places.len() || !silent.is_empty();
+        let has_spare = others.len() + 1 > forming.places.len();
+        let displaced = forming.displaced(&bus.myself(), &others, &silent);
+        let blocks_replacement = self.blocks_replacement(&displaced, forming.places.len());
+        if let Some(links) = &self.links {
+            links.set_displaced(displaced);
+        }
+        // Others turn away a node that has yet to say what it is. Greeting also resolves the list,
+        // which shows which node is the spare one.
+        if (lacks_some || has_spare) && standing != Standing::Starting {
+            self.greet(forming, &others);
+        }
+        if is_under_way || now.mono_ms < forming.step_at {
+            return;
+        }
+        self.tell_spare(forming, now.mono_ms);
+        let view = View {
+            me,
+            is_witness: self.settings.witness,
+            standing,
+            has_vote: self.has_vote(),
+            blocks_replacement,
+            replaced: self.replaced(forming, &others, &silent, now.mono_ms),
+            known: forming.count_known(&others, &silent),
+            others,
+            wanted: forming.places.len(),
+        };
+        let step = next(&view);
+        let Some(host) = &self.host else { return };
+        let awaited = awaited(&view, &step, &host.node.bus, forming);
+        if awaited != forming.awaited {
+            forming.awaited.clone_from(&awaited);
+            let executor = self.executor.clone();
+            tokio::spawn(async move {
+                // If it has ended, there are no clients.
+                let _ = executor.run_now(AwaitServer(awaited)).await;
+            });
+        }
+        if step == Step::Done {
+            if !std::mem::replace(&mut forming.was_formed, true) {
+                info!("This node is a member of its durable server");
+            }
+            return;
+        }
+        if step == Step::Wait {
+            let told_at = *forming.told_at.get_or_insert(now.mono_ms + TOLD_FIRST_MS);
+            if now.mono_ms >= told_at && standing != Standing::Starting {
+                forming.told_at = Some(now.mono_ms + TOLD_EVERY_MS);
+                let Some(host) = &self.host else { return };
+                info!("{}", waits_for(&view, &host.node.bus.myself(), forming));
+            }
+            return;
+        }
+        forming.step_at = now.mono_ms + PAUSE_MS;
+        let Some(host) = &mut self.host else { return };
+        let (request, what) = match step {
+            Step::Done | Step::Wait => return,
+            Step::HandOver => return self.yield_to_replacement(),
+            Step::Found => {
+                let all = SlotSet::from_ranges([(0, SLOTS - 1)]);
+                match own_slots(&mut host.node.bus, all, now) {
+                    Ok(request) => (request, "Founding the durable server"),
+                    Err(why) => return warn!("This node cannot found its durable server: {why}"),
+                }
+            }
+            Step::Join { shard, primary } => {
+                info!("Joining the durable server of {primary}");
+                (
+                    ShardRequest::Join { shard, primary },
+                    "Joining the durable server",
+                )
+            }
+            Step::Remove(node) => {
+                info!("Removing node {node}: another one has its place");
+                (
+                    ShardRequest::RemoveMember(node),
+                    "Removing the replaced node",
+                )
+            }
+            Step::Forget(node) => {
+                // It may be gone by now.
+                let _ = host.node.bus.forget(&node, now);
+                return;
+            }
+        };
+        forming.request = host.ctl.ask_silently(&mut self.shard, request, what);
+    }
+
+    /// The group of this node's durable server, on a data node or a witness.
+    fn server_group(&self) -> Option<&Group> {
+        self.own_group().or_else(|| self.witness.values().next())
+    }
+
+    fn has_vote(&self) -> bool {
+        let group = self.server_group();
+        group.is_some_and(|group| group.status().all_voters().any(|it| it.node == group.me()))
+    }
+
+    /// Has clients served once that is safe. A server that had data when it was alone goes on serving.
+    ///
+    /// A new node also waits for its vote: operators replace the next node when it answers `PING`.
+    fn open_server(&self, forming: &Forming, standing: Standing) {
+        let is_formed = match standing {
+            Standing::Member if !forming.is_formed.load(Ordering::Relaxed) => {
+                let status = self.server_group().map(Group::status);
+                let members = status.iter().flat_map(|status| &status.members);
+                let voters = members.filter(|member| member.voter).count();
+                self.has_vote() && (self.has_data || voters * 2 > forming.places.len())
+            }
+            Standing::Member | Standing::Starting => return,
+            Standing::Free | Standing::Alone | Standing::Outside | Standing::Removed => false,
+        };
+        forming.is_formed.store(is_formed, Ordering::Relaxed);
+    }
+
+    /// What this node is to its server, by its log.
+    fn standing(&self) -> Standing {
+        if self.settings.witness {
+            return match self.witness.values().next() {
+                None => Standing::Free,
+                Some(group) if group.removed().get() => Standing::Removed,
+                Some(group) if !group.is_initialized() => Standing::Outside,
+                Some(_) => Standing::Member,
+            };
+        }
+        let bus = self.host.as_ref().map(|host| &host.node.bus);
+        let (Some(group), Some(truth)) = (self.own_group(), bus.and_then(|bus| bus.truth())) else {
+            return Standing::Starting;
+        };
+        if group.removed().get() {
+            return Standing::Removed;
+        }
+        if group.is_repairing() {
+            return Standing::Member;
+        }
+        if !group.is_initialized() && !group.is_being_taken_in() {
+            return Standing::Outside;
+        }
+        let is_said = truth.shard == group.shard();
+        let has_others = group.member_names().len() > 1 || group.is_being_taken_in();
+        match is_said {
+            _ if has_others => Standing::Member,
+            true if !truth.slots.is_empty() => Standing::Member,
+            true if !matches!(self.leadership, Leadership::Leader(_)) => Standing::Starting,
+            // What is known of its data may be of the time before it had read its log.
+            true if self.truth_heard < self.truth_of_leadership => Standing::Starting,
+            true if self.has_data => Standing::Alone,
+            true => Standing::Free,
+            false => Standing::Starting,
+        }
+    }
+
+    /// Greets the nodes of the list that are not known, once a second.
+    fn greet(&mut self, forming: &mut Forming, known: &[NodeView]) {
+        let Some(host) = &mut self.host else { return };
+        let now = host.node.now();
+        if forming.answering.0 != known.len() {
+            forming.answering = (known.len(), now.mono_ms);
+            forming.greet_at = forming.greet_at.min(now.mono_ms + PAUSE_MS);
+        }
+        if let Some(looking) = &mut forming.looking {
+            let found = match looking.try_recv() {
+                Ok(found) => found,
+                Err(oneshot::error::TryRecvError::Empty) => return,
+                Err(oneshot::error::TryRecvError::Closed) => Vec::new(),
+            };
+            forming.looking = None;
+            forming.found.clone_from(&found);
+            forming.attempt += 1;
+            for (place, addresses) in found {
+                let Some(ip) = addresses.get(forming.attempt % addresses.len().max(1)) else {
+                    continue;
+                };
+                let ip = ip.to_string();
+                let is_it = |node: &NodeView| node.ip == ip && node.bus_port == place.bus_port;
+                if !known.iter().any(is_it) && !is_it(&host.node.bus.myself()) {
+                    // The next round greets those that there was no room for.
+                    let _ = host.node.bus.meet(&ip, place.port, place.bus_port, now);
+                }
+            }
+        } else if now.mono_ms >= forming.greet_at {
+            let greeted_for = now.mono_ms.saturating_sub(forming.answering.1);
+            let pause = (greeted_for / PAUSE_PART).clamp(PAUSE_MS, PAUSE_MAX_MS);
+            forming.greet_at = now.mono_ms + pause;
+            let (found, looking) = oneshot::channel();
+            let places = forming.places.clone();
+            tokio::spawn(async move {
+                // The loop ends before its tasks do.
+                let _ = found.send(look_up(places).await);
+            });
+            forming.looking = Some(looking);
+        }
+    }
+}
+
+/// Two names of one node.
+fn named_twice(found: &Found) -> Option<(&NodePlace, &NodePlace)> {
+    found
+        .iter()
+        .enumerate()
+        .find_map(|(at, (place, addresses))| {
+            let is_it = |(other, others): &&(NodePlace, Vec<IpAddr>)| {
+                other.bus_port == place.bus_port && others.iter().any(|ip| addresses.contains(ip))
+            };
+            let (other, _) = found[..at].iter().find(is_it)?;
+            Some((other, place))
+        })
+}
+
+/// What clients of this node wait for; `None`: for data to be loaded, if for anything.
+fn awaited(view: &View, step: &Step, bus: &Bus, forming: &Forming) -> Option<String> {
+    let is_formed = forming.is_formed.load(Ordering::Relaxed);
+    let answering = view.others.len() + 1;
+    match (view.standing, step) {
+        (Standing::Starting, _) => None,
+        (Standing::Member, _) if answering * 2 <= view.wanted => Some(format!(
+            "Waiting for the durable server: {answering} of its {} nodes answer",
+            view.wanted
+        )),
+        (Standing::Member, _) if is_formed => None,
+        (Standing::Member, _) if !view.has_vote => Some(
+            "Waiting for a vote in the durable server. If that takes long, the log of the primary \
+             says why"
+                .into(),
+        ),
+        (Standing::Member, _) => Some(
+            "Waiting for the durable server: its other nodes have yet to join. If that takes long, \
+             their logs say why"
+                .into(),
+        ),
+        (_, Step::Wait) => Some(waits_for(view, &bus.myself(), forming)),
+        (_, Step::Join { .. }) => Some(
+            "Joining the durable server. If that takes long, the log of this node says why".into(),
+        ),
+        _ => None,
+    }
+}
+
+/// What the log says of a server that is not there yet.
+fn waits_for(view: &View, me: &NodeView, forming: &Forming) -> String {
+    if let Some((one, other)) = named_twice(&forming.found) {
+        return format!(
+            "Waiting for the durable server: 'durable-nodes' names one node twice, as {one} and as \
+             {other}"
+        );
+    }
+    if view.standing == Standing::Removed && view.known >= view.wanted {
+        return "This node was removed from its durable server, which has all of its nodes without it. Stop \
+                it if another one has its place. It can join again once one of them is lost"
+            .into();
+    }
+    let answering = view.others.len() + 1;
+    if answering < view.wanted {
+        let is_there = |(place, addresses): &&(NodePlace, Vec<IpAddr>)| {
+            let is_at = |node: &NodeView| {
+                let is_ip = |ip: &IpAddr| node.ip.is_empty() || ip.to_string() == node.ip;
+                node.bus_port == place.bus_port && addresses.iter().any(is_ip)
+            };
+            is_at(me) || view.others.iter().any(is_at)
+        };
+        let missing = forming.found.iter().filter(|it| !is_there(it));
+        let missing: Vec<String> = missing.map(|(place, _)| place.to_string()).collect();
+        return format!(
+            "Waiting for the durable server: {answering} of its {} nodes answer, have the same \
+             'durable-nodes' and 'cluster-name', and are not in another server or a cluster. \
+             Missing: {}",
+            view.wanted,
+            missing.join(", ")
+        );
+    }
+    let member = view.others.iter().find(|it| !is_free(it.membership));
+    match member {
+        Some(node) => format!(
+            "Waiting for the durable server: node {} at {}:{} is starting, or has been in one that \
+             lacks a majority. If that is lost for good, see docs/recovery.md",
+            node.id, node.ip, node.port
+        ),
+        None => "Waiting for the durable server: another node is about to found it".into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_cluster_bus::{BusConfig, Now};
+
+    fn id(n: u8) -> NodeId {
+        NodeId([n; 20])
+    }
+
+    fn ip(n: u8) -> IpAddr {
+        IpAddr::from([10, 0, 0, n])
+    }
+
+    /// A node without slots that is in no server.
+    fn free(n: u8) -> NodeView {
+        let (shard, now) = (ShardId([n; 20]), Now::default());
+        let bus = Bus::new(BusConfig::default(), id(n), shard, 0, now);
+        NodeView {
+            undeclared: false,
+            quorum: true,
+            membership: Membership::Free([0; 20]),
+            ..bus.myself()
+        }
+    }
+
+    fn witness(n: u8) -> NodeView {
+        NodeView {
+            witness: true,
+            ..free(n)
+        }
+    }
+
+    fn primary(n: u8) -> NodeView {
+        let node = free(n);
+        NodeView {
+            membership: Membership::Server(node.shard),
+            slots: SlotSet::from_ranges([(0, 16383)]),
+            ..node
+        }
+    }
+
+    fn view(me: u8, standing: Standing, others: Vec<NodeView>) -> View {
+        View {
+            me: id(me),
+            is_witness: false,
+            standing,
+            known: others.len(),
+            others,
+            wanted: 3,
+            replaced: None,
+            has_vote: false,
+            blocks_replacement: false,
+        }
+    }
+
+    #[test]
+    fn one_of_the_new_data_nodes_founds_the_server_once_all_are_there() {
+        let found = |me, others| next(&view(me, Standing::Free, others));
+        assert_eq!(found(2, vec![witness(1)]), Step::Wait);
+        assert_eq!(found(2, vec![witness(1), free(3)]), Step::Found);
+        assert_eq!(found(3, vec![witness(1), free(2)]), Step::Wait);
+        let of_witness = View {
+            is_witness: true,
+            ..view(1, Standing::Free, vec![free(2), free(3)])
+        };
+        assert_eq!(next(&of_witness), Step::Wait);
+    }
+
+    /// Its data nodes may be down for now, and have the data.
+    #[test]
+    fn nobody_founds_a_server_beside_a_member_of_an_older_one() {
+        let member = NodeView {
+            membership: Membership::Server(ShardId([7; 20])),
+            ..witness(1)
+        };
+        let starting = NodeView {
+            membership: Membership::Starting,
+            ..free(3)
+        };
+        for other in [member, starting] {
+            let view = view(2, Standing::Free, vec![other, free(4)]);
+            assert_eq!(next(&view), Step::Wait);
+        }
+        let lost = view(2, Standing::Outside, vec![witness(1), free(3)]);
+        assert_eq!(next(&lost), Step::Wait);
+    }
+
+    #[test]
+    fn a_node_with_two_names_is_noticed() {
+        let place = |host: &str, ip: [u8; 4]| {
+            let place = durable_nodes::read(&format!("{host}:7")).expect("a place");
+            (place[0].clone(), vec![IpAddr::from(ip)])
+        };
+        let mut found = vec![place("a", [10, 0, 0, 1]), place("b", [10, 0, 0, 2])];
+        assert_eq!(named_twice(&found), None);
+        found.push(place("c", [10, 0, 0, 1]));
+        let names = named_twice(&found).map(|(a, b)| format!("{a} {b}"));
+        assert_eq!(names.as_deref(), Some("a:7 c:7"));
+    }
+
+    /// The node that is to have its place would wait for it for ever.
+    #[test]
+    fn a_silent_node_that_is_not_on_the_list_is_not_waited_for() {
+        let mut forming = Forming::new("a:7 b:7 c:7").expect("a list");
+        let place = |at: u8| (forming.places[usize::from(at)].clone(), vec![ip(at)]);
+        let found = [0, 1, 2].map(place).to_vec();
+        let at = |n: u8| NodeView {
+            ip: ip(n).to_string(),
+            bus_port: 10_007,
+            ..free(n)
+        };
+        let others = [at(0), at(1)];
+        // Nobody knows yet where the places are.
+        assert_eq!(forming.count_known(&others, &[at(9)]), 3);
+        forming.found = found;
+        assert_eq!(forming.count_known(&others, &[at(9)]), 2);
+        assert_eq!(forming.count_known(&others, &[at(2)]), 3);
+        assert_eq!(forming.count_known(&[at(0), at(9)], &[]), 2);
+    }
+
+    #[test]
+    fn new_nodes_join_and_one_with_data_goes_on_alone() {
+        let leader = primary(9);
+        let join = Step::Join {
+            shard: leader.shard,
+            primary: leader.id,
+        };
+        for standing in [Standing::Free, Standing::Outside, Standing::Removed] {
+            assert_eq!(next(&view(1, standing, vec![leader.clone()])), join);
+        }
+        // Its old place is taken.
+        let complete = vec![leader.clone(), witness(2), free(3)];
+        assert_eq!(
+            next(&view(1, Standing::Removed, complete.clone())),
+            Step::Wait
+        );
+        assert_eq!(next(&view(1, Standing::Free, complete)), join);
+        let alone = view(1, Standing::Alone, vec![leader.clone()]);
+        assert_eq!(next(&alone), Step::Found);
+        assert_eq!(next(&view(1, Standing::Member, vec![leader])), Step::Done);
+    }
+}

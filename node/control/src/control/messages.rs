@@ -1,0 +1,262 @@
+//! What the executor tells the control thread, carried out: commands, a new configuration, whom to
+//! follow.
+
+use super::{Control, ControlError, forgetting, settings};
+use crate::cluster::AsyncShard;
+use crate::migration;
+use crate::migration::control::Migration;
+use crate::migration::directory::Directory;
+use crate::migration::held::{self, HeldContext};
+use crate::migration::peer::Credentials;
+use crate::migration::plain::PlainMigration;
+use bytes::Bytes;
+use holdfast_executor::seam::{ClientInfo, DeferredToken, ExecutorHandle, ToControl, ToExecutor};
+use holdfast_raft_log::spawn;
+use std::sync::Arc;
+
+impl Control {
+    pub(super) fn on_message(&mut self, message: ToControl) -> Result<(), ControlError> {
+        if let ToControl::Command { token, argv, .. } = &message
+            && let Some(node) = forgetting::asked(argv)
+        {
+            self.forget_for_other(*token, node);
+            return Ok(());
+        }
+        let message = match message {
+            ToControl::Command {
+                token,
+                argv,
+                client,
+            } if argv
+                .first()
+                .is_some_and(|name| name.eq_ignore_ascii_case(b"migrate")) =>
+            {
+                let executor = self.executor.clone();
+                let sockets = self.sockets.clone();
+                let asking = self.settings.cluster;
+                let targets = self.targets_of_command(&argv);
+                spawn(async move {
+                    if let Some(targets) = targets
+                        && let Err(why) = targets.check().await
+                    {
+                        return refuse(&executor, token, &why);
+                    }
+                    migration::command::run(executor, sockets, token, argv, client.db, asking)
+                        .await;
+                });
+                return Ok(());
+            }
+            ToControl::Command { token, argv, .. }
+                if argv
+                    .first()
+                    .is_some_and(|name| name.eq_ignore_ascii_case(b"failover")) =>
+            {
+                self.hand_over_for(token);
+                return Ok(());
+            }
+            ToControl::Together(commands) => {
+                return commands.into_iter().try_for_each(|it| self.on_message(it));
+            }
+            ToControl::Follow(link) => {
+                if let Some(before) = self.following.take() {
+                    before.abort();
+                }
+                let (executor, files) = (self.executor.clone(), self.files.clone());
+                let tls = self.settings.credentials.tls.clone();
+                let follow = |link| crate::replica_link::follow(executor, tls, files, link);
+                self.following = link.map(|link| spawn(follow(link)));
+                if self.member.is_some() {
+                    // `CLUSTER FAILOVER` asks whether the shard follows anybody.
+                    self.truth.ask();
+                }
+                return Ok(());
+            }
+            ToControl::Logins(logins) => {
+                if let Some(links) = &self.links {
+                    links.on_logins(logins);
+                }
+                return Ok(());
+            }
+            ToControl::HandOver => {
+                self.hand_over_and_end();
+                return Ok(());
+            }
+            other => other,
+        };
+        if let ToControl::Command { .. } = message {
+            self.shard.groups = self.groups();
+            // Whoever was told that a node has joined may ask for the list of nodes at once.
+            self.show_members();
+        }
+        if let ToControl::Config(changed) = &message {
+            for (name, value) in changed {
+                // The executor has taken it already.
+                let _ = self.config.force(name, value);
+            }
+            if let Some(forming) = &mut self.forming {
+                forming.on_list(self.config.get("durable-nodes"));
+            }
+            self.tune_groups();
+        }
+        let Some(host) = &mut self.host else {
+            if let ToControl::Command { token, .. } = message {
+                let bytes = b"-ERR This instance has cluster support disabled\r\n".to_vec();
+                reply(&self.executor, token, bytes);
+            }
+            return Ok(());
+        };
+        match message {
+            ToControl::Command {
+                token,
+                argv,
+                client,
+            } => self.on_cluster_command(token, argv, client),
+            ToControl::Publish {
+                channel,
+                message,
+                sharded,
+                ..
+            } => {
+                host.node.bus.publish(sharded, &channel, &message);
+            }
+            ToControl::Config(_) => self.configure_cluster(),
+            ToControl::ResetStats => host.node.bus.reset_stats(),
+            ToControl::OfPrimary(argv) => host.on_command_of_primary(&argv),
+            ToControl::OpenSlots {
+                migrating,
+                importing,
+            } => host.on_open_slots_of_primary(&migrating, &importing),
+            ToControl::Shutdown
+            | ToControl::HandOver
+            | ToControl::Logins(_)
+            | ToControl::Follow(_)
+            | ToControl::Together(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Passes a command to the part of a cluster node that answers it.
+    fn on_cluster_command(&mut self, token: DeferredToken, argv: Vec<Bytes>, client: ClientInfo) {
+        let mut targets = None;
+        if Migration::is_ours(&argv) {
+            if let Err(why) = self.check_establish(&argv) {
+                return refuse(&self.executor, token, &why);
+            }
+            targets = self.targets_of_command(&argv);
+        }
+        let Some(host) = &mut self.host else {
+            return;
+        };
+        match self.settings.quorum {
+            _ if Migration::is_ours(&argv) => match (&self.migration, &self.plain) {
+                (Some(migration), _) => {
+                    let now = host.node.now();
+                    self.directory.set(Directory::of(&host.node.bus, now));
+                    let Some(targets) = targets else {
+                        return migration.command(token, argv, client.proto);
+                    };
+                    let (migration, executor) = (migration.clone(), self.executor.clone());
+                    spawn(async move {
+                        match targets.check().await {
+                            Ok(()) => migration.command(token, argv, client.proto),
+                            Err(why) => refuse(&executor, token, &why),
+                        }
+                    });
+                }
+                (None, Some(plain)) => {
+                    let directory = Directory::of(&host.node.bus, host.node.now());
+                    plain.command(token, argv, client.proto, directory);
+                }
+                (None, None) => {
+                    let bytes = b"-ERR A witness holds no slots\r\n".to_vec();
+                    reply(&self.executor, token, bytes);
+                }
+            },
+            true if held::is_ours(&argv) && !self.settings.witness => {
+                let now = host.node.now();
+                let bus = &mut host.node.bus;
+                let taken = match held::takes_slots(&argv) {
+                    true => bus.draw_slot_epoch(),
+                    false => 0,
+                };
+                let cx = HeldContext {
+                    executor: self.executor.clone(),
+                    waiters: self.news.waiters.clone(),
+                    directory: Arc::new(Directory::of(bus, now)),
+                    others: bus.other_nodes(now),
+                    awaited: bus.awaited(now),
+                    disk: self.disk.clone(),
+                    dir: self.config.dir(),
+                    taken,
+                };
+                let executor = self.executor.clone();
+                spawn(async move {
+                    let bytes = held::run(cx, argv, client.proto).await;
+                    reply(&executor, token, bytes);
+                });
+            }
+            true => host.on_command(token, argv, client, &mut self.shard),
+            false => {
+                let plain = self.plain.as_ref();
+                if let Some(plain) = plain.filter(|_| PlainMigration::is_debug(&argv)) {
+                    let directory = Directory::of(&host.node.bus, host.node.now());
+                    plain.command(token, argv, client.proto, directory);
+                } else {
+                    host.on_command(token, argv, client, &mut AsyncShard);
+                }
+            }
+        }
+    }
+
+    /// Passes a changed configuration on to the parts of a cluster node.
+    fn configure_cluster(&mut self) {
+        let Some(host) = &mut self.host else {
+            return;
+        };
+        host.on_config(&self.config);
+        if let Some(links) = &self.links {
+            links.on_config(&self.config);
+        }
+        if let Some(passing) = &self.passing {
+            passing.on_config(&self.config);
+        }
+        self.silence_limit
+            .set(host.node.bus.config().node_timeout_ms);
+        let settings = &mut self.settings;
+        settings.migration_limits = settings::migration_limits(&self.config);
+        settings.migration_log_max = settings::migration_log_max(&self.config);
+        settings.credentials = Credentials {
+            tls: settings.credentials.tls.clone(),
+            ..settings::credentials(&self.config)
+        };
+        if let Some(migration) = &self.migration {
+            migration.configure(
+                settings.migration_limits,
+                settings.migration_log_max,
+                settings.credentials.clone(),
+            );
+        }
+        if let Some(plain) = &self.plain {
+            plain.configure(
+                settings.migration_limits,
+                settings.migration_log_max,
+                settings.credentials.clone(),
+            );
+        }
+    }
+}
+
+fn refuse(executor: &ExecutorHandle, token: DeferredToken, why: &str) {
+    let mut bytes = Vec::new();
+    holdfast_resp::write::error(&mut bytes, format!("ERR {why}").as_bytes());
+    reply(executor, token, bytes);
+}
+
+/// Answers a command at once. The executor may be busy, and its queue full: the loop must not wait for it.
+pub(super) fn reply(executor: &ExecutorHandle, token: DeferredToken, bytes: Vec<u8>) {
+    let executor = executor.clone();
+    spawn(async move {
+        // Without an executor there is no client either.
+        let _ = executor.send(ToExecutor::Reply { token, bytes }).await;
+    });
+}

@@ -1,0 +1,201 @@
+//! `durability-min-voters`: refuses commands that would leave slots in a shard with fewer voters.
+//!
+//! Both ends of a slot move check the target shard, each against its own setting. A member's
+//! removal is checked by the node that is asked, before any of its shards changes, and again by the
+//! shard's leader, which orders concurrent removals (`Links::min_voters`).
+
+use super::Control;
+use crate::cluster::ShardRequest;
+use crate::migration::commands;
+use crate::migration::directory::{Directory, Peer};
+use crate::migration::peer::{Credentials, call};
+use bytes::Bytes;
+use holdfast_cluster_bus::{Bus, NodeView};
+use holdfast_executor::migrate::command::Migrate;
+use holdfast_ids::NodeId;
+use holdfast_raft_log::Group;
+use holdfast_resp::reply::Reply;
+use holdfast_slot_migration::Request;
+use std::net::IpAddr;
+
+/// Every refusal names the directive.
+pub(super) const DIRECTIVE: &str = "durability-min-voters";
+
+fn check_target(shard: &str, voters: usize, min: usize) -> Result<(), String> {
+    match voters < min {
+        true => Err(format!(
+            "Slots cannot move to {shard}: '{DIRECTIVE}' is {min}, and its voters are {voters}. Add \
+             its replicas and witness first"
+        )),
+        false => Ok(()),
+    }
+}
+
+/// The primaries that a command would move slots or keys to, which have yet to be checked.
+pub(super) struct Targets {
+    peers: Vec<Peer>,
+    min: usize,
+    credentials: Credentials,
+}
+
+impl Targets {
+    /// Asks each target how many voters its shard has.
+    ///
+    /// # Errors
+    /// The refusal, if a shard has too few or does not tell.
+    pub async fn check(self) -> Result<(), String> {
+        for peer in &self.peers {
+            let voters = voters_of(peer, &self.credentials).await.map_err(|why| {
+                let node = peer.node;
+                format!("'{DIRECTIVE}' is set, and node {node} does not report its voters: {why}")
+            })?;
+            check_target(&format!("the shard of {}", peer.node), voters, self.min)?;
+        }
+        Ok(())
+    }
+}
+
+/// A node without a log has no voters.
+async fn voters_of(peer: &Peer, credentials: &Credentials) -> Result<usize, String> {
+    let argv = ["INFO", "durability"].map(Vec::from);
+    let reply = call(peer, credentials, &argv).await?;
+    if let Reply::Error(error) = &reply {
+        return Err(String::from_utf8_lossy(error).into_owned());
+    }
+    let info = String::from_utf8_lossy(reply.as_bytes().unwrap_or_default());
+    let mut lines = info.lines();
+    let voters = lines.find_map(|line| line.strip_prefix("durability_voters:")?.parse().ok());
+    Ok(voters.unwrap_or(0))
+}
+
+/// The node of the cluster that a `MIGRATE` moves keys to, if any.
+fn migrate_target(bus: &Bus, argv: &[Bytes]) -> Option<NodeId> {
+    let command = Migrate::parse(argv).ok().filter(|it| !it.copy)?;
+    let is_named = |node: &NodeView| {
+        let is_local = node.ip.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+        let names = [
+            &node.ip,
+            &node.hostname,
+            &node.client_ipv4,
+            &node.client_ipv6,
+        ];
+        [node.port, node.tls_port].contains(&command.port)
+            && (names.contains(&&command.host) || is_local && command.host == "localhost")
+    };
+    bus.nodes().into_iter().find(is_named).map(|node| node.id)
+}
+
+/// The nodes that a command moves slots or keys to.
+fn targets_of(bus: &Bus, argv: &[Bytes]) -> Vec<NodeId> {
+    let args: Vec<&[u8]> = argv.iter().map(|arg| &arg[..]).collect();
+    match &args[..] {
+        [name, ..] if name.eq_ignore_ascii_case(b"migrate") => {
+            migrate_target(bus, argv).into_iter().collect()
+        }
+        [_, name, ..] if name.eq_ignore_ascii_case(b"migrateslots") => commands::other_sides(&args),
+        // `SETSLOT … NODE` at the target. An open slot may be closed: its keys have moved already.
+        [_, name, rest @ ..] if name.eq_ignore_ascii_case(b"syncslots") => {
+            let is_open = |slot: u16| bus.migrating().contains_key(&slot);
+            match commands::request(rest) {
+                Some(Ok((
+                    _,
+                    Request::Export {
+                        slots, target_node, ..
+                    },
+                ))) if !slots.iter().all(is_open) => vec![target_node],
+                _ => Vec::new(),
+            }
+        }
+        _ => Vec::new(),
+    }
+}
+
+impl Control {
+    /// The directive and the bus, where the directive can refuse anything.
+    fn min_voters(&self) -> Option<(usize, &Bus)> {
+        let min = self.config.size(DIRECTIVE);
+        let host = self.host.as_ref()?;
+        (min > 1 && self.settings.quorum && self.settings.cluster).then_some((min, &host.node.bus))
+    }
+
+    /// What is to be checked before slots move to `nodes`. Unknown nodes are left to the command's
+    /// own checks.
+    pub(super) fn targets(&self, nodes: &[NodeId]) -> Option<Targets> {
+        let (min, bus) = self.min_voters().filter(|_| !nodes.is_empty())?;
+        let mut peers = Directory::of(bus, self.host.as_ref()?.node.now()).into_peers();
+        peers.retain(|peer| nodes.contains(&peer.node) && peer.node != bus.my_id());
+        (!peers.is_empty()).then(|| Targets {
+            peers,
+            min,
+            credentials: self.settings.credentials.clone(),
+        })
+    }
+
+    /// What is to be checked before `MIGRATE` or a command of slot migration runs.
+    pub(super) fn targets_of_command(&self, argv: &[Bytes]) -> Option<Targets> {
+        let (_, bus) = self.min_voters()?;
+        self.targets(&targets_of(bus, argv))
+    }
+
+    /// Refuses a slot migration to this node's shard if that has too few voters.
+    pub(super) fn check_establish(&self, argv: &[Bytes]) -> Result<(), String> {
+        match argv.get(2) {
+            Some(word) if word.eq_ignore_ascii_case(b"establish") => self.check_own_voters(),
+            _ => Ok(()),
+        }
+    }
+
+    fn check_own_voters(&self) -> Result<(), String> {
+        let (Some((min, _)), Some(group)) = (self.min_voters(), self.own_group()) else {
+            return Ok(());
+        };
+        let voters = group.status().all_voters().count();
+        check_target(&format!("shard {}", group.shard()), voters, min)
+    }
+
+    /// Refuses a request that would bring slots to this node's shard, or take a voter from one of
+    /// its shards, if too few voters would have the slots.
+    pub(super) fn check_min_voters(&self, request: &ShardRequest) -> Result<(), String> {
+        let Some((min, bus)) = self.min_voters() else {
+            return Ok(());
+        };
+        let (node, mut groups) = match request {
+            ShardRequest::SetImporting { .. } | ShardRequest::Succeed => {
+                return self.check_own_voters();
+            }
+            // An open slot may be closed: its keys are here already.
+            ShardRequest::TakeSlot { slot, .. } if !bus.importing().contains_key(slot) => {
+                return self.check_own_voters();
+            }
+            ShardRequest::RemoveMember(node) => {
+                (*node, self.groups_to_leave(node).unwrap_or_default())
+            }
+            ShardRequest::LeaveAndReset { .. } => (bus.my_id(), self.groups()),
+            ShardRequest::Join { shard, .. } => {
+                let left = self.own_group().filter(|group| group.shard() != *shard);
+                (bus.my_id(), left.into_iter().cloned().collect())
+            }
+            _ => return Ok(()),
+        };
+        let nodes = bus.nodes();
+        let has_slots = |group: &Group| {
+            let mut members = nodes.iter().filter(|node| node.shard == group.shard());
+            members.any(|node| !node.slots.is_empty())
+        };
+        groups.retain(|group| has_slots(group) && !group.removed().get());
+        for group in groups {
+            let status = group.status();
+            let votes = status.all_voters().any(|it| it.member.name == node);
+            let left = status.all_voters().count().saturating_sub(1);
+            // Without its only voter a shard ends, which it does only if it has no keys.
+            if votes && (1..min).contains(&left) {
+                return Err(format!(
+                    "'{DIRECTIVE}' is {min}, and the voters of shard {} would be {left}. Add a \
+                     replacement first",
+                    group.shard()
+                ));
+            }
+        }
+        Ok(())
+    }
+}

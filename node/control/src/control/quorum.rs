@@ -1,0 +1,922 @@
+//! What CLUSTER commands ask of a quorum shard, carried out over its log.
+
+use super::close_in_time;
+use super::member::{Context, Member, join, until_elected};
+use crate::cluster::{ShardControl, ShardError, ShardRequest, Token};
+use crate::durable::exec::Proposed;
+use crate::durable::waiters::Waiters;
+use crate::migration::exec::{Lasts, PauseId};
+use holdfast_executor::requests::{EndShard, PauseSlots, ProposeByCommand, ResumeSlots};
+use holdfast_executor::seam::ExecutorHandle;
+use holdfast_ids::{NodeId, ShardId, SlotRanges, SlotSet};
+use holdfast_raft_log as raft;
+use holdfast_raft_log::{ChangeError, Group, Leadership, MemberStatus};
+use holdfast_shard::replica::RecordId;
+use holdfast_slot_migration::SlotRecord;
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+use tokio::sync::{Mutex, MutexGuard, TryLockError};
+use tracing::{info, warn};
+
+/// Entries that a successor may lack when writes begin to wait for it.
+const NEAR: u64 = 1000;
+/// An executor is given so long to have writes wait before another node takes over.
+const PAUSE_LIMIT: Duration = Duration::from_millis(500);
+/// How often it is asked then whether all writes are committed.
+const COMMIT_POLL: Duration = Duration::from_millis(1);
+/// How long a command waits for its record to be committed.
+pub const COMMIT_LIMIT: Duration = Duration::from_secs(5);
+/// How long a command waits for the shard to elect a leader.
+const ELECTION_LIMIT: Duration = Duration::from_secs(3);
+/// How often it looks.
+const ELECTION_POLL: Duration = Duration::from_millis(20);
+/// How long `CLUSTER FORGET` and `CLUSTER RESET` wait for the shard to remove a member.
+const CHANGE_LIMIT: Duration = Duration::from_secs(10);
+/// How long `CLUSTER REPLICATE` waits for the shard to take this node in.
+const JOIN_LIMIT: Duration = Duration::from_secs(30);
+
+/// The shard as the command layer sees it: requests are queued here, and the control loop starts them.
+#[derive(Default)]
+pub struct QuorumShard {
+    /// This node leads its shard.
+    pub leads: bool,
+    /// Host and port of the primary without a log that the shard follows, if this node leads it.
+    pub followed: Option<(String, u16)>,
+    /// The groups that this node is in.
+    pub groups: Vec<Group>,
+    /// Requests to be started.
+    pub queue: VecDeque<(Token, ShardRequest)>,
+}
+
+impl ShardControl for QuorumShard {
+    fn is_quorum(&self) -> bool {
+        true
+    }
+
+    fn is_leader(&self) -> bool {
+        self.leads
+    }
+
+    fn follows(&self) -> bool {
+        self.leads && self.followed.is_some()
+    }
+
+    fn has_member(&self, node: &NodeId) -> bool {
+        self.groups.iter().any(|group| group.has_member(*node))
+    }
+
+    fn request(&mut self, token: Token, request: ShardRequest) -> Result<(), ShardError> {
+        self.queue.push_back((token, request));
+        Ok(())
+    }
+}
+
+/// A request's outcome, and what has changed in this process with it.
+pub struct Completion {
+    pub token: Token,
+    pub result: Result<(), ShardError>,
+    /// The data group that this node is in from now on, if it was exchanged.
+    pub member: Option<Member>,
+    /// Groups that this witness serves from now on.
+    pub witness: Vec<Group>,
+    /// This witness was to begin anew in a shard, and that has failed: its group there has ended.
+    pub ended: Option<ShardId>,
+    /// The node has another name from now on.
+    pub renamed: Option<Context>,
+    /// Shards that this node is no member of any more: their files can go.
+    pub left: Vec<ShardId>,
+    /// The node has left its shard and is in no other one.
+    pub is_lost: bool,
+}
+
+impl Completion {
+    /// An outcome that changes nothing in this process.
+    pub fn plain(token: Token, result: Result<(), ShardError>) -> Completion {
+        Completion {
+            token,
+            result,
+            member: None,
+            witness: Vec::new(),
+            ended: None,
+            renamed: None,
+            left: Vec::new(),
+            is_lost: false,
+        }
+    }
+}
+
+fn refused(error: impl ToString) -> ShardError {
+    ShardError::Refused(error.to_string())
+}
+
+fn change_error(error: ChangeError) -> ShardError {
+    match error {
+        ChangeError::NotLeader { .. } => ShardError::NotLeader,
+        other => refused(other),
+    }
+}
+
+/// Why a node has not joined a shard. Without a refusal the shard may still take it in.
+fn join_error(shard: ShardId, error: ChangeError) -> ShardError {
+    match error {
+        ChangeError::Busy(why) => ShardError::Uncertain(format!(
+            "shard {shard} has not taken this node in yet: {why}"
+        )),
+        error => change_error(error),
+    }
+}
+
+/// The bus's set of slots as the log writes it.
+pub fn ranges(slots: &SlotSet) -> Result<SlotRanges, ShardError> {
+    let each: Vec<(u16, u16)> = slots.iter().map(|slot| (slot, slot)).collect();
+    SlotRanges::new(&each).map_err(refused)
+}
+
+/// Proposes a slot record and waits until it is applied.
+///
+/// # Errors
+/// It was refused, or its outcome is not known in time.
+pub async fn commit(
+    executor: &ExecutorHandle,
+    waiters: &Waiters,
+    record: SlotRecord,
+) -> Result<(), ShardError> {
+    let began = Instant::now();
+    let id = loop {
+        let proposed = executor.run(ProposeByCommand(record.clone())).await;
+        match proposed.map_err(refused)?.map_err(refused)? {
+            Proposed::As(id) => break id,
+            Proposed::Unled if began.elapsed() < ELECTION_LIMIT => {
+                tokio::time::sleep(ELECTION_POLL).await;
+            }
+            Proposed::Unled | Proposed::NotLeading => return Err(ShardError::NotLeader),
+        }
+    };
+    outcome(waiters, id).await
+}
+
+/// Waits until a record that was proposed is applied.
+///
+/// # Errors
+/// It was refused, or its outcome is not known in time.
+pub async fn outcome(waiters: &Waiters, id: RecordId) -> Result<(), ShardError> {
+    match waiters.outcome(id, COMMIT_LIMIT).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(error)) => Err(refused(error)),
+        Err(_) => Err(ShardError::Uncertain(
+            "the change was not committed in time".into(),
+        )),
+    }
+}
+
+/// The record that a request comes to, if it is one that the log alone decides.
+pub fn record_of(request: &ShardRequest) -> Option<Result<SlotRecord, ShardError>> {
+    Some(match request {
+        ShardRequest::OwnSlots { slots, taken } => ranges(slots).map(|slots| SlotRecord::Assign {
+            slots,
+            taken: *taken,
+        }),
+        &ShardRequest::SetMigrating { slot, to } => Ok(SlotRecord::SetMigrating { slot, node: to }),
+        &ShardRequest::SetImporting { slot, from } => {
+            Ok(SlotRecord::SetImporting { slot, node: from })
+        }
+        ShardRequest::SetStable(slot) => Ok(SlotRecord::SetStable { slot: *slot }),
+        _ => return None,
+    })
+}
+
+/// `DELSLOTS` and `FLUSHSLOTS`: slots that the shard does not own are ignored.
+pub async fn drop_slots(
+    executor: &ExecutorHandle,
+    waiters: &Waiters,
+    slots: SlotSet,
+) -> Result<(), ShardError> {
+    let known = executor.read(|executor| {
+        let replica = executor.quorum()?.replica();
+        let owned = replica.slots().owned().to_ranges();
+        Some((replica.serving().is_some(), owned))
+    });
+    let (leads, owned) = known.await.map_err(refused)?.unwrap_or_default();
+    match to_drop(leads, &owned, &slots)? {
+        Some(slots) => commit(executor, waiters, SlotRecord::Unassign { slots }).await,
+        None => Ok(()),
+    }
+}
+
+/// Those of the named slots that the shard owns. `None`: it owns none of them.
+///
+/// Only its leader can say the latter. Another member may have yet to read that they have come, and
+/// an operator who is told OK has others take them.
+fn to_drop(
+    leads: bool,
+    owned: &SlotRanges,
+    named: &SlotSet,
+) -> Result<Option<SlotRanges>, ShardError> {
+    let mine = owned.iter().filter(|slot| named.contains(*slot));
+    let mine: Vec<(u16, u16)> = mine.map(|slot| (slot, slot)).collect();
+    match mine.is_empty() {
+        false => SlotRanges::new(&mine).map(Some).map_err(refused),
+        true if leads => Ok(None),
+        true => Err(ShardError::NotLeader),
+    }
+}
+
+/// Changes from the own shard to another one: from one that is empty, or that has other members.
+pub async fn join_shard(
+    context: Context,
+    old: Member,
+    target: ShardId,
+    via: NodeId,
+    token: Token,
+) -> Completion {
+    let ended = |result, member: Option<Member>| Completion {
+        is_lost: member.is_none(),
+        member,
+        ..Completion::plain(token, result)
+    };
+    let via = [via];
+    let before = old.group.shard();
+    let status = old.group.status();
+    if before == target && !status.removed {
+        match join(&old.group, &via, JOIN_LIMIT).await {
+            Err(ChangeError::Removed) => {}
+            result => {
+                let result = result.map_err(|error| join_error(target, error));
+                return ended(result, Some(old));
+            }
+        }
+    }
+    let is_other = |member: &MemberStatus| member.node != old.group.me();
+    let had_others = old.group.is_being_taken_in() || status.members.iter().any(is_other);
+    if before == target || status.removed {
+        // Nobody counts on what it holds: it begins anew.
+    } else {
+        // A wrong password must not cost the old shard a member.
+        if had_others && let Err(error) = admitted(&context, target, &via).await {
+            warn!("Shard {target} does not take this node in: {error}");
+            return ended(Err(change_error(error)), Some(old));
+        }
+        // What it holds others hold as well, if it is anything, and they must not count on this node any more.
+        if let Err(error) = part(&context, &old.group, false).await {
+            return ended(Err(error), Some(old));
+        }
+    }
+    if let Err(error) = context.set_out(before, target).await {
+        go_on(&context).await;
+        return ended(Err(refused(error)), Some(old));
+    }
+    if !close_in_time(old.stop()).await && before == target {
+        // The new log would be in its directory. The next start finds this node as it was.
+        return ended(Err(refused("the log cannot be closed")), None);
+    }
+    if before == target {
+        info!("Joining shard {target} again, with an empty log");
+        remove(&context, target).await;
+    } else {
+        info!("Leaving shard {before} to join shard {target}");
+    }
+    let left = (before != target).then_some(before);
+    let (member, joined) = match enter(&context, target, &via).await {
+        Ok(entered) => entered,
+        Err(error) if before == target => return ended(Err(error), None),
+        Err(error) => {
+            let (result, member) = back(&context, before, error).await;
+            return ended(result, member);
+        }
+    };
+    let entered = |result, member| Completion {
+        left: left.into_iter().collect(),
+        ..ended(result, Some(member))
+    };
+    match joined {
+        Ok(()) => entered(Ok(()), member),
+        // It may have been taken in nevertheless, and have acknowledged entries: it must not forget them.
+        Err(error @ ChangeError::Busy(_)) => entered(Err(join_error(target, error)), member),
+        Err(error) if had_others || before == target => entered(Err(change_error(error)), member),
+        Err(error) => {
+            member.stop().await;
+            remove(&context, target).await;
+            let (result, member) = back(&context, before, change_error(error)).await;
+            ended(result, member)
+        }
+    }
+}
+
+/// Whether the shard would let this node in. One that does not answer is asked again for a while.
+async fn admitted(context: &Context, shard: ShardId, via: &[NodeId]) -> Result<(), ChangeError> {
+    let began = Instant::now();
+    loop {
+        let mut answer = Ok(());
+        for node in via {
+            answer = context.server.may_join(shard, node).await;
+            if !matches!(answer, Err(ChangeError::Busy(_))) {
+                return answer;
+            }
+        }
+        if began.elapsed() > CHANGE_LIMIT {
+            return answer;
+        }
+        tokio::time::sleep(ELECTION_POLL).await;
+    }
+}
+
+/// Starts this node's part in a shard and asks to be taken in. An earlier attempt that was cut short goes on; the
+/// log of a member that was removed since is thrown away, and the node joins as a new one.
+async fn enter(
+    context: &Context,
+    shard: ShardId,
+    via: &[NodeId],
+) -> Result<(Member, Result<(), ChangeError>), ShardError> {
+    let member = context.start_member(shard, false).await.map_err(refused)?;
+    match join(&member.group, via, JOIN_LIMIT).await {
+        Err(ChangeError::Removed) => {}
+        joined => return Ok((member, joined)),
+    }
+    member.stop().await;
+    remove(context, shard).await;
+    let member = context.start_member(shard, false).await.map_err(refused)?;
+    let joined = join(&member.group, via, JOIN_LIMIT).await;
+    Ok((member, joined))
+}
+
+/// Removes the files of a shard that this node is no member of. If its log could not be closed,
+/// they stay: see [`raft::remove_log`].
+pub async fn remove(context: &Context, shard: ShardId) {
+    let removed = raft::remove_log(&*context.disk, &context.dir(shard)).await;
+    if let Err(error) = removed {
+        warn!("The files of shard {shard} are not removed: {error}");
+    }
+}
+
+async fn back(
+    context: &Context,
+    shard: ShardId,
+    error: ShardError,
+) -> (Result<(), ShardError>, Option<Member>) {
+    match context.start_member(shard, false).await {
+        Ok(member) => (Err(error), Some(member)),
+        Err(again) => (
+            Err(refused(format!(
+                "{error}; and back in the own shard: {again}"
+            ))),
+            None,
+        ),
+    }
+}
+
+/// Starts this witness's part in a shard. If a new log cannot be made, as on a full disk, nothing
+/// is left of it: a directory stands for a shard that may count on this witness.
+async fn enter_as_witness(context: &Context, shard: ShardId) -> Result<Group, ShardError> {
+    let before = context.disk.stat(&context.dir(shard)).await;
+    let is_new = before.map_err(refused)?.is_none();
+    let started = context.start_witness(shard, false).await;
+    if started.is_err() && is_new {
+        remove(context, shard).await;
+    }
+    started.map_err(refused)
+}
+
+/// A witness joins one more shard, or one that it is in already under another identity.
+pub async fn join_as_witness(
+    context: Context,
+    known: Option<Group>,
+    target: ShardId,
+    via: NodeId,
+    token: Token,
+) -> Completion {
+    let via = [via];
+    // An attempt that has not ended yet has started the group.
+    let mut group = match known.or_else(|| context.server.group(&target)) {
+        Some(group) => group,
+        None => match enter_as_witness(&context, target).await {
+            Ok(group) => group,
+            Err(error) => return Completion::plain(token, Err(error)),
+        },
+    };
+    let failed = |error| join_error(target, error);
+    let mut result = join(&group, &via, JOIN_LIMIT).await;
+    if group.is_stopping() {
+        // Another attempt begins anew meanwhile: the directory is that one's.
+        return Completion::plain(token, result.map_err(failed));
+    }
+    if result == Err(ChangeError::Removed) {
+        // It was a member once: it begins anew, as a new one.
+        group.stop().await;
+        remove(&context, target).await;
+        group = match enter_as_witness(&context, target).await {
+            Ok(group) => group,
+            Err(error) => {
+                return Completion {
+                    ended: Some(target),
+                    ..Completion::plain(token, Err(error))
+                };
+            }
+        };
+        result = join(&group, &via, JOIN_LIMIT).await;
+    }
+    Completion {
+        witness: vec![group],
+        ..Completion::plain(token, result.map_err(failed))
+    }
+}
+
+/// Members that do not follow come first: those that do are needed to commit their removal.
+fn in_order_of_removal(mut members: Vec<MemberStatus>) -> Vec<MemberStatus> {
+    members.sort_by_key(|member| member.is_reachable() && member.keeps_up);
+    members
+}
+
+/// Has the shard remove this node, and returns once that is committed: only then may the log be forgotten.
+async fn leave(group: &Group) -> Result<(), ShardError> {
+    let status = group.status();
+    if status.is_repairing && !status.removed {
+        // Its log may have lost the entries that name the other members.
+        return Err(refused("this node is repairing a damaged log"));
+    }
+    let mut others = status.members;
+    others.retain(|member| member.node != group.me());
+    // The shard counts it as a member, and its log does not say so yet.
+    let is_new = group.is_being_taken_in();
+    // A shard that has gone on without this node has nobody to let go. It may not even listen.
+    if others.is_empty() && !is_new || status.removed {
+        return Ok(());
+    }
+    let leave = async {
+        if is_new || others.iter().any(|m| m.member.role == raft::Role::Data) {
+            return group.leave().await;
+        }
+        // The shard ends with its last data node.
+        for witness in in_order_of_removal(others) {
+            group.remove_member(witness.member.name).await?;
+        }
+        Ok(())
+    };
+    within(CHANGE_LIMIT, leave)
+        .await
+        .map_err(|error| match error {
+            ChangeError::Busy(why) => ShardError::Uncertain(format!(
+                "shard {} has not let this node leave in time ({why}). It stays a member until it does; say it again",
+                group.shard()
+            )),
+            error => change_error(error),
+        })
+}
+
+/// Has this node leave its shard. With its last data node the shard ends, which may then own slots still if `with_slots`.
+async fn part(context: &Context, group: &Group, with_slots: bool) -> Result<(), ShardError> {
+    let parted = match may_end(context, group, with_slots).await {
+        Ok(()) => leave(group).await,
+        refused => refused,
+    };
+    if parted.is_err() {
+        go_on(context).await;
+    }
+    parted
+}
+
+/// The shard does not end: writes go on.
+async fn go_on(context: &Context) {
+    // Without an executor nobody writes.
+    let _ = context.executor.run(ResumeSlots(PauseId::End)).await;
+}
+
+/// Ends a shard with its last data node, if that may be: see [`EndShard`]. The bus may still
+/// take the node for a replica, whose keys others have, too. Slots on the move arrive in a moment.
+async fn may_end(context: &Context, group: &Group, with_slots: bool) -> Result<(), ShardError> {
+    let status = group.status();
+    // A node that joins may not be among them yet.
+    let is_other = |m: &MemberStatus| m.member.role == raft::Role::Data && m.node != group.me();
+    let others = status.members.iter().any(is_other);
+    if others || status.members.is_empty() || status.removed {
+        return Ok(());
+    }
+    // A node that has just started knows what was committed last once it leads.
+    until_leading(group).await?;
+    let began = Instant::now();
+    loop {
+        let ended = context.executor.run(EndShard(with_slots));
+        let why = match ended.await.map_err(refused)? {
+            Ok(()) => return Ok(()),
+            Err(Lasts::HasKeys) => return Err(refused("The node contains keys")),
+            Err(Lasts::HasSlots) => {
+                let why = "To set a master the node must be empty and without assigned slots.";
+                return Err(refused(why));
+            }
+            Err(Lasts::Moves) => "Slots are on their way to this shard or away from it: see CLUSTER GETSLOTMIGRATIONS and \
+                                  CLUSTER GETHELDSLOTS"
+                .into(),
+            Err(Lasts::HandsOff(slots)) => format!(
+                "The shard that slots {slots} were handed to has not taken them yet, and has to ask this node. If \
+                 that shard is lost for good, say CLUSTER FORGET for its nodes, then ADDSLOTS and DELSLOTS here"
+            ),
+        };
+        if began.elapsed() > COMMIT_LIMIT {
+            return Err(refused(why));
+        }
+        tokio::time::sleep(ELECTION_POLL).await;
+    }
+}
+
+/// Leaves the shard and forms a new one. The old log is removed once this node is in the new one.
+pub async fn leave_and_reset(
+    mut context: Context,
+    old: Member,
+    node: NodeId,
+    target: ShardId,
+    token: Token,
+) -> Completion {
+    let before = old.group.shard();
+    if let Err(error) = part(&context, &old.group, true).await {
+        return Completion {
+            member: Some(old),
+            ..Completion::plain(token, Err(error))
+        };
+    }
+    if let Err(error) = context.set_out(before, target).await {
+        go_on(&context).await;
+        return Completion {
+            member: Some(old),
+            ..Completion::plain(token, Err(refused(error)))
+        };
+    }
+    close_in_time(old.stop()).await;
+    context.name = node;
+    let member = match context.start_member(target, false).await {
+        Ok(member) => member,
+        Err(error) => {
+            return Completion {
+                is_lost: true,
+                ..Completion::plain(token, Err(refused(error)))
+            };
+        }
+    };
+    let result = member.group.initialize().await.map_err(change_error);
+    if result.is_ok() {
+        // Whoever is told that it is done finds a primary here. A disk so slow that it takes longer only delays that.
+        let _ = until_leading(&member.group).await;
+    }
+    Completion {
+        member: Some(member),
+        // After an error the bus keeps the old name, by which others have to find this node.
+        renamed: result.is_ok().then_some(context),
+        left: vec![before],
+        ..Completion::plain(token, result)
+    }
+}
+
+/// Whether a witness takes part in each shard whose log it has. If a log has failed, that shard
+/// cannot be asked to let the witness go, and would go on to count on it.
+async fn takes_part(context: &Context, groups: &[(Group, bool)]) -> Result<(), ShardError> {
+    let mut known = context.known_shards().await.map_err(refused)?.into_iter();
+    match known.find(|shard| !groups.iter().any(|(group, _)| group.shard() == *shard)) {
+        None => Ok(()),
+        Some(shard) => Err(ShardError::Refused(format!(
+            "This witness is missing from shard {shard} for now, and cannot leave it. If it stays \
+             missing, say CLUSTER FORGET for it in all its shards. Once each has let it go, stop \
+             it, and empty its directory"
+        ))),
+    }
+}
+
+/// A witness leaves all its shards. With each: whether that shard has to let it go.
+pub async fn witness_leaves(
+    mut context: Context,
+    groups: Vec<(Group, bool)>,
+    node: NodeId,
+    token: Token,
+) -> Completion {
+    let may_leave = takes_part(&context, &groups).await;
+    if let Err(error) = may_leave {
+        return Completion {
+            witness: groups.into_iter().map(|(group, _)| group).collect(),
+            ..Completion::plain(token, Err(error))
+        };
+    }
+    let mut groups = groups.into_iter();
+    while let Some((group, must_leave)) = groups.next() {
+        if must_leave && let Err(error) = leave(&group).await {
+            let rest = groups.map(|(group, _)| group);
+            return Completion {
+                witness: std::iter::once(group).chain(rest).collect(),
+                ..Completion::plain(token, Err(error))
+            };
+        }
+        group.stop().await;
+        remove(&context, group.shard()).await;
+    }
+    context.name = node;
+    Completion {
+        renamed: Some(context),
+        ..Completion::plain(token, Ok(()))
+    }
+}
+
+/// Hands the leadership to a replica that has asked for it. Several may have: the first one that is
+/// ready gets it.
+///
+/// # Errors
+/// The replica does not take it over.
+pub async fn hand_over(
+    executor: &ExecutorHandle,
+    turn: &Mutex<()>,
+    group: &Group,
+    to: NodeId,
+) -> Result<(), ChangeError> {
+    until_ready(group, to).await?;
+    without_writes(executor, turn.try_lock(), group.transfer_to(to)).await
+}
+
+/// Has another node lead the shard before the process ends. Returns which, and whether it does.
+/// `None`: there is nobody.
+///
+/// A replica may be taking over already. That is waited for: if this node's group were stopped
+/// meanwhile, the shard would have no leader until one is elected.
+pub async fn hand_over_to_successor(
+    executor: &ExecutorHandle,
+    turn: &Mutex<()>,
+    group: &Group,
+) -> Option<(NodeId, Result<(), ChangeError>)> {
+    let turn = turn.lock().await;
+    let outcome = async {
+        let next = group.next_leader().await?;
+        let done = match until_ready(group, next).await {
+            Ok(()) => without_writes(executor, Ok(turn), group.transfer_to(next)).await,
+            not_ready => not_ready,
+        };
+        Some((next, done))
+    };
+    let outcome = outcome.await;
+    let status = group.status();
+    let leader = status.leader.filter(|leader| *leader != group.me());
+    let leader = status.members.iter().find(|m| Some(m.node) == leader);
+    leader.map(|m| (m.member.name, Ok(()))).or(outcome)
+}
+
+/// Waits until a replica could lead at once. Writes go on meanwhile.
+async fn until_ready(group: &Group, to: NodeId) -> Result<(), ChangeError> {
+    let is_near = || {
+        let status = group.status();
+        let successor = status.members.iter().find(|m| m.member.name == to);
+        let matched = successor.and_then(|m| m.matched);
+        // Whoever does not lead is told so by the group.
+        !matches!(status.leadership, Leadership::Leader(_))
+            || matched.is_some_and(|matched| matched + NEAR >= status.appended.unwrap_or_default())
+    };
+    let began = Instant::now();
+    while !is_near() {
+        // No write waits for a replica that may never come.
+        if began.elapsed() > COMMIT_LIMIT {
+            return Err(ChangeError::Busy("the successor's log is not level".into()));
+        }
+        tokio::time::sleep(ELECTION_POLL).await;
+    }
+    // It may have got its vote a moment ago. No write waits for that either.
+    let left = COMMIT_LIMIT.saturating_sub(began.elapsed());
+    group.until_ready(to, left).await
+}
+
+/// Has writes wait while the leadership is handed over: the outcome of one that was executed and
+/// not logged any more would be uncertain, and this node would have to build its whole memory anew.
+///
+/// Without its `turn` a hand-over is refused: there is one pause, and the first to fail would end
+/// it for both.
+///
+/// # Errors
+/// Another hand-over is under way, or this one fails.
+async fn without_writes(
+    executor: &ExecutorHandle,
+    turn: Result<MutexGuard<'_, ()>, TryLockError>,
+    transfer: impl Future<Output = Result<(), ChangeError>>,
+) -> Result<(), ChangeError> {
+    let Ok(_turn) = turn else {
+        return Err(ChangeError::Busy("another hand-over is under way".into()));
+    };
+    let pause = PauseSlots(PauseId::HandOver, SlotRanges::all());
+    // An executor that is busy for long comes to it later: the pause ends after it has begun in any case.
+    let _ = tokio::time::timeout(PAUSE_LIMIT, executor.run(pause)).await;
+    // Whoever waits for an earlier write gets its answer from this node.
+    let all_committed = async {
+        while let Ok(true) = executor
+            .read_now(|executor| executor.core.awaits_commit())
+            .await
+        {
+            tokio::time::sleep(COMMIT_POLL).await;
+        }
+    };
+    let _ = tokio::time::timeout(PAUSE_LIMIT, all_committed).await;
+    let result = transfer.await;
+    // Without an executor nobody writes.
+    let _ = executor.run(ResumeSlots(PauseId::HandOver)).await;
+    result
+}
+
+/// Waits until this node leads its shard, after it has asked for that.
+///
+/// # Errors
+/// It does not lead in time; it may still come to lead.
+pub async fn until_leading(group: &Group) -> Result<(), ShardError> {
+    tokio::time::timeout(COMMIT_LIMIT, until_elected(group))
+        .await
+        .map_err(|_| refused("this node was not given the leadership in time"))
+}
+
+/// `FAILOVER FORCE`: stands for election without the leader's leave. A majority is still needed, and one that hears a
+/// living leader does not vote: a leader that can be asked has been asked as well.
+///
+/// # Errors
+/// As [`until_leading`]; this node may not lead at all.
+pub async fn campaign(group: &Group) -> Result<(), ShardError> {
+    // Whoever was bound to the old leader is free after an election's time-out.
+    let limit = group.election_timeout() * 2 + COMMIT_LIMIT;
+    group.campaign(limit).await.map_err(refused)
+}
+
+/// `FORGET` of a member of this shard, on any member: the leader removes it. A node that is no member of it needs no
+/// removal.
+///
+/// # Errors
+/// The shard refuses, or does not answer in time.
+pub async fn remove_member(group: Group, node: NodeId) -> Result<(), ShardError> {
+    if !group.has_member(node) {
+        return Ok(());
+    }
+    within(CHANGE_LIMIT, group.remove_member(node))
+        .await
+        .map_err(|error| match error {
+            ChangeError::Busy(why) => ShardError::Uncertain(format!(
+                "the node is still a member of shard {}, which has not removed it in time ({why}); say CLUSTER FORGET again",
+                group.shard()
+            )),
+            error => change_error(error),
+        })
+}
+
+/// A change of the members, at most for so long.
+async fn within(
+    limit: Duration,
+    change: impl Future<Output = Result<(), ChangeError>>,
+) -> Result<(), ChangeError> {
+    tokio::time::timeout(limit, change)
+        .await
+        .unwrap_or_else(|_| Err(ChangeError::Busy("no answer".into())))
+}
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use super::*;
+    use crate::control::links::NodeLinks;
+    use holdfast_ids::MemberId;
+    use holdfast_raft_log::disk::MemDisk;
+    use std::pin::pin;
+    use std::sync::Arc;
+
+    const SHARD: ShardId = ShardId([1; 20]);
+
+    /// It may have yet to read that they have come.
+    #[test]
+    fn only_a_leader_says_that_its_shard_has_none_of_the_slots() {
+        let owned = SlotRanges::new(&[(0, 9)]).expect("slots");
+        let [some, none] = [9, 10].map(|first| SlotSet::from_ranges([(first, 12)]));
+        for leads in [false, true] {
+            let mine = Some(SlotRanges::single(9));
+            assert_eq!(to_drop(leads, &owned, &some), Ok(mine));
+        }
+        assert_eq!(to_drop(true, &owned, &none), Ok(None));
+        let refused = to_drop(false, &owned, &none);
+        assert_eq!(refused, Err(ShardError::NotLeader));
+    }
+
+    /// As when it has much data. Whoever is told of a refusal would think that it does not join.
+    #[test]
+    fn a_shard_that_takes_long_has_not_refused_a_node() {
+        let late = join_error(SHARD, ChangeError::Busy("no answer".into()));
+        assert!(matches!(late, ShardError::Uncertain(_)), "{late:?}");
+        let refused = join_error(SHARD, ChangeError::Refused("a password".into()));
+        assert!(matches!(refused, ShardError::Refused(_)), "{refused:?}");
+    }
+
+    /// The first one to fail would let writes go on while the other still hands over.
+    #[tokio::test]
+    async fn a_shard_is_handed_over_to_one_replica_at_a_time() {
+        let (executor, inbox) =
+            holdfast_executor::seam::executor_queue(holdfast_executor::seam::Wake::Channel);
+        // Nobody waits for an executor that has ended.
+        drop(inbox);
+        let turn = Mutex::new(());
+        let refused = tokio::select! {
+            biased;
+            _ = without_writes(&executor, turn.try_lock(), std::future::pending()) => None,
+            second = without_writes(&executor, turn.try_lock(), async { Ok(()) }) => Some(second),
+        };
+        let is_busy = matches!(refused, Some(Err(ChangeError::Busy(_))));
+        assert!(is_busy, "{refused:?}");
+        let next = without_writes(&executor, turn.try_lock(), async { Ok(()) }).await;
+        assert!(next.is_ok(), "{next:?}");
+    }
+
+    /// The other one could not be removed: the two that are left would have no majority.
+    #[test]
+    fn a_witness_that_is_down_is_removed_first() {
+        let witness = |n, heard| MemberStatus {
+            node: MemberId([n; 20]),
+            member: raft::Member {
+                name: NodeId([n; 20]),
+                role: raft::Role::Witness,
+                level: 1,
+            },
+            voter: true,
+            matched: None,
+            heard,
+            keeps_up: true,
+            greeted: None,
+        };
+        let now = Some(Duration::ZERO);
+        for [first, second] in [[None, now], [now, None]] {
+            let removed = in_order_of_removal(vec![witness(1, first), witness(2, second)]);
+            assert_eq!([removed[0].heard, removed[1].heard], [None, now]);
+        }
+    }
+
+    /// It would be kept as the group that this witness is in.
+    #[tokio::test]
+    async fn a_witness_does_not_join_with_a_group_that_was_stopped() {
+        let server = raft::RaftServer::new(Arc::new(NodeLinks::default()));
+        let context = Context::alone(&MemDisk::new(), &server);
+        let group = context.start_witness(SHARD, false).await;
+        let group = group.expect("an empty log");
+        group.stop().await;
+        let via = NodeId([2; 20]);
+        let joined = join_as_witness(context, Some(group), SHARD, via, Token(1)).await;
+        assert!(joined.result.is_err() && joined.witness.is_empty());
+    }
+
+    /// Its disk may hang. When that goes on, the log would write into the files of the next one.
+    #[tokio::test]
+    async fn the_files_of_a_log_that_is_not_closed_stay() {
+        let server = raft::RaftServer::new(Arc::new(NodeLinks::default()));
+        let context = Context::alone(&MemDisk::new(), &server);
+        let group = context.start_witness(SHARD, false).await;
+        let group = group.expect("an empty log");
+        for is_closed in [false, true] {
+            if is_closed {
+                group.stop().await;
+            }
+            remove(&context, SHARD).await;
+            let left = context.known_shards().await.expect("a directory");
+            assert_eq!(left.is_empty(), is_closed, "{left:?}");
+        }
+    }
+
+    /// It would count as missing from that shard, and could not be reset.
+    #[tokio::test]
+    async fn nothing_is_left_of_a_shard_that_a_witness_has_no_room_for() {
+        let server = raft::RaftServer::new(Arc::new(NodeLinks::default()));
+        let disk = MemDisk::new();
+        let context = Context::alone(&disk, &server);
+        disk.set_capacity(Some(0));
+        let refused = enter_as_witness(&context, SHARD).await;
+        assert!(refused.is_err());
+        let left = context.known_shards().await.expect("a directory");
+        assert!(left.is_empty(), "{left:?}");
+    }
+
+    /// The shard would go on to count on it, and it would come back to that one.
+    #[tokio::test]
+    async fn a_witness_is_not_reset_while_it_is_missing_from_a_shard() {
+        let server = raft::RaftServer::new(Arc::new(NodeLinks::default()));
+        let context = Context::alone(&MemDisk::new(), &server);
+        let group = context.start_witness(SHARD, false).await;
+        // As when its log has failed.
+        group.expect("an empty log").stop().await;
+        let node = NodeId([2; 20]);
+        for is_missing in [true, false] {
+            let reset = witness_leaves(context.clone(), Vec::new(), node, Token(1)).await;
+            assert_eq!(reset.result.is_err(), is_missing, "{:?}", reset.result);
+            assert_eq!(reset.renamed.is_none(), is_missing);
+            if let Err(refused) = reset.result {
+                // A shard that lacks another node needs its vote, and does not let it go.
+                let text = refused.to_string();
+                let steps = ["CLUSTER FORGET", "stop it", "empty"].map(|step| text.find(step));
+                assert!(steps.is_sorted() && steps[0].is_some(), "{text}");
+            }
+            remove(&context, SHARD).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_node_does_not_end_while_a_replica_takes_over() {
+        let server = raft::RaftServer::new(Arc::new(NodeLinks::default()));
+        let context = Context::alone(&MemDisk::new(), &server);
+        let group = context.start_witness(SHARD, false).await;
+        let group = group.expect("an empty log");
+        let turn = Mutex::new(());
+        let replica = turn.lock().await;
+        let mut ending = pin!(hand_over_to_successor(&context.executor, &turn, &group));
+        let moment = Duration::from_millis(50);
+        let is_over = tokio::time::timeout(moment, ending.as_mut()).await;
+        assert!(is_over.is_err());
+        drop(replica);
+        assert_eq!(ending.await, None, "nobody could lead");
+        group.stop().await;
+    }
+}

@@ -1,0 +1,550 @@
+//! How this node starts: from its files to the groups that it is in, and to what moves slots.
+
+use super::forming::Forming;
+use super::links::NodeLinks;
+use super::member::{self, Context};
+use super::quorum::{self, QuorumShard};
+use super::requests::WitnessChanges;
+use super::settings::Settings;
+use super::truth::{Spoken, Truth};
+use super::{Control, ControlError, Parts, names, watchdog};
+use crate::bus::CONF_MAX_BYTES;
+use crate::cluster::ClusterHost;
+use crate::durable::news::News;
+use crate::forwarding::Passing;
+use crate::migration;
+use crate::migration::control::{Migration, MigrationContext};
+use crate::migration::directory::{Directory, SharedDirectory};
+use crate::migration::plain::{PlainContext, PlainMigration};
+use crate::sentinel::Sentinel;
+use holdfast_executor::config::Config;
+use holdfast_ids::{NodeId, ShardId};
+use holdfast_raft_log as raft;
+use holdfast_raft_log::disk::{self, Disk};
+use holdfast_raft_log::{Leadership, RaftServer};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use tokio::sync::mpsc;
+use tracing::{error, info, warn};
+
+/// News of groups, and outcomes of tasks, that wait for the loop.
+const EVENTS_MAX: usize = 256;
+
+/// Connections of shards' members come over the bus's port.
+#[cfg(not(madsim))]
+fn raft_server(_config: &Config, links: NodeLinks) -> RaftServer {
+    RaftServer::new(Arc::new(links))
+}
+
+/// The simulator has a port of its own for them.
+#[cfg(madsim)]
+fn raft_server(config: &Config, links: NodeLinks) -> RaftServer {
+    let ip = config.get("bind").parse();
+    let ip = ip.unwrap_or(std::net::IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED));
+    let port = crate::cluster::listen_port(config) + super::links::SIMULATED_OFFSET;
+    RaftServer::simulated((ip, port).into(), Arc::new(links))
+}
+
+/// Where a data node belongs that has noted changes of its shard ([`Context::set_out`]). `None`: it
+/// has noted none.
+///
+/// `home` is the shard that it was in, and `entering` the one that it was changing to, if it was.
+/// `known` are those whose logs are there. When a change is over, `home`'s log goes first. Then
+/// the name of `entering` becomes that of `home`, in one step. So a node whose change is cut
+/// short finds one of the two logs, unless it was to begin anew in its own shard.
+fn home_of(
+    known: &[ShardId],
+    home: Option<ShardId>,
+    entering: Option<ShardId>,
+    is_taken_in: bool,
+) -> Option<ShardId> {
+    match home {
+        _ if is_taken_in => entering,
+        Some(home) if known.contains(&home) => Some(home),
+        Some(_) => entering,
+        None => None,
+    }
+}
+
+/// Whether this node has the name that `nodes.conf` gives it, though the file beside the logs has
+/// another one. A hard reset that was cut short has written `nodes.conf` and the log under the new
+/// name, but not that file.
+///
+/// The log has to say so. Somebody may have restored the `nodes.conf` of another member of the
+/// shard: two nodes with one name would find neither each other nor the rest.
+async fn was_renamed(context: &Context, known: &[ShardId], is_witness: bool) -> bool {
+    match is_witness {
+        true => known.is_empty(),
+        false => context.shard_of_name(known).await.is_some(),
+    }
+}
+
+/// Whether the logs that are here are of a node that is what this one is to be. Who leaves
+/// `witness yes` out at a start must not be told that a log is gone, and to empty the directory.
+async fn check_roles(
+    context: &Context,
+    known: &[ShardId],
+    is_witness: bool,
+) -> Result<(), ControlError> {
+    for shard in known {
+        let dir = context.dir(*shard);
+        let what = match (raft::role_of(&*context.disk, &dir).await, is_witness) {
+            (Ok(Some(raft::Role::Witness)), false) => "a witness: start it with 'witness yes'",
+            (Ok(Some(raft::Role::Data)), true) => "a data node: start it without 'witness yes'",
+            // Damage is told when the log is opened. A witness goes on without such a log.
+            _ => continue,
+        };
+        return Err(ControlError::Files(format!(
+            "{} has the log of {what}. To make the other thing of this node, have it leave all \
+             shards by CLUSTER RESET, and empty its directory",
+            dir.display()
+        )));
+    }
+    Ok(())
+}
+
+/// A node of a durable server is one of a cluster once it starts with `cluster-enabled yes`: its
+/// shard owns all slots already. What it knows of the other nodes gets its usual place.
+async fn enter_cluster(disk: &dyn Disk, settings: &Settings) -> io::Result<()> {
+    let (from, to) = (&settings.server_file, &settings.cluster_file);
+    if disk.stat(from).await?.is_none() {
+        return Ok(());
+    }
+    if disk.stat(to).await?.is_none_or(|file| file.len == 0) {
+        let known = disk::read_all(disk, from, CONF_MAX_BYTES).await?;
+        disk::replace(disk, to, known.into()).await?;
+        info!("This node was one of a durable server, and is one of a cluster from now on");
+    }
+    names::clear(disk, from).await
+}
+
+impl Control {
+    pub(super) async fn start(parts: Parts) -> Result<Control, ControlError> {
+        let Parts {
+            on_listening,
+            config,
+            executor,
+            disk,
+            files,
+            now_ms,
+            tls,
+            #[cfg(not(madsim))]
+                links: links_out,
+        } = parts;
+        let mut settings = Settings::of(&config).map_err(ControlError::Config)?;
+        settings.credentials.tls = tls.clone();
+        let (events, members) = mpsc::channel(EVENTS_MAX);
+        let (completed, completions) = mpsc::channel(EVENTS_MAX);
+        let limit = u64::try_from(config.int("cluster-node-timeout")).unwrap_or(0);
+        let silence_limit = watchdog::Limit::new(limit);
+        let (silent, silence) = mpsc::channel(1);
+        if settings.has_bus && !settings.witness {
+            let watched = watchdog::watch(executor.clone(), silence_limit.clone(), silent);
+            tokio::spawn(watched);
+        }
+        let mut control = Control {
+            truth: Truth::new(executor.clone()),
+            truth_of_leadership: 0,
+            unanswered: Vec::new(),
+            silence,
+            silence_limit,
+            serves_nobody: false,
+            executor: executor.clone(),
+            config: config.clone(),
+            host: None,
+            context: None,
+            shard: QuorumShard::default(),
+            member: None,
+            changing: None,
+            leadership: Leadership::Follower {
+                leader: None,
+                term: 0,
+            },
+            removed: false,
+            renamed: false,
+            gives_way: false,
+            witness: BTreeMap::new(),
+            witness_changes: WitnessChanges::default(),
+            news: News::default(),
+            migration: None,
+            directory: SharedDirectory::default(),
+            plain: None,
+            wishes: None,
+            claims: Vec::new(),
+            unpaused: Vec::new(),
+            leaving: BTreeSet::new(),
+            aside: BTreeSet::new(),
+            view_is_news: true,
+            links: None,
+            forming: None,
+            has_data: false,
+            truth_heard: 0,
+            passing: None,
+            sentinel: None,
+            asks_for_line: Arc::default(),
+            settling: Arc::default(),
+            succeeding: Arc::default(),
+            handing_over: Arc::default(),
+            is_claimed_by_successor: Arc::default(),
+            following: None,
+            sockets: Arc::new(migration::sockets::Sockets::new(tls.clone())),
+            members,
+            completions,
+            completed,
+            disk: disk.clone(),
+            files,
+            settings,
+        };
+        let settings = &control.settings;
+        let named: Option<NodeId> = names::read(&*disk, &settings.name_file).await?;
+        if settings.cluster && settings.quorum {
+            enter_cluster(&*disk, settings).await?;
+        }
+        let conf = disk.stat(&settings.nodes_conf).await?;
+        let had_conf = conf.is_some_and(|file| file.len > 0);
+        let (name, shard) = if settings.has_bus {
+            let id = named.filter(|_| settings.quorum);
+            let host = ClusterHost::start(&config, disk.clone(), executor.clone(), id, tls.clone())
+                .await?;
+            if settings.quorum {
+                let last_known = host.last_known();
+                executor.send(last_known).await?;
+            }
+            let bus = &host.node.bus;
+            let names = (bus.my_id(), Some(bus.my_shard()));
+            control.host = Some(host);
+            names
+        } else {
+            let id = named.unwrap_or_else(|| NodeId(rand::random()));
+            (id, None)
+        };
+        if !control.settings.quorum {
+            control.start_plain_migrations();
+            if !control.settings.cluster {
+                return Ok(control);
+            }
+        }
+        let settings = &control.settings;
+        let links = NodeLinks::new(tls, &config);
+        let server = raft_server(&config, links.clone());
+        if let Some(host) = &control.host {
+            links.on_view(&host.node.bus);
+            host.node.serve_shards(server.clone());
+            let (to, taken) = (executor.clone(), server.clone());
+            #[cfg(not(madsim))]
+            let passing = links_out.map(|out| Passing::start(to, taken, links.clone(), out));
+            #[cfg(madsim)]
+            let passing = Some(Passing::start(to, taken, links.clone()));
+            if let Some(passing) = &passing {
+                passing.on_config(&config);
+            }
+            control.passing = passing;
+            if !settings.cluster {
+                control.forming = Forming::new(config.get("durable-nodes"));
+                let tls = &control.settings.credentials.tls;
+                control.sentinel = Sentinel::start(&config, tls).await?;
+            }
+        }
+        on_listening();
+        control.links = Some(links);
+        if !settings.quorum {
+            // It has these links for commands that concern all shards.
+            return Ok(control);
+        }
+        let context = Context {
+            name,
+            executor,
+            disk: disk.clone(),
+            raft_dir: settings.raft_dir.clone(),
+            server,
+            now_ms,
+            tune: settings.tune.clone(),
+            events,
+            news: control.news.clone(),
+            is_formed: control.forming.as_ref().map(Forming::is_formed),
+        };
+        control
+            .start_groups(context, named, shard, had_conf)
+            .await?;
+        Ok(control)
+    }
+
+    /// Starts the groups that this node is in; forms its first one if the node is new.
+    async fn start_groups(
+        &mut self,
+        context: Context,
+        named: Option<NodeId>,
+        shard: Option<ShardId>,
+        had_conf: bool,
+    ) -> Result<(), ControlError> {
+        let settings = &self.settings;
+        raft::disk::remove_temporary(&*context.disk, &settings.raft_dir, None).await;
+        let known = context.known_shards().await?;
+        check_roles(&context, &known, settings.witness).await?;
+        if let Some(name) = named
+            && name != context.name
+            && !was_renamed(&context, &known, settings.witness).await
+        {
+            return Err(ControlError::Files(format!(
+                "{}: it is of node {name}, but {} says that this is node {}",
+                settings.name_file.display(),
+                settings.nodes_conf.display(),
+                context.name
+            )));
+        }
+        if named.is_none() && had_conf {
+            return Err(ControlError::Files(format!(
+                "{} names node {}, but its log is gone from {}. A node that has lost its log may not vote again under \
+                 its old name: remove {} to start as a new node, join it with CLUSTER MEET and CLUSTER REPLICATE, and \
+                 CLUSTER FORGET the old one",
+                settings.nodes_conf.display(),
+                context.name,
+                settings.raft_dir.display(),
+                settings.nodes_conf.display()
+            )));
+        }
+        let cluster_file = context.disk.stat(&settings.cluster_file).await?;
+        if !settings.cluster && cluster_file.is_some_and(|file| file.len > 0) {
+            // Alone it would take writes for slots that other nodes have.
+            return Err(ControlError::Files(format!(
+                "{} says that this node is in a cluster: start it with 'cluster-enabled yes'. If \
+                 it is to be alone from now on, remove that file",
+                settings.cluster_file.display()
+            )));
+        }
+        let server_file = &settings.server_file;
+        if !settings.has_bus && context.disk.stat(server_file).await?.is_some() {
+            // Alone it would wait for the others for ever.
+            return Err(ControlError::Files(format!(
+                "{} says that this node is one of a durable server: start it with 'durable-nodes'. \
+                 If it has no other nodes any more, remove that file",
+                server_file.display()
+            )));
+        }
+        if settings.witness {
+            names::write(&*context.disk, &settings.name_file, context.name).await?;
+            let (mut failed, mut missing) = (None, Vec::new());
+            for shard in known {
+                // A directory without a log is what is left of a joining that was cut short.
+                let group = match context.start_witness(shard, false).await {
+                    Ok(group) => group,
+                    Err(error) => {
+                        // The other shards need it all the same.
+                        error!("This witness is missing from shard {shard}: {error}");
+                        missing.push(shard);
+                        failed = Some(error);
+                        continue;
+                    }
+                };
+                match group.is_initialized() {
+                    true => info!("Witness of shard {shard}"),
+                    false => warn!(
+                        "This witness has no log of shard {shard} yet. If none comes within a minute, say CLUSTER \
+                         REPLICATE again"
+                    ),
+                }
+                self.witness.insert(shard, group);
+            }
+            if let Some(error) = failed.filter(|_| self.witness.is_empty()) {
+                return Err(error.into());
+            }
+            missing
+                .into_iter()
+                .for_each(|shard| context.return_to(shard));
+            self.context = Some(context);
+            self.tell_bus(Spoken::default());
+            return Ok(());
+        }
+        // A change to another shard was cut short.
+        let entering: Option<ShardId> =
+            names::read(&*context.disk, &context.entering_file()).await?;
+        let entered = match entering {
+            Some(target) if known.contains(&target) => context.was_admitted(target).await?,
+            _ => false,
+        };
+        let home = match named {
+            Some(_) => names::read(&*context.disk, &context.home_file()).await?,
+            None => None,
+        };
+        let home = home_of(&known, home, entering, entered);
+        // A first start that was cut short leaves the log of a shard that nobody has used. If the second
+        // one is cut short before `nodes.conf` is written, only the logs say where this node belongs.
+        let shard = match named.is_some() && !had_conf && known.len() > 1 {
+            true => context.shard_of_name(&known).await.or(shard),
+            false => shard,
+        };
+        let shard = match (home, shard, known.as_slice()) {
+            (Some(home), ..) => home,
+            // The log counts: the bus's file says again what was heard, and may be older.
+            (None, _, [only]) if named.is_some() => *only,
+            (None, Some(shard), _) => shard,
+            (None, None, [only]) => *only,
+            (None, None, []) => ShardId(rand::random()),
+            (None, None, _) => {
+                return Err(ControlError::Files(format!(
+                    "{}: there are several shards' logs in it",
+                    settings.raft_dir.display()
+                )));
+            }
+        };
+        let must_exist = named.is_some() && entering != Some(shard);
+        if must_exist && !known.contains(&shard) {
+            // A witness that is in no shard has no log either.
+            let may_be_witness = match known.is_empty() {
+                true => ". If it is a witness, start it with 'witness yes' instead",
+                false => "",
+            };
+            return Err(ControlError::Files(format!(
+                "{}: the log of shard {shard} is gone. A node that has lost its log may not vote again under its old \
+                 name: empty its directory to start as a new node, join it with CLUSTER MEET and CLUSTER REPLICATE, and \
+                 CLUSTER FORGET the old one{may_be_witness}",
+                context.dir(shard).display()
+            )));
+        }
+        if let Some(host) = &mut self.host {
+            // `nodes.conf` may name the one before. Others believe what this node says of itself.
+            host.node.bus.enter_shard(shard);
+        }
+        let member = context.start_member(shard, must_exist).await?;
+        if !member.group.is_initialized() {
+            if named.is_none() {
+                member
+                    .group
+                    .initialize()
+                    .await
+                    .map_err(member::MemberError::from)?;
+            } else {
+                info!(
+                    "This node has no data of shard {shard} yet. If none come within a minute, say CLUSTER \
+                     REPLICATE again"
+                );
+            }
+        }
+        if entered {
+            // This node has left them, or had nothing there.
+            for other in known.into_iter().filter(|other| *other != shard) {
+                quorum::remove(&context, other).await;
+            }
+        }
+        context.arrive(shard).await?;
+        // Last, so that a crash before this line leaves a node that may begin anew.
+        names::write(&*context.disk, &settings.name_file, context.name).await?;
+        self.member = Some(member);
+        self.context = Some(context);
+        self.start_migrations().await
+    }
+
+    /// Slots move between shards of a cluster. Again after the node has taken another name.
+    pub(super) async fn start_migrations(&mut self) -> Result<(), ControlError> {
+        let (Some(host), Some(context)) = (&self.host, &self.context) else {
+            return Ok(());
+        };
+        if !self.settings.cluster {
+            return Ok(());
+        }
+        let now = host.node.now();
+        self.directory.set(Directory::of(&host.node.bus, now));
+        let member = self.member.as_ref();
+        let context = MigrationContext {
+            is_rebuilt: member.is_some_and(|member| member.group.is_rebuilt()),
+            me: context.name,
+            executor: self.executor.clone(),
+            directory: self.directory.clone(),
+            credentials: self.settings.credentials.clone(),
+            limits: self.settings.migration_limits,
+            log_max: self.settings.migration_log_max,
+        };
+        self.migration = Some(Migration::start(context).await?);
+        Ok(())
+    }
+
+    /// Slots also move between nodes without a log.
+    fn start_plain_migrations(&mut self) {
+        let Some(host) = &mut self.host else { return };
+        let context = PlainContext {
+            me: host.node.bus.my_id(),
+            executor: self.executor.clone(),
+            credentials: self.settings.credentials.clone(),
+            limits: self.settings.migration_limits,
+            log_max: self.settings.migration_log_max,
+        };
+        let (plain, wishes) = PlainMigration::start(context);
+        host.plain = Some(plain.clone());
+        (self.plain, self.wishes) = (Some(plain), Some(wishes));
+    }
+}
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use super::*;
+    use holdfast_raft_log::disk::{Crash, Disk, MemDisk};
+
+    /// The files of a change, in the order in which it sees to them.
+    async fn change(context: &Context, from: ShardId, to: ShardId) -> std::io::Result<()> {
+        context.set_out(from, to).await?;
+        if from == to {
+            quorum::remove(context, from).await;
+        }
+        context.disk.create_dir_all(&context.dir(to)).await?;
+        if from != to {
+            quorum::remove(context, from).await;
+        }
+        context.arrive(to).await
+    }
+
+    /// The directive may stand on the command line, where it is soon left out.
+    #[tokio::test]
+    async fn who_starts_a_witness_as_a_data_node_hears_what_is_missing() {
+        let server = RaftServer::new(Arc::new(NodeLinks::default()));
+        let context = Context::alone(&MemDisk::new(), &server);
+        let shards = [1, 2].map(|n| ShardId([n; 20]));
+        for shard in shards {
+            let group = context.start_witness(shard, false).await;
+            group.expect("an empty log").stop().await;
+        }
+        let checked = check_roles(&context, &shards, true).await;
+        assert!(checked.is_ok());
+        let refused = check_roles(&context, &shards, false).await;
+        let text = refused.expect_err("it is a witness").to_string();
+        assert!(text.contains("start it with 'witness yes'"), "{text}");
+    }
+
+    #[tokio::test]
+    async fn a_change_of_shard_may_be_cut_short_anywhere() {
+        let [first, second, unused] = [1, 2, 3].map(|n| ShardId([n; 20]));
+        let server = RaftServer::new(Arc::new(NodeLinks::default()));
+        for (crash, to) in [
+            (Crash::LoseUnsynced, second),
+            (Crash::KeepAll, second),
+            (Crash::LoseUnsynced, first),
+            (Crash::KeepAll, first),
+        ] {
+            for steps in 0.. {
+                let disk = MemDisk::new();
+                let context = Context::alone(&disk, &server);
+                // What an earlier start has left does not mislead the next one.
+                for shard in [first, unused] {
+                    let made = disk.create_dir_all(&context.dir(shard)).await;
+                    made.expect("a directory");
+                }
+                disk.power_off_after(steps);
+                let is_over = change(&context, first, to).await.is_ok();
+                disk.crash(crash);
+                let known = context.known_shards().await.expect("a directory");
+                let home = names::read(&disk, &context.home_file()).await;
+                let entering = names::read(&disk, &context.entering_file()).await;
+                let entering = entering.expect("a name, if any");
+                let found = home_of(&known, home.expect("a name, if any"), entering, false);
+                // Before it has noted anything, `nodes.conf` says where it is.
+                let found = found.unwrap_or(first);
+                let may_begin = known.contains(&found) || entering == Some(found);
+                assert!(found != unused && may_begin, "{crash:?}, {steps} steps");
+                if is_over {
+                    assert_eq!(found, to);
+                    break;
+                }
+            }
+        }
+    }
+}

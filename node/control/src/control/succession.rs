@@ -1,0 +1,646 @@
+//! A durable shard takes the place of a primary without a log: `CLUSTER REPLICATE`, then `CLUSTER
+//! FAILOVER`, both on the shard's primary.
+//!
+//! ```text
+//! this node                             the old primary
+//! CLUSTER NODES, INFO ────────────────► may it give way, and do its clients wait already?
+//! CLIENT PAUSE … WRITE ───────────────► its clients' writes wait
+//! CLUSTER NODES, INFO ────────────────► its slots, and where its stream ends
+//! has executed all up to there
+//! CLUSTER NODES ──────────────────────► has it the same slots still?
+//! one entry of the shard's log: it has the slots, and follows nobody
+//! committed: claims them on the bus ──► gives way
+//! CLIENT UNPAUSE ─────────────────────► sends its clients here
+//! ```
+//!
+//! No write is lost: from the pause on the old primary answers none, and the shard has all before
+//! it. What a failure leaves:
+//!
+//! - **Before the entry**: the pause ends, or runs out. The shard goes on following. If the clients
+//!   may have been paused before, this node does not end that: an operator may switch by hand next.
+//! - **The entry is lost with this node**: the same, under the next leader.
+//! - **Nobody knows whether it is committed**: the pause is renewed until somebody does.
+//! - **Then this node dies, too, and the shard has no majority for longer than the pause**: the old
+//!   primary takes writes again. They are lost if the entry turns out to be committed.
+//! - **The old primary hangs, or is cut off, before it hears who has its slots**: once the
+//!   entry is known to be committed, its clients wait for longer. What it took would be lost.
+
+use super::quorum::COMMIT_LIMIT;
+use crate::cluster::ShardError;
+use crate::durable::waiters::Waiters;
+use crate::migration::directory::SharedDirectory;
+use crate::migration::peer::{CONNECT_LIMIT, Credentials, connect, read_reply};
+use holdfast_executor::following::{PausedPrimary, StreamStart};
+use holdfast_executor::requests::{FollowByLog, MaySucceedPrimary, SucceedPrimary};
+use holdfast_executor::seam::ExecutorHandle;
+use holdfast_ids::{NodeId, SlotRanges};
+use holdfast_net::tls::Link;
+use holdfast_net::tls::peer::PeerStream;
+use holdfast_raft_log::{Clock, Moment};
+use holdfast_resp::{reply::Reply, write};
+use holdfast_shard::replica::RecordId;
+use std::time::{Duration, Instant};
+use tokio::io::AsyncWriteExt;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+/// For so long writes wait at the old primary, unless this node ends that, or renews it.
+const PAUSE: Duration = Duration::from_secs(10);
+/// How often it is renewed.
+const RENEWAL: Duration = Duration::from_secs(1);
+/// The shard gets so long to execute the rest of the stream. Much of the pause is left then, for an
+/// election in the shard.
+const CATCH_UP_LIMIT: Duration = Duration::from_secs(4);
+/// How often it is looked whether it has.
+const CATCH_UP_POLL: Duration = Duration::from_millis(1);
+/// How long the old primary may take for an answer, and the shard's quorum.
+const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+/// How long it may take to hear on the bus who has its slots.
+const NEWS_LIMIT: Duration = Duration::from_secs(60);
+/// How often it is asked.
+const NEWS_POLL: Duration = Duration::from_millis(20);
+/// What the user of `primaryauth` needs beside what replication does.
+const RIGHTS: &str = "The user of 'primaryauth' there needs +client|pause, +client|unpause, \
+                      +info and +cluster|nodes";
+/// Why a durable shard does not take the place of another one.
+const HAS_LOG: &str = "The primary that this shard follows leads a durable shard itself. Say \
+                       REPLICAOF NO-ONE FORCE and FLUSHALL here, and have its slots come by \
+                       CLUSTER MIGRATESLOTS";
+
+fn refused(why: impl ToString) -> ShardError {
+    ShardError::Refused(why.to_string())
+}
+
+/// Has the shard that this node leads follow a primary. Returns once the shard's log says so.
+///
+/// # Errors
+/// The shard cannot follow anybody, or the outcome is not known in time.
+pub async fn follow(executor: &ExecutorHandle, host: String, port: u16) -> Result<(), ShardError> {
+    let begun = executor.run(FollowByLog(host.clone(), port)).await;
+    let upto = begun
+        .map_err(refused)?
+        .map_err(|text| refused(text.strip_prefix("ERR ").unwrap_or(text)))?;
+    let began = Instant::now();
+    while began.elapsed() < COMMIT_LIMIT {
+        let wanted = host.clone();
+        let follows = executor.read(move |ex| ex.is_logged_to_follow(&wanted, port, upto));
+        if follows.await.map_err(refused)? {
+            return Ok(());
+        }
+        sleep(CATCH_UP_POLL).await;
+    }
+    Err(ShardError::Uncertain(
+        "the change was not committed in time".into(),
+    ))
+}
+
+/// Has the shard that this node leads take the place of the primary that it follows. `directory` is
+/// the cluster as this node sees it, and `taken` an epoch above all that are known now. Returns
+/// once the slots are the shard's.
+///
+/// # Errors
+/// It cannot, and goes on following; or the outcome is not known.
+pub async fn succeed(
+    executor: &ExecutorHandle,
+    waiters: &Waiters,
+    credentials: &Credentials,
+    directory: &SharedDirectory,
+    taken: u64,
+) -> Result<(), ShardError> {
+    let began = Instant::now();
+    let (host, port) = loop {
+        let followed = executor.read(|ex| {
+            let followed = ex.followed().filter(|_| ex.is_linked());
+            (followed, ex.core.shard.journal.lease_valid())
+        });
+        match followed.await.map_err(refused)? {
+            (Some(place), true) => break place,
+            (None, _) => {
+                return Err(refused(
+                    "This shard is not connected with its primary, or does not have its data yet",
+                ));
+            }
+            // The primary's clients would wait until it does.
+            (Some(_), false) if began.elapsed() > ANSWER_LIMIT => {
+                return Err(refused("The quorum of this shard does not answer"));
+            }
+            (Some(_), false) => sleep(NEWS_POLL).await,
+        }
+    };
+    let connected = OldPrimary::connect(&host, port, credentials).await;
+    let mut old = connected.map_err(|why| refused(format!("{host}:{port}: {why}")))?;
+    // Nobody has to wait for what cannot be.
+    old.offer(directory).await.map_err(refused)?;
+    let is_durable = old.is_durable().await;
+    if is_durable.map_err(|why| refused(format!("{host}:{port}: {why}. {RIGHTS}")))? {
+        return Err(refused(HAS_LOG));
+    }
+    old.begin_pause().await.map_err(|why| {
+        refused(format!(
+            "{host}:{port} does not pause its clients: {why}. {RIGHTS}"
+        ))
+    })?;
+    let (record, slots) = match propose(executor, &mut old, directory, taken).await {
+        Ok(proposed) => proposed,
+        Err(why) => {
+            old.let_go(executor).await;
+            return Err(refused(why));
+        }
+    };
+    committed(executor, waiters, &mut old, record).await?;
+    info!("This shard has taken slots {slots} over from {host}:{port}");
+    tokio::spawn(old.give_way(slots));
+    Ok(())
+}
+
+/// Returns once the shard's log has the record. The old primary's clients wait until somebody
+/// knows whether it has.
+async fn committed(
+    executor: &ExecutorHandle,
+    waiters: &Waiters,
+    old: &mut OldPrimary,
+    record: RecordId,
+) -> Result<(), ShardError> {
+    let mut is_awaited = true;
+    let began = Instant::now();
+    loop {
+        match waiters.outcome(record, RENEWAL).await {
+            Ok(Ok(_)) => return Ok(()),
+            Ok(Err(error)) => {
+                old.let_go(executor).await;
+                return Err(refused(error));
+            }
+            Err(_) if is_awaited => {}
+            // An outcome that came before the last look has been told by now.
+            Err(_) => {
+                return Err(ShardError::Uncertain(
+                    "this shard has had another leader since, which went on with it or not: see \
+                     CLUSTER NODES"
+                        .into(),
+                ));
+            }
+        }
+        let look = executor.read_now(move |ex| ex.awaits_outcome(record));
+        is_awaited = match timeout(RENEWAL, look).await {
+            Ok(awaited) => awaited.map_err(refused)?,
+            // It may be busy for longer than the pause is. In the end another node leads, and
+            // claims the slots or not.
+            Err(_) => began.elapsed() < NEWS_LIMIT,
+        };
+        if is_awaited && let Err(why) = old.pause().await {
+            warn!("The old primary's clients wait no longer: {why}");
+        }
+    }
+}
+
+/// Proposes to take the slots, once the shard has all that the paused primary has.
+async fn propose(
+    executor: &ExecutorHandle,
+    old: &mut OldPrimary,
+    directory: &SharedDirectory,
+    taken: u64,
+) -> Result<(RecordId, SlotRanges), String> {
+    let (standing, slots) = old.offer(directory).await?;
+    let end = old.end().await?;
+    // The bus may hear of newer claims meanwhile.
+    directory.want_newer();
+    let began = Instant::now();
+    while began.elapsed() < CATCH_UP_LIMIT {
+        let paused = PausedPrimary {
+            place: old.place.clone(),
+            end: end.clone(),
+            until: old.paused_at.after(PAUSE / 2),
+        };
+        let ready = executor.run(MaySucceedPrimary(paused.clone()));
+        if ready.await.map_err(|gone| gone.to_string())?? {
+            // A migration goes on although clients wait. Its last keys may stand behind that end,
+            // or the slots are a third node's by now.
+            if old.offer(directory).await?.0 != standing {
+                return Err("Slots have just come to the primary, or left it. Try again".into());
+            }
+            let taken = taken.max(directory.get().next_epoch);
+            let tried = executor.run(SucceedPrimary(paused, slots.clone(), taken));
+            if let Some(record) = tried.await.map_err(|gone| gone.to_string())?? {
+                return Ok((record, slots));
+            }
+        }
+        sleep(CATCH_UP_POLL).await;
+    }
+    Err("This shard has not caught up with the primary in time. Try again".into())
+}
+
+/// A connection to the primary that is to give way.
+struct OldPrimary {
+    /// Its host and port.
+    place: (String, u16),
+    credentials: Credentials,
+    stream: PeerStream,
+    buf: Vec<u8>,
+    /// Before its clients were paused last. That may end while this machine is suspended.
+    paused_at: Moment,
+    /// For how long they are paused.
+    pause: Duration,
+    /// Somebody else may have paused them before this node did.
+    may_be_paused: bool,
+}
+
+impl OldPrimary {
+    async fn connect(
+        host: &str,
+        port: u16,
+        credentials: &Credentials,
+    ) -> Result<OldPrimary, String> {
+        let way = (&credentials.tls, Link::Replication);
+        let mut old = OldPrimary {
+            place: (host.to_owned(), port),
+            credentials: credentials.clone(),
+            stream: connect(host, port, way, CONNECT_LIMIT).await?,
+            buf: Vec::new(),
+            paused_at: Clock::here().now(),
+            pause: PAUSE,
+            may_be_paused: false,
+        };
+        let mut out = Vec::new();
+        if credentials.write(&mut out) {
+            old.talk(&out).await?;
+        }
+        Ok(old)
+    }
+
+    /// Sends one command, and returns its reply. An error reply is an error.
+    async fn talk(&mut self, command: &[u8]) -> Result<Reply, String> {
+        let (stream, buf) = (&mut self.stream, &mut self.buf);
+        let talk = async move {
+            stream.write_all(command).await.map_err(|e| e.to_string())?;
+            stream.flush().await.map_err(|e| e.to_string())?;
+            read_reply(stream, buf).await
+        };
+        match timeout(ANSWER_LIMIT, talk).await {
+            Ok(Ok(Reply::Error(error))) => Err(String::from_utf8_lossy(&error).into_owned()),
+            Ok(answer) => answer,
+            Err(_) => Err("no answer in time".into()),
+        }
+    }
+
+    async fn ask(&mut self, words: &[&str]) -> Result<String, String> {
+        let mut out = Vec::new();
+        write::command(&mut out, words);
+        let reply = self.talk(&out).await?;
+        let text = reply.as_bytes().unwrap_or_default();
+        Ok(String::from_utf8_lossy(text).into_owned())
+    }
+
+    /// What it says of itself, and the slots that it has to give.
+    ///
+    /// # Errors
+    /// Why this shard cannot take its place.
+    async fn offer(
+        &mut self,
+        directory: &SharedDirectory,
+    ) -> Result<(Standing, SlotRanges), String> {
+        let standing = self.standing().await.map_err(|why| {
+            let next = match why.starts_with("NOPERM ") {
+                true => RIGHTS,
+                false => "If the primary is in no cluster, say REPLICAOF NO ONE here",
+            };
+            format!("{why}. {next}")
+        })?;
+        if !standing.leads {
+            return Err(
+                "The node that this shard follows is no primary any more. Try again".into(),
+            );
+        }
+        if standing.moves {
+            return Err("Slots of the primary are on their way to or from another node".into());
+        }
+        let slots = SlotRanges::new(&standing.slots)
+            .map_err(|why| format!("The primary's slots cannot be taken: {why}"))?;
+        let (directory, node) = (directory.get(), NodeId::parse(standing.node.as_bytes()));
+        let is_its = |slot: &u16| {
+            let owner = directory.owner(*slot);
+            owner.is_some_and(|owner| Some(owner.node) == node)
+        };
+        if let Some(slot) = slots.iter().find(|slot| !is_its(slot)) {
+            // Whoever has it here would lose its keys.
+            return Err(format!(
+                "Slot {slot} is not the primary's here. If that is in another cluster, say \
+                 REPLICAOF NO ONE, and CLUSTER ADDSLOTS for slots without an owner"
+            ));
+        }
+        Ok((standing, slots))
+    }
+
+    /// Whether it leads a durable shard. That may have another leader the next moment, whose clients
+    /// nobody has paused. What they are told to be durable would be put aside.
+    async fn is_durable(&mut self) -> Result<bool, String> {
+        // Others know no such section, and say nothing.
+        let info = self.ask(&["INFO", "durability"]).await?;
+        Ok(field(&info, "durability_mode") == Some("quorum"))
+    }
+
+    /// [`OldPrimary::pause`] for the first time. Redis does not say whether its clients wait
+    /// already, nor does a Valkey before 8.1.
+    async fn begin_pause(&mut self) -> Result<(), String> {
+        let info = self.ask(&["INFO", "clients"]).await?;
+        self.may_be_paused = field(&info, "paused_actions") != Some("none");
+        self.pause().await
+    }
+
+    /// Has its clients' writes wait from now on.
+    async fn pause(&mut self) -> Result<(), String> {
+        let asked_at = Clock::here().now();
+        let ms = self.pause.as_millis().to_string();
+        self.ask(&["CLIENT", "PAUSE", &ms, "WRITE"]).await?;
+        self.paused_at = asked_at;
+        Ok(())
+    }
+
+    /// The same on a new connection: on this one an answer may come late.
+    async fn pause_anew(&mut self) -> Result<(), String> {
+        let (host, port) = self.place.clone();
+        let (credentials, pause) = (self.credentials.clone(), self.pause);
+        *self = OldPrimary::connect(&host, port, &credentials).await?;
+        self.pause = pause;
+        self.pause().await
+    }
+
+    /// Lets them go on. If that cannot be said, they do when the pause is over.
+    async fn resume(&mut self) {
+        if let Err(why) = self.ask(&["CLIENT", "UNPAUSE"]).await {
+            warn!("The old primary's clients wait for some seconds more: {why}");
+        }
+    }
+
+    /// The same, unless somebody else may count on the pause: an operator who has begun one, or
+    /// another node that leads this shard by now and is taking the primary's place as well.
+    async fn let_go(&mut self, executor: &ExecutorHandle) {
+        if self.may_be_paused {
+            warn!("The old primary's clients wait on: somebody else may have paused them before");
+            return;
+        }
+        let leads = executor.read_now(|ex| ex.core.shard.journal.lease_valid());
+        if matches!(timeout(RENEWAL, leads).await, Ok(Ok(true))) {
+            return self.resume().await;
+        }
+        warn!("The old primary's clients wait for some seconds more: this shard has no quorum");
+    }
+
+    /// Where its stream ends.
+    async fn end(&mut self) -> Result<StreamStart, String> {
+        let info = self.ask(&["INFO", "replication"]).await?;
+        let offset = field(&info, "master_repl_offset").and_then(|offset| offset.parse().ok());
+        match (field(&info, "master_replid"), offset) {
+            (Some(id), Some(offset)) => Ok(StreamStart {
+                id: id.to_owned(),
+                offset,
+            }),
+            _ => Err("The primary does not say where its stream ends".into()),
+        }
+    }
+
+    async fn standing(&mut self) -> Result<Standing, String> {
+        let nodes = self.ask(&["CLUSTER", "NODES"]).await?;
+        Standing::read(&nodes).ok_or_else(|| "The primary does not say which slots it has".into())
+    }
+
+    /// Waits until it has heard that its slots are this shard's. Its clients go on then, and are
+    /// sent here.
+    ///
+    /// They wait for a minute from now on, and nobody else ends that. So it is asked again if it
+    /// does not answer. Its disk may be slow to take the news.
+    async fn give_way(mut self, slots: SlotRanges) {
+        // It may hang, or be cut off, before it hears that, for longer than the pause so far.
+        self.pause = NEWS_LIMIT;
+        let released = async {
+            let mut paused = self.pause().await;
+            let mut is_told = false;
+            loop {
+                let released = match paused {
+                    Ok(()) => self.release(&slots).await,
+                    Err(why) => Err(why),
+                };
+                let Err(why) = released else { return };
+                if !std::mem::replace(&mut is_told, true) {
+                    warn!("The old primary was not heard to give way, and is asked again: {why}");
+                }
+                sleep(RENEWAL).await;
+                // It may wait for its disk before it can tell, and take writes as before.
+                paused = self.pause_anew().await;
+            }
+        };
+        if timeout(NEWS_LIMIT, released).await.is_err() {
+            warn!("The old primary does not hear who has its slots. Is its cluster port reached?");
+        }
+    }
+
+    /// Has its clients go on once it has heard that it lost these slots. They wait until then.
+    async fn release(&mut self, slots: &SlotRanges) -> Result<(), String> {
+        loop {
+            let has_heard = match self.standing().await {
+                Ok(standing) => !standing.leads || !standing.has_any(slots),
+                // It is a replica of this shard already, and loads its data.
+                Err(why) if why.starts_with("LOADING ") => true,
+                Err(why) => return Err(why),
+            };
+            if has_heard {
+                return match self.ask(&["CLIENT", "UNPAUSE"]).await {
+                    Err(why) if why.starts_with("NOPERM ") => {
+                        warn!("The old primary's clients wait for a minute: {why}. {RIGHTS}");
+                        Ok(())
+                    }
+                    answer => answer.map(drop),
+                };
+            }
+            if Clock::here().now().since(self.paused_at) >= RENEWAL {
+                self.pause().await?;
+            }
+            sleep(NEWS_POLL).await;
+        }
+    }
+}
+
+/// The value of a field of `INFO`.
+fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+    let mut values = info.lines().filter_map(|line| line.split_once(':'));
+    values.find_map(|(known, value)| (known == name).then(|| value.trim()))
+}
+
+/// What a node says of itself.
+#[derive(Debug, PartialEq, Eq)]
+struct Standing {
+    node: String,
+    leads: bool,
+    slots: Vec<(u16, u16)>,
+    /// `SETSLOT` has opened one of them, or another one towards it.
+    moves: bool,
+}
+
+impl Standing {
+    /// Finds the node's own line among those of `CLUSTER NODES`.
+    fn read(nodes: &str) -> Option<Standing> {
+        let has = |line: &str, wanted: &[&str]| {
+            let flags = line.split(' ').nth(2).unwrap_or_default();
+            flags.split(',').any(|flag| wanted.contains(&flag))
+        };
+        let line = nodes.lines().find(|line| has(line, &["myself"]))?;
+        let mut standing = Standing {
+            node: line.split(' ').next().unwrap_or_default().into(),
+            leads: has(line, &["master", "primary"]),
+            slots: Vec::new(),
+            moves: false,
+        };
+        for word in line.split_ascii_whitespace().skip(8) {
+            if word.starts_with('[') {
+                standing.moves = true;
+                continue;
+            }
+            let (first, last) = word.split_once('-').unwrap_or((word, word));
+            standing
+                .slots
+                .push((first.parse().ok()?, last.parse().ok()?));
+        }
+        Some(standing)
+    }
+
+    fn has_any(&self, slots: &SlotRanges) -> bool {
+        let mut all = self.slots.iter().flat_map(|(first, last)| *first..=*last);
+        all.any(|slot| slots.contains(slot))
+    }
+}
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use super::*;
+    use holdfast_executor::seam::{Wake, executor_queue};
+    use tokio::io::AsyncReadExt;
+    use tokio::net::TcpListener;
+    use tokio::sync::mpsc;
+
+    /// A primary to which everything is well, and what it is told.
+    async fn old_primary() -> (OldPrimary, mpsc::UnboundedReceiver<String>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let port = listener.local_addr().expect("bound").port();
+        let (tell, told) = mpsc::unbounded_channel();
+        tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.expect("a connection");
+            let mut piece = [0; 1024];
+            while let Ok(bytes @ 1..) = stream.read(&mut piece).await {
+                let text = String::from_utf8_lossy(&piece[..bytes]).into_owned();
+                if tell.send(text).is_err() || stream.write_all(b"+OK\r\n").await.is_err() {
+                    return;
+                }
+            }
+        });
+        let old = OldPrimary::connect("127.0.0.1", port, &Credentials::default()).await;
+        (old.expect("a connection"), told)
+    }
+
+    /// What they wrote would be lost if the record turns out to be committed.
+    #[tokio::test]
+    async fn clients_wait_on_while_the_executor_is_busy() {
+        let (executor, _inbox) = executor_queue(Wake::Channel);
+        let (mut old, mut told) = old_primary().await;
+        let waiters = Waiters::default();
+        tokio::select! {
+            outcome = committed(&executor, &waiters, &mut old, RecordId(0)) => {
+                panic!("nobody can know it: {outcome:?}");
+            }
+            line = timeout(PAUSE, told.recv()) => {
+                let line = line.expect("in time").expect("a command");
+                assert!(line.contains("PAUSE"), "{line}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_pause_is_not_ended_for_the_next_leader() {
+        let (executor, inbox) = executor_queue(Wake::Channel);
+        // Nobody can say that this node leads still.
+        drop(inbox);
+        let (mut old, mut told) = old_primary().await;
+        old.let_go(&executor).await;
+        drop(old);
+        assert_eq!(told.recv().await, None);
+    }
+
+    /// It would take writes before it hears who has its slots.
+    #[tokio::test]
+    async fn an_old_primary_that_hangs_takes_no_writes_afterwards() {
+        let (old, mut told) = old_primary().await;
+        tokio::spawn(old.give_way(SlotRanges::single(1)));
+        let line = timeout(ANSWER_LIMIT, told.recv()).await.expect("in time");
+        let (line, ms) = (line.expect("a command"), NEWS_LIMIT.as_millis().to_string());
+        assert!(line.contains("PAUSE") && line.contains(&ms), "{line}");
+    }
+
+    /// It would take writes again, and hear later who has its slots.
+    #[tokio::test]
+    async fn clients_wait_on_while_the_old_primary_cannot_tell() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let port = listener.local_addr().expect("bound").port();
+        let old = OldPrimary::connect("127.0.0.1", port, &Credentials::default()).await;
+        let old = old.expect("a connection");
+        tokio::spawn(old.give_way(SlotRanges::single(1)));
+        let (_silent, _) = listener.accept().await.expect("the first one");
+        let next = timeout(PAUSE, listener.accept()).await.expect("in time");
+        let (mut next, _) = next.expect("a connection");
+        let mut piece = [0; 1024];
+        let bytes = next.read(&mut piece).await.expect("a command");
+        let text = String::from_utf8_lossy(&piece[..bytes]);
+        assert!(text.contains("PAUSE"), "{text}");
+    }
+
+    /// Nobody else ends the pause, which lasts for a minute by then.
+    #[tokio::test]
+    async fn clients_go_on_although_the_old_primary_did_not_answer_at_first() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let port = listener.local_addr().expect("bound").port();
+        let old = OldPrimary::connect("127.0.0.1", port, &Credentials::default()).await;
+        let old = old.expect("a connection");
+        let answers = async {
+            for _ in 0..2 {
+                drop(listener.accept().await.expect("a connection"));
+            }
+            let (mut stream, _) = listener.accept().await.expect("the third one");
+            let mut piece = [0; 1024];
+            loop {
+                let bytes = stream.read(&mut piece).await.expect("a command");
+                let text = String::from_utf8_lossy(&piece[..bytes]);
+                let reply = match text.contains("NODES") {
+                    true => "$31\r\nbb :0@0 myself,slave aa 0 1 3 c\r\n",
+                    false => "+OK\r\n",
+                };
+                stream.write_all(reply.as_bytes()).await.expect("sent");
+                if text.contains("UNPAUSE") {
+                    return;
+                }
+            }
+        };
+        let both = async { tokio::join!(old.give_way(SlotRanges::single(1)), answers) };
+        assert!(timeout(PAUSE, both).await.is_ok(), "they wait still");
+    }
+
+    #[test]
+    fn a_node_says_what_it_has() {
+        let other = "aa 10.0.0.1:6379@16379 master - 0 1 2 connected 9-10\n";
+        let own = "bb 10.0.0.2:6379@16379,host myself,master - 0 1 3 connected";
+        let read = |slots: &str| Standing::read(&format!("{other}{own}{slots}\n"));
+        let standing = |slots: &[(u16, u16)], moves| {
+            let slots = slots.to_vec();
+            let leads = true;
+            Some(Standing {
+                node: "bb".into(),
+                leads,
+                slots,
+                moves,
+            })
+        };
+        assert_eq!(read(""), standing(&[], false));
+        assert_eq!(read(" 0-5 7"), standing(&[(0, 5), (7, 7)], false));
+        assert_eq!(read(" 0-5 [3->-aa]"), standing(&[(0, 5)], true));
+        assert_eq!(read(" x"), None);
+        assert_eq!(Standing::read(other), None);
+        let replica = Standing::read("bb :0@0 myself,slave aa 0 1 3 connected\n");
+        assert!(replica.is_some_and(|standing| !standing.leads));
+    }
+}

@@ -1,0 +1,219 @@
+//! A shard's snapshot file into a fresh engine: RDB, with what the shard's log had decided in auxiliary fields.
+
+use holdfast_engine::{AccessNote, Engine};
+use holdfast_executor::journal::JournalPos;
+use holdfast_ids::{MemberId, ShardId};
+use holdfast_raft_log::SnapshotInfo;
+use holdfast_raft_log::disk::{Disk, DiskFile, OpenMode, is_full};
+use holdfast_rdb::{Event, RdbReader};
+use holdfast_shard::apply::hide_staged;
+use holdfast_shard::entry::{EntryError, Level};
+use holdfast_shard::fields::{
+    AUX_CONTAINS, AUX_EMPTIED, AUX_LEVEL, AUX_ORIGIN, AUX_POSITION, AUX_SLOTS, from_hex,
+    ranges_from_text,
+};
+use holdfast_shard::origin::Origin;
+use holdfast_shard::replica::Replica;
+use holdfast_slot_migration::ShardSlots;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+use tracing::warn;
+
+/// Bytes read at a time. Between two reads other tasks of the thread run.
+const CHUNK: usize = 256 * 1024;
+/// How long a file waits that cannot be opened, since there are no file descriptors.
+pub(super) const OPEN_RETRY: Duration = Duration::from_secs(1);
+
+fn corrupt(info: &SnapshotInfo, offset: u64, what: &str) -> io::Error {
+    let file = info.path.display();
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("{file}: corrupt at offset {offset}: {what}"),
+    )
+}
+
+/// Opens a snapshot. Without file descriptors it waits until others give some back, as the log waits
+/// for room. A node that cannot load its snapshot would have to end.
+async fn open(disk: &dyn Disk, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+    loop {
+        match disk.open(path, OpenMode::Read).await {
+            Err(error) if is_full(&error) => {
+                warn!("A snapshot waits to be opened: {error}");
+                tokio::time::sleep(OPEN_RETRY).await;
+            }
+            opened => return opened,
+        }
+    }
+}
+
+/// Loads a snapshot into `engine`, which is empty, on a node that reads format levels up to `knows`.
+/// `now_ms` is the unix time, for what the file says of accesses to keys.
+///
+/// # Errors
+/// The file cannot be read, or is corrupt; the error names file and offset.
+pub async fn load(
+    disk: &dyn Disk,
+    info: &SnapshotInfo,
+    me: MemberId,
+    shard: ShardId,
+    knows: Level,
+    mut engine: Engine,
+    now_ms: u64,
+) -> io::Result<(Engine, Replica)> {
+    let file = open(disk, &info.path).await?;
+    let mut reader = RdbReader::new(engine.limits());
+    let mut offset = 0;
+    let mut position = None;
+    let mut slots = None;
+    let (mut level, mut contains) = (Level::FIRST, None);
+    let (mut emptied, mut origin) = (None, None);
+    let mut db = 0;
+    while !reader.is_finished() {
+        let chunk = file.read_at(offset, CHUNK).await?;
+        if chunk.is_empty() {
+            reader
+                .end_of_input()
+                .map_err(|e| corrupt(info, e.offset, &e.reason))?;
+            break;
+        }
+        offset += chunk.len() as u64;
+        reader.feed(&chunk);
+        while let Some(event) = reader
+            .poll()
+            .map_err(|e| corrupt(info, e.offset, &e.reason))?
+        {
+            match event {
+                Event::Key {
+                    db,
+                    key,
+                    expire_at_ms,
+                    idle_s,
+                    frequency,
+                    value,
+                } => {
+                    let db = u16::try_from(db)
+                        .map_err(|_| corrupt(info, reader.offset(), "database out of range"))?;
+                    // Another member may have more of them.
+                    engine.make_database(db);
+                    engine.load_key(db, &key, expire_at_ms, value);
+                    // If the file says nothing of it, the key counts as new.
+                    let idle = AccessNote::IdleSeconds(idle_s.unwrap_or(0));
+                    let note = frequency.map_or(idle, AccessNote::Frequency);
+                    engine.set_access(db, &key, note, now_ms);
+                }
+                Event::SelectDb(number) => db = number,
+                Event::ResizeDb { keys, .. } => {
+                    // Each takes some bytes of the file.
+                    let keys = usize::try_from(keys.min(info.len)).unwrap_or(0);
+                    if let Ok(db) = u16::try_from(db) {
+                        engine.make_database(db);
+                    }
+                    while engine.load_reserve(db, None, keys) {
+                        tokio::task::yield_now().await;
+                    }
+                }
+                Event::Definition(kind, text) => engine.catalog.put(kind, &text).map_err(|_| {
+                    let what = format!("a {} without a name", kind.title());
+                    corrupt(info, reader.offset(), &what)
+                })?,
+                Event::Aux { name, value } if name == AUX_POSITION.as_bytes() => {
+                    position = number(&value);
+                }
+                Event::Aux { name, value } if name == AUX_CONTAINS.as_bytes() => {
+                    contains = number(&value);
+                }
+                Event::Aux { name, value } if name == AUX_EMPTIED.as_bytes() => {
+                    let slots = ranges_from_text(&value)
+                        .ok_or_else(|| corrupt(info, reader.offset(), "emptied slots"))?;
+                    emptied = Some(slots);
+                }
+                Event::Aux { name, value } if name == AUX_ORIGIN.as_bytes() => {
+                    origin = from_hex(&value).and_then(|bytes| Origin::decode(&bytes));
+                    if origin.is_none() {
+                        return Err(corrupt(info, reader.offset(), "whom the shard follows"));
+                    }
+                }
+                Event::Aux { name, value } if name == AUX_LEVEL.as_bytes() => {
+                    let needs = number(&value)
+                        .and_then(|n| u32::try_from(n).ok())
+                        .ok_or_else(|| corrupt(info, reader.offset(), "format level"))?;
+                    let needs = Level(needs);
+                    if needs > knows {
+                        let what = EntryError::TooNew { needs, knows };
+                        let text = format!("snapshot {}: {what}", info.path.display());
+                        return Err(io::Error::other(text));
+                    }
+                    level = level.max(needs);
+                }
+                Event::Aux { name, value } if name == AUX_SLOTS.as_bytes() => {
+                    let bytes = from_hex(&value)
+                        .ok_or_else(|| corrupt(info, reader.offset(), "shard slots"))?;
+                    let decoded = ShardSlots::decode(&bytes)
+                        .map_err(|e| corrupt(info, reader.offset(), &e.to_string()))?;
+                    slots = Some(decoded);
+                }
+                _ => {}
+            }
+        }
+        tokio::task::yield_now().await;
+    }
+    while engine.load_settle() {
+        tokio::task::yield_now().await;
+    }
+    let position = position.ok_or_else(|| corrupt(info, offset, "no position in it"))?;
+    let slots = slots.ok_or_else(|| corrupt(info, offset, "no shard slots in it"))?;
+    if slots.shard() != shard {
+        return Err(corrupt(
+            info,
+            offset,
+            &format!("it is of shard {}", slots.shard()),
+        ));
+    }
+    let mut replica = Replica::restored(me, slots, JournalPos(position), Some(info.last))
+        .at_level(level)
+        .knowing(knows)
+        .following(origin);
+    if let Some(index) = contains {
+        replica = replica.containing(index);
+    }
+    match emptied {
+        Some(slots) => drop(engine.flush_slots(&slots.to_set())),
+        None => drop_foreign(&mut engine, &replica),
+    }
+    hide_staged(&mut engine, &replica);
+    Ok((engine, replica))
+}
+
+/// For a file of an earlier version, which does not say what must go. Keys of slots that were given up while it was being
+/// written are in it. So are keys of slots that the shard does not own for another reason, and these cannot be told apart.
+fn drop_foreign(engine: &mut Engine, replica: &Replica) {
+    if !engine.config().cluster {
+        return;
+    }
+    engine.flush_slots(&replica.slots().foreign());
+}
+
+fn number(text: &[u8]) -> Option<u64> {
+    std::str::from_utf8(text).ok()?.parse().ok()
+}
+
+#[cfg(all(test, not(madsim)))]
+mod tests {
+    use super::*;
+    use holdfast_raft_log::disk::MemDisk;
+    use std::task::{Context, Waker};
+
+    /// Otherwise a node that has lost its leadership would end, if unauthenticated peers hold all descriptors.
+    #[tokio::test]
+    async fn a_snapshot_waits_for_a_file_descriptor() {
+        let (disk, path) = (MemDisk::new(), Path::new("/snapshot"));
+        disk.set_content(path, Vec::new());
+        disk.refuse_opening(true);
+        let mut opened = Box::pin(open(&disk, path));
+        let mut cx = Context::from_waker(Waker::noop());
+        assert!(opened.as_mut().poll(&mut cx).is_pending());
+        disk.refuse_opening(false);
+        assert!(opened.await.is_ok());
+    }
+}

@@ -1,0 +1,93 @@
+//! Links that the driver of the executor takes over once they are made.
+
+use super::{Nodes, Passing};
+use crate::control::NodeLinks;
+use holdfast_executor::passing::LinkId;
+use holdfast_executor::seam::{ExecutorHandle, ToExecutor};
+use holdfast_ids::NodeId;
+use holdfast_raft_log::{Carried, RaftServer};
+use std::io;
+use std::sync::mpsc as threads;
+use tokio::sync::mpsc;
+
+/// A link that the driver of the executor is to take over.
+pub struct Made {
+    pub link: LinkId,
+    /// [`io::ErrorKind::Unsupported`]: the node takes no such link.
+    pub stream: io::Result<Carried>,
+}
+
+/// What links are made with for the driver of the executor.
+pub struct Ends {
+    /// Links to be made, and where they go to.
+    pub wanted: mpsc::UnboundedReceiver<(u64, NodeId)>,
+    pub made: threads::Sender<Made>,
+}
+
+impl Passing {
+    /// Makes links from now on, and hands over those that `server` takes.
+    pub fn start(
+        executor: ExecutorHandle,
+        server: RaftServer,
+        links: NodeLinks,
+        ends: Ends,
+    ) -> Passing {
+        let Ends { wanted, made } = ends;
+        let driver = Driver { made, executor };
+        let clients = server.clients();
+        let nodes = Nodes::new(server, links);
+        tokio::spawn(make(driver, nodes.clone(), clients, wanted));
+        Passing { nodes }
+    }
+}
+
+/// What a link is handed over with.
+#[derive(Clone)]
+struct Driver {
+    made: threads::Sender<Made>,
+    executor: ExecutorHandle,
+}
+
+impl Driver {
+    async fn take(&self, link: LinkId, stream: io::Result<Carried>) {
+        // Without an executor the process ends.
+        let _ = self.made.send(Made { link, stream });
+        let _ = self.executor.send(ToExecutor::Wake).await;
+    }
+}
+
+async fn make(
+    driver: Driver,
+    nodes: Nodes,
+    mut clients: mpsc::Receiver<Carried>,
+    mut wanted: mpsc::UnboundedReceiver<(u64, NodeId)>,
+) {
+    nodes.show_shard(&driver.executor).await;
+    let mut accepted = 0;
+    loop {
+        tokio::select! {
+            wanted = wanted.recv() => {
+                let Some((link, node)) = wanted else { return };
+                let (driver, nodes) = (driver.clone(), nodes.clone());
+                tokio::spawn(async move {
+                    let link = LinkId::Dialled(link);
+                    let stream = nodes.connect(link, node).await;
+                    if let Err(error) = &stream
+                        && error.kind() == io::ErrorKind::Unsupported
+                        && link.is_for_forwarding()
+                    {
+                        tracing::info!(
+                            "{node} takes no commands of this node's clients. In a cluster it needs \
+                             'cluster-pass-on yes' as well. ({error})"
+                        );
+                    }
+                    driver.take(link, stream).await;
+                });
+            }
+            Some(stream) = clients.recv() => {
+                accepted += 1;
+                driver.take(LinkId::Accepted(accepted), Ok(stream)).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Makes links between nodes. They carry clients' commands to a primary, and its replies back. What is said there is the executor's ([`holdfast_executor::passing`]).
+
+#[cfg(not(madsim))]
+mod made;
+#[cfg(madsim)]
+mod simulated;
+
+#[cfg(not(madsim))]
+pub use made::{Ends, Made};
+
+use crate::control::NodeLinks;
+use holdfast_executor::config::Config;
+use holdfast_executor::passing::{LinkId, ShardView};
+use holdfast_executor::requests::{SetLogsView, SetShardView};
+use holdfast_executor::seam::ExecutorHandle;
+use holdfast_ids::NodeId;
+use holdfast_raft_log::{Carried, Group, RaftServer};
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// The group by which the other nodes of a durable server are reached.
+#[derive(Clone, Default)]
+struct SharedGroup(Arc<Mutex<Option<Group>>>);
+
+impl SharedGroup {
+    fn get(&self) -> Option<Group> {
+        let group = self.0.lock();
+        group.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// How other nodes are reached.
+#[derive(Clone)]
+struct Nodes {
+    group: SharedGroup,
+    server: RaftServer,
+    links: NodeLinks,
+}
+
+impl Nodes {
+    fn new(server: RaftServer, links: NodeLinks) -> Nodes {
+        Nodes {
+            group: SharedGroup::default(),
+            server,
+            links,
+        }
+    }
+
+    /// Has the executor see how the shard is.
+    async fn show_shard(&self, executor: &ExecutorHandle) {
+        let group = self.group.clone();
+        let view = ShardView::new(move || group.get().as_ref().map(Group::status));
+        // Without an executor nobody asks.
+        let _ = executor.run_now(SetShardView(view)).await;
+        let server = self.server.clone();
+        let logs = move || server.groups().iter().map(Group::status).collect();
+        let _ = executor.run_now(SetLogsView(Box::new(logs))).await;
+    }
+
+    async fn connect(&self, link: LinkId, node: NodeId) -> io::Result<Carried> {
+        if link.is_for_asking() {
+            return self.server.connect(RaftServer::CLUSTER, node).await;
+        }
+        let is_plain = || io::Error::new(io::ErrorKind::Unsupported, "it is in no durable shard");
+        if let Some(group) = self.group.get() {
+            return group.connect(node).await;
+        }
+        let shard = self.links.shard_of(&node).ok_or_else(is_plain)?;
+        self.server.connect(shard, node).await
+    }
+}
+
+pub struct Passing {
+    nodes: Nodes,
+}
+
+impl Passing {
+    /// Whether links of other nodes are taken: by a durable server always, by a node of a cluster if
+    /// `cluster-pass-on` says so. That always takes those for parts of commands.
+    pub fn on_config(&self, config: &Config) {
+        let takes = !config.yes("cluster-enabled") || config.passes_on();
+        self.nodes.server.take_clients(takes);
+        if config.yes("cluster-enabled") {
+            self.nodes.server.take_cluster();
+        }
+    }
+
+    /// The group by which other nodes are reached, as it is now.
+    pub fn on_group(&self, group: Option<&Group>) {
+        let shared = self.nodes.group.0.lock();
+        *shared.unwrap_or_else(PoisonError::into_inner) = group.cloned();
+    }
+}

@@ -1,0 +1,305 @@
+//! Links in the simulator: a task each. Its connections have no keepalive, so that they need a sign
+//! of life of their own.
+//!
+//! ```text
+//! frame     length 4, little-endian | bytes
+//! ```
+//!
+//! A frame of length 0 says only that this end is there.
+
+use super::{Nodes, Passing};
+use crate::control::NodeLinks;
+use holdfast_executor::passing::{FromLinks, LinkId, ToLinks};
+use holdfast_executor::requests::SetLinks;
+use holdfast_executor::seam::{CountedBytes, ExecutorGone, ExecutorHandle, ToExecutor};
+use holdfast_ids::NodeId;
+use holdfast_raft_log::{Carried, Group, RaftServer, ticks};
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufWriter, ReadBuf};
+use tokio::sync::mpsc;
+
+/// No link is given up earlier for its silence.
+const SILENCE_MIN: Duration = Duration::from_secs(1);
+
+const HEAD: usize = 4;
+/// This end says so often that it is there.
+const BEAT: Duration = Duration::from_millis(200);
+/// The other end is silent if nothing has come at so many looks in a row. One is not enough: this
+/// thread may have been kept from reading.
+const LOOKS: u32 = 4;
+/// What is read at once.
+const READ: usize = 128 << 10;
+/// Pieces that are shorter are gathered before they are written.
+const WRITE: usize = 64 << 10;
+/// A longer piece is several frames.
+const PART_MAX: usize = 1 << 30;
+
+impl Passing {
+    /// Gives the executor a queue to the links, and takes those of other nodes from `server`.
+    pub fn start(executor: ExecutorHandle, server: RaftServer, links: NodeLinks) -> Passing {
+        let clients = server.clients();
+        let nodes = Nodes::new(server, links);
+        let driver = Driver {
+            executor,
+            nodes: nodes.clone(),
+            links: BTreeMap::new(),
+            accepted: 0,
+        };
+        tokio::spawn(driver.run(clients));
+        Passing { nodes }
+    }
+}
+
+struct Driver {
+    executor: ExecutorHandle,
+    nodes: Nodes,
+    /// What is sent here goes out on the link. It is closed when its sender is dropped.
+    links: BTreeMap<LinkId, mpsc::UnboundedSender<Piece>>,
+    /// Links of other nodes so far.
+    accepted: u64,
+}
+
+impl Driver {
+    async fn run(mut self, mut accepted: mpsc::Receiver<Carried>) {
+        let (to_links, mut asked) = mpsc::unbounded_channel();
+        let told = self.executor.run_now(SetLinks(to_links)).await;
+        if told.is_err() {
+            return;
+        }
+        self.nodes.show_shard(&self.executor).await;
+        loop {
+            tokio::select! {
+                asked = asked.recv() => match asked {
+                    Some(asked) => self.on_asked(asked),
+                    None => return,
+                },
+                Some(stream) = accepted.recv() => self.accept(stream),
+            }
+        }
+    }
+
+    fn on_asked(&mut self, asked: ToLinks) {
+        match asked {
+            ToLinks::Dial { link, node } => self.dial(LinkId::Dialled(link), node),
+            ToLinks::Send {
+                link,
+                bytes,
+                counted,
+            } => {
+                if let Some(pieces) = self.links.get(&link) {
+                    // If the link is lost, the executor is about to read so.
+                    let _ = pieces.send(Piece { bytes, counted });
+                }
+            }
+            ToLinks::Close { link } => {
+                self.links.remove(&link);
+            }
+        }
+    }
+
+    fn dial(&mut self, link: LinkId, node: NodeId) {
+        let (pieces, silence) = (self.add(link), self.silence());
+        let (executor, nodes) = (self.executor.clone(), self.nodes.clone());
+        tokio::spawn(async move {
+            match nodes.connect(link, node).await {
+                Ok(stream) => serve(stream, link, pieces, &executor, silence).await,
+                Err(_) => lose(link, &pieces, &executor).await,
+            }
+        });
+    }
+
+    fn accept(&mut self, stream: Carried) {
+        self.accepted += 1;
+        let link = LinkId::Accepted(self.accepted);
+        let (pieces, silence) = (self.add(link), self.silence());
+        let executor = self.executor.clone();
+        tokio::spawn(async move {
+            serve(stream, link, pieces, &executor, silence).await;
+        });
+    }
+
+    fn add(&mut self, link: LinkId) -> mpsc::UnboundedReceiver<Piece> {
+        self.links.retain(|_, pieces| !pieces.is_closed());
+        let (to, pieces) = mpsc::unbounded_channel();
+        self.links.insert(link, to);
+        pieces
+    }
+
+    /// For how long nothing comes before a link counts as lost: until the shard has another leader,
+    /// if that was the node.
+    fn silence(&self) -> Duration {
+        let election = self.nodes.group.get().as_ref().map(Group::election_timeout);
+        SILENCE_MIN.max(election.unwrap_or_default() * 2)
+    }
+}
+
+/// What is to be sent.
+struct Piece {
+    bytes: Vec<u8>,
+    /// Dropped once they are written.
+    counted: CountedBytes,
+}
+
+/// Carries what is said on a connection until one of the ends closes it, or it is `silent` for so
+/// long.
+async fn serve(
+    stream: Carried,
+    link: LinkId,
+    mut pieces: mpsc::UnboundedReceiver<Piece>,
+    executor: &ExecutorHandle,
+    silence: Duration,
+) {
+    let open = ToExecutor::Passing(FromLinks::Open { link });
+    if executor.send(open).await.is_err() {
+        return;
+    }
+    let (from, to) = tokio::io::split(stream);
+    let ended = tokio::select! {
+        ended = read(from, link, executor, silence) => ended,
+        ended = write(to, &mut pieces) => ended,
+    };
+    if let Err(error) = ended {
+        tracing::debug!("{link:?} is lost: {error}");
+    }
+    lose(link, &pieces, executor).await;
+}
+
+/// Tells the executor that a link is lost, unless it has closed it.
+async fn lose(link: LinkId, pieces: &mpsc::UnboundedReceiver<Piece>, executor: &ExecutorHandle) {
+    if !pieces.is_closed() {
+        let lost = ToExecutor::Passing(FromLinks::Lost { link });
+        // Without an executor the process ends.
+        let _ = executor.send(lost).await;
+    }
+}
+
+/// Writes pieces until all their senders are dropped.
+async fn write(
+    to: impl AsyncWrite + Unpin,
+    pieces: &mut mpsc::UnboundedReceiver<Piece>,
+) -> io::Result<()> {
+    let mut to = BufWriter::with_capacity(WRITE, to);
+    let mut beat = pin!(ticks::doze(BEAT));
+    let mut unflushed = Vec::new();
+    loop {
+        let piece = match pieces.try_recv() {
+            Ok(piece) => Some(piece),
+            Err(_) => {
+                to.flush().await?;
+                unflushed.clear();
+                tokio::select! {
+                    biased;
+                    piece = pieces.recv() => match piece {
+                        Some(piece) => Some(piece),
+                        None => return to.shutdown().await,
+                    },
+                    () = &mut beat => None,
+                }
+            }
+        };
+        let Some(Piece { bytes, counted }) = piece else {
+            beat.set(ticks::doze(BEAT));
+            to.write_all(&[0; HEAD]).await?;
+            continue;
+        };
+        for part in bytes.chunks(PART_MAX) {
+            to.write_all(&(part.len() as u32).to_le_bytes()).await?;
+            to.write_all(part).await?;
+        }
+        unflushed.push(counted);
+    }
+}
+
+/// Gives the executor what comes in, until the other end closes the link.
+async fn read(
+    mut from: impl AsyncRead + Unpin,
+    link: LinkId,
+    executor: &ExecutorHandle,
+    silence: Duration,
+) -> io::Result<()> {
+    let mut buffer = vec![0; READ];
+    let mut frames = Frames::default();
+    let (mut looks, mut look) = (0, pin!(ticks::doze(silence / LOOKS)));
+    loop {
+        let len = tokio::select! {
+            biased;
+            len = poll_fn(|cx| fill(&mut from, &mut buffer, cx)) => len?,
+            () = &mut look => {
+                looks += 1;
+                if looks == LOOKS {
+                    return Err(io::ErrorKind::TimedOut.into());
+                }
+                look.set(ticks::doze(silence / LOOKS));
+                continue;
+            }
+        };
+        if len == 0 {
+            return Ok(());
+        }
+        looks = 0;
+        let bytes = frames.open(&buffer[..len]);
+        if !bytes.is_empty() {
+            let news = ToExecutor::Passing(FromLinks::Bytes { link, bytes });
+            let told = executor.send(news).await;
+            told.map_err(|ExecutorGone| io::Error::other("the executor has ended"))?;
+        }
+    }
+}
+
+/// Reads all that is there, as far as there is room: sealed connections bring one record at a time.
+/// 0: the connection has ended.
+fn fill(
+    from: &mut (impl AsyncRead + Unpin),
+    buffer: &mut [u8],
+    cx: &mut Context<'_>,
+) -> Poll<io::Result<usize>> {
+    let mut buffer = ReadBuf::new(buffer);
+    while buffer.remaining() > 0 {
+        let before = buffer.filled().len();
+        match Pin::new(&mut *from).poll_read(cx, &mut buffer) {
+            Poll::Ready(Ok(())) if buffer.filled().len() > before => {}
+            // What ends the connection is found again, behind what came before.
+            _ if before > 0 => break,
+            Poll::Ready(ended) => return Poll::Ready(ended.map(|()| 0)),
+            Poll::Pending => return Poll::Pending,
+        }
+    }
+    Poll::Ready(Ok(buffer.filled().len()))
+}
+
+/// Takes frames apart that come in any pieces.
+#[derive(Default)]
+struct Frames {
+    /// What has come of the next frame's length.
+    head: Vec<u8>,
+    /// Bytes of the present frame that are missing.
+    missing: usize,
+}
+
+impl Frames {
+    /// The bytes that frames hold, without the frames.
+    fn open(&mut self, mut read: &[u8]) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(read.len());
+        while !read.is_empty() {
+            if self.missing == 0 {
+                self.head.push(read[0]);
+                read = &read[1..];
+                if let Some(head) = self.head.first_chunk::<HEAD>() {
+                    self.missing = u32::from_le_bytes(*head) as usize;
+                    self.head.clear();
+                }
+            } else {
+                let (part, rest) = read.split_at(self.missing.min(read.len()));
+                bytes.extend_from_slice(part);
+                self.missing -= part.len();
+                read = rest;
+            }
+        }
+        bytes
+    }
+}

@@ -1,0 +1,529 @@
+//! The jobs of this node, as a task of the control thread: it owns [`Migrations`] and does what they want done.
+//!
+//! Everything that happens comes in by one queue of [`Input`]s: from the executor, from links, from answers of other
+//! shards, from commands. Actions are carried out in their order, those for the executor by waiting for it.
+//!
+//! The loop is in this file. Its parts:
+//!
+//! - `handle`: how the rest of the node talks to it. `client_commands`: what operators ask of it.
+//! - `source`, `target`: slots that leave this shard, and slots that come to it.
+//! - `setslot`: the same in the older way, by `CLUSTER SETSLOT`.
+//! - `questions`: what primaries ask each other about jobs.
+
+mod client_commands;
+mod handle;
+mod questions;
+mod setslot;
+mod source;
+mod target;
+
+use super::directory::SharedDirectory;
+use super::exec::{ExecEvent, ExportStep, Flow};
+use super::link::{Link, LinkEvent};
+use super::peer::Credentials;
+use bytes::Bytes;
+pub use handle::Migration;
+use holdfast_executor::requests::{Ask, ProposeSlots};
+use holdfast_executor::seam::{DeferredToken, ExecutorHandle, ToExecutor};
+use holdfast_ids::{JobId, NodeId, ShardId};
+use holdfast_resp::{Proto, write};
+use holdfast_shard::entry::Level;
+use holdfast_slot_migration::{
+    Action, ClaimId, JobOutcome, Limits, LinkMessage, Migrations, Now, RequestId, SlotEpochs,
+    SlotRecord,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant, SystemTime};
+use tokio::sync::{mpsc, oneshot};
+
+/// How often a running job's figures are looked at, beside the events that it has.
+const LOOK_MS: u64 = 20;
+/// How long a command waits until its node is heard. A source gives up only later.
+const HEARD_WITHIN_MS: u64 = 3000;
+
+/// Why slots cannot come here yet.
+const OLDER_MEMBER: &str = "The target shard has a member of an older version, which knows no epochs of slots: \
+                            try again when all of its members have been upgraded";
+
+/// What the task is told.
+#[derive(Debug)]
+pub enum Input {
+    Exec(ExecEvent),
+    /// A command of a client, to be answered.
+    Command {
+        token: DeferredToken,
+        argv: Vec<Bytes>,
+        proto: Proto,
+    },
+    /// By a link of ours.
+    Link(JobId, LinkEvent),
+    /// A step of a job's snapshot was made.
+    Snapshot(JobId, ExportStep),
+    /// A target shard was told of a hand-off.
+    Delivered(JobId, Result<(), String>),
+    /// A source shard was asked for an outcome.
+    Answered(JobId, Result<JobOutcome, String>),
+    /// The same, and it was rebuilt since the job began: it cannot say.
+    Unsure(JobId),
+    /// A source shard was asked for something on behalf of a claim.
+    Claimed(ClaimId, ClaimAnswer),
+    /// `SETSLOT … NODE <this node>`.
+    Take {
+        slot: u16,
+        /// Its owner by the bus.
+        from: NodeId,
+        done: oneshot::Sender<Result<(), String>>,
+    },
+    /// `SETSLOT … NODE <another node>`.
+    Give {
+        slot: u16,
+        done: oneshot::Sender<Result<(), String>>,
+    },
+    /// The configuration has changed.
+    Configure(Limits, usize, Credentials),
+}
+
+/// An answer to a claim's request.
+#[derive(Debug)]
+pub enum ClaimAnswer {
+    /// To the request for a job.
+    Exported(Result<(JobId, SlotEpochs), String>),
+    /// To the request for the hand-off.
+    HandedOff(Result<(), String>),
+    /// To the question for the outcome.
+    Outcome(Result<JobOutcome, String>),
+}
+
+/// What the task needs.
+#[derive(Clone, Debug)]
+pub struct MigrationContext {
+    pub me: NodeId,
+    pub executor: ExecutorHandle,
+    /// The cluster, kept up to date by the bus's driver.
+    pub directory: SharedDirectory,
+    /// How nodes authenticate with each other.
+    pub credentials: Credentials,
+    pub limits: Limits,
+    /// `cluster-slot-migration-log-max-len`
+    pub log_max: usize,
+    /// The shard was rebuilt from this node (`rebuild-shard`). Later logs say so themselves
+    /// ([`SlotRecord::Rebuilt`]). Those that an earlier version has rebuilt do not.
+    pub is_rebuilt: bool,
+}
+
+struct Running {
+    link: Link,
+    flow: Arc<Flow>,
+}
+
+/// A command, and until when it may wait.
+struct Asked {
+    token: DeferredToken,
+    argv: Vec<Bytes>,
+    proto: Proto,
+    until_ms: u64,
+}
+
+/// Tells the task what has come of something that it began. This does not keep the task: it ends
+/// when the node has another name, and another task.
+#[derive(Clone)]
+struct Outcomes(mpsc::WeakUnboundedSender<Input>);
+
+impl Outcomes {
+    /// `None`: the task has ended.
+    fn send(&self, input: Input) -> Option<()> {
+        self.0.upgrade()?.send(input).ok()
+    }
+}
+
+struct Task {
+    cx: MigrationContext,
+    tx: Outcomes,
+    jobs: Migrations,
+    /// The number of the leadership in which this node serves its shard, as far as `jobs` know.
+    leadership: Option<u64>,
+    started: Instant,
+    running: BTreeMap<JobId, Running>,
+    /// Commands about nodes that have not told yet whether they have a log. One a client at most.
+    unheard: Vec<Asked>,
+    /// Clients whose `ESTABLISH` waits for its job.
+    establishing: BTreeMap<JobId, DeferredToken>,
+    /// Clients, that is other primaries, whose question waits; and the job of which they ask what
+    /// has become of it.
+    asking: BTreeMap<RequestId, (DeferredToken, Option<JobId>)>,
+    taking: BTreeMap<ClaimId, oneshot::Sender<Result<(), String>>>,
+    claim_sources: BTreeMap<ClaimId, NodeId>,
+    /// Stagings that were there when this node took leadership.
+    inherited: BTreeSet<JobId>,
+    next_request: u64,
+}
+
+/// Says in the log if a job's slots come to a shard that loses them with one disk. `info` is what a
+/// member of that shard says in `INFO durability`.
+fn warn_of_one_voter(job: JobId, info: &str) {
+    if info.lines().any(|line| line == "durability_voters:1") {
+        tracing::warn!(
+            "Slot migration {job}: the target shard has one voter, so that the slots are only as \
+             safe as its one disk"
+        );
+    }
+}
+
+impl Task {
+    fn new(cx: MigrationContext, tx: &mpsc::UnboundedSender<Input>) -> Task {
+        Task {
+            jobs: Migrations::new(cx.me, cx.limits, cx.log_max),
+            cx,
+            tx: Outcomes(tx.downgrade()),
+            leadership: None,
+            started: Instant::now(),
+            running: BTreeMap::new(),
+            unheard: Vec::new(),
+            establishing: BTreeMap::new(),
+            asking: BTreeMap::new(),
+            taking: BTreeMap::new(),
+            claim_sources: BTreeMap::new(),
+            inherited: BTreeSet::new(),
+            next_request: 0,
+        }
+    }
+
+    fn now(&self) -> Now {
+        let unix = SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
+        Now {
+            mono_ms: self.started.elapsed().as_millis() as u64,
+            unix_s: unix.as_secs(),
+        }
+    }
+
+    async fn run(mut self, mut rx: mpsc::UnboundedReceiver<Input>) {
+        loop {
+            let now = self.now().mono_ms;
+            let mut due = self.jobs.poll_timeout().unwrap_or(now + 3_600_000);
+            if !self.running.is_empty() || !self.unheard.is_empty() {
+                due = due.min(now + LOOK_MS);
+            }
+            // Sleeping less than a millisecond is not sleeping.
+            let wait = Duration::from_millis(due.saturating_sub(now).max(1));
+            match tokio::time::timeout(wait, rx.recv()).await {
+                Ok(None) => return self.end().await,
+                Ok(Some(input)) => self.on_input(input).await,
+                Err(_) => {}
+            }
+            for asked in std::mem::take(&mut self.unheard) {
+                self.take_command(asked).await;
+            }
+            self.look();
+            let now = self.now();
+            if self.jobs.poll_timeout().is_some_and(|at| at <= now.mono_ms) {
+                self.jobs.on_tick(now);
+            }
+            self.drive().await;
+        }
+    }
+
+    /// Nobody asks this task any more. Who waits for a node to be heard is answered.
+    async fn end(self) {
+        for asked in &self.unheard {
+            let error = "ERR This node has been reset".into();
+            self.answer(asked.token, Err(error)).await;
+        }
+    }
+
+    /// Tells the running jobs how long their streams are.
+    fn look(&mut self) {
+        let now = self.now();
+        for (&job, running) in &self.running {
+            let streamed = running.flow.streamed.load(Ordering::Relaxed);
+            let executed = running.flow.executed.load(Ordering::Relaxed);
+            self.jobs.source(job, now, |it| {
+                it.on_streamed(streamed, streamed.saturating_sub(executed), now);
+            });
+        }
+    }
+
+    async fn on_input(&mut self, input: Input) {
+        let now = self.now();
+        match input {
+            Input::Exec(event) => self.on_exec(event),
+            Input::Command { token, argv, proto } => {
+                let until_ms = now.mono_ms + HEARD_WITHIN_MS;
+                let asked = Asked {
+                    token,
+                    argv,
+                    proto,
+                    until_ms,
+                };
+                self.take_command(asked).await;
+            }
+            Input::Link(job, event) => self.on_link(job, event),
+            Input::Snapshot(job, step) => {
+                self.look();
+                self.jobs.source(job, now, |it| {
+                    it.on_snapshot_progress(step.keys, step.done, now)
+                });
+            }
+            Input::Delivered(job, result) => {
+                self.jobs.source(job, now, |it| it.on_delivery(result, now));
+            }
+            Input::Answered(job, answer) => {
+                let answer = self.believed(job, answer);
+                self.jobs.target(job, now, |it| it.on_answer(answer, now));
+            }
+            Input::Unsure(job) => {
+                self.keep_aside(job).await;
+                let answer = Err("it was rebuilt since, and its log may lack that".into());
+                self.jobs.target(job, now, |it| it.on_answer(answer, now));
+            }
+            Input::Claimed(id, ClaimAnswer::Exported(result)) => {
+                let logs_epochs = self.logs_epochs().await;
+                let knows = |(_, epochs): &(JobId, SlotEpochs)| logs_epochs || epochs.are_least();
+                let result = result.and_then(|exported| match knows(&exported) {
+                    true => Ok(exported),
+                    false => Err(OLDER_MEMBER.into()),
+                });
+                self.jobs.on_claim(id, now, |it| it.on_exported(result));
+            }
+            Input::Claimed(id, answer) => self.jobs.on_claim(id, now, |it| match answer {
+                ClaimAnswer::Exported(_) => {}
+                ClaimAnswer::HandedOff(result) => it.on_hand_off(result, now),
+                ClaimAnswer::Outcome(result) => it.on_answer(result, now),
+            }),
+            Input::Take { slot, from, done } => self.take(slot, from, done),
+            Input::Give { slot, done } => {
+                let owns = self.jobs.slots().map(|slots| slots.owns(slot));
+                // Whoever asked may have gone.
+                let _ = done.send(match owns {
+                    None => Err("Please use SETSLOT only with masters.".into()),
+                    Some(false) => Ok(()),
+                    Some(true) => Err(
+                        "Set the slot's owner on its new owner first, which takes it over".into(),
+                    ),
+                });
+            }
+            Input::Configure(limits, log_max, credentials) => {
+                self.jobs.set_limits(limits, log_max);
+                self.cx.credentials = credentials;
+            }
+        }
+    }
+
+    fn on_exec(&mut self, event: ExecEvent) {
+        let now = self.now();
+        match event {
+            ExecEvent::Leadership(Some((number, slots))) => {
+                self.leadership = Some(number);
+                self.inherited = slots.stagings().keys().copied().collect();
+                self.jobs.on_leadership(*slots, now);
+            }
+            ExecEvent::Leadership(None) => {
+                self.leadership = None;
+                self.jobs.on_leadership_lost(now);
+            }
+            ExecEvent::Record(record) => self.jobs.on_record(&record, now),
+            ExecEvent::Message(job, message, executed) => {
+                self.jobs
+                    .target(job, now, |it| it.on_message(message, executed, now));
+            }
+            ExecEvent::Executed(job, executed) => {
+                self.jobs
+                    .target(job, now, |it| it.on_committed(executed, now));
+            }
+            ExecEvent::DataError(job, error) => {
+                self.jobs
+                    .target(job, now, |it| it.on_data_error(&error, now));
+            }
+            ExecEvent::LinkClosed(job) => self.jobs.target(job, now, |it| it.on_link_down(now)),
+            ExecEvent::ExportEnded(job, why) => {
+                self.jobs.source(job, now, |it| it.on_refused(why, now));
+            }
+            ExecEvent::Flushed => self.jobs.on_flushed(now),
+            // A log says of slots what there is to say.
+            ExecEvent::Notice(_) | ExecEvent::Resynced => {}
+        }
+    }
+
+    fn on_link(&mut self, job: JobId, event: LinkEvent) {
+        let now = self.now();
+        if let LinkEvent::Message(LinkMessage::Ack(Some(executed))) = &event
+            && let Some(running) = self.running.get(&job)
+        {
+            running
+                .flow
+                .executed
+                .fetch_max(*executed, Ordering::Relaxed);
+        }
+        self.look();
+        self.jobs.source(job, now, |it| match event {
+            LinkEvent::Authenticating => it.on_authenticating(now),
+            LinkEvent::Connected => it.on_connected(now),
+            LinkEvent::Established(reply) => it.on_establish_reply(reply, now),
+            LinkEvent::Message(message) => it.on_message(message, now),
+            LinkEvent::Down(reason) => it.on_link_down(&reason, now),
+        });
+    }
+
+    /// Does what the jobs want done.
+    async fn drive(&mut self) {
+        while let Some(action) = self.jobs.poll_action() {
+            match action {
+                Action::Propose(record) => self.propose(record).await,
+                Action::Source(job, action) => self.drive_source(job, action).await,
+                Action::Target(job, action) => self.drive_target(job, action).await,
+                Action::Claim(id, action) => self.drive_claim(id, action).await,
+                Action::Grant(job, action) => self.drive_grant(job, action).await,
+                Action::Reply(id, answer) => {
+                    if let Some((token, job)) = self.asking.remove(&id) {
+                        self.answer_peer(token, job, answer).await;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Proposes a record. If this node has lost its leadership, the jobs hear of that by itself.
+    async fn propose(&self, record: SlotRecord) {
+        self.leading(ProposeSlots(self.leadership, record)).await;
+    }
+
+    /// Has the executor do something in the leadership of which `jobs` know. `None`: that is over.
+    async fn leading<T>(&self, ask: impl Ask<Answer = Option<T>>) -> Option<T> {
+        // Without an executor there is no leadership either.
+        self.cx.executor.run(ask).await.ok().flatten()
+    }
+
+    async fn answer(&self, token: DeferredToken, result: Result<Vec<u8>, String>) {
+        let bytes = result.unwrap_or_else(|error| {
+            let mut out = Vec::new();
+            write::error(&mut out, error.as_bytes());
+            out
+        });
+        // Without an executor nobody waits.
+        let _ = self
+            .cx
+            .executor
+            .send(ToExecutor::Reply { token, bytes })
+            .await;
+    }
+
+    /// Whether every member of the shard knows of epochs.
+    async fn logs_epochs(&self) -> bool {
+        let logs = self
+            .cx
+            .executor
+            .read(|ex| ex.core.shard.journal.level() >= Some(Level::UNITS));
+        logs.await.unwrap_or(false)
+    }
+
+    /// Whether a node is known to have a log.
+    fn has_log(&self, node: NodeId) -> bool {
+        self.cx.directory.get().has_log(node) == Some(true)
+    }
+
+    /// Whether a node is known to have the log of this shard.
+    ///
+    /// Looked at again when all data of a job are there: its node may have gone to another shard
+    /// just before it began. Source and target ask each other's shard later what has become of the
+    /// job. A wrong one knows nothing of it, which means that it was given up.
+    ///
+    /// The bus may not have said so yet. So source and target also tell each other on the link,
+    /// unless one of them has an earlier version: see [`LinkMessage`].
+    fn is_member(&self, node: NodeId, shard: ShardId) -> bool {
+        let directory = self.cx.directory.get();
+        let peer = directory.peer(node);
+        peer.is_some_and(|peer| peer.shard == shard) && self.has_log(node)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::migration::directory::{Directory, Peer};
+    use holdfast_executor::executor::ConnId;
+    use holdfast_executor::seam::{Wake, executor_queue};
+    use holdfast_ids::SlotRanges;
+    use holdfast_slot_migration::{ShardSlots, SourceAction};
+
+    /// A node without a log would drop the only keys if the link broke behind the decision.
+    #[tokio::test]
+    async fn slots_go_only_where_a_log_is_known_to_be() {
+        let (executor, mut inbox) = executor_queue(Wake::Channel);
+        let (tx, _inputs) = mpsc::unbounded_channel();
+        let other = NodeId([2; 20]);
+        let cx = MigrationContext {
+            me: NodeId([1; 20]),
+            executor,
+            directory: SharedDirectory::default(),
+            credentials: Credentials::default(),
+            limits: Limits::default(),
+            log_max: 1,
+            is_rebuilt: false,
+        };
+        let directory = cx.directory.clone();
+        let know = |has_log, shard| {
+            let peer = Peer {
+                node: other,
+                shard: ShardId([shard; 20]),
+                host: "h".into(),
+                port: 1,
+                tls_port: 0,
+                primary: true,
+                has_log,
+                shard_is_guessed: false,
+            };
+            directory.set(Directory::new(vec![peer], &[]));
+        };
+        let mut task = Task::new(cx, &tx);
+        let mut slots = ShardSlots::new(ShardId([1; 20]));
+        let all = SlotRecord::Assign {
+            slots: SlotRanges::all(),
+            taken: 1,
+        };
+        assert!(slots.apply(&all).is_ok());
+        let now = task.now();
+        task.jobs.on_leadership(slots, now);
+
+        let line = format!("CLUSTER MIGRATESLOTS SLOTSRANGE 0 5 NODE {other}");
+        for (has_log, until_ms, expect) in [
+            (None, u64::MAX, ""),
+            (None, 0, "-ERR Node 02"),
+            (Some(false), u64::MAX, "-ERR The target node is not"),
+            (Some(true), u64::MAX, "+OK"),
+        ] {
+            know(has_log, 2);
+            let words = line.split(' ').map(str::as_bytes);
+            let argv: Vec<Bytes> = words.map(Bytes::copy_from_slice).collect();
+            let conn = ConnId {
+                index: 0,
+                serial: 0,
+            };
+            let asked = Asked {
+                token: DeferredToken { conn, seq: 0 },
+                argv,
+                proto: Proto::Resp2,
+                until_ms,
+            };
+            task.take_command(asked).await;
+            let reply = match inbox.try_next() {
+                Some(ToExecutor::Reply { bytes, .. }) => bytes,
+                _ => Vec::new(),
+            };
+            let reply = String::from_utf8_lossy(&reply);
+            assert!(reply.starts_with(expect), "{has_log:?}: {reply}");
+            assert_eq!(reply.is_empty(), expect.is_empty(), "{has_log:?}: {reply}");
+        }
+        assert_eq!(task.unheard.len(), 1, "the first one waits");
+
+        // The node has gone to another shard since.
+        know(Some(true), 3);
+        let job = task.jobs.views()[0].job;
+        let decision = SourceAction::Propose(SlotRecord::HandOff { job });
+        task.drive_source(job, decision).await;
+        assert!(inbox.try_next().is_none(), "nothing is proposed");
+        assert_eq!(task.jobs.views()[0].state, "failed");
+    }
+}

@@ -1,0 +1,215 @@
+//! Commands that begin, show, cancel and answer jobs: `CLUSTER MIGRATESLOTS` and its kind.
+
+use super::questions::draw_job;
+use super::{Asked, OLDER_MEMBER, Task};
+use crate::migration::commands;
+use bytes::Bytes;
+use holdfast_executor::seam::DeferredToken;
+use holdfast_ids::{NodeId, SlotEpoch};
+use holdfast_resp::Proto;
+use holdfast_slot_migration::{
+    LinkMessage, Now, Request, RequestId, SlotEpochs, SlotRecord, followed_views,
+};
+
+/// Why slots do not go there. The hand-off is final here. Without a log the target would drop the
+/// only keys if the link broke just then.
+const NO_LOG: &str = "ERR The target node is not under 'durability quorum'";
+
+/// Why slots do not come from there. If the link broke behind the last of the data, nobody could say
+/// what became of the job.
+const NO_LOG_THERE: &str = "ERR The source node is not under 'durability quorum'. Move the slots with CLUSTER SETSLOT \
+                            and MIGRATE";
+
+impl Task {
+    /// Carries a command out once it is known whether the node on the other side has a log.
+    ///
+    /// That is not known of a node that has yet to be heard since this one's start. Nodes that run
+    /// answer each other within some milliseconds.
+    pub(super) async fn take_command(&mut self, it: Asked) {
+        match self.unheard_peer(&it.argv) {
+            None => self.on_command(it.token, &it.argv, it.proto).await,
+            Some(node) if self.now().mono_ms >= it.until_ms => {
+                let why = format!(
+                    "ERR Node {node} has not been heard since this one has started: it is not known \
+                     yet whether it is under 'durability quorum'. Try again in a moment"
+                );
+                self.answer(it.token, Err(why)).await;
+            }
+            Some(_) => {
+                self.cx.directory.want_newer();
+                self.unheard.push(it);
+            }
+        }
+    }
+
+    fn unheard_peer(&self, argv: &[Bytes]) -> Option<NodeId> {
+        let args: Vec<&[u8]> = argv.iter().map(|arg| &arg[..]).collect();
+        let directory = self.cx.directory.get();
+        let is_unheard = |node: &NodeId| {
+            let peer = directory.peer(*node).filter(|_| *node != self.cx.me);
+            peer.is_some_and(|peer| peer.has_log.is_none())
+        };
+        commands::other_sides(&args).into_iter().find(is_unheard)
+    }
+
+    async fn on_command(&mut self, token: DeferredToken, argv: &[Bytes], proto: Proto) {
+        let args: Vec<&[u8]> = argv.iter().map(|a| &a[..]).collect();
+        let now = self.now();
+        let name = args
+            .get(1)
+            .map(|a| a.to_ascii_lowercase())
+            .unwrap_or_default();
+        let rest = args.get(2..).unwrap_or_default();
+        let result = match name.as_slice() {
+            b"migrateslots" if rest.len() >= 2 => self.migrate_slots(rest, now).map(|()| ok()),
+            b"getslotmigrations" if rest.is_empty() => Ok(self.views(proto).await),
+            b"cancelslotmigrations"
+                if rest.is_empty() || rest.len() == 1 && rest[0].eq_ignore_ascii_case(b"all") =>
+            {
+                self.jobs
+                    .cancel_all(now)
+                    .map(|()| ok())
+                    .map_err(|error| format!("ERR {error}"))
+            }
+            b"syncslots" if !rest.is_empty() => {
+                let logs_epochs = self.logs_epochs().await;
+                match self.sync_slots(token, rest, logs_epochs, now) {
+                    Ok(()) => return,
+                    Err(error) => Err(error),
+                }
+            }
+            other => Err(format!(
+                "ERR wrong number of arguments for 'cluster|{}' command",
+                String::from_utf8_lossy(other)
+            )),
+        };
+        self.answer(token, result).await;
+    }
+
+    async fn views(&self, proto: Proto) -> Vec<u8> {
+        let mut views = self.jobs.views();
+        if self.jobs.slots().is_none() {
+            let slots = self
+                .cx
+                .executor
+                .read(|ex| ex.core.shard.journal.slots().cloned())
+                .await;
+            if let Ok(Some(slots)) = slots {
+                views.splice(0..0, followed_views(&slots));
+            }
+        }
+        let mut out = Vec::new();
+        commands::write_views(&views, proto, &mut out);
+        out
+    }
+
+    fn migrate_slots(&mut self, args: &[&[u8]], now: Now) -> Result<(), String> {
+        let Some(slots) = self.jobs.slots() else {
+            return Err("ERR Slot migration can only be used on primary nodes.".into());
+        };
+        let directory = self.cx.directory.get();
+        let moves = commands::migrate_slots(args, self.cx.me, |slot| slots.owns(slot), &directory)?;
+        let has_log = |m: &commands::Move| directory.has_log(m.target_node) == Some(true);
+        if !moves.iter().all(has_log) {
+            return Err(NO_LOG.into());
+        }
+        // All or none: an error of one group leaves the others unstarted, too.
+        for m in &moves {
+            let record = SlotRecord::Export {
+                job: draw_job(directory.line),
+                slots: m.slots.clone(),
+                target: m.target,
+                target_node: m.target_node,
+            };
+            slots
+                .check(&record)
+                .map_err(|error| format!("ERR {error}"))?;
+        }
+        for m in moves {
+            let job = draw_job(directory.line);
+            tracing::info!(
+                "Slot migration {job} of {} to {} begins",
+                m.slots,
+                m.target_node
+            );
+            self.jobs
+                .start(job, m.slots, m.target, m.target_node, now)
+                .map_err(|error| format!("ERR {error}"))?;
+        }
+        Ok(())
+    }
+
+    /// An `Ok` means that the answer comes later.
+    fn sync_slots(
+        &mut self,
+        token: DeferredToken,
+        args: &[&[u8]],
+        logs_epochs: bool,
+        now: Now,
+    ) -> Result<(), String> {
+        if args[0].eq_ignore_ascii_case(b"establish") {
+            let directory = self.cx.directory.get();
+            let e = commands::establish(&args[1..], self.cx.me, &directory)?;
+            if directory.has_log(e.source_node) != Some(true) {
+                return Err(NO_LOG_THERE.into());
+            }
+            // A source that knows of no epochs goes by its word alone: the slots are as if newly assigned.
+            let me = self.jobs.slots().map(|slots| slots.shard());
+            let fresh = match logs_epochs {
+                true => SlotEpoch::taken(directory.next_epoch, me.unwrap_or(e.source)),
+                false => SlotEpoch::default(),
+            };
+            let epochs = e.epochs;
+            let epochs = epochs.unwrap_or_else(|| SlotEpochs::uniform(&e.slots, fresh));
+            if !logs_epochs && !epochs.are_least() {
+                return Err(format!("ERR {OLDER_MEMBER}"));
+            }
+            self.jobs
+                .establish(e.job, e.slots, e.source, e.source_node, epochs, now)
+                .map_err(|error| format!("ERR {error}"))?;
+            self.establishing.insert(e.job, token);
+            return Ok(());
+        }
+        if let Some(parsed) = commands::request(args) {
+            let (asked, mut request) = parsed?;
+            let Some(slots) = self.jobs.slots().filter(|slots| slots.shard() == asked) else {
+                return Err(
+                    "NOTPRIMARY This node is not the primary of the shard that is asked".into(),
+                );
+            };
+            if let Request::Export {
+                slots: wanted,
+                target,
+                target_node,
+            } = &mut request
+                && let Some(marked) = wanted.iter().find_map(|slot| slots.migrating(slot))
+                && let Some(peer) = self.cx.directory.get().peer(marked)
+                && peer.shard == *target
+            {
+                // The slot was opened towards a node that no longer leads its shard.
+                *target_node = marked;
+            }
+            self.next_request += 1;
+            let id = RequestId(self.next_request);
+            let job = match &request {
+                Request::Outcome(job) => Some(*job),
+                Request::HandedOff(_) | Request::Export { .. } | Request::HandOff(_) => None,
+            };
+            self.asking.insert(id, (token, job));
+            let fresh = draw_job(self.cx.directory.get().line);
+            self.jobs.on_request(id, request, fresh, now);
+            return Ok(());
+        }
+        let word = String::from_utf8_lossy(args[0]).to_ascii_uppercase();
+        Err(match LinkMessage::parse(args) {
+            Some(_) => format!(
+                "ERR CLUSTER SYNCSLOTS {word} should only be used by slot migration clients"
+            ),
+            None => "ERR syntax error".into(),
+        })
+    }
+}
+
+fn ok() -> Vec<u8> {
+    b"+OK\r\n".to_vec()
+}

@@ -1,0 +1,180 @@
+//! Slots that come to this shard: does what their jobs want done.
+
+use super::questions::{is_unsure, outcome_of};
+use super::{Input, Task, warn_of_one_voter};
+use crate::migration::commands;
+use crate::migration::held::claimed;
+use holdfast_executor::requests::{BeginImport, CloseImport, ProposeStage, SendOnImport};
+use holdfast_ids::JobId;
+use holdfast_raft_log::planted::planted;
+use holdfast_slot_migration::{JobOutcome, LinkMessage, Request, SlotRecord, TargetAction};
+
+/// Why a job stays in doubt although its source does not know it.
+const ONLY_KEYS: &str = "this shard was rebuilt, the source shard does not know of the job, and no \
+                         other shard is heard to have these keys: they may be the only ones. If \
+                         this lasts, see CLUSTER GETHELDSLOTS";
+
+impl Task {
+    pub(super) async fn drive_target(&mut self, job: JobId, action: TargetAction) {
+        match action {
+            TargetAction::Propose(record @ SlotRecord::Stage { .. }) => {
+                self.propose_stage(job, record).await;
+            }
+            TargetAction::Propose(SlotRecord::Staged { .. }) if !self.knows_source(job) => {
+                tracing::warn!("Slot migration {job}: its source is in another shard now");
+                self.propose(SlotRecord::Abort { job }).await;
+            }
+            TargetAction::Propose(record) => {
+                self.warn_of_gaps(&record);
+                self.propose(record).await;
+            }
+            TargetAction::ReplyEstablish(reply) => {
+                let Some(token) = self.establishing.remove(&job) else {
+                    return;
+                };
+                let Some(slots) = self
+                    .jobs
+                    .slots()
+                    .and_then(|s| s.stagings().get(&job))
+                    .map(|s| s.slots.clone())
+                else {
+                    let error = reply.err().unwrap_or_else(|| "the job is over".into());
+                    return self.answer(token, Err(format!("ERR {error}"))).await;
+                };
+                match reply {
+                    Err(error) => self.answer(token, Err(format!("ERR {error}"))).await,
+                    Ok(()) => {
+                        let begin = BeginImport(token, job, slots, commands::established());
+                        let begun = self.cx.executor.run(begin).await;
+                        if !matches!(begun, Ok(true)) {
+                            let now = self.now();
+                            self.jobs.target(job, now, |it| it.on_link_down(now));
+                        }
+                    }
+                }
+            }
+            TargetAction::Send(message) => {
+                if matches!(message, LinkMessage::RequestFailover(_))
+                    && planted("target_adopts_too_early")
+                {
+                    self.propose(SlotRecord::Adopt { job }).await;
+                }
+                // Otherwise the data so far would become an entry, which they need not yet.
+                let _ = self.cx.executor.run_now(SendOnImport(job, message)).await;
+            }
+            TargetAction::CloseLink => {
+                let _ = self.cx.executor.run(CloseImport(job)).await;
+            }
+            TargetAction::Ask {
+                source,
+                source_node,
+            } => {
+                let tx = self.tx.clone();
+                self.ask(
+                    source,
+                    Some(source_node),
+                    Request::Outcome(job),
+                    move |reply| {
+                        let _ = tx.send(match is_unsure(&reply) {
+                            true => Input::Unsure(job),
+                            false => Input::Answered(job, outcome_of(reply)),
+                        });
+                    },
+                );
+            }
+            TargetAction::Finished(ending) => {
+                tracing::info!("Slot migration {job} to here: {}", ending.as_str());
+            }
+        }
+    }
+
+    async fn propose_stage(&mut self, job: JobId, record: SlotRecord) {
+        let info = self.cx.executor.read_now(|ex| {
+            let mut info = String::new();
+            ex.core.shard.journal.info(&mut info);
+            info
+        });
+        if let Ok(info) = info.await {
+            warn_of_one_voter(job, &info);
+        }
+        let propose = ProposeStage(self.leadership, record.clone());
+        let found = self.leading(propose).await;
+        if let Some(Some(why)) = found {
+            let now = self.now();
+            let refused = Err(why);
+            self.jobs
+                .target(job, now, |it| it.on_applied(&record, &refused, now));
+        }
+    }
+
+    /// Whether the node that sends a job's slots is of the shard that will be asked about it.
+    fn knows_source(&self, job: JobId) -> bool {
+        let staging = self.jobs.slots().and_then(|log| log.stagings().get(&job));
+        staging.is_some_and(|it| self.is_member(it.source_node, it.source))
+    }
+
+    /// The source's shard was rebuilt, and does not know whether it has handed a job off. What it
+    /// serves may be older than what is staged here. So these keys are kept for an operator, if
+    /// others have the slots.
+    ///
+    /// This shard takes them under the least epoch. So nobody is served here. The log puts the keys
+    /// aside, as those of all slots to which others have newer claims.
+    pub(super) async fn keep_aside(&self, job: JobId) {
+        let directory = self.cx.directory.get();
+        let is_elsewhere = |slot| directory.outranks_least(slot);
+        let staging = self.jobs.slots().and_then(|log| log.stagings().get(&job));
+        if !staging.is_some_and(|it| it.slots.iter().all(is_elsewhere)) {
+            return self.cx.directory.want_newer();
+        }
+        tracing::warn!(
+            "Slot migration {job}: the source shard was rebuilt, and has the slots. The keys that \
+             have come here may be newer than its own. They are put aside"
+        );
+        self.propose(SlotRecord::Take { job, taken: 0 }).await;
+    }
+
+    /// The source has handed off all keys. After a rebuild this shard may have a part of them, and
+    /// nobody has the others.
+    fn warn_of_gaps(&self, record: &SlotRecord) {
+        let SlotRecord::Adopt { job } = record else {
+            return;
+        };
+        let staging = self.jobs.slots().and_then(|log| log.stagings().get(job));
+        if let Some(staging) = staging.filter(|it| it.was_rebuilt()) {
+            tracing::warn!(
+                "Slots {} were handed to this shard before it was rebuilt: it serves the keys that \
+                 it has, some may be lost",
+                staging.slots
+            );
+        }
+    }
+
+    /// A source that does not know a job has given it up, or has forgotten it because this shard had adopted the slots. Of that
+    /// nothing may be known here if the shard was rebuilt since. Then another shard must be heard
+    /// to have the keys. The question is asked again until that is so.
+    pub(super) fn believed(
+        &self,
+        job: JobId,
+        answer: Result<JobOutcome, String>,
+    ) -> Result<JobOutcome, String> {
+        let staging = self.jobs.slots().and_then(|log| log.stagings().get(&job));
+        // A shard is rebuilt while it is stopped: what began in this leadership has begun since.
+        let is_old = self.cx.is_rebuilt && self.inherited.contains(&job);
+        let staging = staging.filter(|it| it.was_rebuilt() || is_old);
+        let (Ok(JobOutcome::Aborted), Some(staging)) = (&answer, staging) else {
+            return answer;
+        };
+        let directory = self.cx.directory.get();
+        let heard = |slot| {
+            let claim = directory.heard_elsewhere(slot)?;
+            claimed(claim).next().map(|it| it.epoch)
+        };
+        match staging.is_elsewhere(heard) {
+            true => answer,
+            false => {
+                self.cx.directory.want_newer();
+                Err(ONLY_KEYS.into())
+            }
+        }
+    }
+}

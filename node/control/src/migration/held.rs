@@ -1,0 +1,524 @@
+//! Slots whose keys a shard has and nobody sees: put aside, since another shard was found to have
+//! the slots, or in doubt, since the shard that decides about them does not answer. Or the shard does
+//! not own the slots for another reason, as after a restore. They are kept until an operator says
+//! what is to become of them.
+//!
+//! ```text
+//! CLUSTER GETHELDSLOTS                      what there is
+//! CLUSTER ADOPTHELDSLOTS name               this shard owns the slots from now on, with these keys
+//! CLUSTER DROPHELDSLOTS name                the keys are deleted
+//! CLUSTER EXPORTHELDSLOTS name file         the keys are written to an RDB file in the node's directory
+//! ```
+
+use super::directory::Directory;
+use crate::cluster::ShardError;
+use crate::control::quorum::{COMMIT_LIMIT, commit, outcome};
+use crate::durable::waiters::Waiters;
+use bytes::Bytes;
+use holdfast_cluster_bus as bus;
+pub use holdfast_executor::core::served::claimed;
+use holdfast_executor::migrate::held::{DropStep, Held, Reason};
+use holdfast_executor::requests::{AbortHeldExport, BeginHeldExport, DropForeign, StepHeldExport};
+use holdfast_executor::seam::{ExecutorGone, ExecutorHandle};
+use holdfast_ids::{JobId, NodeId, ShardId, SlotRanges};
+use holdfast_raft_log::disk::{Disk, OpenMode};
+use holdfast_rdb::RdbVersion;
+use holdfast_resp::{Proto, write};
+use holdfast_shard::entry::Level;
+use holdfast_slot_migration::{ShardSlots, SlotRecord};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tracing::{info, warn};
+
+/// Why nobody is told of held keys.
+const LOADING: &str = "This node is loading its data. Try again later";
+/// How often it is looked whether keys may be deleted again.
+const DROP_POLL: Duration = Duration::from_millis(20);
+
+/// What a shard's log owns, as its leader tells it on the bus.
+pub fn claims_of(slots: &ShardSlots) -> Vec<bus::SlotClaim> {
+    let owner = slots.shard();
+    let runs = slots.epochs().runs();
+    let claim = |(first, last, epoch)| bus::SlotClaim {
+        first,
+        last,
+        epoch,
+        owner,
+    };
+    runs.map(claim).collect()
+}
+
+/// Has the shard's log give up slots to which others have newer claims. What fails is tried again by the caller, as long as the
+/// claims stand.
+pub async fn give_up(executor: &ExecutorHandle, waiters: &Waiters, claims: Vec<bus::SlotClaim>) {
+    let records = executor.read(move |ex| {
+        let slots = ex.core.shard.journal.slots()?;
+        if ex.core.shard.journal.level() < Some(Level::UNITS) {
+            return None;
+        }
+        Some(slots.give_up(claims.iter().flat_map(claimed), || JobId(rand::random())))
+    });
+    for record in records.await.ok().flatten().unwrap_or_default() {
+        if let Err(error) = commit(executor, waiters, record).await {
+            return info!("Slots that were given to other shards are not put aside yet: {error}");
+        }
+    }
+}
+
+/// Says in the log what has been put aside, and what can be done about it.
+pub fn warn_of_aside(name: JobId, slots: &SlotRanges, owner: ShardId) {
+    let owner = match owner == ShardId::NONE {
+        true => "a node without a log".to_owned(),
+        false => format!("shard {owner}"),
+    };
+    warn!(
+        "Slots {slots} were found to be those of {owner}. Their keys are put aside here as {name}: \
+         see CLUSTER GETHELDSLOTS"
+    );
+}
+
+/// What the commands need.
+#[derive(Clone)]
+pub struct HeldContext {
+    pub executor: ExecutorHandle,
+    /// Who waits for records.
+    pub waiters: Waiters,
+    /// The cluster as the bus sees it.
+    pub directory: Arc<Directory>,
+    pub disk: Arc<dyn Disk>,
+    pub dir: PathBuf,
+    /// Nodes of other shards that answer, also if they were forgotten.
+    pub others: Vec<bus::OtherNode>,
+    /// A node that may have slots of which this one does not know: see [`bus::Bus::awaited`].
+    pub awaited: Option<NodeId>,
+    /// An epoch of the cluster above all that are known.
+    pub taken: u64,
+}
+
+const COMMANDS: [(&str, usize); 4] = [
+    ("getheldslots", 2),
+    ("adoptheldslots", 3),
+    ("dropheldslots", 3),
+    ("exportheldslots", 4),
+];
+
+fn which(argv: &[Bytes]) -> Option<(&'static str, usize)> {
+    let [cluster, name, ..] = argv else {
+        return None;
+    };
+    let named = |(known, _): &&(&str, usize)| name.eq_ignore_ascii_case(known.as_bytes());
+    let found = COMMANDS.iter().find(named)?;
+    cluster.eq_ignore_ascii_case(b"cluster").then_some(*found)
+}
+
+/// Whether a command is one of these.
+pub fn is_ours(argv: &[Bytes]) -> bool {
+    which(argv).is_some()
+}
+
+/// Whether a command takes slots, so that it needs an epoch of its own.
+pub fn takes_slots(argv: &[Bytes]) -> bool {
+    which(argv).is_some_and(|(name, _)| name == "adoptheldslots")
+}
+
+/// Carries a command out and returns its reply.
+pub async fn run(cx: HeldContext, argv: Vec<Bytes>, proto: Proto) -> Vec<u8> {
+    let mut reply = Vec::new();
+    let Some((command, words)) = which(&argv) else {
+        return reply;
+    };
+    let result = if argv.len() == words {
+        execute(&cx, command, &argv[2..], proto, &mut reply).await
+    } else {
+        let why = format!("wrong number of arguments for 'cluster|{command}' command");
+        Err(ShardError::Refused(why))
+    };
+    match result {
+        Ok(()) => {}
+        Err(why @ ShardError::Uncertain(_)) => write::error(&mut reply, why.to_string().as_bytes()),
+        Err(why) => write::error(&mut reply, format!("ERR {why}").as_bytes()),
+    }
+    reply
+}
+
+fn refused(why: impl ToString) -> ShardError {
+    ShardError::Refused(why.to_string())
+}
+
+async fn execute(
+    cx: &HeldContext,
+    command: &str,
+    args: &[Bytes],
+    proto: Proto,
+    reply: &mut Vec<u8>,
+) -> Result<(), ShardError> {
+    let held = cx.executor.read(|ex| ex.held_slots()).await;
+    let held = held.map_err(refused)?.ok_or_else(|| refused(LOADING))?;
+    let Some(name) = args.first() else {
+        write_held(&held, proto, reply);
+        return Ok(());
+    };
+    let text = String::from_utf8_lossy(name);
+    let it = JobId::parse(name).and_then(|name| held.iter().find(|it| it.name == name));
+    let it = it.ok_or_else(|| {
+        refused(format!(
+            "No held slots of the name {text}. If their keys were put aside since, they have a new \
+             one: see CLUSTER GETHELDSLOTS"
+        ))
+    })?;
+    let job = it.name;
+    let taken = cx.taken;
+    let leads = cx
+        .executor
+        .read(|ex| ex.core.shard.journal.serving().is_some());
+    if command != "exportheldslots" && !leads.await.map_err(refused)? {
+        // Replicas list them as well. What else is to be done would be done in the wrong place.
+        return Err(ShardError::NotLeader);
+    }
+    match command {
+        "adoptheldslots" => {
+            may_adopt(it, cx)?;
+            let slots = it.slots.clone();
+            let record = match it.reason {
+                // The log has no name for them.
+                Reason::Foreign => SlotRecord::Assign { slots, taken },
+                Reason::PutAside | Reason::InDoubt | Reason::Rebuilt => {
+                    SlotRecord::Take { job, taken }
+                }
+            };
+            commit(&cx.executor, &cx.waiters, record).await?;
+            info!("Slots {} are this shard's by command", it.slots);
+        }
+        "dropheldslots" => {
+            may_drop(it, cx)?;
+            match it.reason {
+                Reason::Foreign => drop_foreign(cx, &it.slots).await?,
+                Reason::PutAside | Reason::InDoubt | Reason::Rebuilt => drop_job(cx, it).await?,
+            }
+            info!(
+                "{} held keys of slots {} were dropped by command",
+                it.keys, it.slots
+            );
+        }
+        _ => {
+            let file = args.get(1).map(|file| String::from_utf8_lossy(file));
+            let file = file.unwrap_or_default();
+            if file.is_empty() || Path::new(&*file).file_name() != Some(file.as_ref().as_ref()) {
+                return Err(refused("The file must be a name without a path"));
+            }
+            let path = cx.dir.join(&*file);
+            export(cx, it, &path)
+                .await
+                .map_err(|error| refused(format!("{}: {error}", path.display())))?;
+        }
+    }
+    write::ok(reply);
+    Ok(())
+}
+
+/// Deletes what a job has brought. With most jobs it goes with the record that ends them.
+///
+/// Not with a claim (`SETSLOT … NODE`): its keys came before it, one by one, and stay if it fails.
+/// Once the slot is not open either, they are keys of a slot that this shard does not own.
+async fn drop_job(cx: &HeldContext, held: &Held) -> Result<(), ShardError> {
+    let job = held.name;
+    let is_claim = cx.executor.read(move |ex| {
+        let log = ex.core.shard.journal.slots();
+        log.is_some_and(|log| log.claims().contains_key(&job))
+    });
+    let is_claim = is_claim.await.map_err(refused)?;
+    // Before the claim ends: nobody can open them again until then.
+    for slot in held.slots.iter().filter(|_| is_claim) {
+        commit(&cx.executor, &cx.waiters, SlotRecord::SetStable { slot }).await?;
+    }
+    commit(&cx.executor, &cx.waiters, SlotRecord::Abort { job }).await?;
+    match is_claim {
+        true => drop_foreign(cx, &held.slots).await,
+        false => Ok(()),
+    }
+}
+
+/// Deletes keys of slots that this shard does not own. The slots may be empty in part if it fails.
+async fn drop_foreign(cx: &HeldContext, slots: &SlotRanges) -> Result<(), ShardError> {
+    let (mut from, mut since) = (0, Instant::now());
+    loop {
+        let step = cx.executor.run(DropForeign(slots.clone(), from));
+        match step.await.map_err(refused)? {
+            DropStep::Dropped { record, next } => {
+                outcome(&cx.waiters, record).await?;
+                (from, since) = (next, Instant::now());
+            }
+            DropStep::Later if since.elapsed() < COMMIT_LIMIT => {
+                tokio::time::sleep(DROP_POLL).await;
+            }
+            DropStep::Later => {
+                return Err(refused(
+                    "Writes or changes of slots are waiting on this shard. Try again later",
+                ));
+            }
+            DropStep::Done => return Ok(()),
+            DropStep::NotLeading => return Err(ShardError::NotLeader),
+        }
+    }
+}
+
+/// Nobody else may have the slots.
+fn may_adopt(held: &Held, cx: &HeldContext) -> Result<(), ShardError> {
+    let owned = |slot: u16| Some((slot, cx.directory.owner(slot)?.node));
+    if let Some((slot, node)) = held.slots.iter().find_map(owned) {
+        return Err(refused(format!(
+            "Slot {slot} is owned by node {node}. Say CLUSTER DELSLOTS there and here first or, if its shard is lost for \
+             good, CLUSTER FORGET for its nodes"
+        )));
+    }
+    // A forgotten node may go on serving them. Or their shard has yet to elect a leader.
+    let claimed = |other: &bus::OtherNode| {
+        let is_claimed = |slot: &u16| other.claims.iter().any(|it| it.has(*slot));
+        Some((held.slots.iter().find(is_claimed)?, other.id))
+    };
+    if let Some((slot, node)) = cx.others.iter().find_map(claimed) {
+        return Err(refused(format!(
+            "Slot {slot} is still served by node {node}. Say CLUSTER DELSLOTS there first or, if its \
+             shard is lost for good, CLUSTER FORGET for all of its nodes"
+        )));
+    }
+    match cx.awaited {
+        Some(node) => Err(refused(format!(
+            "Node {node} may have these slots, and has not said so yet. Try again in some seconds. If it is lost for \
+             good, say CLUSTER FORGET for it"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// What is in doubt is dropped only if nobody can settle the doubt any more: these may be the only copies.
+fn may_drop(held: &Held, cx: &HeldContext) -> Result<(), ShardError> {
+    let directory = &cx.directory;
+    let in_doubt = match held.reason {
+        Reason::PutAside | Reason::Foreign => false,
+        // The source may be there and not know what has become of the job. Then it settles nothing.
+        // It does if others have the slots.
+        Reason::InDoubt | Reason::Rebuilt => !held
+            .slots
+            .iter()
+            .all(|slot| is_given_away(slot, held, directory)),
+    };
+    // It may have no slots any more: these may have been its last ones.
+    let decides = |other: &&bus::OtherNode| {
+        let owners = other.claims.iter().map(|it| it.owner);
+        let mut shards = owners.chain(other.leads);
+        shards.any(|shard| shard == held.shard)
+    };
+    if in_doubt && let Some(peer) = directory.unplaced() {
+        return Err(refused(format!(
+            "Node {} has not said yet of which shard it is. It may be the one that decides about these slots: wait for \
+             it, or say CLUSTER FORGET if it is lost for good",
+            peer.node
+        )));
+    }
+    let deciding = directory.of_shard(held.shard, None);
+    match deciding.first().filter(|_| in_doubt) {
+        Some(peer) if held.reason == Reason::Rebuilt => Err(refused(format!(
+            "These may be the only keys of their slots. If nobody has the slots, say CLUSTER \
+             ADOPTHELDSLOTS. Or say CLUSTER EXPORTHELDSLOTS, then CLUSTER ADDSLOTS on a node of a \
+             third shard: they can be dropped after that. If the shard of node {} is lost for good, \
+             say CLUSTER FORGET for its nodes first",
+            peer.node
+        ))),
+        Some(peer) => Err(refused(format!(
+            "Node {} of the shard that decides about these slots is known. If that shard is lost for good, say CLUSTER \
+             FORGET for its nodes first",
+            peer.node
+        ))),
+        None => match cx.others.iter().find(decides).filter(|_| in_doubt) {
+            Some(other) => Err(refused(format!(
+                "Node {} leads the shard that decides about these slots, and answers: say CLUSTER MEET for it",
+                other.id
+            ))),
+            None => Ok(()),
+        },
+    }
+}
+
+/// Whether a slot is heard to be a third shard's: neither this one's nor that of the shard that
+/// decides about it. Or that of a node without a log.
+fn is_given_away(slot: u16, held: &Held, directory: &Directory) -> bool {
+    let claim = directory.heard_elsewhere(slot);
+    let is_third = claim.is_some_and(|claim| claim.owner != held.shard);
+    let owner = directory.owner(slot);
+    is_third || owner.is_some_and(|owner| owner.has_log == Some(false))
+}
+
+fn write_held(all: &[Held], proto: Proto, out: &mut Vec<u8>) {
+    write::array(out, all.len());
+    for held in all {
+        let (reason, message) = match held.reason {
+            Reason::PutAside => (
+                "put-aside",
+                "The slots were found to be another shard's, which may lack some of these keys. \
+                 EXPORTHELDSLOTS writes them to a file, DROPHELDSLOTS deletes them",
+            ),
+            Reason::InDoubt => (
+                "in-doubt",
+                "The source shard has to say whether it has handed the slots off. If it is lost for good, FORGET its \
+                 nodes, then say ADOPTHELDSLOTS or DROPHELDSLOTS",
+            ),
+            Reason::Rebuilt => (
+                "rebuilt",
+                "This shard was rebuilt while the keys were coming, or later. They may be the only \
+                 ones of these slots, and some may be missing. They go by themselves when another \
+                 shard is heard to have them. If nobody has the slots, say ADOPTHELDSLOTS",
+            ),
+            Reason::Foreign => (
+                "not-owned",
+                "This shard does not own the slots. A restore or DELSLOTS has left the keys, or a \
+                 move by hand that was not finished: then they may be the only ones. \
+                 EXPORTHELDSLOTS writes them to a file, DROPHELDSLOTS deletes them. If nobody has \
+                 the slots, ADOPTHELDSLOTS takes them",
+            ),
+        };
+        write::map(out, proto, 6);
+        let mut text = |name: &str, value: &str| {
+            write::bulk(out, name.as_bytes());
+            write::bulk(out, value.as_bytes());
+        };
+        text("name", &held.name.to_string());
+        text("reason", reason);
+        text("slot_ranges", &held.slots.to_string());
+        text("shard", &held.shard.to_string());
+        text("message", message);
+        write::bulk(out, b"keys");
+        write::int(out, i64::try_from(held.keys).unwrap_or(i64::MAX));
+    }
+}
+
+/// Writes the keys to a new file that any server of this kind can load.
+async fn export(cx: &HeldContext, held: &Held, path: &Path) -> std::io::Result<()> {
+    // What older servers read as well, unless there is something in it that they do not know.
+    let mut written = write_file(cx, held, path, RdbVersion::V11).await;
+    if matches!(written, Ok(false)) {
+        cx.disk.remove(path).await?;
+        written = write_file(cx, held, path, RdbVersion::V80).await;
+    }
+    if written.is_err() {
+        // Half a file is of no use. It may not be ours, if it could not be created.
+        let ours = !matches!(&written, Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists);
+        if ours && let Err(error) = cx.disk.remove(path).await {
+            warn!("{}: {error}", path.display());
+        }
+    }
+    written.map(drop)
+}
+
+/// `Ok(false)` if the format cannot hold one of the keys.
+async fn write_file(
+    cx: &HeldContext,
+    held: &Held,
+    path: &Path,
+    version: RdbVersion,
+) -> std::io::Result<bool> {
+    let gone = |error: ExecutorGone| std::io::Error::other(error.to_string());
+    let file = cx.disk.open(path, OpenMode::CreateNew).await?;
+    let begun = cx
+        .executor
+        .run(BeginHeldExport(held.slots.clone(), version));
+    let begun = begun.await.map_err(gone)?;
+    let id = begun.ok_or_else(|| std::io::Error::other(LOADING))?;
+    let mut offset = 0;
+    loop {
+        let step = cx.executor.run(StepHeldExport(id)).await;
+        let Some((bytes, done)) = step.map_err(gone)? else {
+            return Err(std::io::Error::other("the shard's state was replaced"));
+        };
+        let len = bytes.len() as u64;
+        if let Err(error) = file.write_at(offset, bytes.into()).await {
+            // Without an executor there is no snapshot either.
+            let _ = cx.executor.run(AbortHeldExport(id)).await;
+            return Err(error);
+        }
+        offset += len;
+        if let Some(complete) = done {
+            file.sync().await?;
+            if let Some(dir) = path.parent() {
+                cx.disk.sync_dir(dir).await?;
+            }
+            return Ok(complete);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::directory::Peer;
+    use super::*;
+    use holdfast_executor::seam::{Wake, executor_queue};
+    use holdfast_raft_log::disk::MemDisk;
+
+    /// Keys in doubt, and a node that knows nobody by name.
+    fn in_doubt() -> (Held, HeldContext) {
+        let held = Held {
+            name: JobId([1; 20]),
+            reason: Reason::InDoubt,
+            slots: SlotRanges::single(5),
+            shard: ShardId([2; 20]),
+            keys: 1,
+        };
+        let (executor, _) = executor_queue(Wake::Channel);
+        let cx = HeldContext {
+            executor,
+            waiters: Waiters::default(),
+            directory: Arc::default(),
+            disk: Arc::new(MemDisk::new()),
+            dir: PathBuf::new(),
+            others: Vec::new(),
+            awaited: None,
+            taken: 1,
+        };
+        (held, cx)
+    }
+
+    /// These may have been its last slots, and it may have handed them off.
+    #[test]
+    fn keys_in_doubt_are_kept_while_a_forgotten_source_answers() {
+        let (held, mut cx) = in_doubt();
+        assert!(may_drop(&held, &cx).is_ok(), "it is lost");
+        cx.others.push(bus::OtherNode {
+            id: NodeId([3; 20]),
+            leads: Some(ShardId([2; 20])),
+            claims: Vec::new(),
+        });
+        assert!(may_drop(&held, &cx).is_err());
+    }
+
+    /// The source was rebuilt, and can never say what has become of the job. Its slots have gone on to
+    /// a node without a log.
+    #[test]
+    fn keys_in_doubt_can_go_once_others_have_their_slots() {
+        let (held, mut cx) = in_doubt();
+        let peer = |n: u8| Peer {
+            node: NodeId([n; 20]),
+            shard: ShardId([n; 20]),
+            host: "h".into(),
+            port: 1,
+            tls_port: 0,
+            primary: true,
+            has_log: Some(n == 2),
+            shard_is_guessed: false,
+        };
+        for (owner, is_kept) in [(2, true), (3, false)] {
+            let owned = [(SlotRanges::single(5), NodeId([owner; 20]))];
+            cx.directory = Arc::new(Directory::new(vec![peer(2), peer(3)], &owned));
+            assert_eq!(may_drop(&held, &cx).is_err(), is_kept, "node {owner}");
+        }
+    }
+
+    /// Its claim would be the older one.
+    #[test]
+    fn no_slots_are_adopted_that_a_node_may_have_that_was_not_heard() {
+        let (held, mut cx) = in_doubt();
+        assert!(may_adopt(&held, &cx).is_ok());
+        cx.awaited = Some(NodeId([3; 20]));
+        assert!(may_adopt(&held, &cx).is_err());
+    }
+}

@@ -1,0 +1,950 @@
+//! The link of a replica to its primary: Valkey's replication protocol, from the replica's side. For a
+//! replica under `durability async`, and for the leader of a durable shard that follows a primary.
+//!
+//! One task for each link. The executor decides (`holdfast_executor::following`): what to connect to,
+//! what to ask for, and whether the link is still wanted.
+
+mod dual_channel;
+mod logged;
+
+use crate::durable::app::drop_elsewhere;
+use crate::migration::peer::{CONNECT_LIMIT, connect};
+use crate::sync_files::{Kept, SyncFiles};
+use dual_channel::Gathered;
+use holdfast_executor::COMPATIBLE_VALKEY_VERSION;
+use holdfast_executor::following::{LinkPlan, LoadWay, Stage, StreamAt, StreamStart};
+use holdfast_executor::persist::load::{SyncEnd, SyncLoad};
+use holdfast_executor::persist::{LoadRequest, RdbIn};
+use holdfast_executor::requests::{
+    ApplyStream, BeginSync, ContinueStream, EndLink, LoadSync, LookAtStream, MakeWayForSync,
+    NoteKind, NoteLink, NoteRefusal, PlanLink,
+};
+use holdfast_executor::seam::ExecutorHandle;
+use holdfast_net::tls::peer::PeerStream;
+use holdfast_net::tls::{Link, Tls};
+use holdfast_resp::write;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+use tracing::{info, warn};
+
+/// How often the primary hears how far this node is, and that it is there.
+const ACK_PERIOD: Duration = Duration::from_secs(1);
+/// Between two attempts, unless there was a stream.
+const RETRY: Duration = Duration::from_secs(1);
+/// The same behind a file that the shard's log cannot take. The next one is hardly any better, and
+/// costs the primary as much.
+const FILE_RETRY: Duration = Duration::from_secs(30);
+/// Until the shard's log is looked at again, when something waits for it.
+const LOG_POLL: Duration = Duration::from_millis(2);
+/// Read at once. What it holds is executed in one piece, which should take less than a millisecond.
+const CHUNK_BYTES: usize = 64 << 10;
+/// How long a dense stream gathers before more of it is read. A write is shown that much later.
+const GATHER: Duration = Duration::from_micros(400);
+/// A stream is dense with so many commands a second. One client that waits for replies sends fewer.
+const DENSE_RATE: f64 = 25_000.0;
+/// For how long they are counted.
+const COUNT_PERIOD: Duration = Duration::from_millis(10);
+/// The longest line of the handshake.
+const LINE_BYTES_MAX: usize = 4096;
+/// How a server that is no replica answers when it is to take over.
+const LEADS: &str = "-ERR PSYNC FAILOVER can't be sent to a master";
+/// How a primary is asked for its name in the cluster.
+const WHO: &str = "CLUSTER MYID";
+/// How it is told of this node's version.
+const VERSION: &str = "REPLCONF VERSION";
+/// How a server answers that which is in no cluster.
+const NOBODY: &str = "-ERR This instance has cluster support disabled";
+/// The mark that ends a file of unknown length.
+const MARK_BYTES: usize = 40;
+
+/// Why a link ends.
+enum End {
+    /// It is wanted no more.
+    Unwanted,
+    /// It broke, or the primary refuses, for this reason.
+    Broken(String),
+    /// The primary's file cannot be loaded. The executor has recorded the reason.
+    Unloadable,
+    /// The shard's log cannot take the primary's file. This node's log has the reason.
+    Useless,
+}
+
+type Step<T> = Result<T, End>;
+
+/// Has another thread do what may have to wait for a disk. This one has the cluster bus and the
+/// log to serve as well.
+#[cfg(not(madsim))]
+async fn beside<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.unwrap_or_else(|panic| Err(io::Error::other(panic)))
+}
+
+/// The simulated disk has nobody wait here.
+#[cfg(madsim)]
+async fn beside<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    work()
+}
+
+/// The reason goes to the log.
+fn broken(reason: impl std::fmt::Display) -> End {
+    warn!("{reason}");
+    End::Broken(reason.to_string())
+}
+
+/// Delay after this many consecutive files that could not be loaded. Each attempt makes the primary
+/// save all of its data, so the delay doubles up to [`FILE_RETRY`].
+fn load_retry(failed_loads: u32) -> Duration {
+    let factor = 2_u32.saturating_pow(failed_loads.saturating_sub(1));
+    RETRY.saturating_mul(factor).min(FILE_RETRY)
+}
+
+/// Follows the primary until this link is wanted no more.
+pub async fn follow(executor: ExecutorHandle, tls: Tls, files: Arc<dyn SyncFiles>, link: u64) {
+    loop {
+        let Ok(Some(plan)) = executor.run(PlanLink(link)).await else {
+            return;
+        };
+        info!("Connecting to PRIMARY {}:{}", plan.host, plan.port);
+        let mut session = Session {
+            executor: executor.clone(),
+            files: files.clone(),
+            link,
+            ahead: Gathered::new(plan.ahead.clone()),
+            plan,
+            buf: Vec::new(),
+            is_file_channel: false,
+            has_streamed: false,
+            logging: None,
+            file_bytes: 0,
+        };
+        let retry = match session.run(&tls).await {
+            Err(End::Unwanted) => return,
+            Err(End::Useless) => {
+                session.plan.failure.count_failed_load();
+                FILE_RETRY
+            }
+            Err(End::Unloadable) => load_retry(session.plan.failure.count_failed_load()),
+            Err(End::Broken(reason)) => {
+                session.plan.failure.set_reason(&reason);
+                RETRY
+            }
+            Ok(()) => RETRY,
+        };
+        if executor.run(EndLink(link)).await.is_err() {
+            return;
+        }
+        let has_streamed = session.has_streamed;
+        // What it has gathered is not kept until the next attempt.
+        drop(session);
+        if !has_streamed {
+            tokio::time::sleep(retry).await;
+        }
+    }
+}
+
+struct Session {
+    executor: ExecutorHandle,
+    files: Arc<dyn SyncFiles>,
+    link: u64,
+    plan: LinkPlan,
+    /// What was read and not used yet.
+    buf: Vec<u8>,
+    /// What was read before that, while the file was not loaded.
+    ahead: Gathered,
+    /// It receives the file, and another session the stream.
+    is_file_channel: bool,
+    has_streamed: bool,
+    /// Takes the primary's file into the shard's log. It ends with the session: the next file begins anew.
+    logging: Option<JoinHandle<()>>,
+    /// Length of that file.
+    file_bytes: u64,
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        if let Some(logging) = &self.logging {
+            logging.abort();
+        }
+    }
+}
+
+/// What the primary answers to `PSYNC`.
+enum Answer {
+    Continue(Option<String>),
+    Full(StreamStart),
+    /// The file is to be fetched on another connection.
+    DualChannel,
+}
+
+impl Session {
+    async fn run(&mut self, tls: &Tls) -> Step<()> {
+        let mut stream = self.connect(tls).await?;
+        info!("PRIMARY <-> REPLICA sync started");
+        self.note(Stage::Handshake).await?;
+        self.shake_hands(&mut stream).await?;
+        match self.ask(&mut stream).await? {
+            Answer::Continue(id) => {
+                let link = self.link;
+                let goes_on = self.executor.run(ContinueStream(link, id));
+                if !goes_on.await.unwrap_or(false) {
+                    return Err(End::Unwanted);
+                }
+                info!("PRIMARY <-> REPLICA sync: Primary accepted a Partial Resynchronization.");
+            }
+            Answer::Full(start) => self.receive_file(&mut stream, start).await?,
+            Answer::DualChannel => self.receive_apart(&mut stream, tls).await?,
+        }
+        self.has_streamed = true;
+        self.plan.failure.clear();
+        self.stream(&mut stream).await
+    }
+
+    async fn connect(&self, tls: &Tls) -> Step<PeerStream> {
+        let (host, port) = (&self.plan.host, self.plan.port);
+        let limit = self.limit().max(CONNECT_LIMIT);
+        let connected = connect(host, port, (tls, Link::Replication), limit).await;
+        connected.map_err(|error| broken(format!("Error condition on socket for SYNC: {error}")))
+    }
+
+    /// For how long the primary may be silent now.
+    fn limit(&self) -> Duration {
+        Duration::from_millis(self.plan.timeout_ms.load(Ordering::Relaxed))
+    }
+
+    async fn note(&self, stage: Stage) -> Step<()> {
+        match self.executor.run(NoteLink(self.link, stage)).await {
+            Ok(true) => Ok(()),
+            _ => Err(End::Unwanted),
+        }
+    }
+
+    async fn send(&self, stream: &mut PeerStream, bytes: &[u8]) -> Step<()> {
+        let writing = async {
+            stream.write_all(bytes).await?;
+            stream.flush().await
+        };
+        match timeout(self.limit(), writing).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(error)) => Err(broken(format!("I/O error writing to PRIMARY: {error}"))),
+            Err(_) => Err(broken("I/O error writing to PRIMARY: timed out")),
+        }
+    }
+
+    /// Reads more to behind what is there. The primary may be silent for the configured time.
+    async fn read_more(&mut self, stream: &mut PeerStream) -> Step<usize> {
+        self.buf.reserve(CHUNK_BYTES);
+        let began = Instant::now();
+        loop {
+            match timeout(ACK_PERIOD, stream.read_buf(&mut self.buf)).await {
+                Ok(Ok(0)) => return Err(broken("Connection with primary lost.")),
+                Ok(Ok(n)) => return Ok(n),
+                Ok(Err(error)) => return Err(broken(format!("Reading from primary: {error}"))),
+                Err(_) if began.elapsed() <= self.limit() => {}
+                Err(_) => return Err(broken("Timeout connecting to the PRIMARY...")),
+            }
+        }
+    }
+
+    /// The next line that is not empty, without its end.
+    async fn line(&mut self, stream: &mut PeerStream) -> Step<String> {
+        loop {
+            if let Some(end) = self.buf.iter().position(|b| *b == b'\n') {
+                let line: Vec<u8> = self.buf.drain(..=end).collect();
+                let text = String::from_utf8_lossy(&line).trim_end().to_owned();
+                if !text.is_empty() {
+                    return Ok(text);
+                }
+                continue;
+            }
+            if self.buf.len() > LINE_BYTES_MAX {
+                return Err(broken("The primary sends a line without an end"));
+            }
+            self.read_more(stream).await?;
+        }
+    }
+
+    /// Appends `AUTH`, if the primary wants it.
+    fn write_auth(&self, out: &mut Vec<u8>) -> bool {
+        let Some(password) = &self.plan.password else {
+            return false;
+        };
+        match &self.plan.user {
+            Some(user) => write::command(out, &["AUTH", user, password]),
+            None => write::command(out, &["AUTH", password]),
+        }
+        true
+    }
+
+    async fn shake_hands(&mut self, stream: &mut PeerStream) -> Step<()> {
+        let mut out = Vec::new();
+        write::command(&mut out, &["PING"]);
+        self.send(stream, &out).await?;
+        let pong = self.line(stream).await?;
+        // Who has no password there yet may still be let in.
+        let known = ["+", "-NOAUTH", "-NOPERM", "-ERR operation not permitted"];
+        if !known.iter().any(|start| pong.starts_with(start)) {
+            return Err(broken(format!(
+                "Error reply to PING from primary: '{pong}'"
+            )));
+        }
+        info!("Primary replied to PING, replication can continue...");
+        out.clear();
+        let plan = &self.plan;
+        let mut told = Vec::new();
+        if self.write_auth(&mut out) {
+            told.push("AUTH");
+        }
+        if plan.primary.is_some() {
+            write::command(&mut out, &["CLUSTER", "MYID"]);
+            told.push(WHO);
+        }
+        let port = plan.announced_port.to_string();
+        write::command(&mut out, &["REPLCONF", "listening-port", &port]);
+        told.push("REPLCONF listening-port");
+        if let Some(ip) = &plan.announced_ip {
+            write::command(&mut out, &["REPLCONF", "ip-address", ip]);
+            told.push("REPLCONF ip-address");
+        }
+        let mut capa = vec!["REPLCONF", "capa", "eof", "capa", "psync2"];
+        if plan.dual_channel {
+            capa.extend(["capa", "dual-channel"]);
+        }
+        write::command(&mut out, &capa);
+        told.push("REPLCONF capa");
+        write::command(
+            &mut out,
+            &["REPLCONF", "version", COMPATIBLE_VALKEY_VERSION],
+        );
+        told.push(VERSION);
+        if let Some(node) = &plan.node {
+            write::command(&mut out, &["REPLCONF", "set-cluster-node-id", node]);
+            told.push("REPLCONF set-cluster-node-id");
+        }
+        self.send(stream, &out).await?;
+        let mut is_redis = false;
+        for what in told {
+            let mut answer = self.line(stream).await?;
+            if answer.starts_with('$') {
+                // That is its length.
+                answer = self.line(stream).await?;
+            }
+            let meant = self.plan.primary.as_ref().filter(|_| what == WHO);
+            if let Some(meant) = meant.filter(|meant| is_unrelated(&answer, meant)) {
+                let LinkPlan { host, port, .. } = &self.plan;
+                return Err(broken(format!(
+                    "{host}:{port} is not the PRIMARY {meant} by what it says: {answer}"
+                )));
+            }
+            match answer.starts_with('-') {
+                true if what == "AUTH" => {
+                    return Err(broken(format!("Unable to AUTH to PRIMARY: {answer}")));
+                }
+                // Not every version knows all of them.
+                true => {
+                    info!("(Non critical) Primary does not understand {what}: {answer}");
+                    // Every Valkey that can load modules for JSON understands it, and no Redis does.
+                    is_redis |= what == VERSION;
+                }
+                false => {}
+            }
+        }
+        let noted = self.executor.run(NoteKind(self.link, is_redis));
+        noted.await.map_err(|_| End::Unwanted)
+    }
+
+    /// Sends a command, and returns the line that answers it.
+    async fn question(&mut self, stream: &mut PeerStream, words: &[&str]) -> Step<String> {
+        let mut out = Vec::new();
+        write::command(&mut out, words);
+        self.send(stream, &out).await?;
+        self.line(stream).await
+    }
+
+    /// Asks for the stream from where this node is.
+    async fn ask(&mut self, stream: &mut PeerStream) -> Step<Answer> {
+        let (id, next) = (self.plan.stream.clone(), self.plan.next.to_string());
+        match self.plan.next {
+            -1 => info!("Partial resynchronization not possible (no cached primary)"),
+            _ => info!("Trying a partial resynchronization (request {id}:{next})."),
+        }
+        let asked = ["PSYNC", &id, &next, "FAILOVER"];
+        let (usual, takes_over) = (&asked[..3], self.plan.takes_over);
+        let first = if takes_over { &asked[..] } else { usual };
+        let mut answer = self.question(stream, first).await?;
+        if takes_over && answer.starts_with(LEADS) {
+            // It may have taken over already, and the answer was lost. Then it goes on where this
+            // node is. A file would have other data.
+            let again = self.question(stream, usual).await?;
+            if again.starts_with("+CONTINUE") {
+                answer = again;
+            }
+        }
+        let mut words = answer.split(' ');
+        match words.next().unwrap_or_default() {
+            "+FULLRESYNC" => {
+                let id = words.next().filter(|id| id.len() == MARK_BYTES);
+                let offset = words.next().and_then(|offset| offset.parse().ok());
+                let (Some(id), Some(offset)) = (id, offset) else {
+                    return Err(broken("Primary replied with wrong +FULLRESYNC syntax."));
+                };
+                info!("Full resync from primary: {id}:{offset}");
+                Ok(Answer::Full(StreamStart {
+                    id: id.into(),
+                    offset,
+                }))
+            }
+            "+CONTINUE" => {
+                info!("Successful partial resynchronization with primary.");
+                Ok(Answer::Continue(words.next().map(str::to_owned)))
+            }
+            "+DUALCHANNELSYNC" => Ok(Answer::DualChannel),
+            word => {
+                // Looked at with the next step anyhow.
+                let _ = self.executor.run(NoteRefusal(self.link)).await;
+                Err(broken(match word {
+                    "-NOMASTERLINK" | "-LOADING" => format!(
+                        "Primary is currently unable to PSYNC but should be in the future: {answer}"
+                    ),
+                    _ => format!("Unexpected reply to PSYNC from primary: {answer}"),
+                }))
+            }
+        }
+    }
+
+    /// Receives the primary's file and has it loaded.
+    async fn receive_file(&mut self, stream: &mut PeerStream, start: StreamStart) -> Step<()> {
+        let head = self.line(stream).await?;
+        let what = head.strip_prefix('$').ok_or_else(|| match head.strip_prefix('-') {
+            Some(error) => broken(format!("PRIMARY aborted replication with an error: {error}")),
+            None => broken(format!(
+                "Bad protocol from PRIMARY, the first byte is not '$' (we received '{head}'), are you sure the host \
+                 and port are right?"
+            )),
+        })?;
+        let length = match what.strip_prefix("EOF:") {
+            Some(mark) if mark.len() == MARK_BYTES => Length::Mark(mark.as_bytes().to_vec()),
+            _ => match what.parse() {
+                Ok(bytes) => Length::Known(bytes),
+                Err(_) => {
+                    return Err(broken(format!(
+                        "The primary's file has no length: '{head}'"
+                    )));
+                }
+            },
+        };
+        let total = match &length {
+            Length::Known(bytes) => Some(*bytes),
+            Length::Mark(_) => None,
+        };
+        let to = match self.plan.load {
+            LoadWay::FromDisk => "to disk",
+            LoadWay::AsItComes | LoadWay::Beside => "to parser",
+        };
+        match total {
+            Some(bytes) => {
+                info!("PRIMARY <-> REPLICA sync: receiving {bytes} bytes from primary {to}");
+            }
+            None => {
+                info!(
+                    "PRIMARY <-> REPLICA sync: receiving streamed RDB from primary with EOF {to}"
+                );
+            }
+        }
+        let begin = BeginSync(self.link, total, start.clone());
+        let begun = self.executor.run(begin).await;
+        let Some(count) = begun.ok().flatten() else {
+            return Err(End::Unwanted);
+        };
+        let add = |bytes: usize| count.add(bytes);
+        let failed = |e: io::Error| {
+            broken(format!(
+                "Opening the temp file needed for PRIMARY <-> REPLICA synchronization: {e}"
+            ))
+        };
+        if self.plan.load == LoadWay::FromDisk {
+            let (files, names) = (self.files.clone(), self.plan.file.clone());
+            let kept = beside(move || files.keep(&names)).await;
+            let Kept { to, whole } = kept.map_err(failed)?;
+            self.pass_on(stream, length, &to, add).await?;
+            let make_way = self.executor.run(MakeWayForSync(self.link));
+            // If the executor has ended, nobody writes files.
+            if !make_way.await.unwrap_or(true) {
+                return Err(End::Unwanted);
+            }
+            // An empty piece says that it is whole.
+            let written = match to.send(Vec::new()).await {
+                Ok(()) => whole.await,
+                Err(_) => whole.await,
+            };
+            if let Some(error) = written.unwrap_or_else(|_| Some("the thread has ended".into())) {
+                return Err(broken(format!(
+                    "Write error or short write writing to the DB dump file needed for PRIMARY <-> REPLICA \
+                     synchronization: {error}"
+                )));
+            }
+            let request = LoadRequest {
+                path: self.plan.file[0].clone(),
+                ..self.plan.request.clone()
+            };
+            let files = self.files.clone();
+            let opened = beside(move || files.open(request)).await;
+            let input = opened.map_err(failed)?;
+            if self.plan.is_logged {
+                // The log is the data's place. Another node may lead before it has all of the file.
+                let (files, path) = (self.files.clone(), self.plan.file[0].clone());
+                let unlinked = beside(move || files.unlink(&path)).await;
+                unlinked.map_err(failed)?;
+                self.file_bytes = count.bytes();
+            }
+            let loaded = self.load(input, start);
+            return self.wait_loaded(stream, loaded).await;
+        }
+        let fed = self.files.open_fed(self.plan.request.clone(), total);
+        let (input, to) = fed.map_err(failed)?;
+        let loaded = self.load(input, start);
+        self.pass_on(stream, length, &to, add).await?;
+        drop(to);
+        self.wait_loaded(stream, loaded).await
+    }
+
+    /// Has the executor load a file. What became of it comes later.
+    fn load(&mut self, input: Box<dyn RdbIn>, start: StreamStart) -> oneshot::Receiver<SyncEnd> {
+        let (tell, told) = oneshot::channel();
+        if self.plan.is_logged {
+            let (executor, link) = (self.executor.clone(), self.link);
+            self.logging = Some(tokio::spawn(async move {
+                // If nobody waits, so be it.
+                let _ = tell.send(logged::log_file(executor, link, input, start).await);
+            }));
+            return told;
+        }
+        let beside = self.plan.load == LoadWay::Beside;
+        let done = Box::new(move |end, gone: Option<_>| {
+            if gone.is_some() {
+                drop_elsewhere(gone);
+            }
+            // If nobody waits, so be it.
+            let _ = tell.send(end);
+        });
+        let mut load = SyncLoad::new(start, beside, done);
+        let is_kept = self.plan.load == LoadWay::FromDisk;
+        load.kept = is_kept.then(|| self.plan.file[0].clone());
+        let (executor, link) = (self.executor.clone(), self.link);
+        tokio::spawn(async move {
+            // If the executor has ended, `tell` is gone.
+            let _ = executor.run(LoadSync(link, input, Box::new(load))).await;
+        });
+        told
+    }
+
+    async fn wait_loaded(
+        &mut self,
+        stream: &mut PeerStream,
+        mut loaded: oneshot::Receiver<SyncEnd>,
+    ) -> Step<()> {
+        if self.plan.is_logged {
+            return self.wait_logged(stream, loaded).await;
+        }
+        // The primary closes a file channel behind the file. Without any connection the file is of
+        // use all the same: the next one goes on behind it. Otherwise whoever loads for longer than
+        // a connection lasts would never be done.
+        let mut is_lost = self.is_file_channel;
+        loop {
+            match timeout(ACK_PERIOD, &mut loaded).await {
+                Ok(end) => return outcome(end.ok()),
+                Err(_) if is_lost => {}
+                // The primary is to know that this node is there.
+                Err(_) => is_lost = self.send(stream, b"\n").await.is_err(),
+            }
+        }
+    }
+
+    /// Hands the file's bytes on, up to its end.
+    async fn pass_on(
+        &mut self,
+        stream: &mut PeerStream,
+        length: Length,
+        to: &mpsc::Sender<Vec<u8>>,
+        count: impl Fn(usize),
+    ) -> Step<()> {
+        let mut left = match &length {
+            Length::Known(bytes) => *bytes,
+            Length::Mark(_) => u64::MAX,
+        };
+        loop {
+            let is_over = match &length {
+                Length::Known(_) => left <= self.buf.len() as u64,
+                Length::Mark(mark) => self.buf.ends_with(mark),
+            };
+            let ready = match (&length, is_over) {
+                (Length::Known(_), true) => left as usize,
+                (Length::Known(_), false) => self.buf.len(),
+                // It may have begun.
+                (Length::Mark(_), _) => self.buf.len().saturating_sub(MARK_BYTES),
+            };
+            if ready > 0 {
+                let rest = self.buf.split_off(ready);
+                let piece = std::mem::replace(&mut self.buf, rest);
+                count(piece.len());
+                left -= piece.len() as u64;
+                if to.send(piece).await.is_err() {
+                    // Whoever takes them has ended, and says why.
+                    return Ok(());
+                }
+            }
+            if is_over {
+                if let Length::Mark(_) = length {
+                    self.buf.clear();
+                }
+                return Ok(());
+            }
+            self.read_more(stream).await?;
+        }
+    }
+
+    /// Has the stream executed until it ends.
+    async fn stream(&mut self, stream: &mut PeerStream) -> Step<()> {
+        let link = self.link;
+        let mut ticks = interval(ACK_PERIOD);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut last: Option<StreamAt> = None;
+        let mut asked = Asked::default();
+        let mut density = Density::new(Instant::now());
+        let mut looks = true;
+        let mut heard = Instant::now();
+        let mut acked = Instant::now();
+        loop {
+            if !self.buf.is_empty() || looks {
+                let was_held = last.is_some_and(|at| at.is_held);
+                let is_ahead = !self.ahead.is_empty();
+                let piece = match is_ahead {
+                    // It is kept here until the log has room.
+                    true if was_held => Vec::new(),
+                    true => self.ahead.take().unwrap_or_default(),
+                    false => std::mem::take(&mut self.buf),
+                };
+                // Behind a whole chunk there may be more.
+                let gathers = density.is_dense && (1..CHUNK_BYTES).contains(&piece.len());
+                let Ok(applied) = self.executor.begin(ApplyStream(link, piece)).await else {
+                    return Err(End::Unwanted);
+                };
+                if gathers {
+                    gather().await;
+                }
+                let Ok((at, commands, mut piece)) = applied.await else {
+                    return Err(End::Unwanted);
+                };
+                let Some(at) = at else {
+                    // What cannot be executed comes again: not at once.
+                    self.has_streamed = false;
+                    let reason = "The primary's stream cannot be executed: see the server's log";
+                    return Err(End::Broken(reason.into()));
+                };
+                if !self.plan.is_logged {
+                    density.note(commands, at.is_asked_for, Instant::now());
+                }
+                if is_ahead {
+                    // The primary hears of it once all of that is executed.
+                    last = at.is_held.then_some(at);
+                    if self.ahead.is_empty() && !self.plan.is_logged {
+                        info!(
+                            "Dual channel replication: Successfully streamed replication data into memory"
+                        );
+                    }
+                    if !at.is_held {
+                        continue;
+                    }
+                } else {
+                    piece.clear();
+                    self.buf = piece;
+                    let is_first = last.replace(at).is_none();
+                    if at.is_asked_for {
+                        asked.note(at.executed);
+                    }
+                    let is_there = asked.is_answered_by(at.offset);
+                    // The ticks have no turn while there is always more to read.
+                    let is_late = acked.elapsed() >= 2 * ACK_PERIOD;
+                    if is_there || is_first || is_late {
+                        acked = Instant::now();
+                        self.acknowledge(stream, at).await?;
+                    }
+                }
+            }
+            looks = false;
+            let is_held = last.is_some_and(|at| at.is_held);
+            self.buf.reserve(CHUNK_BYTES);
+            tokio::select! {
+                biased;
+                read = stream.read_buf(&mut self.buf), if !is_held => {
+                    heard = Instant::now();
+                    match read {
+                        Ok(0) => return Err(broken("Connection with primary lost.")),
+                        Ok(_) if density.is_dense => read_rest(stream, &mut self.buf).await,
+                        Ok(_) => {}
+                        Err(error) => {
+                            return Err(broken(format!("Reading from primary: {error}")));
+                        }
+                    }
+                }
+                () = tokio::time::sleep(LOG_POLL), if is_held || asked.is_open() => {
+                    looks = true;
+                    if is_held {
+                        heard = Instant::now();
+                    }
+                }
+                _ = ticks.tick() => {
+                    if heard.elapsed() > self.limit() {
+                        return Err(broken("PRIMARY timeout: no data nor PING received..."));
+                    }
+                    let at = self.executor.run(LookAtStream(link)).await;
+                    let Ok(Some(at)) = at else {
+                        return Err(End::Unwanted);
+                    };
+                    acked = Instant::now();
+                    let told = self.acknowledge(stream, at).await;
+                    // What is here is of use without the connection.
+                    if self.ahead.is_empty() {
+                        told?;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn acknowledge(&self, stream: &mut PeerStream, at: StreamAt) -> Step<()> {
+        let mut out = Vec::new();
+        let offset = at.offset.to_string();
+        match at.synced.map(|synced| synced.to_string()) {
+            Some(synced) => {
+                write::command(&mut out, &["REPLCONF", "ACK", &offset, "FACK", &synced]);
+            }
+            None => write::command(&mut out, &["REPLCONF", "ACK", &offset]),
+        }
+        self.send(stream, &out).await
+    }
+}
+
+/// Whether another server than `meant` has answered who it is. Its data would take the place of
+/// those that are here, which may be the last copy.
+///
+/// Some do not say it: the user of `primaryauth` may lack the right to ask. They count as the right
+/// one. One that is still starting does not. It says it soon, and may send its data before that.
+fn is_unrelated(answer: &str, meant: &str) -> bool {
+    match answer.starts_with('-') {
+        true => answer == NOBODY || answer.starts_with("-LOADING "),
+        false => answer != meant,
+    }
+}
+
+/// Takes what else is there already, up to a chunk. An end or an error behind it comes again.
+async fn read_rest(stream: &mut (impl AsyncRead + Unpin), buf: &mut Vec<u8>) {
+    while buf.len() < CHUNK_BYTES {
+        let read = tokio::select! {
+            biased;
+            read = stream.read_buf(buf) => read,
+            () = std::future::ready(()) => return,
+        };
+        if !matches!(read, Ok(1..)) {
+            return;
+        }
+    }
+}
+
+/// Lets a dense stream gather, so that many writes share what it costs to hand them over. The
+/// executor is at work meanwhile, and need not wake this thread when it is done.
+///
+/// This blocks the thread: every packet would wake it otherwise, and tokio's timers take a
+/// millisecond at least. So nothing else here is due more exactly than that. No log of a durable
+/// shard waits for this thread: those that follow do not gather.
+async fn gather() {
+    #[cfg(not(madsim))]
+    std::thread::sleep(GATHER);
+    #[cfg(madsim)]
+    tokio::time::sleep(GATHER).await;
+}
+
+/// Whether the stream is dense. Then it gathers.
+struct Density {
+    /// So many commands have come since then.
+    commands: u64,
+    since: Instant,
+    /// How it was in the last period.
+    is_dense: bool,
+}
+
+impl Density {
+    fn new(now: Instant) -> Density {
+        Density {
+            commands: 0,
+            since: now,
+            is_dense: false,
+        }
+    }
+
+    /// So many commands have come. Where the primary asks for an acknowledgement, clients wait for
+    /// it. They are about to do so again, so nothing gathers for a while.
+    fn note(&mut self, commands: u64, is_asked_for: bool, now: Instant) {
+        self.commands += commands;
+        let took = now.saturating_duration_since(self.since);
+        if is_asked_for || took >= COUNT_PERIOD {
+            let is_dense = self.commands as f64 >= DENSE_RATE * took.as_secs_f64();
+            *self = Density {
+                is_dense: is_dense && !is_asked_for,
+                ..Density::new(now)
+            };
+        }
+    }
+}
+
+/// Offsets at which the primary has asked how far this node is, and has heard nothing yet: the
+/// first and the last one.
+#[derive(Default)]
+struct Asked(Option<(u64, u64)>);
+
+impl Asked {
+    fn note(&mut self, upto: u64) {
+        let first = self.0.map_or(upto, |(first, _)| first);
+        self.0 = Some((first, upto));
+    }
+
+    fn is_open(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Whether the primary is to hear of this offset now. The last place is not waited for: while
+    /// others write it asks again and again, and the disk or the quorum is always a little behind.
+    fn is_answered_by(&mut self, offset: u64) -> bool {
+        let Some((_, last)) = self.0.filter(|(first, _)| offset >= *first) else {
+            return false;
+        };
+        self.0 = (offset < last).then_some((last, last));
+        true
+    }
+}
+
+/// What the end of a file's loading means for the link. `None`: nobody can tell any more.
+fn outcome(end: Option<SyncEnd>) -> Step<()> {
+    match end {
+        Some(SyncEnd::Loaded) => Ok(()),
+        Some(SyncEnd::Failed) => Err(End::Unloadable),
+        Some(SyncEnd::GivenUp) | None => Err(End::Unwanted),
+    }
+}
+
+/// How the end of a file is known.
+enum Length {
+    Known(u64),
+    Mark(Vec<u8>),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[cfg(not(madsim))]
+    #[tokio::test]
+    async fn others_go_on_while_a_disk_hangs() {
+        let (answer, disk) = std::sync::mpsc::channel();
+        let asks = beside(move || disk.recv().map_err(io::Error::other));
+        let goes_on = async { answer.send(7) };
+        let (answered, sent) = tokio::join!(asks, goes_on);
+        sent.expect("somebody waits");
+        assert_eq!(answered.expect("an answer"), 7);
+    }
+
+    #[test]
+    fn a_server_is_unrelated_if_it_says_so() {
+        let [meant, other] = ["a", "b"].map(|digit| digit.repeat(40));
+        let known = [
+            (&meant[..], false),
+            (&other[..], true),
+            (NOBODY, true),
+            ("-LOADING Valkey is loading the dataset in memory", true),
+            ("-ERR unknown command 'CLUSTER'", false),
+            ("-NOPERM this user has no permissions", false),
+        ];
+        for (answer, is_other) in known {
+            assert_eq!(is_unrelated(answer, &meant), is_other, "{answer}");
+        }
+    }
+
+    /// Clients that say `WAIT` would wait for a second otherwise.
+    #[test]
+    fn a_primary_that_asks_again_and_again_is_answered() {
+        let mut asked = Asked::default();
+        assert!(!asked.is_answered_by(10));
+        let mut answers = 0;
+        for place in 1..=10 {
+            asked.note(place * 10);
+            // The disk has all but the last piece.
+            answers += u32::from(asked.is_answered_by(place * 10 - 10));
+        }
+        assert_eq!(answers, 9);
+        assert!(asked.is_open() && !asked.is_answered_by(99));
+        assert!(asked.is_answered_by(100) && !asked.is_open());
+    }
+
+    /// For 100 ms there is a command each time so many microseconds have passed. Returns the end.
+    fn send(density: &mut Density, mut now: Instant, gap_us: u64) -> Instant {
+        for _ in 0..100_000 / gap_us {
+            now += Duration::from_micros(gap_us);
+            density.note(1, false, now);
+        }
+        now
+    }
+
+    #[test]
+    fn only_a_dense_stream_gathers() {
+        let begin = Instant::now();
+        let mut density = Density::new(begin);
+        let now = send(&mut density, begin, 100);
+        assert!(!density.is_dense, "10,000 a second");
+        let now = send(&mut density, now, 20);
+        assert!(density.is_dense, "50,000 a second");
+        density.note(1, false, now + Duration::from_secs(1));
+        assert!(!density.is_dense, "a write behind a pause");
+    }
+
+    /// `WAIT` would take longer.
+    #[test]
+    fn a_stream_that_asks_for_acknowledgements_does_not_gather() {
+        let begin = Instant::now();
+        let mut density = Density::new(begin);
+        let mut now = send(&mut density, begin, 10);
+        assert!(density.is_dense);
+        for _ in 0..20 {
+            density.note(100, true, now);
+            assert!(!density.is_dense);
+            now += COUNT_PERIOD / 2;
+            density.note(1000, false, now);
+            assert!(!density.is_dense, "it has asked just now");
+        }
+        send(&mut density, now, 10);
+        assert!(density.is_dense);
+    }
+
+    #[tokio::test]
+    async fn all_that_is_there_is_one_piece() {
+        let mut stream = (&b"one"[..]).chain(&b"two"[..]).chain(&b"three"[..]);
+        let mut buf = Vec::with_capacity(CHUNK_BYTES);
+        assert_eq!(stream.read_buf(&mut buf).await.ok(), Some(3));
+        read_rest(&mut stream, &mut buf).await;
+        assert_eq!(buf, b"onetwothree");
+        let long = vec![0_u8; 3 * CHUNK_BYTES];
+        read_rest(&mut &long[..], &mut buf).await;
+        assert!((CHUNK_BYTES..2 * CHUNK_BYTES).contains(&buf.len()));
+        // Nothing comes for now.
+        let (mut stream, _other) = tokio::io::duplex(8);
+        buf.clear();
+        read_rest(&mut stream, &mut buf).await;
+        assert!(buf.is_empty());
+    }
+}

@@ -1,0 +1,297 @@
+//! Full synchronizations on two connections (`dual-channel-replication-enabled`), the replica's
+//! side.
+//!
+//! The primary's file comes on a connection of its own, the *file channel*. Meanwhile the main
+//! connection asks for what is behind the file, and keeps it until the file is loaded. So the
+//! primary need not. See the primary's side in `holdfast_executor::followers`.
+
+use super::{ACK_PERIOD, CHUNK_BYTES, End, MARK_BYTES, RETRY, Session, Step, broken};
+use holdfast_executor::COMPATIBLE_VALKEY_VERSION;
+use holdfast_executor::following::{Ahead, Stage, StreamStart};
+use holdfast_executor::requests::{AbandonSync, NoteLink};
+use holdfast_net::tls::Tls;
+use holdfast_net::tls::peer::PeerStream;
+use holdfast_resp::write;
+use std::collections::VecDeque;
+use std::pin::pin;
+use std::sync::Arc;
+use tokio::io::AsyncReadExt;
+use tokio::time::timeout;
+use tracing::{debug, info};
+
+/// More pieces than these are freed by a thread of their own.
+const FREED_HERE_MAX: usize = 16;
+
+/// What has come of the stream before the file was loaded, in order.
+#[derive(Default)]
+pub(super) struct Gathered {
+    pieces: VecDeque<Vec<u8>>,
+    /// What the executor knows of it.
+    told: Arc<Ahead>,
+}
+
+impl Gathered {
+    pub fn new(told: Arc<Ahead>) -> Gathered {
+        Gathered {
+            pieces: VecDeque::new(),
+            told,
+        }
+    }
+
+    /// Whether there is nothing more.
+    pub fn is_empty(&self) -> bool {
+        self.pieces.is_empty()
+    }
+
+    /// One more piece, which has been counted.
+    pub fn push(&mut self, piece: Vec<u8>) {
+        self.pieces.push_back(piece);
+    }
+
+    pub fn take(&mut self) -> Option<Vec<u8>> {
+        let piece = self.pieces.pop_front();
+        let left = match (&piece, self.pieces.is_empty()) {
+            (Some(piece), false) => self.told.bytes().saturating_sub(piece.len() as u64),
+            _ => 0,
+        };
+        self.told.set(left);
+        piece
+    }
+}
+
+impl Drop for Gathered {
+    fn drop(&mut self) {
+        self.told.set(0);
+        let pieces = std::mem::take(&mut self.pieces);
+        if pieces.len() > FREED_HERE_MAX {
+            self.told.note_freed(pieces.len());
+            // Without a thread they are freed here.
+            #[cfg(not(madsim))]
+            let _ = std::thread::Builder::new().spawn(move || drop(pieces));
+        }
+    }
+}
+
+/// What the primary says in front of a file.
+struct Offer {
+    /// Where the stream goes on behind it.
+    start: StreamStart,
+    /// The file channel, as the primary calls it.
+    client: String,
+}
+
+impl Session {
+    /// Has the primary's file come on another connection, and the stream behind it on this one.
+    pub(super) async fn receive_apart(&mut self, main: &mut PeerStream, tls: &Tls) -> Step<()> {
+        info!("Dual channel replication: PSYNC is not possible, initialize RDB channel.");
+        let mut channel = Session {
+            executor: self.executor.clone(),
+            files: self.files.clone(),
+            link: self.link,
+            plan: self.plan.clone(),
+            buf: Vec::new(),
+            ahead: Gathered::default(),
+            is_file_channel: true,
+            has_streamed: false,
+            logging: None,
+            file_bytes: 0,
+        };
+        let mut stream = channel.connect(tls).await?;
+        let offer = {
+            let mut asked = pin!(channel.ask_for_file(&mut stream));
+            loop {
+                match timeout(ACK_PERIOD, &mut asked).await {
+                    Ok(offer) => break offer?,
+                    // Others may get a file first. The primary closes clients that are silent.
+                    Err(_) => self.send(main, b"\n").await?,
+                }
+            }
+        };
+        let received = self
+            .receive_both(main, &mut channel, &mut stream, &offer)
+            .await;
+        if received.is_err() {
+            info!("Dual channel replication: Aborting dual channel sync");
+            // If the executor has ended, nothing is loaded.
+            let _ = self.executor.run(AbandonSync(self.link)).await;
+        }
+        received
+    }
+
+    async fn receive_both(
+        &mut self,
+        main: &mut PeerStream,
+        channel: &mut Session,
+        stream: &mut PeerStream,
+        offer: &Offer,
+    ) -> Step<()> {
+        let (executor, link) = (self.executor.clone(), self.link);
+        self.plan.ahead.begin();
+        let mut file = pin!(channel.receive_file(stream, offer.start.clone()));
+        let mut is_loaded = false;
+        {
+            let mut asked = pin!(self.ask_behind(main, offer));
+            loop {
+                tokio::select! {
+                    biased;
+                    answer = &mut asked => break answer?,
+                    loaded = &mut file, if !is_loaded => {
+                        if matches!(loaded, Err(End::Broken(_) | End::Unloadable)) {
+                            // The primary's log says why the stream cannot go on there. So it is
+                            // asked all the same. Nothing else is tried before that time.
+                            let _ = timeout(RETRY, &mut asked).await;
+                        }
+                        loaded?;
+                        is_loaded = true;
+                        // There is no stream yet.
+                        let noted = executor.run(NoteLink(link, Stage::Handshake));
+                        if !noted.await.unwrap_or(false) {
+                            return Err(End::Unwanted);
+                        }
+                    }
+                }
+            }
+        }
+        if is_loaded {
+            debug!("Dual channel replication: Psync established after rdb load");
+            return self.note(Stage::Connected).await;
+        }
+        tokio::select! {
+            biased;
+            loaded = &mut file => loaded,
+            lost = self.gather(main) => lost,
+        }
+    }
+
+    /// Asks for the file, on its own connection.
+    async fn ask_for_file(&mut self, stream: &mut PeerStream) -> Step<Offer> {
+        let mut out = Vec::new();
+        let mut answers = 1 + usize::from(self.write_auth(&mut out));
+        let port = self.plan.announced_port.to_string();
+        write::command(
+            &mut out,
+            &[
+                "REPLCONF",
+                "capa",
+                "eof",
+                "rdb-only",
+                "1",
+                "rdb-channel",
+                "1",
+                "listening-port",
+                &port,
+                "version",
+                COMPATIBLE_VALKEY_VERSION,
+            ],
+        );
+        if let Some(ip) = &self.plan.announced_ip {
+            write::command(&mut out, &["REPLCONF", "ip-address", ip]);
+            answers += 1;
+        }
+        self.send(stream, &out).await?;
+        for _ in 0..answers {
+            let answer = self.line(stream).await?;
+            if answer.starts_with('-') {
+                return Err(broken(format!(
+                    "Dual channel replication: the primary refuses the RDB channel: {answer}"
+                )));
+            }
+        }
+        out.clear();
+        write::command(&mut out, &["SYNC"]);
+        self.send(stream, &out).await?;
+        let line = self.line(stream).await?;
+        let words = line.strip_prefix("$ENDOFF:").unwrap_or_default();
+        let words: Vec<&str> = words.split(' ').collect();
+        // The file itself says which database the stream has selected.
+        if let [offset, id, _, client] = words[..]
+            && let Ok(offset) = offset.parse()
+            && id.len() == MARK_BYTES
+        {
+            return Ok(Offer {
+                start: StreamStart {
+                    id: id.into(),
+                    offset,
+                },
+                client: client.into(),
+            });
+        }
+        Err(broken(format!(
+            "Dual channel replication: Received unexpected $ENDOFF response: {line}"
+        )))
+    }
+
+    /// Asks for what is behind the file, on the main connection.
+    async fn ask_behind(&mut self, main: &mut PeerStream, offer: &Offer) -> Step<()> {
+        let mut out = Vec::new();
+        write::command(&mut out, &["REPLCONF", "set-rdb-client-id", &offer.client]);
+        self.send(main, &out).await?;
+        let answer = self.line(main).await?;
+        if answer.starts_with('-') {
+            return Err(broken(format!(
+                "Dual channel replication: the primary does not know its RDB channel: {answer}"
+            )));
+        }
+        // If the executor has ended, the next step finds out.
+        let _ = self.executor.read(|ex| ex.pause_before_stream()).await;
+        let (id, next) = (&offer.start.id, (offer.start.offset + 1).to_string());
+        info!(
+            "Dual channel replication: Trying a partial resynchronization using main channel (request {id}:{next})."
+        );
+        out.clear();
+        write::command(&mut out, &["PSYNC", id, &next]);
+        self.send(main, &out).await?;
+        let answer = self.line(main).await?;
+        let mut words = answer.split(' ');
+        // Under another name the stream may have another history behind the file. The next attempt
+        // hears from where on.
+        let goes_on =
+            words.next() == Some("+CONTINUE") && words.next().is_none_or(|name| name == id);
+        if !goes_on {
+            return Err(broken(format!(
+                "Dual channel replication: Aborting dual channel sync. Main channel psync result {answer}"
+            )));
+        }
+        info!(
+            "Dual channel replication: PRIMARY <-> REPLICA sync: Primary accepted a Partial Resynchronization."
+        );
+        Ok(())
+    }
+
+    /// Keeps what comes of the stream. Ends only if the connection does.
+    async fn gather(&mut self, main: &mut PeerStream) -> Step<()> {
+        let max = self.plan.ahead_bytes_max as u64;
+        // Some may have come with the primary's last line.
+        self.plan.ahead.add(self.buf.len());
+        loop {
+            if self.buf.len() >= CHUNK_BYTES {
+                let piece = std::mem::take(&mut self.buf);
+                self.ahead.push(piece);
+            }
+            if max > 0 && self.plan.ahead.bytes() > max {
+                info!(
+                    "Dual channel replication: Replication buffer limit reached ({max} bytes), stopping buffering. \
+                     Further accumulation will occur on primary side."
+                );
+                return std::future::pending().await;
+            }
+            // Each piece is filled, however little comes at a time.
+            if self.buf.capacity() < CHUNK_BYTES {
+                self.buf.reserve_exact(CHUNK_BYTES - self.buf.len());
+            }
+            match main.read_buf(&mut self.buf).await {
+                Ok(0) => {
+                    return Err(broken(
+                        "Dual channel replication: Provisional primary closed connection",
+                    ));
+                }
+                Ok(bytes) => self.plan.ahead.add(bytes),
+                Err(error) => {
+                    return Err(broken(format!(
+                        "Dual channel replication: Reading from primary: {error}"
+                    )));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! Full synchronizations of a durable shard: its log takes the primary's file.
+//!
+//! That may take longer than the primary keeps what is written meanwhile. So the stream is read at
+//! the same time, and kept here until the log has the file. Otherwise the next attempt would need a
+//! new file, and so would each one after it.
+
+use super::{ACK_PERIOD, CHUNK_BYTES, End, LOG_POLL, Session, Step, outcome};
+use holdfast_executor::following::{StreamStart, Taken};
+use holdfast_executor::persist::RdbIn;
+use holdfast_executor::persist::load::SyncEnd;
+use holdfast_executor::requests::LogFilePiece;
+use holdfast_executor::seam::ExecutorHandle;
+use holdfast_net::tls::peer::PeerStream;
+use holdfast_resp::write;
+use tokio::io::AsyncReadExt;
+use tokio::sync::oneshot;
+use tokio::time::{MissedTickBehavior, interval};
+use tracing::{info, warn};
+
+/// At least so much of the stream is kept, as a part of the file before it. The longer that is,
+/// the longer the log takes for it, and the more is written meanwhile.
+const KEPT_PART: u64 = 8;
+
+/// How much of the stream is kept until the log has a file of this length. 0: all. `limit`: how far
+/// a replica may lag behind this node (`client-output-buffer-limit`).
+fn kept_bytes_max(limit: usize, file_bytes: u64) -> u64 {
+    match limit as u64 {
+        0 => 0,
+        limit => limit.max(file_bytes / KEPT_PART),
+    }
+}
+
+/// Has the shard's log take the primary's file, as fast as it commits what is in it.
+pub(super) async fn log_file(
+    executor: ExecutorHandle,
+    link: u64,
+    mut input: Box<dyn RdbIn>,
+    start: StreamStart,
+) -> SyncEnd {
+    let mut later = None;
+    loop {
+        let Some(piece) = later.take().or_else(|| input.poll()) else {
+            tokio::time::sleep(LOG_POLL).await;
+            continue;
+        };
+        match executor.run(LogFilePiece(link, piece, start.clone())).await {
+            Ok(Taken::Piece(keys)) => keys.into_iter().for_each(|keys| input.give_back(keys)),
+            Ok(Taken::Later(piece)) => {
+                later = Some(piece);
+                tokio::time::sleep(LOG_POLL).await;
+            }
+            Ok(Taken::End(end)) => return end,
+            Err(_) => return SyncEnd::GivenUp,
+        }
+    }
+}
+
+impl Session {
+    /// Keeps the primary's stream until the log has the file, up to [`kept_bytes_max`]. The primary
+    /// has to keep what is behind that.
+    pub(super) async fn wait_logged(
+        &mut self,
+        stream: &mut PeerStream,
+        mut logged: oneshot::Receiver<SyncEnd>,
+    ) -> Step<()> {
+        let mut ack = Vec::new();
+        // Some primaries send nothing behind the file before they hear of its end. Nothing of it is
+        // committed for sure.
+        write::command(&mut ack, &["REPLCONF", "ACK", "0"]);
+        let mut ticks = interval(ACK_PERIOD);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let bytes_max = kept_bytes_max(self.plan.ahead_bytes_max, self.file_bytes);
+        self.plan.ahead.begin();
+        // Some of it may have come with the end of the file.
+        self.plan.ahead.add(self.buf.len());
+        // What has come is of use without the connection. The next one goes on behind it.
+        let mut is_lost = false;
+        let mut had_room = true;
+        loop {
+            if self.buf.len() >= CHUNK_BYTES {
+                let piece = std::mem::take(&mut self.buf);
+                self.ahead.push(piece);
+            }
+            let has_room = bytes_max == 0 || self.plan.ahead.bytes() <= bytes_max;
+            if std::mem::replace(&mut had_room, has_room) && !has_room {
+                warn!(
+                    "Clients have written more than {bytes_max} bytes to the primary while this \
+                     shard's log takes its file, and no more are kept here. If the file comes \
+                     again and again, raise the limit for replicas in \
+                     'client-output-buffer-limit' on all nodes of this shard"
+                );
+            }
+            // Each piece is filled, however little comes at a time.
+            if self.buf.capacity() < CHUNK_BYTES {
+                self.buf.reserve_exact(CHUNK_BYTES - self.buf.len());
+            }
+            tokio::select! {
+                biased;
+                end = &mut logged => return match end {
+                    Ok(SyncEnd::Failed) => Err(End::Useless),
+                    end => outcome(end.ok()),
+                },
+                _ = ticks.tick(), if !is_lost => {
+                    is_lost = self.send(stream, &ack).await.is_err();
+                }
+                read = stream.read_buf(&mut self.buf), if has_room && !is_lost => match read {
+                    Ok(0) | Err(_) => {
+                        info!("Connection with primary lost while the log takes its file");
+                        is_lost = true;
+                    }
+                    Ok(bytes) => self.plan.ahead.add(bytes),
+                },
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Otherwise the copy of a large server would begin anew again and again.
+    #[test]
+    fn the_longer_a_file_is_the_more_is_kept_behind_it() {
+        const MIB: usize = 1 << 20;
+        let kept = |limit, file_mib: u64| kept_bytes_max(limit, file_mib << 20) >> 20;
+        assert_eq!(kept(256 * MIB, 100), 256);
+        assert_eq!(kept(256 * MIB, 40_000), 5000);
+        assert_eq!(kept(0, 40_000), 0, "no limit");
+    }
+}

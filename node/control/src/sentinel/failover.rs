@@ -1,0 +1,114 @@
+//! `SENTINEL FAILOVER`: sends `FAILOVER` to the primary on the client's behalf.
+//!
+//! The Sentinel port accepts any password, and must not become a way around the primary's access
+//! control. So the command goes to the primary's client port, with the credentials that the client
+//! has given here and over the same kind of connection. The primary decides, and logs refusals.
+
+use super::view::{Node, Way};
+use holdfast_net::tls::peer::PeerStream;
+use holdfast_net::tls::{Link, Tls};
+use holdfast_resp::reply::{self, Reply};
+use holdfast_resp::write;
+use std::io;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::timeout;
+
+/// Limit for the connection and the handover together.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const REPLY_BYTES_MAX: usize = 16 << 10;
+
+/// The arguments of the client's last `AUTH`.
+pub type Login = Vec<Vec<u8>>;
+
+/// Returns when another node is the primary.
+///
+/// # Errors
+/// The error for the client, with its code word.
+pub async fn request(primary: &Node, way: &Way, login: &Login, tls: &Tls) -> Result<(), String> {
+    let (host, port) = primary.place(way);
+    let advice = format!("Send FAILOVER to the primary at {host}:{port}");
+    let exchange = async {
+        let mut stream = connect(primary, way, tls).await?;
+        // A node's certificate can log it in as a user. `RESET` drops that identity.
+        if way.reach.tls {
+            let reset = call(&mut stream, &[b"RESET"]).await?;
+            if matches!(reset, Reply::Error(_)) {
+                return Ok(reset);
+            }
+        }
+        if !login.is_empty() {
+            let words = login.iter().map(Vec::as_slice);
+            let auth: Vec<&[u8]> = [&b"AUTH"[..]].into_iter().chain(words).collect();
+            let authenticated = call(&mut stream, &auth).await?;
+            if !authenticated.is_ok() {
+                return Ok(authenticated);
+            }
+        }
+        call(&mut stream, &[b"FAILOVER"]).await
+    };
+    let answer: io::Result<Reply> = match timeout(TIMEOUT, exchange).await {
+        Ok(answer) => answer,
+        Err(_) => Err(io::ErrorKind::TimedOut.into()),
+    };
+    match answer {
+        Ok(reply) if reply.is_ok() => Ok(()),
+        Ok(Reply::Error(text)) => Err(refusal(&String::from_utf8_lossy(&text), &advice)),
+        Ok(_) => Err(format!("ERR The primary's reply is not valid. {advice}")),
+        Err(error) => Err(format!(
+            "ERR The failover is not confirmed: {error}. {advice}"
+        )),
+    }
+}
+
+/// The primary's error, with Sentinel's code word where there is one.
+fn refusal(error: &str, advice: &str) -> String {
+    if error.contains("requires connected replicas") || error.contains("does not take over") {
+        let cause = error.trim_start_matches("ERR ");
+        format!("NOGOODSLAVE No suitable replica to promote. {cause}")
+    } else if error.starts_with("NOAUTH") {
+        format!("{error} Send AUTH here with a login that may run FAILOVER on the primary")
+    } else {
+        format!("{}. {advice}", error.trim_end_matches('.'))
+    }
+}
+
+/// Connects only in a way that grants the client nothing that it could not get by itself.
+async fn connect(primary: &Node, way: &Way, tls: &Tls) -> io::Result<PeerStream> {
+    let (host, _) = primary.place(way);
+    let port = primary.ports[usize::from(way.reach.tls)];
+    if port == 0 {
+        return Err(io::Error::other(match way.reach.tls {
+            true => "the primary has no TLS port",
+            false => "the primary accepts only TLS connections",
+        }));
+    }
+    let stream = tls.reach(host, port).await?;
+    // Protected mode trusts loopback connections.
+    if stream.local_addr()?.ip().to_canonical().is_loopback() && !way.is_loopback {
+        return Err(io::Error::other("the primary has a loopback address"));
+    }
+    if !way.reach.tls {
+        return Ok(stream.into());
+    }
+    let mut links = [Link::Replication, Link::Cluster].into_iter();
+    match links.find(|link| tls.is_for(*link)) {
+        Some(link) => tls.connect(link, stream).await,
+        None => Err(io::Error::other("TLS between nodes is not configured")),
+    }
+}
+
+async fn call(stream: &mut PeerStream, words: &[&[u8]]) -> io::Result<Reply> {
+    let mut bytes = Vec::new();
+    write::command(&mut bytes, words);
+    stream.write_all(&bytes).await?;
+    stream.flush().await?;
+    bytes.clear();
+    while bytes.len() < REPLY_BYTES_MAX && stream.read_buf(&mut bytes).await? > 0 {
+        let parsed = reply::parse(&bytes).map_err(|_| io::ErrorKind::InvalidData)?;
+        if let Some((reply, _)) = parsed {
+            return Ok(reply);
+        }
+    }
+    Err(io::ErrorKind::UnexpectedEof.into())
+}

@@ -1,0 +1,262 @@
+//! `sentinel-port`: answers what clients ask a Sentinel.
+//!
+//! Clients that know Sentinels find the primary of a durable server here. The nodes elect it by
+//! themselves, so the only change that a client can ask for is a [`failover`]. The executor is not
+//! involved: a witness answers as well, and so does a node that runs a long script.
+
+mod answers;
+mod failover;
+mod view;
+
+use answers::{Client, Next};
+use holdfast_cluster_bus::{Bus, Reach};
+use holdfast_executor::config::Config;
+#[cfg(not(madsim))]
+use holdfast_net::listen::{KEEPALIVE, listen_all};
+use holdfast_net::tls::Tls;
+use holdfast_raft_log::Group;
+use holdfast_resp::{Limits, Parse, RequestParser, write};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::timeout;
+use view::{View, Way};
+
+/// Connections at a time. A client may keep one for as long as it runs.
+const CONNECTIONS_MAX: usize = 4096;
+/// Bytes of a command.
+const COMMAND_MAX: usize = 64 << 10;
+/// For a TLS handshake, and for each answer to be written.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// How long `SENTINEL FAILOVER` waits until this node knows a primary.
+const PRIMARY_WAIT: Duration = Duration::from_secs(2);
+/// What a TLS connection begins with. No command does.
+#[cfg(not(madsim))]
+const TLS_HANDSHAKE: u8 = 0x16;
+
+pub struct Sentinel {
+    view: watch::Sender<Arc<View>>,
+    /// Clients are told host names.
+    by_name: bool,
+}
+
+/// What all connections share.
+#[derive(Clone)]
+struct Shared {
+    names: Arc<[String]>,
+    view: watch::Receiver<Arc<View>>,
+    tls: Tls,
+    clients: Arc<AtomicU64>,
+}
+
+impl Sentinel {
+    /// `None` without `sentinel-port`.
+    ///
+    /// # Errors
+    /// An address cannot be listened on.
+    pub async fn start(config: &Config, tls: &Tls) -> io::Result<Option<Sentinel>> {
+        let port = u16::try_from(config.int("sentinel-port")).unwrap_or(0);
+        if port == 0 {
+            return Ok(None);
+        }
+        let (view, shown) = watch::channel(Arc::default());
+        let shared = Shared {
+            names: config
+                .get("sentinel-names")
+                .split_whitespace()
+                .map(str::to_owned)
+                .collect(),
+            view: shown,
+            tls: tls.clone(),
+            clients: Arc::default(),
+        };
+        let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        for listener in listen(config.get("bind"), port).await? {
+            tokio::spawn(accept(listener, shared.clone(), room.clone()));
+        }
+        let by_name = config.get("cluster-preferred-endpoint-type") == "hostname";
+        Ok(Some(Sentinel { view, by_name }))
+    }
+
+    /// What the bus and the shard's log know of the nodes.
+    pub fn show(&self, bus: &Bus, group: Option<&Group>) {
+        let next = View::of(bus, group, self.by_name);
+        self.view.send_if_modified(|view| {
+            let next = next.after(view);
+            let is_news = next != **view;
+            if is_news {
+                *view = Arc::new(next);
+            }
+            is_news
+        });
+    }
+}
+
+#[cfg(not(madsim))]
+async fn listen(hosts: &str, port: u16) -> io::Result<Vec<TcpListener>> {
+    let listeners = listen_all(hosts, port, "'sentinel-port'")?.into_iter();
+    listeners.map(TcpListener::from_std).collect()
+}
+
+#[cfg(madsim)]
+async fn listen(hosts: &str, port: u16) -> io::Result<Vec<TcpListener>> {
+    let host = hosts.split_whitespace().next().unwrap_or_default();
+    Ok(vec![TcpListener::bind((host, port)).await?])
+}
+
+async fn accept(listener: TcpListener, shared: Shared, room: Arc<Semaphore>) {
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => {
+                let Ok(permit) = room.clone().try_acquire_owned() else {
+                    continue;
+                };
+                let shared = shared.clone();
+                tokio::spawn(async move {
+                    if let Err(error) = shared.serve(stream).await {
+                        tracing::debug!("a client of 'sentinel-port' has ended: {error}");
+                    }
+                    drop(permit);
+                });
+            }
+            Err(error) => {
+                tracing::warn!("Accepting a connection at 'sentinel-port': {error}");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+}
+
+impl Shared {
+    async fn serve(self, stream: TcpStream) -> io::Result<()> {
+        let _ = stream.set_nodelay(true);
+        #[cfg(not(madsim))]
+        let _ = socket2::SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE);
+        let local = stream.local_addr()?.ip().to_canonical();
+        #[cfg_attr(madsim, allow(unused_mut, reason = "the simulator has no TLS"))]
+        let mut way = Way {
+            reach: Reach {
+                tls: false,
+                ipv6: local.is_ipv6(),
+            },
+            local: local.to_string(),
+            is_loopback: stream.peer_addr()?.ip().to_canonical().is_loopback(),
+        };
+        #[cfg(not(madsim))]
+        if let Some(tls) = self.tls.for_clients() {
+            let mut first = [0];
+            stream.peek(&mut first).await?;
+            if first[0] == TLS_HANDSHAKE {
+                way.reach.tls = true;
+                let handshake = tokio_rustls::TlsAcceptor::from(tls).accept(stream);
+                return self.talk(timeout(PATIENCE, handshake).await??, way).await;
+            }
+        }
+        self.talk(stream, way).await
+    }
+
+    /// Answers a client until it goes, or does not read its answers.
+    async fn talk(mut self, stream: impl AsyncRead + AsyncWrite, way: Way) -> io::Result<()> {
+        let (mut from, mut to) = tokio::io::split(stream);
+        let id = self.clients.fetch_add(1, Ordering::Relaxed) + 1;
+        let view = self.view.borrow_and_update().clone();
+        let mut client = Client::new(id, way, self.names.clone(), view);
+        let (mut parser, mut input, mut out) = (RequestParser::new(), Vec::new(), Vec::new());
+        loop {
+            let mut next = tokio::select! {
+                read = from.read_buf(&mut input) => match read? {
+                    0 => Next::Close,
+                    _ => answer(&mut client, &mut parser, &mut input, &mut out),
+                },
+                // Its sender lives as long as the process.
+                Ok(()) = self.view.changed() => {
+                    let view = self.view.borrow_and_update().clone();
+                    client.on_view(view, &mut out);
+                    Next::Continue
+                }
+            };
+            while next == Next::FailOver {
+                match self.fail_over(&client).await {
+                    Ok(()) => write::ok(&mut out),
+                    Err(text) => write::error(&mut out, text.as_bytes()),
+                }
+                next = answer(&mut client, &mut parser, &mut input, &mut out);
+            }
+            if !out.is_empty() {
+                timeout(PATIENCE, to.write_all(&out)).await??;
+                timeout(PATIENCE, to.flush()).await??;
+                out.clear();
+            }
+            if next == Next::Close {
+                return to.shutdown().await;
+            }
+        }
+    }
+
+    async fn fail_over(&self, client: &Client) -> Result<(), String> {
+        let mut view = self.view.clone();
+        let until_known = async {
+            loop {
+                let primary = view.borrow_and_update().primary.clone();
+                if let Some(primary) = primary.filter(|primary| !primary.is_down()) {
+                    return Some(primary);
+                }
+                view.changed().await.ok()?;
+            }
+        };
+        let Ok(Some(primary)) = timeout(PRIMARY_WAIT, until_known).await else {
+            let text = "NOGOODSLAVE FAILOVER needs a primary, and this node reaches none. A quorum \
+                        of the nodes elects one without it";
+            return Err(text.to_owned());
+        };
+        failover::request(&primary, client.way(), client.login(), &self.tls).await
+    }
+}
+
+/// Answers the commands in `input`, up to one that ends the connection or has to wait.
+fn answer(
+    client: &mut Client,
+    parser: &mut RequestParser,
+    input: &mut Vec<u8>,
+    out: &mut Vec<u8>,
+) -> Next {
+    let limits = Limits {
+        bulk_bytes_max: COMMAND_MAX,
+        authenticated: true,
+    };
+    let mut used = 0;
+    loop {
+        let rest = &input[used..];
+        used += match parser.parse(rest, &limits) {
+            Ok(Parse::Incomplete { .. }) if rest.len() <= COMMAND_MAX => {
+                input.drain(..used);
+                return Next::Continue;
+            }
+            Ok(Parse::Incomplete { .. }) => {
+                write::error(out, b"ERR too long a command");
+                return Next::Close;
+            }
+            Ok(Parse::Empty { consumed }) => consumed,
+            Ok(Parse::Command { consumed }) => {
+                let argv: Vec<&[u8]> = parser.args(rest).collect();
+                let next = client.on_command(&argv, out);
+                if next != Next::Continue {
+                    input.drain(..used + consumed);
+                    return next;
+                }
+                consumed
+            }
+            Err(error) => {
+                write::error(out, format!("ERR {error}").as_bytes());
+                return Next::Close;
+            }
+        };
+    }
+}
+
+#[cfg(all(test, not(madsim)))]
+mod tests;

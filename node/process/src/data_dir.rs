@@ -1,0 +1,94 @@
+//! Checks at startup that this node may use its data directory and will read what it holds.
+
+use holdfast_executor::config::Config;
+use holdfast_os::errors::at;
+use holdfast_os::locks::lock;
+use holdfast_raft_log::disk;
+use std::fs::File;
+use std::io;
+
+/// Two nodes with one `nodes.conf` would be one node for all others. It may be outside of their
+/// directories, and somebody may have copied the configuration of one for the other.
+pub fn lock_cluster_file(config: &Config) -> io::Result<Option<File>> {
+    if !config.yes("cluster-enabled") {
+        return Ok(None);
+    }
+    let path = config.path(config.get("cluster-config-file"));
+    // The file itself is replaced whenever it changes. But where no other file can be made, it is
+    // written in place.
+    let locked = match lock(&disk::with_suffix(&path, ".lock")) {
+        Err(e) if path.exists() && disk::cannot_replace(&e) => lock(&path)?,
+        locked => locked?,
+    };
+    locked.map(Some).ok_or_else(|| {
+        io::Error::other(format!(
+            "The cluster configuration file '{}' is in use by another server process. Each node \
+             needs a 'cluster-config-file' of its own",
+            path.display()
+        ))
+    })
+}
+
+/// Whether this node reads the data that its directory holds. Under another `durability` it would start without them,
+/// and serve its slots as if they were empty.
+pub fn reads_what_is_kept(config: &Config) -> io::Result<()> {
+    let logs = config.raft_dir();
+    let has_logs = match std::fs::read_dir(&logs) {
+        Ok(mut entries) => entries.next().is_some(),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => false,
+        Err(e) => return Err(at(&logs, e)),
+    };
+    let quorum = config.get("durability") == "quorum";
+    if !quorum && has_logs {
+        return Err(io::Error::other(format!(
+            "{} holds the data of a node under 'durability quorum', which 'durability async' does not read. Set \
+             'durability quorum' again, or start with an empty directory",
+            logs.display()
+        )));
+    }
+    if !quorum || has_logs || config.yes("witness") {
+        return Ok(());
+    }
+    for directive in ["dbfilename", "appenddirname"] {
+        let path = config.path(config.get(directive));
+        let has_keys = match std::fs::read_dir(&path) {
+            Ok(mut files) => files.next().is_some(),
+            Err(_) => path.try_exists().map_err(|e| at(&path, e))?,
+        };
+        if has_keys {
+            // The file may also be a backup that this node has made under 'durability quorum'.
+            return Err(io::Error::other(format!(
+                "{} holds keys, and there is no log in {}. 'durability quorum' reads nothing else. \
+                 If this node has lost its log, start with an empty directory, join the node with \
+                 CLUSTER MEET and CLUSTER REPLICATE, and CLUSTER FORGET the old one. If the keys \
+                 were saved under 'durability async', 'holdfast make-durable' takes them over for a \
+                 server without a cluster. Or move them away to begin without them",
+                path.display(),
+                logs.display()
+            )));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Both would be one node for all others. The one without a log of that name would advise to
+    /// remove the file.
+    #[test]
+    fn two_nodes_do_not_share_a_nodes_conf() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let file = dir.path().join("nodes.conf").display().to_string();
+        let mut config = Config::default();
+        let set = config.force("cluster-enabled", "yes");
+        set.and_then(|()| config.force("cluster-config-file", &file))
+            .expect("values");
+        let first = lock_cluster_file(&config).expect("it is free");
+        let refused = lock_cluster_file(&config).expect_err("it is in use");
+        assert!(refused.to_string().contains(&file), "{refused}");
+        drop(first);
+        lock_cluster_file(&config).expect("it is free again");
+    }
+}

@@ -1,0 +1,349 @@
+//! Links to other nodes, which carry clients' commands ([`holdfast_control::forwarding`]). Their sockets belong to
+//! the executor's thread, as clients' do. So what a turn has for another node leaves with its end,
+//! all at once, and no other thread is woken up for it.
+
+use holdfast_control::forwarding::{Ends, Made};
+use holdfast_executor::passing::{FromLinks, LinkId, ToLinks};
+use holdfast_executor::seam::CountedBytes;
+use holdfast_ids::NodeId;
+use holdfast_raft_log::Carried;
+use mio::unix::SourceFd;
+use mio::{Interest, Registry, Token};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::os::fd::{AsRawFd, RawFd};
+use std::pin::Pin;
+use std::sync::mpsc as threads;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::mpsc;
+
+/// The system asks so often whether the other end of an idle link is there.
+const KEEPALIVE: Duration = Duration::from_secs(1);
+/// A link is lost if the other end's system has taken nothing for so long: what is meant for clients
+/// there would be lost as well. A primary that executes a command for longer while its buffers are
+/// full loses it, too.
+const SILENCE: Duration = Duration::from_secs(5);
+
+pub(super) struct Links {
+    /// By the executor.
+    asked: mpsc::UnboundedReceiver<ToLinks>,
+    /// To the control thread: links to be made.
+    wanted: mpsc::UnboundedSender<(u64, NodeId)>,
+    /// Those that are being made.
+    awaited: BTreeSet<u64>,
+    made: threads::Receiver<Made>,
+    open: BTreeMap<LinkId, Link>,
+    /// Some may have bytes or an end, without an event that says so.
+    has_unread: bool,
+}
+
+impl Links {
+    /// The links of an executor that has yet to be told where to ask for them, and the control
+    /// thread's part.
+    pub fn new() -> (Links, holdfast_executor::passing::Links, Ends) {
+        let (to_links, asked) = mpsc::unbounded_channel();
+        let (wanted, wanted_there) = mpsc::unbounded_channel();
+        let (made_there, made) = threads::channel();
+        let links = Links {
+            asked,
+            wanted,
+            awaited: BTreeSet::new(),
+            made,
+            open: BTreeMap::new(),
+            has_unread: false,
+        };
+        let ends = Ends {
+            wanted: wanted_there,
+            made: made_there,
+        };
+        (links, to_links, ends)
+    }
+
+    /// Takes links that the control thread has made. It wakes this thread for each.
+    pub fn take_made(&mut self, registry: &Registry, mut tell: impl FnMut(FromLinks)) {
+        while let Ok(Made { link, stream }) = self.made.try_recv() {
+            if let LinkId::Dialled(number) = link
+                && !self.awaited.remove(&number)
+            {
+                continue;
+            }
+            let opened = stream.and_then(|it| Link::open(it, registry, token_of(link)));
+            let news = match opened {
+                Ok(open) => {
+                    // The handshake may have read more than its own part.
+                    self.has_unread = true;
+                    self.open.insert(link, open);
+                    FromLinks::Open { link }
+                }
+                Err(error) => {
+                    tracing::debug!("{link:?} cannot be made: {error}");
+                    match error.kind() {
+                        io::ErrorKind::Unsupported => FromLinks::Refused { link },
+                        _ => FromLinks::Lost { link },
+                    }
+                }
+            };
+            tell(news);
+        }
+    }
+
+    /// Whether there may be something to be read now.
+    pub fn has_unread(&self) -> bool {
+        self.has_unread
+    }
+
+    /// An event of the link with this token.
+    pub fn on_event(
+        &mut self,
+        token: usize,
+        is_readable: bool,
+        is_writable: bool,
+        registry: &Registry,
+    ) {
+        let id = link_of(token);
+        if is_readable && let Some(link) = self.open.get_mut(&id) {
+            link.is_readable = true;
+            self.has_unread = true;
+        }
+        if is_writable {
+            self.write_one(id, registry);
+        }
+    }
+
+    /// Tells what has come, by way of `buffer`.
+    pub fn read(&mut self, registry: &Registry, buffer: &mut [u8], tell: impl FnMut(FromLinks)) {
+        if std::mem::take(&mut self.has_unread) {
+            self.read_some(|_| true, registry, buffer, tell);
+        }
+    }
+
+    /// Reads only the links that carry subscriber counts. This precedes clients' commands, so that
+    /// `PUBLISH` counts a subscriber that another node has just confirmed.
+    pub fn read_peers(
+        &mut self,
+        registry: &Registry,
+        buffer: &mut [u8],
+        tell: impl FnMut(FromLinks),
+    ) {
+        if self.has_unread {
+            self.read_some(LinkId::is_for_watching, registry, buffer, tell);
+        }
+    }
+
+    fn read_some(
+        &mut self,
+        is_wanted: fn(LinkId) -> bool,
+        registry: &Registry,
+        buffer: &mut [u8],
+        mut tell: impl FnMut(FromLinks),
+    ) {
+        let readable = (self.open.iter()).filter(|(id, link)| link.is_readable && is_wanted(**id));
+        for id in readable.map(|(id, _)| *id).collect::<Vec<_>>() {
+            let Some(link) = self.open.get_mut(&id) else {
+                continue;
+            };
+            let (len, end) = link.read(buffer);
+            self.has_unread |= end.is_none() && link.is_readable;
+            let is_told = !link.is_over;
+            if len > 0 && is_told {
+                let bytes = buffer[..len].to_vec();
+                tell(FromLinks::Bytes { link: id, bytes });
+            }
+            if let Some(why) = end {
+                tracing::debug!("{id:?} is lost: {why}");
+                self.drop_link(id, registry);
+                if is_told {
+                    tell(FromLinks::Lost { link: id });
+                }
+            }
+        }
+    }
+
+    /// Does what the executor has asked for in this turn.
+    pub fn write(&mut self, registry: &Registry) {
+        while let Ok(asked) = self.asked.try_recv() {
+            match asked {
+                ToLinks::Dial { link, node } => {
+                    self.awaited.insert(link);
+                    // Without a control thread the process is about to end.
+                    let _ = self.wanted.send((link, node));
+                }
+                ToLinks::Send {
+                    link: id,
+                    bytes,
+                    counted,
+                } => {
+                    // If it is gone, the executor knows.
+                    if let Some(link) = self.open.get_mut(&id) {
+                        link.pieces.push_back((bytes, counted));
+                        self.write_one(id, registry);
+                    }
+                }
+                ToLinks::Close { link: id } => {
+                    if let LinkId::Dialled(number) = id {
+                        self.awaited.remove(&number);
+                    }
+                    if let Some(link) = self.open.get_mut(&id) {
+                        link.is_over = true;
+                        // Nobody waits for it: it must not take the room of other links.
+                        for (_, counted) in &mut link.pieces {
+                            *counted = CountedBytes::default();
+                        }
+                        self.write_one(id, registry);
+                    }
+                }
+            }
+        }
+    }
+
+    fn write_one(&mut self, id: LinkId, registry: &Registry) {
+        let Some(link) = self.open.get_mut(&id) else {
+            return;
+        };
+        if let Err(error) = link.write() {
+            // What has come before is read first.
+            link.failed = Some(error);
+            link.is_readable = true;
+            self.has_unread = true;
+        } else if link.is_over && !link.has_unwritten() {
+            // If it fails, the other end is gone.
+            let _ = link.poll(|stream, cx| stream.poll_shutdown(cx));
+            self.drop_link(id, registry);
+        }
+    }
+
+    fn drop_link(&mut self, id: LinkId, registry: &Registry) {
+        if let Some(link) = self.open.remove(&id) {
+            // Closing it takes it out of the epoll anyway.
+            let _ = registry.deregister(&mut SourceFd(&link.socket));
+        }
+    }
+}
+
+struct Link {
+    stream: Carried,
+    /// That of `stream`.
+    socket: RawFd,
+    /// What is to be written; of the first one the first `written` bytes are.
+    pieces: VecDeque<(Vec<u8>, CountedBytes)>,
+    written: usize,
+    is_flushed: bool,
+    is_readable: bool,
+    /// Why nothing can be written any more.
+    failed: Option<io::Error>,
+    /// The executor has closed it.
+    is_over: bool,
+}
+
+impl Link {
+    fn open(mut stream: Carried, registry: &Registry, token: Token) -> io::Result<Link> {
+        let socket = stream.detach()?;
+        let options = socket2::SockRef::from(socket);
+        let alive = socket2::TcpKeepalive::new()
+            .with_time(KEEPALIVE)
+            .with_interval(KEEPALIVE);
+        // A connection that refuses an option works without it.
+        let _ = options.set_tcp_keepalive(&alive);
+        let _ = options.set_tcp_user_timeout(Some(SILENCE));
+        let socket = socket.as_raw_fd();
+        let both = Interest::READABLE | Interest::WRITABLE;
+        registry.register(&mut SourceFd(&socket), token, both)?;
+        Ok(Link {
+            stream,
+            socket,
+            pieces: VecDeque::new(),
+            written: 0,
+            is_flushed: true,
+            is_readable: true,
+            failed: None,
+            is_over: false,
+        })
+    }
+
+    /// Polls the stream. Events of its socket say when to do so again.
+    fn poll<T>(
+        &mut self,
+        f: impl FnOnce(Pin<&mut Carried>, &mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        let mut cx = Context::from_waker(Waker::noop());
+        f(Pin::new(&mut self.stream), &mut cx)
+    }
+
+    /// Reads what is there, as far as there is room. Returns how much, and why nothing will follow.
+    fn read(&mut self, buffer: &mut [u8]) -> (usize, Option<io::Error>) {
+        let mut buffer = ReadBuf::new(buffer);
+        while buffer.remaining() > 0 {
+            let before = buffer.filled().len();
+            let end = match self.poll(|stream, cx| stream.poll_read(cx, &mut buffer)) {
+                Poll::Ready(Ok(())) if buffer.filled().len() > before => continue,
+                Poll::Ready(Ok(())) => Some(io::ErrorKind::UnexpectedEof.into()),
+                Poll::Ready(Err(error)) => Some(error),
+                Poll::Pending => {
+                    self.is_readable = false;
+                    self.failed.take()
+                }
+            };
+            return (before, end);
+        }
+        (buffer.filled().len(), None)
+    }
+
+    fn has_unwritten(&self) -> bool {
+        !self.pieces.is_empty() || !self.is_flushed
+    }
+
+    /// Writes what there is room for.
+    fn write(&mut self) -> io::Result<()> {
+        while let Some((bytes, _)) = self.pieces.front() {
+            let rest = &bytes[self.written..];
+            if rest.is_empty() {
+                self.pieces.pop_front();
+                self.written = 0;
+                continue;
+            }
+            let mut cx = Context::from_waker(Waker::noop());
+            match Pin::new(&mut self.stream).poll_write(&mut cx, rest) {
+                Poll::Ready(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
+                Poll::Ready(written) => self.written += written?,
+                Poll::Pending => return Ok(()),
+            }
+            self.is_flushed = false;
+        }
+        if !self.is_flushed
+            && let Poll::Ready(flushed) = self.poll(|stream, cx| stream.poll_flush(cx))
+        {
+            flushed?;
+            self.is_flushed = true;
+        }
+        Ok(())
+    }
+}
+
+/// The tokens of links, behind those of connections: two for each number.
+const FIRST: usize = 1 << 40;
+
+fn token_of(link: LinkId) -> Token {
+    Token(match link {
+        LinkId::Dialled(number) => FIRST + 2 * number as usize,
+        LinkId::Accepted(number) => FIRST + 2 * number as usize + 1,
+    })
+}
+
+/// Whether an event with this token is of a link.
+pub(super) fn is_link(token: usize) -> bool {
+    token >= FIRST
+}
+
+fn link_of(token: usize) -> LinkId {
+    let number = (token - FIRST) as u64 / 2;
+    match token % 2 {
+        0 => LinkId::Dialled(number),
+        _ => LinkId::Accepted(number),
+    }
+}
+
+#[cfg(test)]
+#[path = "links_tests.rs"]
+mod tests;

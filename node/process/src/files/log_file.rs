@@ -1,0 +1,535 @@
+//! The append-only file in production. Bytes are written where the executor runs, so that they survive the end
+//! of the process, and synced by a thread. With `appendfsync always` the thread does both, since replies wait
+//! for it anyhow: what comes while it syncs is covered by the next sync.
+//!
+//! The file grows with each write, so that each sync has to write its length as well. Room made
+//! ahead, as in a shard's log, would spare that. But commands have no checksums. Of a file that only
+//! grows a crash leaves what came first. Of one with room it may leave holes, and the next start would
+//! take them for parts of values. Nor does a Valkey load a file with zeros at its end.
+
+use super::file::end_process;
+use holdfast_executor::persist::{LogIn, LogOut, SyncPolicy};
+use holdfast_executor::seam::{ExecutorHandle, ToExecutor};
+use holdfast_raft_log::disk::is_full;
+use std::fs::{File, OpenOptions};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, Sender, SyncSender, TryRecvError, channel, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+/// Read at a time: about what the executor does in a step.
+const PIECE_BYTES: usize = 64 << 10;
+/// Pieces that may wait for the executor.
+const PIECES: usize = 4;
+/// A buffer that has become larger than this is not kept.
+const KEEP_BYTES: usize = 1 << 20;
+/// To sync so many bytes does not take long.
+const SETTLED_BYTES: u64 = 8 << 20;
+/// So often at most all is synced before somebody waits for the rest. More may come each time.
+const ROUNDS_MAX: u32 = 5;
+
+enum Job {
+    /// Bytes to be written and synced, and how many there are with those before.
+    Write(Vec<u8>, u64),
+    /// So many bytes are to be synced. They are written by now, or by the jobs before.
+    Sync(u64),
+    /// What follows is another file's.
+    Switch(File),
+    /// Says when all before it is done.
+    Tell(SyncSender<()>),
+}
+
+#[derive(Default)]
+struct Shared {
+    synced: AtomicU64,
+    delay_us: AtomicU64,
+    failure: Mutex<Option<String>>,
+}
+
+impl Shared {
+    fn note(&self, failure: Option<String>) {
+        let mut noted = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
+        *noted = failure;
+    }
+}
+
+/// See the module's documentation.
+struct FileLog {
+    file: File,
+    policy: SyncPolicy,
+    /// Bytes of all files.
+    given: u64,
+    /// Those that the thread has been told to sync.
+    syncing: u64,
+    /// What the system did not take yet, or, with [`SyncPolicy::Always`], the thread.
+    unwritten: Vec<u8>,
+    /// For [`LogOut::settles_soon`]: how much is being synced first, and for which time.
+    ahead: (u64, u32),
+    shared: Arc<Shared>,
+    jobs: Option<Sender<Job>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+fn open_for_append(path: &Path) -> io::Result<File> {
+    OpenOptions::new().append(true).create(true).open(path)
+}
+
+/// Opens a file that effects are appended to. `executor` is woken when something was synced.
+///
+/// # Errors
+/// It cannot be opened, or there is no thread to be had.
+pub fn create(
+    path: &Path,
+    policy: SyncPolicy,
+    executor: Option<ExecutorHandle>,
+) -> io::Result<Box<dyn LogOut>> {
+    Ok(Box::new(FileLog::open(path, policy, executor)?))
+}
+
+impl FileLog {
+    fn open(
+        path: &Path,
+        policy: SyncPolicy,
+        executor: Option<ExecutorHandle>,
+    ) -> io::Result<FileLog> {
+        let file = open_for_append(path)?;
+        let shared = Arc::<Shared>::default();
+        let (jobs, todo) = channel();
+        let syncing = Syncing {
+            file: file.try_clone()?,
+            shared: shared.clone(),
+            executor,
+        };
+        let thread = std::thread::Builder::new()
+            .name("aof".into())
+            .spawn(move || syncing.run(&todo))?;
+        Ok(FileLog {
+            file,
+            policy,
+            given: 0,
+            syncing: 0,
+            unwritten: Vec::new(),
+            ahead: (0, 0),
+            shared,
+            jobs: Some(jobs),
+            thread: Some(thread),
+        })
+    }
+
+    fn send(&self, job: Job) {
+        if let Some(jobs) = &self.jobs {
+            // The thread ends only with this.
+            let _ = jobs.send(job);
+        }
+    }
+
+    /// What the system has, or the thread.
+    fn taken(&self) -> u64 {
+        self.given - self.unwritten.len() as u64
+    }
+
+    /// Has all synced that the system has, or the thread.
+    fn sync(&mut self) {
+        self.syncing = self.taken();
+        self.send(Job::Sync(self.syncing));
+    }
+
+    /// Hands on what was not taken yet.
+    fn pass_on(&mut self) {
+        if self.unwritten.is_empty() {
+            return;
+        }
+        if self.policy != SyncPolicy::Always {
+            return self.write();
+        }
+        let bytes = std::mem::take(&mut self.unwritten);
+        self.syncing = self.given;
+        self.send(Job::Write(bytes, self.given));
+    }
+
+    /// Hands the system what it has not taken yet.
+    fn write(&mut self) {
+        let mut done = 0;
+        let failure = loop {
+            match self.file.write(&self.unwritten[done..]) {
+                _ if done == self.unwritten.len() => break None,
+                Ok(0) => break Some(io::ErrorKind::WriteZero.to_string()),
+                Ok(n) => done += n,
+                Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+                Err(e) => break Some(e.to_string()),
+            }
+        };
+        self.unwritten.drain(..done);
+        if self.unwritten.is_empty() && self.unwritten.capacity() > KEEP_BYTES {
+            self.unwritten = Vec::new();
+        }
+        self.shared.note(failure);
+    }
+}
+
+impl LogOut for FileLog {
+    fn append(&mut self, bytes: &[u8]) {
+        self.given += bytes.len() as u64;
+        self.unwritten.extend_from_slice(bytes);
+        if self.policy != SyncPolicy::Always {
+            self.write();
+        }
+    }
+
+    fn commit(&mut self) {
+        self.pass_on();
+    }
+
+    fn switch(&mut self, path: &Path) -> io::Result<()> {
+        let file = open_for_append(path)?;
+        let same = file.try_clone()?;
+        self.settle()?;
+        self.send(Job::Switch(same));
+        self.file = file;
+        Ok(())
+    }
+
+    fn set_policy(&mut self, policy: SyncPolicy) {
+        if policy == self.policy {
+            return;
+        }
+        if [self.policy, policy].contains(&SyncPolicy::Always) {
+            // What the thread has to write comes first.
+            self.drain();
+        }
+        self.policy = policy;
+        self.sync();
+        // Whoever writes from now on writes what is left as well.
+        self.pass_on();
+    }
+
+    fn tick(&mut self) {
+        self.pass_on();
+        if self.policy == SyncPolicy::EverySecond && self.syncing < self.given {
+            self.sync();
+        }
+    }
+
+    fn synced(&self) -> u64 {
+        self.shared.synced.load(Ordering::Acquire)
+    }
+
+    fn syncing(&self) -> u64 {
+        self.syncing
+    }
+
+    fn unwritten(&self) -> u64 {
+        self.unwritten.len() as u64
+    }
+
+    fn failure(&self) -> Option<String> {
+        let noted = self.shared.failure.lock();
+        noted.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn delay(&mut self, time: Duration) {
+        let us = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+        self.shared.delay_us.store(us, Ordering::Relaxed);
+    }
+
+    fn settles_soon(&mut self) -> bool {
+        let (taken, synced) = (self.taken(), self.synced());
+        let (wanted, rounds) = self.ahead;
+        if taken.saturating_sub(synced) <= SETTLED_BYTES || rounds >= ROUNDS_MAX {
+            return true;
+        }
+        if synced >= wanted {
+            self.ahead = (taken, rounds + 1);
+            self.sync();
+        }
+        false
+    }
+
+    fn settle(&mut self) -> io::Result<()> {
+        self.ahead = (0, 0);
+        self.pass_on();
+        if !self.unwritten.is_empty() {
+            return Err(io::Error::other("what was logged before is not written"));
+        }
+        self.sync();
+        self.drain();
+        Ok(())
+    }
+
+    fn drain(&mut self) {
+        self.pass_on();
+        let (tell, told) = sync_channel(1);
+        self.send(Job::Tell(tell));
+        // If the thread has ended, there is nothing to wait for.
+        let _ = told.recv();
+    }
+
+    fn close(&mut self) {
+        self.drain();
+        self.sync();
+        if !self.unwritten.is_empty() {
+            let bytes = self.unwritten.len();
+            tracing::error!("The last {bytes} bytes of the append-only file cannot be written");
+        }
+        self.jobs = None;
+        if let Some(thread) = self.thread.take() {
+            // It has nothing left to do.
+            let _ = thread.join();
+        }
+    }
+}
+
+/// What the thread has.
+struct Syncing {
+    file: File,
+    shared: Arc<Shared>,
+    executor: Option<ExecutorHandle>,
+}
+
+impl Syncing {
+    fn run(mut self, jobs: &Receiver<Job>) {
+        while let Ok(first) = jobs.recv() {
+            let mut next = Some(first);
+            let mut bytes = Vec::new();
+            let mut upto = None;
+            let mut then = None;
+            while let Some(job) = next {
+                match job {
+                    Job::Write(more, end) => {
+                        match bytes.is_empty() {
+                            true => bytes = more,
+                            false => bytes.extend_from_slice(&more),
+                        }
+                        upto = Some(end);
+                    }
+                    Job::Sync(end) => upto = Some(end),
+                    job @ (Job::Switch(_) | Job::Tell(_)) => {
+                        then = Some(job);
+                        break;
+                    }
+                }
+                next = jobs.try_recv().ok();
+            }
+            if !bytes.is_empty() {
+                self.write(&bytes);
+            }
+            if let Some(upto) = upto {
+                self.sync(upto);
+            }
+            match then {
+                Some(Job::Switch(file)) => self.file = file,
+                Some(Job::Tell(tell)) => {
+                    // Nobody may wait any more.
+                    let _ = tell.send(());
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Writes all. Replies wait for it, and so would everybody if it could not be done: then the process ends, as Valkey's.
+    fn write(&mut self, mut bytes: &[u8]) {
+        match self.shared.delay_us.load(Ordering::Relaxed) {
+            0 => {}
+            us => std::thread::sleep(Duration::from_micros(us)),
+        }
+        while !bytes.is_empty() {
+            match self.file.write(bytes) {
+                Ok(n) if n > 0 => {
+                    bytes = &bytes[n..];
+                    continue;
+                }
+                Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
+                Ok(_) => give_up(&io::ErrorKind::WriteZero.into()),
+                Err(e) => give_up(&e),
+            }
+        }
+    }
+
+    fn sync(&self, upto: u64) {
+        if let Err(e) = self.file.sync_data() {
+            // Nobody knows what is on the disk now, and another sync might say that all is well.
+            tracing::error!("The append-only file cannot be synced: {e}. Exiting");
+            end_process();
+        }
+        self.shared.synced.store(upto, Ordering::Release);
+        if let Some(executor) = &self.executor {
+            // It looks at the end of each turn. If its queue is full, there is a next one anyhow.
+            let _ = executor.try_send(ToExecutor::Wake);
+        }
+    }
+}
+
+fn give_up(error: &io::Error) -> ! {
+    tracing::error!(
+        "Can't recover from AOF write error when the AOF fsync policy is 'always': {error}. Exiting..."
+    );
+    end_process();
+}
+
+/// Writes what a file has from `at` on once more, and syncs it.
+///
+/// # Errors
+/// It cannot be read, written or synced.
+pub fn write_back(path: &Path, mut at: u64) -> io::Result<()> {
+    let file = File::options().read(true).write(true).open(path)?;
+    let mut piece = vec![0; PIECE_BYTES];
+    loop {
+        let len = match file.read_at(&mut piece, at) {
+            Ok(0) => break,
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
+            read => read?,
+        };
+        match file.write_all_at(&piece[..len], at) {
+            // Some file systems need room for that. A node can start on a full disk all the same.
+            Err(e) if is_full(&e) => break,
+            written => written?,
+        }
+        at += len as u64;
+    }
+    file.sync_data()
+}
+
+struct FileIn(Receiver<io::Result<Vec<u8>>>);
+
+/// Begins to read a file of commands, from this byte on.
+///
+/// # Errors
+/// It cannot be opened, or there is no thread to be had.
+pub fn open(path: &Path, from: u64) -> io::Result<Box<dyn LogIn>> {
+    let mut file = File::open(path)?;
+    file.seek(SeekFrom::Start(from))?;
+    let (to, pieces) = sync_channel(PIECES);
+    std::thread::Builder::new()
+        .name("aof-load".into())
+        .spawn(move || {
+            loop {
+                let mut piece = vec![0; PIECE_BYTES];
+                let read = match file.read(&mut piece) {
+                    Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
+                    read => read.map(|n| {
+                        piece.truncate(n);
+                        piece
+                    }),
+                };
+                let is_last = !matches!(&read, Ok(piece) if !piece.is_empty());
+                if to.send(read).is_err() || is_last {
+                    return;
+                }
+            }
+        })?;
+    Ok(Box::new(FileIn(pieces)))
+}
+
+impl LogIn for FileIn {
+    fn poll(&mut self) -> Option<io::Result<Vec<u8>>> {
+        match self.0.try_recv() {
+            Ok(piece) => Some(piece),
+            Err(TryRecvError::Empty) => None,
+            Err(TryRecvError::Disconnected) => {
+                Some(Err(io::Error::other("the reading thread has ended")))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_are_in_order_whatever_the_policy_is() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let [a, b] = ["a", "b"].map(|name| dir.path().join(name));
+        let mut log = create(&a, SyncPolicy::Always, None).expect("a log");
+        log.append(b"1");
+        log.commit();
+        assert_eq!(log.syncing(), 1);
+        log.append(b"2");
+        assert_eq!(log.syncing(), 1);
+        log.set_policy(SyncPolicy::Never);
+        assert_eq!(log.synced(), 2);
+        log.append(b"3");
+        assert_eq!(std::fs::read(&a).unwrap(), b"123");
+        log.set_policy(SyncPolicy::Always);
+        log.append(b"4");
+        log.settle().expect("synced");
+        assert_eq!(log.synced(), 4);
+        log.switch(&b).expect("another file");
+        log.append(b"5");
+        log.close();
+        assert_eq!(log.synced(), 5);
+        assert_eq!(std::fs::read(&a).unwrap(), b"1234");
+        assert_eq!(std::fs::read(&b).unwrap(), b"5");
+    }
+
+    #[test]
+    fn what_is_written_back_is_as_it_was() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let path = dir.path().join("a");
+        let len = 2 * PIECE_BYTES + 7;
+        let bytes: Vec<u8> = (0..len).map(|n| (n % 251) as u8).collect();
+        std::fs::write(&path, &bytes).expect("written");
+        for from in [0, 1, len - 1, len, len + 1] {
+            write_back(&path, from as u64).expect("written");
+            assert!(std::fs::read(&path).unwrap() == bytes, "from {from}");
+        }
+    }
+
+    fn file_log(policy: SyncPolicy) -> (FileLog, tempfile::TempDir) {
+        let dir = tempfile::tempdir().expect("a folder");
+        let log = FileLog::open(&dir.path().join("a"), policy, None);
+        (log.expect("a log"), dir)
+    }
+
+    /// It would count as memory in use for good, and keys would go for it.
+    #[test]
+    fn a_large_write_leaves_no_large_buffer() {
+        let (mut log, _dir) = file_log(SyncPolicy::EverySecond);
+        log.append(&vec![b'x'; 2 * KEEP_BYTES]);
+        assert!(log.unwritten.capacity() <= KEEP_BYTES);
+        log.close();
+    }
+
+    /// Otherwise all clients would wait for it with whoever begins the next file.
+    #[test]
+    fn much_is_synced_before_anybody_waits_for_it() {
+        let (mut log, _dir) = file_log(SyncPolicy::Never);
+        log.append(b"x");
+        assert!(log.settles_soon());
+        let much = vec![b'x'; SETTLED_BYTES as usize];
+        log.append(&much);
+        assert!(!log.settles_soon());
+        log.drain();
+        assert_eq!(log.synced(), 1 + SETTLED_BYTES);
+        assert!(log.settles_soon());
+        // There is always more.
+        log.settle().expect("synced");
+        let asked = (0..100).find(|_| {
+            log.append(&much);
+            log.append(b"x");
+            let settles_soon = log.settles_soon();
+            log.drain();
+            settles_soon
+        });
+        assert_eq!(asked, Some(ROUNDS_MAX as usize));
+        log.close();
+    }
+
+    /// Clients would be told that their writes are logged.
+    #[test]
+    fn what_a_full_disk_does_not_take_is_kept_and_told() {
+        let path = Path::new("/dev/full");
+        let log = FileLog::open(path, SyncPolicy::EverySecond, None);
+        let mut log = log.expect("a log");
+        assert_eq!(log.failure(), None);
+        log.append(b"1");
+        assert!(log.failure().is_some());
+        assert_eq!((log.taken(), log.unwritten()), (0, 1));
+        assert!(log.settle().is_err());
+    }
+}

@@ -1,0 +1,310 @@
+//! The production implementation of the executor's [`Host`]: files, limits and process facts.
+
+use crate::logging;
+use crate::run::{Build, begin_anew};
+use holdfast_engine::{Collate, Reaper};
+use holdfast_executor::config::Config;
+use holdfast_executor::executor::{Host, TlsInfo};
+use holdfast_executor::persist::{
+    LoadRequest, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy,
+};
+use holdfast_executor::seam::ExecutorHandle;
+use holdfast_executor::ticks::Ticks;
+use holdfast_net::tls::Tls;
+use holdfast_os::errors::system_words;
+use holdfast_os::oom_score::OomScore;
+use holdfast_os::resources::{cpu_seconds, memory_limit_of_group, thread_cpu_us};
+use holdfast_os::supervised::Manager;
+use holdfast_os::{collation, file_limit};
+use holdfast_raft_log::disk;
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+use std::time::Duration;
+
+/// What production does for the executor.
+#[derive(Debug, Clone, Default)]
+pub struct StdHost {
+    /// TLS as it is in force.
+    pub tls: Tls,
+    /// The executor's own queue, for those who have done something for it.
+    pub executor: Option<ExecutorHandle>,
+    /// How the process was started: the program's name first.
+    pub arguments: Vec<OsString>,
+    pub oom_score: OomScore,
+    pub build: Build,
+}
+
+impl Host for StdHost {
+    fn sleep(&self, time: Duration) {
+        std::thread::sleep(time);
+    }
+
+    fn memory(&self) -> (u64, u64) {
+        let text = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
+        let mut pages = text.split(' ').filter_map(|w| w.parse::<u64>().ok());
+        let page = rustix::param::page_size() as u64;
+        let resident = pages.nth(1).unwrap_or(0) * page;
+        (self.used_memory(), resident)
+    }
+
+    fn reaper(&self) -> Option<Box<dyn Reaper>> {
+        Some(Box::new(holdfast_os::reaper::ReaperThread::start()?))
+    }
+
+    fn used_memory(&self) -> u64 {
+        holdfast_os::memory::used() as u64
+    }
+
+    fn thread_cpu_us(&self) -> u64 {
+        thread_cpu_us()
+    }
+
+    fn cpu_seconds(&self) -> (f64, f64) {
+        cpu_seconds(libc::RUSAGE_SELF)
+    }
+
+    fn thread_cpu_seconds(&self) -> (f64, f64) {
+        cpu_seconds(libc::RUSAGE_THREAD)
+    }
+
+    fn commit(&self) -> Option<(&'static str, &'static str)> {
+        self.build.commit
+    }
+
+    fn memory_limit(&self) -> u64 {
+        let (_, machine) = self.machine();
+        memory_limit_of_group().map_or(machine, |limit| limit.min(machine))
+    }
+
+    fn machine(&self) -> (String, u64) {
+        let name = rustix::system::uname();
+        let words = [name.sysname(), name.release(), name.machine()];
+        let words = words.map(|w| w.to_string_lossy().into_owned());
+        // Where it fails, the figure is a wrong one in a report.
+        let pages = rustix::system::sysinfo();
+        let bytes = pages.totalram as u64 * u64::from(pages.mem_unit);
+        (words.join(" "), bytes)
+    }
+
+    fn ticks(&self) -> Ticks {
+        Ticks::new()
+    }
+
+    fn can_listen(&self, old: &Config, new: &Config) -> Result<(), (&'static str, &'static str)> {
+        crate::driver::listeners::can_listen(old, new)
+    }
+
+    fn allow_clients(&self, clients: u64) -> u64 {
+        file_limit::allow_clients(clients)
+    }
+
+    fn has_files_beside(&self, fd: i32) -> bool {
+        file_limit::has_room_beside(fd)
+    }
+
+    fn can_use_dir(&self, path: &std::path::Path) -> Result<(), String> {
+        // With what is behind it, so that it has to be a directory that may be entered.
+        match std::fs::metadata(path.join(".")) {
+            Ok(_) => Ok(()),
+            Err(e) => Err(system_words(&e)),
+        }
+    }
+
+    fn create_rdb(&self, request: SaveRequest) -> io::Result<Box<dyn RdbOut>> {
+        crate::files::file::create(request)
+    }
+
+    fn open_rdb(&self, request: LoadRequest) -> io::Result<Box<dyn RdbIn>> {
+        crate::files::file::open(request)
+    }
+
+    fn make_dir(&self, path: &Path) -> io::Result<()> {
+        make_dir(path)
+    }
+
+    fn file_head(&self, path: &Path) -> io::Result<(u64, Vec<u8>)> {
+        let mut file = File::open(path)?;
+        let mut head = Vec::new();
+        Read::by_ref(&mut file).take(8).read_to_end(&mut head)?;
+        Ok((file.metadata()?.len(), head))
+    }
+
+    fn cut_file(&self, path: &Path, len: u64) -> io::Result<()> {
+        let file = File::options().write(true).open(path)?;
+        file.set_len(len)?;
+        file.sync_all()
+    }
+
+    fn write_back(&self, path: &Path, from: u64) -> io::Result<()> {
+        crate::files::log_file::write_back(path, from)
+    }
+
+    fn sync_dir(&self, path: &Path) -> io::Result<()> {
+        disk::sync_names(path)
+    }
+
+    fn rename_file(&self, from: &Path, to: &Path) -> io::Result<()> {
+        std::fs::rename(from, to)?;
+        sync_dir_of(to)
+    }
+
+    fn link_file(&self, from: &Path, to: &Path) -> io::Result<()> {
+        match std::fs::remove_file(to) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+            _ => {}
+        }
+        // Another name for a symbolic link would be of no use.
+        let from = std::fs::canonicalize(from)?;
+        if std::fs::hard_link(&from, to).is_err() {
+            std::fs::copy(&from, to)?;
+        }
+        // Whoever has put it there may not have synced it.
+        File::open(to)?.sync_all()?;
+        sync_dir_of(to)
+    }
+
+    fn permit_as(&self, path: &Path, other: &Path) {
+        let given =
+            File::open(path).and_then(|file| disk::give_access(&file, &std::fs::metadata(other)?));
+        match given {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => {
+                tracing::warn!("{} is for this user alone: {e}", path.display());
+            }
+            _ => {}
+        }
+    }
+
+    fn remove_file(&self, path: &Path) -> io::Result<()> {
+        crate::files::file::remove(path)
+    }
+
+    fn open_log_out(&self, path: &Path, policy: SyncPolicy) -> io::Result<Box<dyn LogOut>> {
+        crate::files::log_file::create(path, policy, self.executor.clone())
+    }
+
+    fn open_log_in(&self, path: &Path, from: u64) -> io::Result<Box<dyn LogIn>> {
+        crate::files::log_file::open(path, from)
+    }
+
+    fn report_rdb(&self, path: &std::path::Path) {
+        if let Some(report) = self.build.report_rdb {
+            report(path);
+        }
+    }
+
+    fn read_file(&self, path: &std::path::Path) -> io::Result<Vec<u8>> {
+        std::fs::read(path)
+    }
+
+    fn replace_file(&self, path: &std::path::Path, content: &[u8]) -> io::Result<()> {
+        disk::replace_now(path, content)
+    }
+
+    fn has_locale(&self, name: &str) -> bool {
+        name.is_empty() || collation::exists(name)
+    }
+
+    fn use_locale(&self, name: &str) {
+        if let Err(reason) = collation::select(&collation::name(name)) {
+            tracing::warn!("SORT and scripts compare strings byte by byte: {reason}");
+            collation::reset();
+        }
+    }
+
+    fn collation(&self) -> Option<Collate> {
+        collation::current()
+    }
+
+    fn use_tls(&self, config: &Config) -> Result<(), String> {
+        self.tls.put(Tls::prepare(config)?);
+        Ok(())
+    }
+
+    fn reload_tls(&self, config: &Config, now_ms: u64) {
+        self.tls.reload_if_due(config, now_ms);
+    }
+
+    fn restart_process(&self) -> io::Error {
+        begin_anew(&self.arguments)
+    }
+
+    fn pause_process(&self) {
+        // SAFETY: no memory is involved.
+        unsafe { libc::raise(libc::SIGSTOP) };
+    }
+
+    fn hold_tls_writes(&self, on: bool) {
+        self.tls.hold_writes(on);
+    }
+
+    fn tls_info(&self) -> TlsInfo {
+        self.tls.info()
+    }
+
+    fn configure_log(&self, config: &Config) {
+        logging::configure(config);
+    }
+
+    fn show_as_replica(&self, replica: bool) {
+        logging::show_replica(replica);
+    }
+
+    fn set_oom_score(&self, config: &Config, is_replica: bool) -> io::Result<()> {
+        let set = self.oom_score.set(config, is_replica);
+        set.inspect_err(|e| tracing::warn!("Unable to change oom_score_adj: {e}"))
+    }
+
+    fn supervised_by(&self, config: &Config) -> &'static str {
+        Manager::of(config).name()
+    }
+
+    fn on_ready(&self, config: &Config) {
+        Manager::of(config).on_ready();
+    }
+
+    fn seed(&self) -> u64 {
+        rand::random()
+    }
+}
+
+fn sync_dir_of(path: &Path) -> io::Result<()> {
+    disk::sync_names(path.parent().unwrap_or(Path::new(".")))
+}
+
+/// Makes a directory, unless it is there. Its name is durable then: with it all would be lost that is
+/// synced in there. If it is new, so are the names on the way to it, as far as this node may sync
+/// them. It may have made them as well.
+pub fn make_dir(path: &Path) -> io::Result<()> {
+    let is_new = !path.is_dir();
+    std::fs::create_dir_all(path)?;
+    let mut parents = path.ancestors().skip(1);
+    match parents.next().map_or(Ok(()), disk::sync_names) {
+        // One that it may not even read was not made by it.
+        Err(e) if e.kind() == io::ErrorKind::PermissionDenied => return Ok(()),
+        synced => synced?,
+    }
+    if is_new {
+        parents.find(|dir| disk::sync_names(dir).is_err());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Folders that are shared with a host are such. A node would not start there with an
+    /// append-only file, and after a save that counts as failed it takes no writes.
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn directories_that_cannot_be_synced_are_taken_as_they_are() {
+        // The kernel's own.
+        let dir = Path::new("/proc");
+        StdHost::default().sync_dir(dir).expect("nothing to do");
+        sync_dir_of(&dir.join("file")).expect("nothing to do");
+        let made = StdHost::default().make_dir(&dir.join("self"));
+        made.expect("it is there");
+    }
+}

@@ -1,0 +1,307 @@
+//! The log: `tracing` events in Valkey's format and levels.
+//!
+//! | `tracing` | Valkey | mark |
+//! |---|---|---|
+//! | `TRACE` | debug | `.` |
+//! | `DEBUG` | verbose | `-` |
+//! | `INFO` | notice | `*` |
+//! | `WARN`, `ERROR` | warning | `#` |
+
+mod crash;
+mod line;
+mod syslog;
+mod zone;
+
+use holdfast_executor::config::Config;
+use line::{Line, Style};
+use std::fmt::Write as _;
+use std::fs::{File, Metadata as FileMetadata};
+use std::io::{self, Write as _};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::time::{SystemTime, UNIX_EPOCH};
+use syslog::Syslog;
+use tracing::field::{Field, Visit};
+use tracing::level_filters::LevelFilter;
+use tracing::subscriber::Interest;
+use tracing::{Event, Level, Metadata, Subscriber, span};
+
+/// The lowest level that is written, as a number of [`rank`].
+static LEVEL: AtomicU8 = AtomicU8::new(2);
+
+/// Whether lines say that a replica writes them.
+static IS_REPLICA: AtomicBool = AtomicBool::new(false);
+
+/// What this node is from now on: lines begin with its process, and `M` or `S`.
+pub fn show_replica(replica: bool) {
+    IS_REPLICA.store(replica, Ordering::Relaxed);
+}
+
+fn rank(level: &Level) -> u8 {
+    match *level {
+        Level::TRACE => 0,
+        Level::DEBUG => 1,
+        Level::INFO => 2,
+        Level::WARN | Level::ERROR => 3,
+    }
+}
+
+/// Logs as the configuration says from now on. Where the log goes stays as it is.
+pub fn configure(config: &Config) {
+    set_level(config.get("loglevel"));
+    Style::named(config.get("log-format"), config.get("log-timestamp-format")).take_effect();
+    crash::set_wanted(config.yes("crash-log-enabled"));
+}
+
+/// Sets the level by its name in `loglevel`.
+fn set_level(name: &str) {
+    let n = match name {
+        "debug" => 0,
+        "verbose" => 1,
+        "warning" => 3,
+        "nothing" => 4,
+        _ => 2,
+    };
+    if LEVEL.swap(n, Ordering::Relaxed) != n {
+        // Each place that logs has asked once whether to, and remembers the answer.
+        tracing::callsite::rebuild_interest_cache();
+    }
+}
+
+/// Whether lines of this [`rank`] are written.
+fn writes(rank: u8) -> bool {
+    rank >= LEVEL.load(Ordering::Relaxed)
+}
+
+/// Whether an event of this kind is written at `lowest`, a number of [`rank`].
+fn is_written(metadata: &Metadata<'_>, lowest: u8) -> bool {
+    let level = rank(metadata.level());
+    if level < lowest {
+        return false;
+    }
+    // Other crates warn at every attempt to reach a node that is down; what matters of it we say ourselves.
+    metadata.target().starts_with("holdfast") || (level >= 3 && lowest < 2)
+}
+
+/// Writes the log of the whole process from now on: to `logfile`, or to standard output if there
+/// is none.
+///
+/// # Errors
+/// The file cannot be opened.
+pub fn init(config: &Config) -> io::Result<()> {
+    configure(config);
+    let path = Some(config.get("logfile")).filter(|name| !name.is_empty());
+    let file = path.map(|name| LogFile::open(&config.path(name)));
+    let file = file.transpose()?;
+    if let Some(file) = &file {
+        crash::log_to(&file.spare);
+    }
+    crash::watch();
+    // A test may have installed one before; the first stays.
+    let _ = tracing::subscriber::set_global_default(Log {
+        file: file.map(Mutex::new),
+        syslog: Syslog::named(config),
+    });
+    Ok(())
+}
+
+struct Log {
+    file: Option<Mutex<LogFile>>,
+    syslog: Option<Syslog>,
+}
+
+/// The log's file. When another program has moved it away, a new one is begun.
+struct LogFile {
+    path: PathBuf,
+    file: File,
+    /// Another descriptor of the file. It keeps its number: the handler of signals writes there.
+    spare: OwnedFd,
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    File::options().append(true).create(true).open(path)
+}
+
+impl LogFile {
+    fn open(path: &Path) -> io::Result<LogFile> {
+        let file = open(path)?;
+        Ok(LogFile {
+            path: path.to_path_buf(),
+            spare: file.try_clone()?.into(),
+            file,
+        })
+    }
+
+    /// Whoever reads the log goes on with a file that this process has begun.
+    fn share(&self, new: &File) {
+        if new.metadata().is_ok_and(|meta| meta.len() == 0)
+            && let Ok(old) = self.file.metadata()
+        {
+            // The log is written in any case.
+            let _ = holdfast_raft_log::disk::give_access(new, &old);
+        }
+    }
+
+    fn write(&mut self, line: &str) -> io::Result<()> {
+        let place = |m: FileMetadata| (m.dev(), m.ino());
+        let is_there =
+            std::fs::metadata(&self.path).map(place).ok() == self.file.metadata().map(place).ok();
+        // If there can be no new one, the old one is better than none.
+        if !is_there && let Ok(new) = open(&self.path) {
+            self.share(&new);
+            // This needs no descriptor more, and does not fail.
+            let _ = rustix::io::dup3(&new, &mut self.spare, rustix::io::DupFlags::CLOEXEC);
+            self.file = new;
+        }
+        self.file.write_all(line.as_bytes())
+    }
+}
+
+fn now_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    since.map_or(0, |d| d.as_millis() as u64)
+}
+
+/// A line of this moment, of this [`rank`].
+fn line_of(rank: u8, text: &str) -> Line<'_> {
+    Line {
+        pid: std::process::id(),
+        is_replica: IS_REPLICA.load(Ordering::Relaxed),
+        rank,
+        unix_ms: now_ms(),
+        ahead_s: zone::ahead_s(),
+        text,
+    }
+}
+
+/// Gathers an event's message, and its other fields behind it.
+#[derive(Default)]
+struct Text {
+    message: String,
+    fields: String,
+}
+
+impl Visit for Text {
+    fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
+        // Writing to a string does not fail.
+        let _ = if field.name() == "message" {
+            write!(self.message, "{value:?}")
+        } else {
+            write!(self.fields, " {}={value:?}", field.name())
+        };
+    }
+}
+
+impl Subscriber for Log {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        is_written(metadata, LEVEL.load(Ordering::Relaxed))
+    }
+
+    /// Asked again whenever the level changes. The crates under us have hundreds of places that would log on the way of
+    /// one write: the answer is kept there, so that each costs one comparison.
+    fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
+        if self.enabled(metadata) {
+            Interest::always()
+        } else {
+            Interest::never()
+        }
+    }
+
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        Some(match LEVEL.load(Ordering::Relaxed) {
+            0 => LevelFilter::TRACE,
+            1 => LevelFilter::DEBUG,
+            2 => LevelFilter::INFO,
+            3 => LevelFilter::WARN,
+            _ => LevelFilter::OFF,
+        })
+    }
+
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+
+    fn event(&self, event: &Event<'_>) {
+        let mut text = Text::default();
+        event.record(&mut text);
+        text.message.push_str(&text.fields);
+        if let Some(syslog) = &self.syslog {
+            syslog.send(rank(event.metadata().level()), &text.message);
+        }
+        let mut line = String::with_capacity(text.message.len() + 128);
+        // It changes twice a year.
+        zone::look_up(now_ms());
+        // Writing to a string does not fail.
+        let _ = line_of(rank(event.metadata().level()), &text.message)
+            .write(Style::current(), &mut line);
+        // A log that cannot be written must not stop the server.
+        let _ = match &self.file {
+            Some(file) => match file.lock() {
+                Ok(mut file) => file.write(&line),
+                Err(_) => Ok(()),
+            },
+            None => std::io::stdout().lock().write_all(line.as_bytes()),
+        };
+    }
+
+    fn enter(&self, _: &span::Id) {}
+
+    fn exit(&self, _: &span::Id) {}
+}
+
+/// Makes a panic end the process with a line in the log: state that a broken invariant has touched is not served.
+pub fn abort_on_panic() {
+    let before = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |info| {
+        tracing::error!("=== HOLDFAST BUG: the process ends here: {info}");
+        before(info);
+        std::process::abort();
+    }));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each place that logs remembers whether to: a change of the level must reach it, and back.
+    #[test]
+    fn the_level_changes_at_any_time() {
+        let logs = || tracing::enabled!(Level::DEBUG);
+        let foreign = || tracing::enabled!(target: "openraft", Level::INFO);
+        tracing::subscriber::with_default(
+            Log {
+                file: None,
+                syslog: None,
+            },
+            || {
+                set_level("notice");
+                assert!(!logs() && !foreign());
+                set_level("verbose");
+                assert!(logs() && !foreign());
+                set_level("notice");
+                assert!(!logs());
+            },
+        );
+    }
+
+    #[test]
+    fn a_file_that_was_moved_away_is_begun_anew() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, old) = (dir.path().join("log"), dir.path().join("log.1"));
+        let mut log = LogFile::open(&path).unwrap();
+        log.write("one\n").unwrap();
+        std::fs::rename(&path, &old).unwrap();
+        log.write("two\n").unwrap();
+        rustix::io::write(&log.spare, b"three\n").unwrap();
+        let text = |path| std::fs::read_to_string(path).unwrap();
+        assert_eq!(text(&old), "one\n");
+        assert_eq!(text(&path), "two\nthree\n");
+    }
+}

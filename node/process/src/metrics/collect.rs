@@ -1,0 +1,220 @@
+//! What the executor notes down for the metrics: in steps far below a millisecond each.
+
+use holdfast_control::migration::exec::MigrationFigures;
+use holdfast_executor::commands::info_text;
+use holdfast_executor::executor::{Executor, Histogram, SlotTraffic};
+use holdfast_executor::seam::{ExecutorGone, ExecutorHandle};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// Commands that are looked at in one step.
+const COMMANDS_A_STEP: usize = 64;
+/// Slots that are looked at in one step.
+const SLOTS_A_STEP: u16 = 2048;
+/// A scrape omits the disk space if the file system takes longer to report it.
+const DISK_TIMEOUT: Duration = Duration::from_secs(2);
+const SLOTS: u16 = 16384;
+/// The sections of `INFO` whose figures are metrics, too.
+const SECTIONS: [&str; 8] = [
+    "clients",
+    "memory",
+    "persistence",
+    "durability",
+    "stats",
+    "replication",
+    "tls",
+    "cpu",
+];
+/// Buckets of the histograms: powers of two of nanoseconds, from a microsecond to a second.
+pub(super) const POWERS: std::ops::RangeInclusive<u32> = 10..=30;
+
+/// Everything that the text is made of.
+#[derive(Debug, Default)]
+pub struct Notes {
+    /// `INFO`, some sections.
+    pub(super) info: String,
+    pub(super) role: &'static str,
+    /// In a cluster: whether all slots are served, and how many have an owner.
+    pub(super) cluster: Option<(bool, usize)>,
+    /// The directory that holds this node's files.
+    pub(super) dir: PathBuf,
+    pub(super) disk: Option<DiskSpace>,
+    pub(super) uptime_s: u64,
+    pub(super) errors: Vec<(String, u64)>,
+    /// Keys, and keys that expire, of each database that has any.
+    pub(super) databases: Vec<(u16, usize, usize)>,
+    pub(super) migrations: MigrationFigures,
+    /// How long writes have waited for the quorum, if any were timed.
+    pub(super) commits: Option<Durations>,
+    pub(super) commands: Vec<CommandNote>,
+    pub(super) slots: Vec<SlotNote>,
+}
+
+/// The file system that holds this node's files.
+#[derive(Debug)]
+pub(super) struct DiskSpace {
+    pub size_bytes: u64,
+    /// Excludes the blocks that are reserved for the superuser.
+    pub available_bytes: u64,
+}
+
+impl DiskSpace {
+    /// Asks on another thread, because a file system can hang and `/livez` must not. While one
+    /// call hangs, no other is made.
+    async fn query(dir: PathBuf) -> Option<DiskSpace> {
+        static CALLS: Semaphore = Semaphore::const_new(1);
+        let call = async {
+            let permit = CALLS.acquire().await.ok()?;
+            let space = tokio::task::spawn_blocking(move || {
+                let _permit = permit;
+                DiskSpace::of(&dir)
+            });
+            space.await.ok()?
+        };
+        tokio::time::timeout(DISK_TIMEOUT, call).await.ok()?
+    }
+
+    fn of(dir: &Path) -> Option<DiskSpace> {
+        let disk = rustix::fs::statvfs(dir).ok()?;
+        Some(DiskSpace {
+            size_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
+            available_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
+        })
+    }
+}
+
+/// A histogram: of the durations that were measured, and of no others.
+#[derive(Debug)]
+pub(super) struct Durations {
+    pub count: u64,
+    pub sum_ns: u64,
+    /// How many of them were at most so many nanoseconds long.
+    pub upto: Vec<(u64, u64)>,
+}
+
+impl From<&Histogram> for Durations {
+    fn from(measured: &Histogram) -> Durations {
+        let upto = measured.by_powers(*POWERS.start());
+        Durations {
+            count: measured.total(),
+            sum_ns: measured.sum_ns(),
+            upto: upto.take(POWERS.count()).collect(),
+        }
+    }
+}
+
+/// Figures of one command.
+#[derive(Debug)]
+pub(super) struct CommandNote {
+    pub name: &'static str,
+    pub calls: u64,
+    pub rejected: u64,
+    pub failed: u64,
+    pub ns: u64,
+    /// Those that were measured: `latency-tracking` can be turned off and on.
+    pub latency: Option<Durations>,
+}
+
+/// Figures of one slot.
+#[derive(Debug)]
+pub(super) struct SlotNote {
+    pub slot: u16,
+    pub keys: usize,
+    pub traffic: SlotTraffic,
+}
+
+/// Asks the executor for everything.
+///
+/// # Errors
+/// It has ended.
+pub async fn collect(executor: &ExecutorHandle) -> Result<Notes, ExecutorGone> {
+    let (mut notes, commands) = executor
+        .read_now(|ex| (head(ex), ex.core.table.entries().len()))
+        .await?;
+    notes.disk = DiskSpace::query(notes.dir.clone()).await;
+    for from in (0..commands).step_by(COMMANDS_A_STEP) {
+        let more = executor.read_now(move |ex| some_commands(ex, from)).await?;
+        notes.commands.extend(more);
+    }
+    if executor
+        .read_now(|ex| ex.core.observer.slots().is_some())
+        .await?
+    {
+        for from in (0..SLOTS).step_by(usize::from(SLOTS_A_STEP)) {
+            let more = executor.read_now(move |ex| some_slots(ex, from)).await?;
+            notes.slots.extend(more);
+        }
+    }
+    Ok(notes)
+}
+
+fn head(ex: &Executor) -> Notes {
+    let sections: Vec<String> = SECTIONS.iter().map(|s| s.to_string()).collect();
+    let errors = ex.core.stats.errors.iter();
+    Notes {
+        info: info_text(ex, &sections),
+        role: holdfast_executor::commands::role_name(ex),
+        cluster: (ex.core.shard.routing.as_ref())
+            .filter(|_| ex.core.settings.cluster_enabled)
+            .map(|it| (it.is_well, it.slots_assigned())),
+        dir: match ex.core.settings.quorum {
+            true => ex.core.config.raft_dir(),
+            false => ex.core.config.dir(),
+        },
+        disk: None,
+        uptime_s: (ex.core.now.mono_us - ex.core.started().mono_us) / 1_000_000,
+        errors: errors.map(|(code, n)| (code.clone(), *n)).collect(),
+        databases: (0..ex.core.settings.databases)
+            .map(|db| {
+                (
+                    db,
+                    ex.core.engine.dbsize(db),
+                    ex.core.engine.expiries_len(db),
+                )
+            })
+            .filter(|(_, keys, _)| *keys > 0)
+            .collect(),
+        migrations: ex.migrate.figures(),
+        commits: (ex.core.shard.commits.waited.total() > 0)
+            .then(|| Durations::from(&ex.core.shard.commits.waited)),
+        commands: Vec::new(),
+        slots: Vec::new(),
+    }
+}
+
+fn some_commands(ex: &Executor, from: usize) -> Vec<CommandNote> {
+    let entries = ex
+        .core
+        .table
+        .entries()
+        .iter()
+        .skip(from)
+        .take(COMMANDS_A_STEP);
+    let noted = entries.filter_map(|e| {
+        let s = ex.core.stats.of(e.id)?;
+        (s.calls + s.rejected + s.failed > 0).then(|| CommandNote {
+            name: &e.full_name,
+            calls: s.calls,
+            rejected: s.rejected,
+            failed: s.failed,
+            ns: s.ns,
+            latency: s.latency.as_deref().map(Durations::from),
+        })
+    });
+    noted.collect()
+}
+
+fn some_slots(ex: &Executor, from: u16) -> Vec<SlotNote> {
+    let Some(traffic) = ex.core.observer.slots() else {
+        return Vec::new();
+    };
+    (from..from + SLOTS_A_STEP)
+        .map(|slot| SlotNote {
+            slot,
+            keys: ex.core.engine.slot_count(slot),
+            traffic: traffic[usize::from(slot)],
+        })
+        .filter(|s| s.keys > 0 || s.traffic != SlotTraffic::default())
+        .collect()
+}

@@ -1,0 +1,179 @@
+//! `metrics-port`: `/metrics` for Prometheus, and the health checks `/livez` and `/readyz`.
+//!
+//! A thread of its own serves a few connections at a time. For each answer it asks the executor, which takes notes in short
+//! steps ([`collect`]) and does nothing else: the text is made here ([`text`]).
+
+pub mod collect;
+mod text;
+
+use holdfast_executor::config::Config;
+use holdfast_executor::executor::Executor;
+use holdfast_executor::seam::ExecutorHandle;
+use holdfast_net::listen::listen_all;
+use holdfast_raft_log::Condition;
+use std::io;
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+
+/// Connections that are served at a time; further ones are closed. Scrapes that wait for a busy
+/// executor must leave room for `/livez`.
+const CONNECTIONS_MAX: usize = 64;
+/// Bytes of a request.
+const REQUEST_BYTES_MAX: usize = 8 * 1024;
+/// From accepting a connection until its request is there, and from then on until the answer is written.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// How long `/readyz` waits for the executor before it reports the node as busy.
+const READY_TIMEOUT: Duration = Duration::from_secs(2);
+
+const OK: &str = "200 OK";
+const UNAVAILABLE: &str = "503 Service Unavailable";
+
+/// Begins to listen, if the configuration says so.
+///
+/// # Errors
+/// An address cannot be listened on, or no thread be started.
+pub fn start(config: &Config, executor: ExecutorHandle) -> io::Result<()> {
+    let port = u16::try_from(config.int("metrics-port")).unwrap_or(0);
+    let hosts = config.get("metrics-bind");
+    let hosts = if port == 0 { "" } else { hosts };
+    let listeners = listen_all(hosts, port, "metrics")?;
+    if listeners.is_empty() {
+        return Ok(());
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    std::thread::Builder::new()
+        .name("metrics".into())
+        .spawn(move || runtime.block_on(serve(listeners, executor)))?;
+    Ok(())
+}
+
+async fn serve(listeners: Vec<TcpListener>, executor: ExecutorHandle) {
+    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let mut tasks = Vec::new();
+    for listener in listeners {
+        let listener = match tokio::net::TcpListener::from_std(listener) {
+            Ok(listener) => listener,
+            Err(e) => {
+                tracing::warn!("Listening for metrics: {e}");
+                continue;
+            }
+        };
+        tasks.push(tokio::spawn(accept(
+            listener,
+            executor.clone(),
+            room.clone(),
+        )));
+    }
+    for task in tasks {
+        // They end with the process.
+        let _ = task.await;
+    }
+}
+
+async fn accept(listener: tokio::net::TcpListener, executor: ExecutorHandle, room: Arc<Semaphore>) {
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => {
+                let Ok(permit) = room.clone().try_acquire_owned() else {
+                    continue;
+                };
+                let executor = executor.clone();
+                tokio::spawn(async move {
+                    // Whoever is slow or gone has to come again.
+                    let _ = answer(stream, executor).await;
+                    drop(permit);
+                });
+            }
+            Err(e) => {
+                tracing::warn!("Accepting a connection for metrics: {e}");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+}
+
+async fn answer(mut stream: TcpStream, executor: ExecutorHandle) -> io::Result<()> {
+    let request = tokio::time::timeout(PATIENCE, request(&mut stream)).await??;
+    let (status, body) = match request.as_ref().map(|request| request.path.as_str()) {
+        Some("/metrics") => {
+            match tokio::time::timeout(PATIENCE, collect::collect(&executor)).await {
+                Ok(Ok(notes)) => (OK, text::render(&notes)),
+                Ok(Err(_)) | Err(_) => (UNAVAILABLE, "busy\n".to_string()),
+            }
+        }
+        // This does not ask the executor: a restart helps neither a long load nor a slow command.
+        Some("/livez") => (OK, "ok\n".to_string()),
+        Some("/readyz") => readiness(&executor).await,
+        Some(_) => (
+            "404 Not Found",
+            "The paths are /metrics, /livez and /readyz.\n".to_string(),
+        ),
+        None => ("400 Bad Request", "Use GET or HEAD.\n".to_string()),
+    };
+    let wants_body = request.is_none_or(|request| request.wants_body);
+    let head = format!(
+        "HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\n\
+         Content-Length: {}\r\nConnection: close\r\n\r\n",
+        body.len()
+    );
+    let write = async {
+        stream.write_all(head.as_bytes()).await?;
+        if wants_body {
+            stream.write_all(body.as_bytes()).await?;
+        }
+        stream.shutdown().await
+    };
+    tokio::time::timeout(PATIENCE, write).await?
+}
+
+/// The status and body of `/readyz`.
+async fn readiness(executor: &ExecutorHandle) -> (&'static str, String) {
+    let asked = executor.read_now(Executor::condition);
+    let condition = match tokio::time::timeout(READY_TIMEOUT, asked).await {
+        Ok(Ok(condition)) => condition,
+        Ok(Err(_)) => Condition::Stopping,
+        Err(_) => Condition::Busy,
+    };
+    match condition.is_ready() {
+        true => (OK, "ok\n".to_string()),
+        false => (
+            UNAVAILABLE,
+            format!("{}: this node {condition}\n", condition.name()),
+        ),
+    }
+}
+
+struct Request {
+    path: String,
+    /// `GET`, as opposed to `HEAD`.
+    wants_body: bool,
+}
+
+/// Reads a request. Returns `None` if it is malformed or has another method.
+async fn request(stream: &mut TcpStream) -> io::Result<Option<Request>> {
+    let mut bytes = Vec::new();
+    let mut chunk = [0; 1024];
+    while !bytes.windows(4).any(|w| w == b"\r\n\r\n") {
+        let n = stream.read(&mut chunk).await?;
+        if n == 0 || bytes.len() + n > REQUEST_BYTES_MAX {
+            return Ok(None);
+        }
+        bytes.extend_from_slice(&chunk[..n]);
+    }
+    let head = String::from_utf8_lossy(&bytes);
+    let mut words = head.split_whitespace();
+    let wants_body = match words.next() {
+        Some("GET") => true,
+        Some("HEAD") => false,
+        _ => return Ok(None),
+    };
+    let target = words.next().unwrap_or_default();
+    let path = target.split('?').next().unwrap_or_default().to_string();
+    Ok(Some(Request { path, wants_body }))
+}

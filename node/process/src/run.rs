@@ -1,0 +1,317 @@
+//! Runs the server: from its arguments to a running executor, and through shutdown.
+
+use crate::data_dir::{lock_cluster_file, reads_what_is_kept};
+use crate::driver::mio::{MioDriver, prepare};
+use crate::host::{StdHost, make_dir};
+use crate::signals::watch_signals;
+use crate::{background, control_thread, logging};
+use holdfast_control::clock::Clock;
+use holdfast_executor::config::{self, Config};
+use holdfast_executor::executor::Executor;
+use holdfast_executor::seam::ControlOut;
+use holdfast_net::tls::Tls;
+use holdfast_os::affinity::{self, Part};
+use holdfast_os::locks::{lock_dir, mark_in_use};
+use holdfast_os::oom_score::OomScore;
+use holdfast_os::proc_title::ProcTitle;
+use holdfast_os::resources::{refuse_huge_pages, return_memory};
+use holdfast_os::supervised::Manager;
+use holdfast_os::{collation, file_limit, runtime_files, umask};
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, ExitCode};
+use std::time::Duration;
+
+/// What the executable that links this crate contributes to the server.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Build {
+    /// The name and date of the commit that the executable was built from, if known.
+    pub commit: Option<(&'static str, &'static str)>,
+    /// Prints a diagnosis of an RDB file that could not be loaded.
+    pub report_rdb: Option<fn(&Path)>,
+}
+
+const USAGE: &str = "\
+Usage: holdfast-server [/path/to/valkey.conf] [--directive value ...]
+       holdfast-server - (read config from stdin)
+       holdfast-server -v or --version
+       holdfast-server -h or --help
+       holdfast-server rebuild-shard --help (when a majority of a shard is gone for good)
+       holdfast-server log-entry --help (when a node cannot apply an entry of its shard's log)
+
+Examples:
+       holdfast-server (run the server with default conf)
+       holdfast-server /etc/holdfast/6379.conf
+       holdfast-server --port 7777
+       holdfast-server /etc/holdfast.conf --loglevel verbose --durability quorum
+";
+
+/// A variable of the environment: `protected-mode` where neither a file nor an argument says it.
+const PROTECTED_MODE: &str = "HOLDFAST_PROTECTED_MODE";
+
+/// What `--version` prints. Test tools of client libraries look for ` v=`, or take the third word, to
+/// learn which commands there are. So the version there is Valkey's.
+pub fn version(build: Build) -> String {
+    let (own, valkey) = (
+        holdfast_executor::VERSION,
+        holdfast_executor::COMPATIBLE_VALKEY_VERSION,
+    );
+    let bits = usize::BITS;
+    let commit = build.commit.map_or(String::new(), |(name, date)| {
+        format!(" sha={name} date={date}")
+    });
+    format!(
+        "Holdfast/{own} server v={valkey}{commit} bits={bits} (takes the place of Valkey {valkey})"
+    )
+}
+
+/// Runs the server with the arguments behind the program's name, until it is told to stop. `program` is how it was started.
+pub fn run(program: &str, args: impl Iterator<Item = OsString>, build: Build) -> ExitCode {
+    let args: Vec<String> = args.map(|a| a.to_string_lossy().into_owned()).collect();
+    match args.first().map(String::as_str) {
+        Some("-v" | "--version") => {
+            println!("{}", version(build));
+            return ExitCode::SUCCESS;
+        }
+        Some("-h" | "--help") => {
+            print!("{USAGE}");
+            return ExitCode::SUCCESS;
+        }
+        _ => {}
+    }
+    let mut config = match config::from_args(&args) {
+        Ok(c) => c,
+        Err(e) => {
+            eprintln!("{e}");
+            return ExitCode::FAILURE;
+        }
+    };
+    // Set by the container image, whose users have no configuration file at first.
+    if let Ok(value) = std::env::var(PROTECTED_MODE)
+        && !config.is_given("protected-mode")
+        && let Err(reason) = config.force("protected-mode", &value)
+    {
+        eprintln!("{PROTECTED_MODE}={value}: {reason}");
+        return ExitCode::FAILURE;
+    }
+    if background::is_wanted(&config) {
+        return background::start(&args).unwrap_or_else(|e| {
+            eprintln!("Can't start the server in the background: {e}");
+            ExitCode::FAILURE
+        });
+    }
+    background::leave_session();
+    umask::keep_files_private();
+    // The log's file may be in it. If it cannot be made, that is told below.
+    let _ = std::fs::create_dir_all(config.dir());
+    if let Err(e) = logging::init(&config) {
+        eprintln!("Can't open the log file '{}': {e}", config.get("logfile"));
+        return ExitCode::FAILURE;
+    }
+    logging::abort_on_panic();
+    // Before the process's title takes their place.
+    let arguments: Vec<OsString> = std::env::args_os().collect();
+    match start(config, program, arguments.clone(), build) {
+        Ok(None) => ExitCode::SUCCESS,
+        Ok(Some(delay)) => {
+            std::thread::sleep(delay);
+            let error = begin_anew(&arguments);
+            tracing::error!("The program cannot begin anew: {error}");
+            ExitCode::FAILURE
+        }
+        Err(e) => {
+            // Without a log line: the error has to be the last one.
+            runtime_files::remove_all();
+            tracing::error!("{e}");
+            eprintln!("{e}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Puts the program in this process's place, with the same arguments, the program's name first.
+/// Returns only if that fails.
+pub(crate) fn begin_anew(arguments: &[OsString]) -> io::Error {
+    let Some((name, arguments)) = arguments.split_first() else {
+        return io::ErrorKind::Unsupported.into();
+    };
+    umask::give_back();
+    match holdfast_executor::commands::executable() {
+        // Files and sockets are closed by that, but for the standard ones.
+        Ok(program) => Command::new(program).arg0(name).args(arguments).exec(),
+        Err(error) => error,
+    }
+}
+
+/// Runs the server. Returns whether it is to begin anew, and how long after its end.
+fn start(
+    mut config: Config,
+    program: &str,
+    arguments: Vec<OsString>,
+    build: Build,
+) -> io::Result<Option<Duration>> {
+    // Before the first thread is started.
+    let title = proc_title(&config, program);
+    tracing::info!(
+        "Holdfast version={}, bits={}, PID: {}, just started",
+        holdfast_executor::VERSION,
+        usize::BITS,
+        std::process::id()
+    );
+    match config.file() {
+        Some(_) => tracing::info!("Configuration loaded"),
+        None => tracing::warn!("Warning: no config file specified, using the default config."),
+    }
+    for warning in config.warnings() {
+        tracing::warn!("{warning}");
+    }
+    affinity::prepare(&config);
+    affinity::join(Part::Beside);
+    file_limit::raise(&mut config);
+    if config.yes("disable-thp") {
+        refuse_huge_pages();
+    }
+    if config.yes("witness") {
+        return_memory();
+    }
+    make_dir(&config.dir()).map_err(|e| {
+        io::Error::new(
+            e.kind(),
+            format!("Can't create dir '{}': {e}", config.dir().display()),
+        )
+    })?;
+    // Held until the process ends, however it ends.
+    let _locks = (lock_dir(&config)?, lock_cluster_file(&config)?);
+    let _in_use = mark_in_use(&config)?;
+    umask::close_secrets(&config.raft_dir());
+    crate::leftovers::remove(&config);
+    reads_what_is_kept(&config)?;
+    let factors = config.hash_numbers().map(|[_, _, factors @ ..]| factors);
+    holdfast_engine::hash_with_secret(factors.unwrap_or_else(rand::random));
+    select_locale(config.get("locale-collate"));
+    let tls = Tls::default();
+    let prepared = Tls::prepare(&config).map_err(|reason| {
+        tracing::warn!("{reason}");
+        io::Error::other("Failed to configure TLS. Check logs for more info.")
+    })?;
+    tls.put(prepared);
+    tls.connect_from(config.get("bind-source-addr"));
+    let clock = Clock::default();
+    let (handle, parts, links) = prepare()?;
+    let (spare, spare_tls) = (handle.clone(), tls.clone());
+    // A server by itself needs one for `MIGRATE` only.
+    let mut control = ControlOut::to_be_started(Box::new(move |config, inbox| {
+        control_thread::start(config, spare, inbox, clock, spare_tls, None)
+    }));
+    let mut control_inbox = None;
+    if holdfast_control::control::is_needed(&config) {
+        let (out, inbox) = holdfast_executor::seam::control_queue();
+        control = out;
+        control_inbox = Some(inbox);
+    }
+    let host = StdHost {
+        tls: tls.clone(),
+        executor: Some(handle.clone()),
+        arguments,
+        oom_score: OomScore::default(),
+        build,
+    };
+    let mut executor = executor(config.clone(), control, clock, host)?;
+    executor.core.engine.config_mut().collate = collation::current();
+    let mut began = Ok(());
+    if config.get("durability") != "quorum" && !config.yes("witness") {
+        began = executor.begin_persistence();
+        executor.follow_as_configured();
+    }
+    // A node of a durable shard is ready once it has its log: `control::run` says so.
+    let is_ready = config.get("durability") != "quorum" && !executor.is_loading();
+    let mut driver = MioDriver::new(parts, executor, clock, tls.clone())?;
+    driver.set_title(title);
+    crate::metrics::start(&config, handle.clone())?;
+    if let Some(inbox) = control_inbox {
+        let links = Some(links);
+        control_thread::start(&config, handle.clone(), inbox, clock, tls, links)?;
+    }
+    watch_signals(handle)?;
+    if holdfast_control::control::is_needed(&config) {
+        // A node that cannot start must not answer clients or report that it is ready. If the
+        // control thread fails, it ends the process.
+        control_thread::wait_until_listening();
+    }
+    // Only now: a second server that fails on a busy port must not replace the first one's file.
+    write_pid_file(&config);
+    tracing::info!("Server initialized");
+    began.map_err(io::Error::other)?;
+    background::on_listening();
+    affinity::join(Part::Server);
+    if is_ready {
+        Manager::of(&config).on_ready();
+    }
+    let executor = driver.run()?;
+    Manager::of(&config).on_stopping();
+    // Whoever writes a file that was given up may hear of it too late to remove it.
+    let _unfinished = crate::files::file::remove_unfinished();
+    if let Some(reason) = executor.fatal() {
+        return Err(io::Error::other(reason));
+    }
+    for removed in runtime_files::remove_all() {
+        match removed {
+            runtime_files::Kind::Pid => tracing::info!("Removing the pid file."),
+            runtime_files::Kind::Socket => tracing::info!("Removing the unix socket file."),
+        }
+    }
+    tracing::warn!("Holdfast is now ready to exit, bye bye...");
+    Ok(executor.core.restart_after())
+}
+
+/// Selects the locale at startup. A missing one is no error: environments often name one, for
+/// example over SSH, and configuration files that earlier releases accepted must still load.
+fn select_locale(configured: &str) {
+    if let Err(reason) = collation::select(&collation::name(configured)) {
+        tracing::warn!("SORT and scripts compare strings byte by byte: {reason}");
+    }
+}
+
+/// Where the process's title can be shown, if `set-proc-title` wants that.
+fn proc_title(config: &Config, program: &str) -> Option<ProcTitle> {
+    if !config.yes("set-proc-title") {
+        return None;
+    }
+    ProcTitle::new(program)
+        .inspect_err(|e| tracing::debug!("The title of the process stays: {e}"))
+        .ok()
+}
+
+/// An executor for production.
+///
+/// # Errors
+/// The configuration names commands that do not exist.
+pub fn executor(
+    config: Config,
+    control: ControlOut,
+    clock: Clock,
+    host: StdHost,
+) -> io::Result<Executor> {
+    let settings = holdfast_executor::config::Settings::of(&config);
+    let limits = holdfast_executor::executor::engine_config(&config, &settings, [0; 2]).limits;
+    let codec = Box::new(holdfast_executor::persist::dump_codec(&config, limits));
+    Executor::new(config, codec, control, Box::new(host), clock.now()).map_err(io::Error::other)
+}
+
+fn write_pid_file(config: &Config) {
+    let name = config.get("pidfile");
+    if name.is_empty() {
+        return;
+    }
+    let path = config.path(name);
+    match std::fs::write(&path, format!("{}\n", std::process::id())) {
+        Ok(()) => {
+            // Others may watch the process.
+            umask::open_to_others(&path, 0o666);
+            runtime_files::register(&path, runtime_files::Kind::Pid);
+        }
+        Err(e) => tracing::warn!("Failed to write PID file '{}': {e}", path.display()),
+    }
+}

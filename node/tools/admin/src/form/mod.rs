@@ -1,0 +1,130 @@
+//! `holdfast form`: makes one cluster of nodes that run.
+//!
+//! [`steps`] does the work, also for `holdfast local-cluster`.
+
+mod options;
+pub(crate) mod steps;
+
+use crate::local_cluster::Failure;
+use crate::local_cluster::plan::Part;
+use crate::migrate::peer::Peer;
+use options::{Options, Request};
+use std::ffi::OsString;
+use std::process::ExitCode;
+use std::time::Instant;
+use steps::{Node, Watch};
+
+/// Runs the command with the arguments behind `form`.
+///
+/// The exit code is 0 if the cluster is complete, 1 if it is not, and 2 for a wrong command line.
+pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    let options = match options::parse(args, |name| std::env::var(name).ok()) {
+        Ok(Request::Run(options)) => *options,
+        Ok(Request::Help) => {
+            print!("{}", options::USAGE);
+            return ExitCode::SUCCESS;
+        }
+        Err(reason) => {
+            eprintln!("holdfast form: {reason} (see --help)");
+            return ExitCode::from(2);
+        }
+    };
+    match form(options) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(reason) => {
+            eprintln!("holdfast form: {reason}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Prints each step with the time that has passed.
+struct Terminal(Instant);
+
+impl Watch for Terminal {
+    fn check(&mut self) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    fn step(&mut self, text: &str) {
+        println!("{:7.1} s  {text}", self.0.elapsed().as_secs_f64());
+    }
+}
+
+fn form(options: Options) -> Result<(), Failure> {
+    let mut watch = Terminal(Instant::now());
+    // What a node is only it can say.
+    let unknown = |server| Node {
+        peer: Peer::new(server),
+        part: Part::Witness,
+    };
+    let mut nodes: Vec<Node> = options.nodes.into_iter().map(unknown).collect();
+    steps::await_all(&mut nodes, &mut watch)?;
+    let (mut data, mut witnesses) = (Vec::new(), Vec::new());
+    for mut node in nodes {
+        match is_witness(&mut node.peer).map_err(Failure::Said)? {
+            true => witnesses.push(node),
+            false => data.push(node),
+        }
+    }
+    let shards = shards(data.len(), options.replicas).map_err(Failure::Said)?;
+    for (index, node) in data.iter_mut().enumerate() {
+        let shard = (index % usize::from(shards)) as u16;
+        node.part = match index < usize::from(shards) {
+            true => Part::Primary { shard },
+            false => Part::Replica { shard },
+        };
+    }
+    let first = data[0].peer.place.clone();
+    data.extend(witnesses);
+    steps::form(&mut data, shards, &mut watch)?;
+    steps::await_state(&mut data, &mut watch)?;
+    let (host, port) = (&first.host, first.port);
+    watch.step(&format!("ready: valkey-cli -c -h {host} -p {port}"));
+    Ok(())
+}
+
+/// Whether a node is a witness, or why it cannot be in a durable cluster.
+fn is_witness(peer: &mut Peer) -> Result<bool, String> {
+    let mut get = |name: &str| {
+        let value = peer.directive(name);
+        value.map_err(|error| format!("{}: {error}", peer.place))
+    };
+    let (durability, cluster) = (get("durability")?, get("cluster-enabled")?);
+    let witness = get("witness")?.as_deref() == Some("yes");
+    let place = &peer.place;
+    match (durability.as_deref(), cluster.as_deref()) {
+        (Some("quorum"), Some("yes")) => Ok(witness),
+        (Some("quorum"), _) => Err(format!("start {place} with 'cluster-enabled yes'")),
+        (Some(_), _) => Err(format!("start {place} with 'durability quorum'")),
+        (None, _) => Err(format!(
+            "{place} is no Holdfast, or CONFIG GET is not allowed"
+        )),
+    }
+}
+
+/// How many shards so many data nodes make.
+fn shards(data: usize, replicas: u16) -> Result<u16, String> {
+    let each = usize::from(replicas) + 1;
+    match u16::try_from(data / each) {
+        Ok(shards @ 1..) if data.is_multiple_of(each) => Ok(shards),
+        _ => Err(format!(
+            "{data} data nodes do not make shards of {each}: name more, or give --replicas"
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_nodes_are_shared_out_evenly() {
+        assert_eq!(shards(6, 1), Ok(3));
+        assert_eq!(shards(3, 2), Ok(1));
+        assert_eq!(shards(1, 0), Ok(1));
+        for (data, replicas) in [(0, 1), (1, 1), (5, 1), (4, 2)] {
+            assert!(shards(data, replicas).is_err(), "{data} and {replicas}");
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! Forming the cluster, and waiting until it is well: only public commands, as an operator would type them.
+
+use holdfast_bench::net::{Address, Target};
+use holdfast_engine::key_slot;
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use super::client::{Client, ClientError};
+use super::options::Durability;
+use super::plan::{NodePlan, Part};
+use super::view;
+use super::{Failure, LocalCluster};
+use crate::command_line::{Place, Server};
+use crate::form::steps;
+use crate::migrate::peer::Peer;
+
+/// Bounds each single wait for a node's answer.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// Bounds each step of forming.
+pub const STEP_MAX: Duration = Duration::from_secs(60);
+
+/// How long a cluster that was well before may take to be well again. Its nodes go on in any case.
+const BACK_MAX: Duration = Duration::from_secs(30);
+
+/// Between two looks at the nodes.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Makes a cluster of nodes that know nothing of each other.
+pub fn form(cluster: &mut LocalCluster) -> Result<(), Failure> {
+    let mut clients = connect_all(cluster)?;
+    let plans = cluster.places.iter().map(|place| &place.plan);
+    let mut nodes: Vec<steps::Node> = plans.map(node_of).collect();
+    let formed = steps::form(&mut nodes, cluster.shape.shards, cluster);
+    formed.map_err(|failure| match failure {
+        Failure::Said(why) => Failure::Said(format!("{why}; {}", cluster.where_logs_are())),
+        other => other,
+    })?;
+    wait_until_well(cluster, &mut clients, STEP_MAX)
+}
+
+fn node_of(plan: &NodePlan) -> steps::Node {
+    let (host, port) = (Ipv4Addr::LOCALHOST.to_string(), plan.port);
+    let target = Target {
+        password: Some(plan.password()).filter(|password| !password.is_empty()),
+        ..Target::plain(Address::Tcp(host.clone(), port))
+    };
+    let place = Place { host, port };
+    steps::Node {
+        peer: Peer::new(Server { place, target }),
+        part: plan.part,
+    }
+}
+
+impl steps::Watch for LocalCluster {
+    fn check(&mut self) -> Result<(), Failure> {
+        self.check_all_running()
+    }
+
+    fn step(&mut self, text: &str) {
+        self.progress.step(text);
+    }
+}
+
+/// Waits for a cluster that was formed by an earlier run: also for the other nodes if one does not come.
+pub fn come_back(cluster: &mut LocalCluster) -> Result<(), Failure> {
+    let mut lacking = None;
+    let mut clients = loop {
+        match connect_all(cluster) {
+            Err(Failure::Ended(lack)) => lacking = lacking.or(Some(lack)),
+            other => break other?,
+        }
+    };
+    match lacking {
+        Some(lack) => Err(Failure::Ended(lack)),
+        None => wait_until_well(cluster, &mut clients, BACK_MAX),
+    }
+}
+
+/// Connects to a node, and logs in if it has a password.
+pub fn connect(node: &NodePlan) -> Result<Client, ClientError> {
+    let mut client = Client::connect(node.port, PATIENCE)?;
+    let password = node.password();
+    if !password.is_empty() {
+        client.call(&["AUTH", &password])?;
+    }
+    Ok(client)
+}
+
+type Clients = Vec<(u16, Client)>;
+
+/// A node that reads a large data set answers `LOADING` until it is done, and one that has just started
+/// refuses connections.
+fn connect_all(cluster: &mut LocalCluster) -> Result<Clients, Failure> {
+    let awaited = cluster.places.iter().filter(|place| place.is_awaited());
+    let nodes: Vec<NodePlan> = awaited.map(|place| place.plan.clone()).collect();
+    let mut clients = Clients::new();
+    for node in nodes {
+        let port = node.port;
+        let mut connected = None;
+        wait(cluster, "all nodes to answer", || {
+            let answers = connect(&node).and_then(|mut client| {
+                client.call(&["PING"])?;
+                connected = Some(client);
+                Ok(())
+            });
+            Ok(answers.err().map(|error| format!("port {port}: {error}")))
+        })?;
+        clients.extend(connected.map(|client| (port, client)));
+    }
+    cluster.progress.step("all nodes answer");
+    Ok(clients)
+}
+
+fn wait_until_well(
+    cluster: &mut LocalCluster,
+    clients: &mut Clients,
+    limit: Duration,
+) -> Result<(), Failure> {
+    let is_witness = |port: u16| {
+        let mut plans = cluster.places.iter().map(|place| &place.plan);
+        plans.any(|node| node.port == port && node.part == Part::Witness)
+    };
+    let witnesses: Vec<bool> = clients.iter().map(|(port, _)| is_witness(*port)).collect();
+    let quorum = cluster.shape.durability == Durability::Quorum;
+    wait_for(cluster, limit, "the cluster to be well", || {
+        let mut believed = Vec::new();
+        for (is_witness, (port, client)) in witnesses.iter().zip(clients.iter_mut()) {
+            if *is_witness {
+                continue;
+            }
+            match data_node_is_well(client, quorum) {
+                Ok(Health::Well(primaries)) => believed.push((*port, primaries)),
+                Ok(Health::Alone) => {}
+                Ok(Health::Ill(why)) => return Ok(Some(format!("port {port}: {why}"))),
+                Err(error) => return Ok(Some(format!("port {port}: {error}"))),
+            }
+        }
+        // Whoever asks any node must be sent to those that serve. These need not be the planned ones:
+        // an operator may have added shards, or moved all slots of one away.
+        let Some((first, all)) = believed.first() else {
+            return Ok(Some("no node is in a cluster".into()));
+        };
+        let other = believed.iter().find(|(_, them)| them != all);
+        Ok(other.map(|(port, _)| {
+            format!("ports {first} and {port} take different nodes for the primaries")
+        }))
+    })
+}
+
+enum Health {
+    /// Whom the node takes for the primaries with slots, itself as well if it serves some.
+    Well(BTreeSet<String>),
+    /// The node is empty, and in no cluster: it was taken out, or has lost its folder.
+    Alone,
+    Ill(String),
+}
+
+fn data_node_is_well(client: &mut Client, quorum: bool) -> Result<Health, ClientError> {
+    let nodes = view::nodes(client)?;
+    let Some(own) = nodes.iter().find(|node| node.has("myself")) else {
+        return Ok(Health::Ill("CLUSTER NODES without the node itself".into()));
+    };
+    if nodes.len() == 1 && own.slots.is_empty() {
+        return Ok(Health::Alone);
+    }
+    let with_slots = nodes.iter().filter(|node| !node.slots.is_empty());
+    let silent: Vec<String> = with_slots
+        .clone()
+        .filter(|node| !node.is_well())
+        .map(|node| format!("{} with slots {}", node.name(), view::ranges(&node.slots)))
+        .collect();
+    if !silent.is_empty() {
+        let why = format!("no answer from {}", silent.join(", "));
+        return Ok(Health::Ill(why));
+    }
+    let info = client.text(&["CLUSTER", "INFO"])?;
+    let field = |name| view::field(&info, name).unwrap_or("missing");
+    let (state, assigned) = (field("cluster_state"), field("cluster_slots_assigned"));
+    if state != "ok" {
+        let why = format!("cluster_state {state}, {assigned} of 16384 slots have an owner");
+        return Ok(Health::Ill(why));
+    }
+    let primaries = with_slots.map(|node| node.id.clone()).collect();
+    let serves = own.slots.first().filter(|_| own.has("master"));
+    if let Some((slot, _)) = serves
+        && quorum
+    {
+        // Only who leads, and holds a lease, answers for a key.
+        match client.call(&["EXISTS", &key_in(*slot)]) {
+            Ok(_) => {}
+            Err(ClientError::Refused(text)) => return Ok(Health::Ill(text)),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(Health::Well(primaries))
+}
+
+/// Some key of that slot.
+fn key_in(slot: u16) -> String {
+    let mut keys = (0u32..).map(|n| n.to_string());
+    keys.find(|key| key_slot(key.as_bytes()) == slot)
+        .unwrap_or_default()
+}
+
+/// How many voters the node's shard has, by `INFO durability`.
+pub fn voters_of(client: &mut Client) -> Result<u16, ClientError> {
+    let info = client.text(&["INFO", "durability"])?;
+    Ok(view::field(&info, "durability_voters")
+        .and_then(|v| v.parse().ok())
+        .unwrap_or(0))
+}
+
+fn wait(
+    cluster: &mut LocalCluster,
+    what: &str,
+    lacks: impl FnMut() -> Result<Option<String>, Failure>,
+) -> Result<(), Failure> {
+    wait_for(cluster, STEP_MAX, what, lacks)
+}
+
+/// Polls until nothing is lacking. Ends early if a node has died or the user has had enough.
+pub fn wait_for(
+    cluster: &mut LocalCluster,
+    limit: Duration,
+    what: &str,
+    mut lacks: impl FnMut() -> Result<Option<String>, Failure>,
+) -> Result<(), Failure> {
+    let deadline = Instant::now() + limit;
+    loop {
+        cluster.check_all_running()?;
+        let Some(lack) = lacks()? else {
+            return Ok(());
+        };
+        if Instant::now() >= deadline {
+            return Err(Failure::Said(format!(
+                "waited {} s for {what}: {lack}; {}",
+                limit.as_secs(),
+                cluster.where_logs_are()
+            )));
+        }
+        sleep(POLL_INTERVAL);
+    }
+}

@@ -1,0 +1,564 @@
+//! `holdfast local-cluster`: a whole cluster on one machine, for trying it out and for tests.
+//!
+//! Every node is a process of its own (this same executable, sub-command `server`) with a folder and a
+//! configuration file of its own under `--dir`. The cluster is formed through the public commands that an
+//! operator would use, over an ordinary client connection; nothing here knows the inside of a node.
+//!
+//! `holdfast local-server` does the same for a durable server, whose nodes form it by themselves.
+//!
+//! This module owns the children's processes and the folder's shape file. What the nodes keep in their
+//! folders is theirs.
+
+pub(crate) mod client;
+mod form;
+mod options;
+pub(crate) mod plan;
+pub(crate) mod process;
+mod server;
+pub(crate) mod view;
+
+use std::ffi::OsString;
+use std::io::Write;
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use options::{Durability, Kind, Options, Request};
+use plan::{NodePlan, Shape};
+use process::Process;
+
+/// How long a node has to end after it was asked to.
+const STOP_PATIENCE: Duration = Duration::from_secs(10);
+
+/// How long a node that ended is left alone before it is started again: long enough that a person (or a
+/// test) who kills a node and its disk has done both.
+const RESTART_DELAY: Duration = Duration::from_secs(3);
+
+/// The longest such pause. It doubles from one time to the next while the node does not stay.
+const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);
+
+/// A node that ran this long is no longer counted as failing to start.
+const STEADY: Duration = Duration::from_secs(30);
+
+/// How often the children and the signals are looked at.
+const WATCH_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Why the command ends before its time.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    /// Ctrl-C, or asked to by SIGTERM.
+    #[error("interrupted")]
+    Interrupted,
+    /// A node has ended, or cannot be started.
+    #[error("{0}")]
+    Ended(String),
+    #[error("{0}")]
+    Said(String),
+}
+
+/// Runs `holdfast local-cluster` with the arguments behind it until it is interrupted.
+///
+/// The exit code is 0 after Ctrl-C, 1 after a failure and 2 for a wrong command line.
+/// Must be called on the main thread: the children die with it.
+pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    run_kind(Kind::Cluster, args)
+}
+
+/// Runs `holdfast local-server` likewise.
+pub fn run_server(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    run_kind(Kind::Server, args)
+}
+
+fn run_kind(kind: Kind, args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    let command = kind.command();
+    let options = match options::parse(kind, args) {
+        Ok(Request::Run(options)) => options,
+        Ok(Request::Help) => {
+            print!("{}", kind.usage());
+            return ExitCode::SUCCESS;
+        }
+        Err(reason) => {
+            eprintln!("holdfast {command}: {reason}\n\n{}", kind.usage());
+            return ExitCode::from(2);
+        }
+    };
+    holdfast_os::umask::keep_files_private();
+    match LocalCluster::prepare(options).and_then(LocalCluster::run) {
+        Ok(()) | Err(Failure::Interrupted) => ExitCode::SUCCESS,
+        Err(Failure::Said(reason) | Failure::Ended(reason)) => {
+            eprintln!("holdfast {command}: {reason}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Tells the user, with the time that has passed.
+struct Progress {
+    begin: Instant,
+    /// With `--json`, standard output belongs to the one line.
+    to_stderr: bool,
+}
+
+impl Progress {
+    fn line(&self, text: &str) {
+        // A closed pipe on the reader's side is no reason to stop the cluster.
+        let _ = if self.to_stderr {
+            writeln!(std::io::stderr(), "{text}")
+        } else {
+            writeln!(std::io::stdout(), "{text}")
+        };
+    }
+
+    fn step(&self, text: &str) {
+        self.line(&format!(
+            "{:7.1} s  {text}",
+            self.begin.elapsed().as_secs_f64()
+        ));
+    }
+}
+
+/// A node's place: its plan, its process while it runs, and when to start it again.
+struct Place {
+    plan: NodePlan,
+    process: Option<Process>,
+    started: Instant,
+    /// How often in a row it has not stayed.
+    failures: u32,
+    restart_at: Option<Instant>,
+    /// [`LocalCluster::check_all_running`] has said that it ended.
+    told: bool,
+    /// Its folder was gone when it was started.
+    blank: bool,
+}
+
+impl Place {
+    /// Whether it runs, as far as is known.
+    fn is_awaited(&self) -> bool {
+        self.process.is_some() && !self.told
+    }
+}
+
+struct LocalCluster {
+    shape: Shape,
+    dir: PathBuf,
+    json: bool,
+    restart: bool,
+    formed: bool,
+    places: Vec<Place>,
+    progress: Progress,
+    interrupted: Arc<AtomicBool>,
+}
+
+impl LocalCluster {
+    fn prepare(options: Options) -> Result<LocalCluster, Failure> {
+        let dir = options
+            .dir
+            .clone()
+            .unwrap_or_else(|| PathBuf::from(options.kind.command()));
+        let dir = std::path::absolute(&dir)
+            .map_err(|e| Failure::Said(format!("{}: {e}", dir.display())))?;
+        let found = plan::read(&dir).map_err(Failure::Said)?;
+        // A durable server forms itself whenever its nodes run.
+        if found.is_some_and(|f| !f.formed && f.shape.kind == Kind::Cluster) {
+            return Err(Failure::Said(format!(
+                "the cluster in {0} was stopped before it was ready. If nothing was written to it, remove the folder \
+                 (rm -r {0}) and try again. What was written is there: start its nodes by hand",
+                dir.display()
+            )));
+        }
+        let shape = plan::settle(found.as_ref(), &options).map_err(Failure::Said)?;
+        let interrupted = Arc::new(AtomicBool::new(false));
+        for signal in [
+            signal_hook::consts::SIGINT,
+            signal_hook::consts::SIGTERM,
+            signal_hook::consts::SIGHUP,
+        ] {
+            signal_hook::flag::register(signal, interrupted.clone())
+                .map_err(|e| Failure::Said(format!("cannot handle signals: {e}")))?;
+        }
+        let now = Instant::now();
+        let places = shape
+            .nodes(&dir)
+            .into_iter()
+            .map(|plan| Place {
+                plan,
+                process: None,
+                started: now,
+                failures: 0,
+                restart_at: None,
+                told: false,
+                blank: false,
+            })
+            .collect();
+        let cluster = LocalCluster {
+            shape,
+            dir,
+            json: options.json,
+            restart: !options.no_restart,
+            formed: found.is_some(),
+            places,
+            progress: Progress {
+                begin: now,
+                to_stderr: options.json,
+            },
+            interrupted,
+        };
+        cluster.check_ports()?;
+        Ok(cluster)
+    }
+
+    /// A port that another program holds would show only as a node that cannot start; say so beforehand.
+    fn check_ports(&self) -> Result<(), Failure> {
+        let offsets = self.shape.offsets();
+        let ports = self
+            .places
+            .iter()
+            .flat_map(|p| offsets.iter().map(|offset| p.plan.port + offset));
+        for port in ports {
+            if let Err(error) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
+                return Err(Failure::Said(format!(
+                    "port {port} cannot be used ({error}); choose another --port, or stop what listens there"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    fn run(mut self) -> Result<(), Failure> {
+        let result = self.run_until_interrupted();
+        // A call that Ctrl-C has cut short is no failure.
+        let result = self.check_interrupted().and(result);
+        let running: Vec<Process> = self
+            .places
+            .iter_mut()
+            .filter_map(|p| p.process.take())
+            .collect();
+        if !running.is_empty() {
+            self.progress.step("stopping all nodes");
+            let killed = process::stop_all(running.into_iter(), STOP_PATIENCE);
+            self.progress.step(&match killed {
+                0 => "all nodes have stopped".to_owned(),
+                n => format!(
+                    "{n} nodes did not stop in {} s and were killed",
+                    STOP_PATIENCE.as_secs()
+                ),
+            });
+        }
+        result
+    }
+
+    fn run_until_interrupted(&mut self) -> Result<(), Failure> {
+        self.introduce();
+        std::fs::create_dir_all(&self.dir)
+            .map_err(|e| Failure::Said(format!("{}: {e}", self.dir.display())))?;
+        if !self.formed {
+            self.remember(false)?;
+        }
+        let (first, last) = (
+            self.shape.port,
+            u32::from(self.shape.port) + self.shape.node_count() - 1,
+        );
+        self.progress.step(&format!(
+            "starting {} processes on ports {first} to {last}",
+            self.places.len()
+        ));
+        for index in 0..self.places.len() {
+            match self.start(index) {
+                // The others have data.
+                Err(error) if self.formed => self.try_later(index, &error.to_string()),
+                other => other?,
+            }
+        }
+        if self.shape.kind == Kind::Server {
+            server::come_up(self)?;
+            self.remember(true)?;
+        } else if self.formed {
+            self.come_back()?;
+        } else {
+            form::form(self)?;
+            self.remember(true)?;
+            self.progress.step("ready");
+        }
+        match self.shape.kind {
+            Kind::Cluster => self.announce(),
+            Kind::Server => server::announce(self),
+        }
+        loop {
+            self.check_interrupted()?;
+            self.look_after_nodes()?;
+            sleep(WATCH_INTERVAL);
+        }
+    }
+
+    /// Waits for the cluster of an earlier run. One that lacks something goes on: only while its
+    /// nodes run can that be put right, and the others have data.
+    fn come_back(&mut self) -> Result<(), Failure> {
+        match form::come_back(self) {
+            Err(Failure::Said(lack) | Failure::Ended(lack)) => {
+                let text = format!("the nodes go on, although not all is well: {lack}");
+                self.progress.step(&text);
+            }
+            other => {
+                other?;
+                self.progress.step("ready");
+            }
+        }
+        for place in self.places.iter().filter(|place| place.blank) {
+            let port = place.plan.port;
+            let text = format!("the node on port {port} was started");
+            self.progress.step(&text);
+            self.explain_replacement(&place.plan);
+        }
+        Ok(())
+    }
+
+    fn introduce(&self) {
+        if self.shape.kind == Kind::Server {
+            return self.progress.line(&format!(
+                "Holdfast: a durable server of two data nodes and a witness, in {}",
+                self.dir.display()
+            ));
+        }
+        let Shape {
+            shards,
+            replicas,
+            witnesses,
+            durability,
+            ..
+        } = self.shape;
+        let plural =
+            |n: u16, one: &str, many: &str| format!("{n} {}", if n == 1 { one } else { many });
+        let witnesses = match witnesses {
+            0 => String::new(),
+            n => format!(" + {}", plural(n, "witness", "witnesses")),
+        };
+        self.progress.line(&format!(
+            "Holdfast: {} x {}{witnesses}, durability {}, in {}",
+            plural(shards, "shard", "shards"),
+            plural(1 + replicas, "data node", "data nodes"),
+            durability.as_str(),
+            self.dir.display()
+        ));
+        if durability == Durability::Quorum && self.shape.voters() < 3 {
+            self.progress.line("Note: with fewer than 3 voters a shard, no node may be lost; add replicas or a witness.");
+        }
+    }
+
+    fn remember(&mut self, formed: bool) -> Result<(), Failure> {
+        self.formed = formed;
+        plan::write(&self.dir, &self.shape, formed).map_err(|e| {
+            Failure::Said(format!(
+                "{}: {e}",
+                self.dir.join(plan::SHAPE_FILE).display()
+            ))
+        })
+    }
+
+    fn start(&mut self, index: usize) -> Result<(), Failure> {
+        let place = &mut self.places[index];
+        place.started = Instant::now();
+        place.restart_at = None;
+        place.told = false;
+        // The file is written when it is started.
+        place.blank = self.formed && !place.plan.config_file().exists();
+        place.process = Some(
+            process::start(&self.shape, &place.plan).map_err(|e| Failure::Said(e.to_string()))?,
+        );
+        Ok(())
+    }
+
+    fn check_interrupted(&self) -> Result<(), Failure> {
+        match self.interrupted.load(Ordering::Relaxed) {
+            true => Err(Failure::Interrupted),
+            false => Ok(()),
+        }
+    }
+
+    /// Before the cluster is ready, a node that ends is a failure. Each is reported once.
+    fn check_all_running(&mut self) -> Result<(), Failure> {
+        self.check_interrupted()?;
+        for place in self.places.iter_mut().filter(|place| !place.told) {
+            let ended = place.process.as_mut().and_then(|p| p.ended().transpose());
+            if let Some(status) = ended {
+                place.told = true;
+                let how = status.map_or_else(|e| e.to_string(), process::describe);
+                return Err(Failure::Ended(format!(
+                    "the node on port {} {how}; it said last (all of it is in {}):\n{}",
+                    place.plan.port,
+                    place.plan.log_file().display(),
+                    process::last_words(&place.plan)
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts again what has ended, and says so.
+    fn look_after_nodes(&mut self) -> Result<(), Failure> {
+        for index in 0..self.places.len() {
+            let place = &mut self.places[index];
+            let port = place.plan.port;
+            let ended = place.process.as_mut().and_then(|p| p.ended().transpose());
+            if let Some(status) = ended {
+                place.process = None;
+                let killed = status.as_ref().is_ok_and(|status| status.code().is_none());
+                let how = status.map_or_else(|e| e.to_string(), process::describe);
+                let mut what = format!("the node on port {port} {how}");
+                if !killed && !place.told {
+                    what.push_str("; it said last:\n");
+                    what.push_str(&process::last_words(&place.plan));
+                    what.push_str("           all of it is in ");
+                    what.push_str(&place.plan.log_file().to_string_lossy());
+                }
+                self.try_later(index, &what);
+            } else if place.restart_at.is_some_and(|at| Instant::now() >= at) {
+                if let Err(error) = self.start(index) {
+                    self.try_later(index, &error.to_string());
+                    continue;
+                }
+                let lost = match self.shape.durability {
+                    Durability::Async => "; what it had not saved is gone",
+                    Durability::Quorum => "",
+                };
+                self.progress
+                    .step(&format!("the node on port {port} was started again{lost}"));
+                // A durable server takes such a node in by itself.
+                if self.places[index].blank && self.shape.kind == Kind::Cluster {
+                    self.explain_replacement(&self.places[index].plan);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Says what has happened to a node, and has it started again after a pause. The others go on.
+    fn try_later(&mut self, index: usize, what: &str) {
+        let place = &mut self.places[index];
+        if place.started.elapsed() > STEADY {
+            place.failures = 0;
+        }
+        let pause = RESTART_DELAY * 2_u32.pow(place.failures.min(16));
+        let pause = pause.min(RESTART_DELAY_MAX);
+        place.failures += 1;
+        let next = if self.restart {
+            place.restart_at = Some(Instant::now() + pause);
+            format!("it is started again in {} s", pause.as_secs())
+        } else {
+            let file = place.plan.config_file();
+            format!("start it again with: holdfast-server {}", file.display())
+        };
+        self.progress.step(&format!("{what}; {next}"));
+    }
+
+    /// A node whose folder is gone comes back as an unrelated server: voting under its old id could undo what was promised.
+    fn explain_replacement(&self, new: &NodePlan) {
+        // Another one may be down, or as new as this one.
+        let (mut known, mut lost) = (None, Vec::new());
+        for place in &self.places {
+            let port = place.plan.port;
+            let nodes = form::connect(&place.plan).and_then(|mut client| view::nodes(&mut client));
+            match nodes {
+                Ok(nodes) if nodes.len() > 1 && port != new.port => {
+                    known = known.or(Some((port, nodes)));
+                }
+                Err(_) if !place.blank && place.plan.config_file().exists() => {}
+                _ => lost.push(port),
+            }
+        }
+        let mut others = self.places.iter().map(|p| p.plan.port);
+        let (known, id) = match &known {
+            Some((port, nodes)) => (Some(*port), view::lost_id(nodes, new.port)),
+            None => (others.find(|port| *port != new.port), None),
+        };
+
+        let every = 0..self.shape.shards;
+        let shards = new.part.shard().map_or(every, |shard| shard..shard + 1);
+        let beyond: Vec<String> = shards
+            .clone()
+            .filter_map(|shard| self.beyond_replacement(shard, &lost))
+            .collect();
+        for text in &beyond {
+            self.progress.line(&format!("           {text}"));
+        }
+        if beyond.len() == shards.len() {
+            return;
+        }
+        self.progress.line(
+            "           its folder was gone, so it is a new and empty node with a new id. \
+             To put it in the lost one's place:",
+        );
+        for command in self.shape.replacement(new, known, id) {
+            self.progress.line(&format!("             {command}"));
+        }
+    }
+
+    /// Says which section of docs/recovery.md helps a shard that an empty node cannot help.
+    fn beyond_replacement(&self, shard: u16, lost: &[u16]) -> Option<String> {
+        let section = self.shape.section(shard, lost)?;
+        let plans = self.places.iter().map(|p| &p.plan);
+        let data: Vec<&NodePlan> = plans.filter(|n| n.part.shard() == Some(shard)).collect();
+        // One that was rebuilt needs no others.
+        let serves = |node: &NodePlan| {
+            let info = form::connect(node).and_then(|mut c| c.text(&["INFO", "durability"]));
+            info.is_ok_and(|info| view::field(&info, "durability_lease") == Some("valid"))
+        };
+        let mut left = data.iter().filter(|n| !lost.contains(&n.port));
+        if left.any(|node| serves(node)) {
+            return None;
+        }
+        let ports: Vec<String> = data.iter().map(|n| n.port.to_string()).collect();
+        Some(format!(
+            "an empty node cannot help the shard of the ports {}: see \"{section}\" in docs/recovery.md",
+            ports.join(", ")
+        ))
+    }
+
+    fn announce(&self) {
+        let (mut members, mut known) = (Vec::new(), Vec::new());
+        for place in &self.places {
+            let pid = place.process.as_ref().map_or(0, Process::pid);
+            let member = form::connect(&place.plan).and_then(|mut client| {
+                let nodes = view::nodes(&mut client)?;
+                let member = view::member(&mut client, &nodes, &place.plan, pid)?;
+                // A node that is new knows only itself.
+                if nodes.len() > known.len() {
+                    known = nodes;
+                }
+                Ok(member)
+            });
+            match member {
+                Ok(member) => members.push(member),
+                Err(e) => {
+                    let port = place.plan.port;
+                    self.progress.step(&format!("the node on port {port}: {e}"));
+                }
+            }
+        }
+        self.progress
+            .line(&format!("\n{}", view::draw(&members, &known)));
+        let port = self.shape.port;
+        let again = match self.shape.durability {
+            Durability::Quorum => "the same command brings it back with its data",
+            Durability::Async => {
+                "the same command brings it back, with what was last saved: writes are in memory until then"
+            }
+        };
+        self.progress.line(&format!(
+            "  connect  valkey-cli -c -p {port}      any Valkey or Redis cluster client: 127.0.0.1:{port}\n  \
+             look     valkey-cli -p {port} cluster nodes      valkey-cli -p {port} info durability\n  \
+             stop     Ctrl-C; {again}\n"
+        ));
+        if self.json {
+            let mut out = std::io::stdout().lock();
+            let _ = writeln!(out, "{}", view::json(&members)).and_then(|()| out.flush());
+        }
+    }
+
+    fn where_logs_are(&self) -> String {
+        format!("the nodes' logs are in {}", self.dir.display())
+    }
+}

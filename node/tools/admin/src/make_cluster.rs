@@ -1,0 +1,459 @@
+//! `holdfast make-cluster`: a durable server becomes the first shard of a cluster.
+//!
+//! Its nodes have all that this takes. Each one changes when it starts with `cluster-enabled yes`, and
+//! they may do so one after the other. So this command changes nothing: it says what clients will miss,
+//! and which node comes next. It verifies each restarted node before it names the next one.
+
+use crate::command_line::{Arguments, Place, Server, ServerOptions, TlsFiles};
+use crate::local_cluster::view::field;
+use crate::migrate::facts::keys_of;
+use crate::migrate::peer::{Peer, Trouble};
+use crate::migrate::screen::Screen;
+use crate::migrate::waits::{Stall, parse_timeout};
+use holdfast_bench::net::Address;
+use holdfast_executor::config::durable_nodes;
+use holdfast_ids::SLOTS;
+use holdfast_resp::reply::Reply;
+use std::ffi::OsString;
+use std::process::ExitCode;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+const USAGE: &str = "\
+Usage: holdfast make-cluster --node HOST:PORT [options]
+
+Makes a durable server the first shard of a cluster, while clients use it: says what clients of a
+cluster will not find, then which node to restart next, until all are nodes of the cluster. It can be
+interrupted and started again.
+
+  --node HOST:PORT        any node of the durable server
+  --dry-run               only say what clients will not find
+  --timeout SECONDS       give up when one step takes longer than this (default: 900)
+
+  --node-user NAME        the user there, and --node-password. The variables HOLDFAST_NODE_USER and
+                          HOLDFAST_NODE_PASSWORD serve as well
+  --tls                   with --cacert FILE or --insecure; --cert FILE and --key FILE if the server
+                          wants a certificate; --sni NAME if its own has another name
+  --help                  this text
+";
+
+const POLL: Duration = Duration::from_millis(500);
+
+/// Default for how long one step may take. An operator has to restart a node within it.
+const STEP_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// How long a node may be unreachable at the start. No node is restarted while another is down.
+const REACH_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+struct Options {
+    node: Server,
+    dry_run: bool,
+    timeout: Duration,
+}
+
+/// Reads the command line. `None`: it asks for [`USAGE`].
+fn parse(
+    args: impl IntoIterator<Item = OsString>,
+    variable: impl Fn(&str) -> Option<String>,
+) -> Result<Option<Options>, String> {
+    let (mut node, mut tls) = (ServerOptions::new("node"), TlsFiles::default());
+    let (mut dry_run, mut timeout) = (false, STEP_TIMEOUT);
+    let mut args = Arguments::new(args);
+    while let Some(option) = args.next()? {
+        if node.take(&option, &mut args)? || tls.take(&option, &mut args)? {
+            continue;
+        }
+        match option.as_str() {
+            "--timeout" => timeout = parse_timeout(&args.value()?)?,
+            _ if args.has_value() => {
+                return Err(format!("{option} takes no value, or is no option"));
+            }
+            "--tls" => node.secure = true,
+            "--dry-run" => dry_run = true,
+            "--help" | "-h" => return Ok(None),
+            _ => return Err(format!("unknown option '{option}'")),
+        }
+    }
+    let tls = tls.read(node.secure)?;
+    let node = node.server(tls.as_ref(), &variable)?;
+    Ok(Some(Options {
+        node,
+        dry_run,
+        timeout,
+    }))
+}
+
+/// Runs the command with the arguments behind `make-cluster`. The exit code is 2 for a wrong command line.
+pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    let options = match parse(args, |name| std::env::var(name).ok()) {
+        Ok(Some(options)) => options,
+        Ok(None) => {
+            print!("{USAGE}");
+            return ExitCode::SUCCESS;
+        }
+        Err(reason) => {
+            eprintln!("holdfast make-cluster: {reason} (see --help)");
+            return ExitCode::from(2);
+        }
+    };
+    match lead_over(&options) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(reason) => {
+            eprintln!("holdfast make-cluster: {reason}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// What one node says of itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Node {
+    is_clustered: bool,
+    leads: bool,
+    /// It leads, and all others have what it has.
+    is_complete: bool,
+}
+
+impl Node {
+    fn read(info: &str) -> Node {
+        let number = |name| field(info, name).and_then(|it| it.trim().parse::<u64>().ok());
+        let voters = number("durability_voters");
+        Node {
+            is_clustered: number("cluster_enabled") == Some(1),
+            leads: field(info, "durability_office") == Some("leader"),
+            is_complete: voters.is_some() && number("durability_voters_reachable") == voters,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    /// For the node that was restarted last.
+    Wait,
+    Restart(usize),
+    Done,
+}
+
+/// What comes next. `None`: a node that does not answer, or not yet.
+fn next(nodes: &[Option<Node>]) -> Step {
+    let leader = nodes.iter().flatten().find(|node| node.leads);
+    if nodes.contains(&None) || !leader.is_some_and(|node| node.is_complete) {
+        return Step::Wait;
+    }
+    // The primary comes last: so clients change to another one once.
+    let mut left: Vec<(bool, usize)> = (nodes.iter().flatten().zip(0..))
+        .filter(|(node, _)| !node.is_clustered)
+        .map(|(node, at)| (node.leads, at))
+        .collect();
+    left.sort_unstable();
+    left.first()
+        .map_or(Step::Done, |(_, at)| Step::Restart(*at))
+}
+
+fn lead_over(options: &Options) -> Result<(), String> {
+    let mut first = Peer::new(options.node.clone());
+    let failed = |trouble: Trouble| format!("{}: {trouble}", options.node.place);
+    let info = first.text(&["INFO"]).map_err(failed)?;
+    if field(&info, "durability_mode") != Some("quorum") {
+        return Err(format!(
+            "{} is not durable. See 'holdfast make-durable --help'",
+            options.node.place
+        ));
+    }
+    let places = places(&mut first, &options.node.place).map_err(failed)?;
+    let mut peers: Vec<Peer> = (places.into_iter())
+        .map(|place| {
+            let mut server = options.node.clone();
+            server.target.address = Address::Tcp(place.host.clone(), place.port);
+            server.place = place;
+            Peer::new(server)
+        })
+        .collect();
+    reach_all(&mut peers, REACH_TIMEOUT.min(options.timeout))?;
+    let mut screen = Screen::new();
+    if !Node::read(&info).is_clustered {
+        for text in missed(&mut first).map_err(failed)? {
+            screen.line(&text);
+        }
+    }
+    if options.dry_run {
+        return Ok(());
+    }
+    let mut expected = Expected::default();
+    let (mut said, mut stall) = (Step::Wait, Stall::new());
+    loop {
+        let answers: Vec<Result<String, Trouble>> = (peers.iter_mut())
+            .map(|peer| peer.call(&["PING"]).and_then(|_| peer.text(&["INFO"])))
+            .collect();
+        let answered = || answers.iter().map(|answer| answer.as_deref().ok());
+        answered().flatten().for_each(|info| expected.learn(info));
+        for (peer, info) in peers.iter_mut().zip(answered()) {
+            info.map_or(Ok(()), |info| expected.check(peer, info))?;
+        }
+        let nodes: Vec<Option<Node>> = answered().map(|info| info.map(Node::read)).collect();
+        let step = next(&nodes);
+        let awaited = match step {
+            Step::Wait => {
+                let mut all = peers.iter().zip(&answers);
+                let away = all.find_map(|(peer, it)| Some((&peer.place, it.as_ref().err()?)));
+                away.map_or("all nodes to have the data".to_owned(), |(place, why)| {
+                    format!("{place} ({why})")
+                })
+            }
+            Step::Restart(at) => {
+                format!("{} to restart with 'cluster-enabled yes'", peers[at].place)
+            }
+            Step::Done => match own_slots(&mut peers).and_then(|()| serve_slots(&mut peers)) {
+                Ok(()) => {
+                    screen.line("All nodes are in a cluster of one shard, which others can join.");
+                    return Ok(());
+                }
+                Err(why) => format!("the cluster to serve all slots ({why})"),
+            },
+        };
+        match step {
+            Step::Restart(at) if said != step => {
+                if said == Step::Wait {
+                    screen.line(
+                        "Add 'cluster-enabled yes' to the configuration of each node, and take \
+                         'sentinel-port' away.",
+                    );
+                }
+                said = step;
+                screen.line(&format!("Restart {} now.", peers[at].place));
+            }
+            Step::Restart(_) => {}
+            Step::Wait | Step::Done => screen.progress(&format!("Waiting for {awaited}")),
+        }
+        // Only naming another node is progress: one that crashes repeatedly changes `step`, too.
+        if stall.observe(said, Instant::now()) > options.timeout {
+            return Err(format!(
+                "gave up after {} s of waiting for {awaited}. The same command continues from here",
+                options.timeout.as_secs()
+            ));
+        }
+        sleep(POLL);
+    }
+}
+
+/// # Errors
+/// A node does not answer within `timeout`.
+fn reach_all(peers: &mut [Peer], timeout: Duration) -> Result<(), String> {
+    let deadline = Instant::now() + timeout;
+    for peer in peers {
+        while let Err(trouble) = peer.text(&["INFO", "server"]) {
+            if Instant::now() > deadline {
+                return Err(format!(
+                    "{}: {trouble}. All nodes must be up before one is restarted",
+                    peer.place
+                ));
+            }
+            sleep(POLL);
+        }
+    }
+    Ok(())
+}
+
+/// What the nodes must still have after their restarts.
+#[derive(Default)]
+struct Expected {
+    /// The id of the durable server, which its shard keeps.
+    shard: Option<String>,
+    /// The highest database with keys at any node.
+    last_db: u32,
+}
+
+impl Expected {
+    fn learn(&mut self, info: &str) {
+        let last_db = info.lines().filter_map(keys_of).map(|(db, _)| db).max();
+        self.last_db = self.last_db.max(last_db.unwrap_or(0));
+        let node = Node::read(info);
+        if self.shard.is_none() && node.leads && !node.is_clustered {
+            self.shard = field(info, "durability_shard").map(str::to_owned);
+        }
+    }
+
+    /// # Errors
+    /// The node does not serve all data of the durable server.
+    fn check(&self, peer: &mut Peer, info: &str) -> Result<(), String> {
+        let (place, node) = (peer.place.clone(), Node::read(info));
+        let shard = field(info, "durability_shard");
+        let is_another = node.leads && self.shard.is_some() && shard != self.shard.as_deref();
+        if is_another || field(info, "durability_mode") != Some("quorum") {
+            return Err(format!(
+                "{place} does not have the durable server's data. Restart it with its former \
+                 directory and 'durability quorum'"
+            ));
+        }
+        if !node.is_clustered || self.last_db == 0 {
+            return Ok(());
+        }
+        // A user who may not read directives cannot have this checked.
+        let mut directive = |name| peer.directive(name).ok().flatten();
+        let databases = directive("cluster-databases").and_then(|it| it.parse::<u32>().ok());
+        let lacks_keys = databases.is_some_and(|count| count <= self.last_db);
+        match lacks_keys && directive("witness").as_deref() != Some("yes") {
+            true => Err(format!(
+                "clients of {place} cannot reach the keys in database {}. Restart it with \
+                 'cluster-databases {}', and run this command again",
+                self.last_db,
+                self.last_db + 1
+            )),
+            false => Ok(()),
+        }
+    }
+}
+
+/// # Errors
+/// A node does not see all slots served.
+fn serve_slots(peers: &mut [Peer]) -> Result<(), Trouble> {
+    for peer in peers {
+        let info = peer.text(&["CLUSTER", "INFO"])?;
+        let state = field(&info, "cluster_state").unwrap_or_default();
+        let slots = field(&info, "cluster_slots_assigned").unwrap_or_default();
+        if state != "ok" || slots != SLOTS.to_string() {
+            let text = format!("{} has the state {state} and {slots} slots", peer.place);
+            return Err(Trouble::Refused(text));
+        }
+    }
+    Ok(())
+}
+
+/// Where the nodes are.
+fn places(peer: &mut Peer, own: &Place) -> Result<Vec<Place>, Trouble> {
+    let list = peer.directive("durable-nodes")?.unwrap_or_default();
+    let listed = durable_nodes::read(&list).unwrap_or_default();
+    if !listed.is_empty() {
+        let place = |it: durable_nodes::NodePlace| Place {
+            host: it.host,
+            port: it.port,
+        };
+        return Ok(listed.into_iter().map(place).collect());
+    }
+    // It runs alone, or was restarted without the list.
+    let nodes = match peer.text(&["CLUSTER", "NODES"]) {
+        Err(Trouble::Refused(_)) => String::new(),
+        nodes => nodes?,
+    };
+    let mut places: Vec<Place> = nodes.lines().filter_map(place_of).collect();
+    places.push(own.clone());
+    Ok(places)
+}
+
+/// The place of another node from a line of `CLUSTER NODES`.
+fn place_of(line: &str) -> Option<Place> {
+    let mut words = line.split(' ').skip(1);
+    let (place, flags) = (words.next()?, words.next()?);
+    let (host, port) = place.split('@').next()?.rsplit_once(':')?;
+    let is_other = !flags.split(',').any(|flag| flag == "myself");
+    is_other.then_some(Place {
+        host: host.to_owned(),
+        port: port.parse().ok()?,
+    })
+}
+
+/// What clients of the cluster will not find, and what to do about it.
+fn missed(peer: &mut Peer) -> Result<Vec<String>, Trouble> {
+    let mut said = Vec::new();
+    let keys = peer.facts()?.keys;
+    let others = || keys.iter().filter(|(db, _)| **db != 0);
+    if let Some((last, _)) = others().next_back() {
+        let all: Vec<String> = others()
+            .map(|(db, keys)| format!("database {db} has {keys} keys"))
+            .collect();
+        said.push(format!(
+            "Only database 0 is there by default, and {}. To have them all, add \
+             'cluster-databases {}' to the configuration of each node. Few clients can select them.",
+            all.join(", "),
+            last + 1
+        ));
+    }
+    let functions = peer.call(&["FUNCTION", "LIST"])?;
+    for library in items(&functions) {
+        for function in items(value(library, "functions").unwrap_or(&Reply::Null)) {
+            let flags = items(value(function, "flags").unwrap_or(&Reply::Null));
+            if flags.iter().any(|it| it.as_bytes() == Some(b"no-cluster")) {
+                let name = value(function, "name").and_then(Reply::as_bytes);
+                said.push(format!(
+                    "The function '{}' cannot be called: it has the flag 'no-cluster'.",
+                    String::from_utf8_lossy(name.unwrap_or_default())
+                ));
+            }
+        }
+    }
+    said.push(
+        "Commands, transactions and scripts will be refused if their keys are in different slots."
+            .into(),
+    );
+    Ok(said)
+}
+
+fn items(reply: &Reply) -> &[Reply] {
+    match reply {
+        Reply::Array(items) | Reply::Set(items) => items,
+        _ => &[],
+    }
+}
+
+/// What stands behind a name in a flat list of names and values.
+fn value<'a>(reply: &'a Reply, name: &str) -> Option<&'a Reply> {
+    let mut pairs = items(reply).chunks_exact(2);
+    let pair = pairs.find(|pair| pair[0].as_bytes() == Some(name.as_bytes()))?;
+    Some(&pair[1])
+}
+
+/// A server that ran alone has yet to take the slots of its keys.
+fn own_slots(peers: &mut [Peer]) -> Result<(), Trouble> {
+    let [only] = peers else { return Ok(()) };
+    let info = only.text(&["CLUSTER", "INFO"])?;
+    let is_free = field(&info, "cluster_slots_assigned") == Some("0");
+    match is_free && field(&info, "cluster_known_nodes") == Some("1") {
+        true => (only.call(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"])).map(drop),
+        false => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_are_restarted_one_at_a_time_and_the_primary_last() {
+        let node = |is_clustered, leads| {
+            Some(Node {
+                is_clustered,
+                leads,
+                is_complete: leads,
+            })
+        };
+        let (old, new) = (node(false, false), node(true, false));
+        for (nodes, step) in [
+            ([node(false, true), old, old], Step::Restart(1)),
+            ([node(false, true), None, old], Step::Wait),
+            ([node(false, true), new, old], Step::Restart(2)),
+            ([node(false, true), new, new], Step::Restart(0)),
+            ([new, new, new], Step::Wait),
+            ([new, node(true, true), new], Step::Done),
+        ] {
+            assert_eq!(next(&nodes), step, "{nodes:?}");
+        }
+        let behind = Node {
+            is_clustered: false,
+            leads: true,
+            is_complete: false,
+        };
+        assert_eq!(next(&[Some(behind), new, old]), Step::Wait);
+    }
+
+    #[test]
+    fn other_nodes_are_found_in_a_cluster() {
+        let line = "07c3 127.0.0.1:30004@31004,host slave e7d1 0 1426238317239 4 connected";
+        let place = place_of(line).map(|place| place.to_string());
+        assert_eq!(place.as_deref(), Some("127.0.0.1:30004"));
+        assert_eq!(
+            place_of("07c3 :30004@31004 myself,master - 0 0 1 connected"),
+            None
+        );
+    }
+}

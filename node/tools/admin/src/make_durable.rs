@@ -1,0 +1,258 @@
+//! `holdfast make-durable`: a plain server with its data becomes durable in its directory.
+//!
+//! A plain server loads a copy of the old files, and a durable one copies its data into a shard's log.
+//! Both are temporary processes. The old files are only read. They are moved away when the log is
+//! complete, verified, and in its place.
+
+mod helper;
+mod in_use;
+mod old_files;
+
+use crate::local_cluster::process;
+use crate::migrate::bytes;
+use crate::migrate::facts::{Facts, Link, Role};
+use crate::migrate::peer::Trouble;
+use crate::migrate::waits::{CopyWatch, STALL_TIMEOUT};
+use helper::{Credentials, Helper, POLL};
+use holdfast_executor::config;
+use holdfast_executor::config::Config;
+use holdfast_os::locks::MAKING;
+use holdfast_raft_log::disk::sync_names;
+use old_files::OldFiles;
+use std::ffi::OsString;
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::process::ExitCode;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+const USAGE: &str = "\
+Usage: holdfast make-durable [file.conf] [--directive value ...]
+
+Makes a server without a cluster durable, with its data. Stop it first. The arguments are those that
+it was started with. It needs memory for two copies of the data, and room on the disk for three more.
+The old files go to 'before-durable' in its directory.
+";
+
+/// Where the old files go.
+const BEFORE: &str = "before-durable";
+/// How long a server may take for a digest, for which it reads all data.
+const DIGEST_TIMEOUT: Duration = Duration::from_secs(3600);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Directives that affect how data is read. Both helper servers get the user's values.
+const INHERITED: [&str; 5] = [
+    "databases",
+    "extended-redis-compatibility",
+    "proto-max-bulk-len",
+    "rdb-version-check",
+    "rdbchecksum",
+];
+/// Keys that expire while one of the two is read make a difference that is none.
+const DIGESTS: usize = 10;
+
+/// Runs the command with the arguments behind it. To be called on the main thread, with which the
+/// two servers end.
+pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    let args: Vec<String> = args
+        .into_iter()
+        .map(|arg| arg.to_string_lossy().into_owned())
+        .collect();
+    if args.iter().any(|arg| arg == "--help" || arg == "-h") {
+        print!("{USAGE}");
+        return ExitCode::SUCCESS;
+    }
+    holdfast_os::umask::keep_files_private();
+    // The file may have been prepared for the durable server already.
+    let before = [
+        "--durability",
+        "async",
+        "--durable-nodes",
+        "",
+        "--sentinel-port",
+        "0",
+    ];
+    let args: Vec<String> = args.into_iter().chain(before.map(str::to_owned)).collect();
+    let done = config::from_args(&args)
+        .map_err(|error| error.to_string())
+        .and_then(|config| make(&config));
+    match done {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(reason) => {
+            eprintln!("holdfast make-durable: {reason}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn make(config: &Config) -> Result<(), String> {
+    let at = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
+    if config.yes("cluster-enabled") || config.yes("witness") {
+        return Err("this is for servers without a cluster that have data".into());
+    }
+    if !config.get("replicaof").is_empty() {
+        return Err(format!(
+            "this is a replica of {}, and its files may lack that server's latest writes. Convert \
+             the primary, or remove 'replicaof'",
+            config.get("replicaof")
+        ));
+    }
+    let (dir, logs) = (config.dir(), config.raft_dir());
+    if logs.exists() {
+        return Err(format!(
+            "{} is there: the server is durable already",
+            logs.display()
+        ));
+    }
+    in_use::check_addresses(config)?;
+    let _lock = in_use::lock_out_servers(config)?;
+    let old = OldFiles::find(config)?;
+    let (making, before) = (dir.join(MAKING), dir.join(BEFORE));
+    if before.exists() {
+        return Err(format!(
+            "{} is there already: move it away",
+            before.display()
+        ));
+    }
+    match fs::remove_dir_all(&making) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(at(&making, error)),
+        _ => {}
+    }
+    fs::create_dir_all(&making).map_err(|error| at(&making, error))?;
+    let converted = convert(config, &old, &making).and_then(|keys| {
+        // A server that takes no lock may have started meanwhile.
+        in_use::check_addresses(config)?;
+        old.check_unchanged().map(|()| keys)
+    });
+    let keys = converted.inspect_err(|_| {
+        // It holds only copies. If this fails, the next run removes it.
+        let _ = fs::remove_dir_all(&making);
+    })?;
+
+    // The log first: with it the server starts, whatever else is there.
+    fs::rename(making.join("raft"), &logs).map_err(|error| at(&logs, error))?;
+    sync_names(&dir).map_err(|error| at(&dir, error))?;
+    old.move_to(&before).map_err(|error| at(&before, error))?;
+    fs::remove_dir_all(&making).map_err(|error| at(&making, error))?;
+    println!(
+        "The {keys} keys are in {}, and the old files in {}.",
+        logs.display(),
+        before.display()
+    );
+    println!("Start the server with 'durability quorum', and without 'appendonly'.");
+    Ok(())
+}
+
+/// Builds a log in `making` with the data of the old files. Returns the number of keys.
+fn convert(config: &Config, files: &OldFiles, making: &Path) -> Result<u64, String> {
+    let credentials = Credentials::create(making);
+    let credentials = credentials.map_err(|e| format!("{}: {e}", making.display()))?;
+    let start = |what, log: &str, own: &[(&str, &str)]| {
+        let inherited = INHERITED.map(|name| (name, config.get(name)));
+        let directives = [own, &inherited].concat();
+        Helper::start(what, making.join(log), &credentials, &directives)
+    };
+    println!(
+        "Loading the old files, last written {} s ago.",
+        files.age_s()
+    );
+    let copies = making.join("old");
+    files.copy_to(&copies)?;
+    let mut old = start(
+        "the server with the old files",
+        "old.log",
+        &[
+            ("dir", &copies.to_string_lossy()),
+            ("dbfilename", config.get("dbfilename")),
+            ("appenddirname", config.get("appenddirname")),
+            ("appendfilename", config.get("appendfilename")),
+            ("appendonly", if files.has_log { "yes" } else { "no" }),
+            ("aof-load-truncated", load_truncated(config)),
+        ],
+    )?;
+    if let Some((path, cut)) = files.truncated_in(&copies) {
+        println!(
+            "Warning: {} is truncated. Its last {cut} bytes were skipped ('aof-load-truncated yes').",
+            path.display()
+        );
+    }
+    check_memory(config, &old.facts()?)?;
+    let directives = [
+        ("dir", &*making.to_string_lossy()),
+        ("durability", "quorum"),
+    ];
+    let mut new = start("the durable server", "new.log", &directives)?;
+
+    println!("Copying the data into the log.");
+    let source = old.peer.place.clone();
+    new.call_when_ready(&["REPLICAOF", &source.host, &source.port.to_string()])?;
+    wait_for_copy(&mut old, &mut new)?;
+    println!("Comparing.");
+    let keys = compare(&mut old, &mut new)?;
+    new.call_when_ready(&["REPLICAOF", "NO", "ONE"])?;
+    match process::stop_all([new.process, old.process].into_iter(), STOP_TIMEOUT) {
+        0 => Ok(keys),
+        _ => Err(format!(
+            "a server did not stop in {} s",
+            STOP_TIMEOUT.as_secs()
+        )),
+    }
+}
+
+/// A truncated file may be a crash's harmless leftover, or an incomplete copy. So it is loaded only
+/// if the user says so, whatever the directive's default.
+fn load_truncated(config: &Config) -> &str {
+    match config.is_given("aof-load-truncated") {
+        true => config.get("aof-load-truncated"),
+        false => "no",
+    }
+}
+
+/// # Errors
+/// The durable server would evict keys as soon as it starts.
+fn check_memory(config: &Config, loaded: &Facts) -> Result<(), String> {
+    let limit = config.size("maxmemory") as u64;
+    let evicts = config.get("maxmemory-policy") != "noeviction";
+    match evicts && limit > 0 && loaded.memory.used > limit {
+        true => Err(format!(
+            "the data needs {}, but maxmemory is {}: the durable server would evict keys. Raise \
+             maxmemory, or accept that by adding --maxmemory 0 to this command",
+            bytes(loaded.memory.used),
+            bytes(limit)
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Waits until `new` has committed all that `old` has.
+fn wait_for_copy(old: &mut Helper, new: &mut Helper) -> Result<(), String> {
+    let mut watch = CopyWatch::new(STALL_TIMEOUT);
+    loop {
+        let (from, to) = (old.facts()?, new.facts()?);
+        let is_up = matches!(to.role, Role::Replica { link: Link::Up, .. });
+        if is_up && to.offset >= from.offset {
+            return Ok(());
+        }
+        let copying = watch.check(&from, &to, Instant::now());
+        copying.map_err(|error| format!("copying into the log failed: {error}"))?;
+        sleep(POLL);
+    }
+}
+
+/// Compares the keys and function libraries of both servers. Returns the number of keys.
+fn compare(old: &mut Helper, new: &mut Helper) -> Result<u64, String> {
+    let digest = |helper: &mut Helper| {
+        let digest = helper
+            .peer
+            .call_within(&["DEBUG", "DIGEST"], DIGEST_TIMEOUT);
+        digest.map_err(|error: Trouble| format!("comparing failed: {error}"))
+    };
+    for _ in 0..DIGESTS {
+        let (from, to) = (old.facts()?, new.facts()?);
+        if from.libraries == to.libraries && digest(old)? == digest(new)? {
+            return Ok(to.keys_total());
+        }
+        sleep(POLL);
+    }
+    Err("the copy differs from the old data, which is unchanged".into())
+}

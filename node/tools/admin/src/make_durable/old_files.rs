@@ -1,0 +1,138 @@
+//! The RDB file and the append-only file of the server that is converted.
+
+use holdfast_executor::config::Config;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+/// The path, length and modification time of each file.
+type Stamps = Vec<(PathBuf, u64, SystemTime)>;
+
+pub struct OldFiles {
+    dir: PathBuf,
+    /// The entries of `dir` that hold data.
+    names: Vec<String>,
+    /// `appenddirname`
+    log_dir: String,
+    /// The data is to be loaded as under `appendonly yes`.
+    pub has_log: bool,
+    stamps: Stamps,
+}
+
+impl OldFiles {
+    /// # Errors
+    /// There is no data, or it is unclear which files have the newest.
+    pub fn find(config: &Config) -> Result<OldFiles, String> {
+        // Before version 7 the append-only file was a single file next to the RDB file.
+        let all = ["dbfilename", "appenddirname", "appendfilename"].map(|name| config.get(name));
+        let [rdb, log_dir, log_file] = all;
+        let exists = |name: &str| config.path(name).exists();
+        let log = [log_dir, log_file].into_iter().find(|name| exists(name));
+        let dir = config.dir();
+        match log {
+            None if !exists(rdb) => {
+                return Err(format!(
+                    "there is no data in {}. Start the server with 'durability quorum'",
+                    dir.display()
+                ));
+            }
+            Some(log) if exists(rdb) && !config.yes("appendonly") => {
+                return Err(format!(
+                    "{} and {} are both there. If the server ran with 'appendonly yes', add \
+                     --appendonly yes. If not, move the second one away",
+                    config.path(rdb).display(),
+                    config.path(log).display()
+                ));
+            }
+            _ => {}
+        }
+        let names = all.into_iter().filter(|name| exists(name));
+        let names: Vec<String> = names.map(str::to_owned).collect();
+        let stamps = stamps(&dir, &names)?;
+        // Without its manifest a server ignores the append-only directory, and starts empty.
+        let log_path = config.path(log_dir);
+        let manifest = log_path.join(format!("{log_file}.manifest"));
+        if !manifest.exists() && stamps.iter().any(|(path, ..)| path.starts_with(&log_path)) {
+            return Err(format!(
+                "{} is missing, so the files next to it cannot be loaded. Check 'appendfilename'",
+                manifest.display()
+            ));
+        }
+        Ok(OldFiles {
+            dir,
+            names,
+            log_dir: log_dir.to_owned(),
+            has_log: log.is_some(),
+            stamps,
+        })
+    }
+
+    /// Seconds since the last write to any of the files.
+    pub fn age_s(&self) -> u64 {
+        let newest = self.stamps.iter().map(|(.., modified)| modified).max();
+        let age = newest.and_then(|at| at.elapsed().ok());
+        age.map_or(0, |age| age.as_secs())
+    }
+
+    /// Copies the files into `to`. A server that loads them may change them.
+    pub fn copy_to(&self, to: &Path) -> Result<(), String> {
+        for (path, ..) in &self.stamps {
+            let copy = to.join(path.strip_prefix(&self.dir).unwrap_or(path));
+            let made = fs::create_dir_all(copy.parent().unwrap_or(to));
+            let copied = made.and_then(|()| fs::copy(path, &copy));
+            copied.map_err(|e| format!("copying {} to {}: {e}", path.display(), copy.display()))?;
+        }
+        Ok(())
+    }
+
+    /// The file whose copy in `to` was truncated while it was loaded, and the bytes removed.
+    pub fn truncated_in(&self, to: &Path) -> Option<(&Path, u64)> {
+        self.stamps.iter().find_map(|(path, bytes, _)| {
+            // A server also moves a single append-only file into that directory.
+            let copy = fs::metadata(to.join(&self.log_dir).join(path.file_name()?)).ok()?;
+            let is_log = path.extension().is_some_and(|it| it == "aof");
+            (is_log && copy.len() < *bytes).then(|| (path.as_path(), bytes - copy.len()))
+        })
+    }
+
+    /// # Errors
+    /// A file has changed since [`OldFiles::find`].
+    pub fn check_unchanged(&self) -> Result<(), String> {
+        match stamps(&self.dir, &self.names)? == self.stamps {
+            true => Ok(()),
+            false => Err(format!(
+                "the files in {} have changed during the conversion. Stop the server first",
+                self.dir.display()
+            )),
+        }
+    }
+
+    pub fn move_to(&self, to: &Path) -> io::Result<()> {
+        fs::create_dir_all(to)?;
+        let mut names = self.names.iter();
+        names.try_for_each(|name| fs::rename(self.dir.join(name), to.join(name)))
+    }
+}
+
+fn stamps(dir: &Path, names: &[String]) -> Result<Stamps, String> {
+    let read = || {
+        let mut paths = Vec::new();
+        for path in names.iter().map(|name| dir.join(name)) {
+            if !path.is_dir() {
+                paths.push(path);
+                continue;
+            }
+            for entry in fs::read_dir(&path)? {
+                paths.push(entry?.path());
+            }
+        }
+        paths.sort();
+        let stamp = |path: PathBuf| {
+            let metadata = fs::metadata(&path)?;
+            Ok((path, metadata.len(), metadata.modified()?))
+        };
+        paths.into_iter().map(stamp).collect::<io::Result<Stamps>>()
+    };
+    read().map_err(|e| format!("{}: {e}", dir.display()))
+}

@@ -1,0 +1,316 @@
+//! What does not come along by replication: modules, users, settings, and scripts that clients have
+//! loaded.
+
+use super::peer::{Peer, Trouble};
+use holdfast_executor::config::{DEPRECATED, DIRECTIVES, SENSITIVE, Support, lookup};
+use holdfast_resp::reply::Reply;
+use std::collections::BTreeSet;
+
+/// Directives that clients notice or that keep their data. Others are a matter of the machine. The
+/// number of databases is looked at apart ([`databases`]).
+const NOTICED: &[&str] = &[
+    "appendfsync",
+    "appendonly",
+    "client-output-buffer-limit",
+    "maxclients",
+    "maxmemory",
+    "maxmemory-policy",
+    "min-replicas-to-write",
+    "notify-keyspace-events",
+    "protected-mode",
+    "proto-max-bulk-len",
+    "requirepass",
+    "save",
+    "timeout",
+    "tls-auth-clients",
+];
+
+/// Those that keep data where no shard's log does. A durable shard needs none of them.
+const KEEPS_DATA: &[&str] = &["appendfsync", "appendonly", "save"];
+
+/// What both servers have beside their data.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Baggage {
+    /// Where the two are.
+    pub places: [String; 2],
+    /// Modules of the old server that the new one lacks.
+    pub modules: Vec<String>,
+    /// `CONFIG GET *` of both.
+    pub directives: [Vec<(String, String)>; 2],
+    /// `ACL USERS` of both.
+    pub users: [Vec<String>; 2],
+    /// Scripts that were loaded at the old server.
+    pub scripts: u64,
+}
+
+impl Baggage {
+    /// Asks both. What a server refuses to tell counts as nothing.
+    ///
+    /// # Errors
+    /// A server does not answer.
+    pub fn ask(from: &mut Peer, to: &mut Peer) -> Result<Baggage, Trouble> {
+        fn told<T: Default>(answer: Result<T, Trouble>) -> Result<T, Trouble> {
+            match answer {
+                Err(Trouble::Refused(_)) => Ok(T::default()),
+                answer => answer,
+            }
+        }
+        let there = modules(to)?;
+        let mut modules = modules(from)?;
+        modules.retain(|module| !there.contains(module));
+        let memory = told(from.text(&["INFO", "memory"]))?;
+        let scripts = memory
+            .lines()
+            .find_map(|line| line.strip_prefix("number_of_cached_scripts:"))
+            .and_then(|n| n.trim().parse().ok());
+        Ok(Baggage {
+            places: [from.place.to_string(), to.place.to_string()],
+            modules,
+            directives: [from.directives("*")?, to.directives("*")?],
+            users: [
+                told(from.words(&["ACL", "USERS"]))?,
+                told(to.words(&["ACL", "USERS"]))?,
+            ],
+            scripts: scripts.unwrap_or(0),
+        })
+    }
+
+    /// What stays behind, a line each.
+    pub fn left_behind(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        let mut line = |what: &str, items: Vec<String>| {
+            if !items.is_empty() {
+                lines.push(format!("{what}: {}", items.join(", ")));
+            }
+        };
+        line(
+            "modules, and keys of their types, which make the copy fail",
+            self.modules.clone(),
+        );
+        let [users, users_there] = &self.users;
+        let missing = users.iter().filter(|u| !users_there.contains(u));
+        line(
+            "users, to be made with ACL SETUSER",
+            missing.cloned().collect(),
+        );
+        let [unknown, idle, other] = self.settings();
+        let [place, place_there] = &self.places;
+        line(
+            &format!("settings of {place} that {place_there} has otherwise"),
+            other,
+        );
+        line("settings without effect there", idle);
+        line("settings that nobody knows there", unknown);
+        if self.scripts > 0 {
+            lines.push(format!(
+                "{} scripts loaded with SCRIPT LOAD or EVAL: EVALSHA answers NOSCRIPT until clients load them again",
+                self.scripts
+            ));
+        }
+        lines
+    }
+
+    /// Directives of the old server that are unknown here, have no effect here, or differ.
+    fn settings(&self) -> [Vec<String>; 3] {
+        let [mut unknown, mut idle, mut other] = <[Vec<String>; 3]>::default();
+        // Many have two names.
+        let mut seen = BTreeSet::new();
+        let [directives, there] = &self.directives;
+        let is_durable = value_of(there, "durability") == Some("quorum");
+        let is_noticed =
+            |name: &str| NOTICED.contains(&name) && !(is_durable && KEEPS_DATA.contains(&name));
+        if let (Some((_, count)), Some((name, count_there))) =
+            (databases(directives), databases(there))
+            && count != count_there
+        {
+            other.push(format!("{name} {count}"));
+        }
+        for (name, value) in directives {
+            let Some(id) = lookup(name) else {
+                let is_set = !matches!(value.as_str(), "" | "no" | "0");
+                if is_set && !DEPRECATED.contains(&name.as_str()) {
+                    unknown.push(format!("{name} {value}"));
+                }
+                continue;
+            };
+            if !seen.insert(id) {
+                continue;
+            }
+            let directive = &DIRECTIVES[id];
+            let shown = match directive.flags & SENSITIVE {
+                0 if value.is_empty() => format!("{} \"\"", directive.name),
+                0 => format!("{} {value}", directive.name),
+                _ => directive.name.to_owned(),
+            };
+            let value_there = there
+                .iter()
+                .find(|(name, _)| lookup(name) == Some(id))
+                .map_or(directive.default, |(_, value)| value.as_str());
+            let name = directive.name;
+            match directive.support {
+                Support::Moot => {}
+                Support::Idle(_) if value != directive.default => idle.push(shown),
+                Support::Idle(_) => {}
+                Support::Acts if is_noticed(name) && value != value_there => other.push(shown),
+                Support::Acts => {}
+            }
+        }
+        [unknown, idle, other]
+    }
+}
+
+fn value_of<'a>(directives: &'a [(String, String)], wanted: &str) -> Option<&'a str> {
+    let found = directives.iter().find(|(name, _)| name == wanted);
+    found.map(|(_, value)| value.as_str())
+}
+
+/// The directive that says how many databases a server has, and the number. `None`: it does not
+/// tell. A node of a cluster has one, unless it knows a directive of its own for that.
+fn databases(directives: &[(String, String)]) -> Option<(&'static str, &str)> {
+    match value_of(directives, "cluster-enabled")? {
+        "yes" => {
+            let name = "cluster-databases";
+            Some((name, value_of(directives, name).unwrap_or("1")))
+        }
+        _ => Some(("databases", value_of(directives, "databases")?)),
+    }
+}
+
+/// The names of a server's modules.
+///
+/// # Errors
+/// It does not answer.
+pub fn modules(peer: &mut Peer) -> Result<Vec<String>, Trouble> {
+    match peer.call(&["MODULE", "LIST"]) {
+        Ok(Reply::Array(modules)) => Ok(modules.iter().filter_map(module_name).collect()),
+        Err(Trouble::Silent(reason)) => Err(Trouble::Silent(reason)),
+        _ => Ok(Vec::new()),
+    }
+}
+
+/// The name in a module's description, a list of pairs. Valkey 9.1 and Holdfast list the engine for
+/// scripts as one, which does not stay behind.
+fn module_name(module: &Reply) -> Option<String> {
+    let Reply::Array(pairs) = module else {
+        return None;
+    };
+    let at = pairs.iter().position(|p| p.as_bytes() == Some(b"name"))?;
+    let name = pairs.get(at + 1)?.as_bytes()?;
+    (name != b"lua").then(|| String::from_utf8_lossy(name).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pairs(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
+        let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
+        pairs.iter().map(owned).collect()
+    }
+
+    #[test]
+    fn all_that_stays_behind_is_named() {
+        let text = |b: &[u8]| Reply::Bulk(b.to_vec());
+        let module = |name: &[u8]| {
+            let pairs = vec![text(b"name"), text(name), text(b"ver"), Reply::Int(2)];
+            Reply::Array(pairs)
+        };
+        let modules = [module(b"lua"), module(b"ReJSON")];
+        let baggage = Baggage {
+            places: Default::default(),
+            modules: modules.iter().filter_map(module_name).collect(),
+            directives: [
+                pairs(&[
+                    ("maxmemory", "1000"),
+                    ("requirepass", "secret"),
+                    ("slave-priority", "5"),
+                    ("timeout", "0"),
+                    ("activerehashing", "no"),
+                    ("replica-ignore-maxmemory", "no"),
+                    ("replica-lazy-flush", "no"),
+                    ("gopher-enabled", "no"),
+                    ("made-up", "7"),
+                    ("sanitize-dump-payload", "clients"),
+                ]),
+                pairs(&[("maxmemory", "0"), ("timeout", "0")]),
+            ],
+            users: [
+                vec!["default".to_owned(), "ann".to_owned()],
+                vec!["default".to_owned()],
+            ],
+            scripts: 2,
+        };
+        let lines = baggage.left_behind();
+        let ends: Vec<&str> = lines
+            .iter()
+            .filter_map(|line| line.split_once(": "))
+            .map(|(_, items)| items)
+            .collect();
+        assert_eq!(
+            ends[..5],
+            [
+                "ReJSON",
+                "ann",
+                "maxmemory 1000, requirepass",
+                "replica-ignore-maxmemory no",
+                "made-up 7"
+            ]
+        );
+        assert!(lines[5].starts_with("2 scripts"), "{lines:?}");
+        assert!(Baggage::default().left_behind().is_empty());
+    }
+
+    /// Settings of one server that the other one has otherwise.
+    fn other_settings(from: &[(&str, &str)], to: &[(&str, &str)]) -> String {
+        let baggage = Baggage {
+            directives: [pairs(from), pairs(to)],
+            ..Baggage::default()
+        };
+        let [_, _, other] = baggage.settings();
+        other.join(", ")
+    }
+
+    /// In a cluster `databases` says nothing.
+    #[test]
+    fn databases_are_counted_by_the_directive_that_is_in_force() {
+        let server = |is_clustered, databases, clustered| {
+            [
+                ("cluster-databases", clustered),
+                ("cluster-enabled", is_clustered),
+                ("databases", databases),
+            ]
+        };
+        let alone = server("no", "16", "1");
+        for (to, other) in [
+            (server("no", "16", "4"), ""),
+            (server("no", "4", "16"), "databases 16"),
+            (server("yes", "16", "1"), "cluster-databases 16"),
+            (server("yes", "1", "16"), ""),
+        ] {
+            assert_eq!(other_settings(&alone, &to), other, "{to:?}");
+        }
+        // Redis has no directive for clusters.
+        let redis = [("cluster-enabled", "yes"), ("databases", "16")];
+        assert_eq!(other_settings(&redis, &server("yes", "16", "1")), "");
+    }
+
+    /// As in a configuration file.
+    #[test]
+    fn an_empty_value_is_seen() {
+        let other = other_settings(&[("save", "")], &[("save", "3600 1")]);
+        assert_eq!(other, "save \"\"");
+    }
+
+    /// It does not start with `appendonly yes`.
+    #[test]
+    fn a_durable_shard_needs_no_other_file() {
+        let from = [("appendonly", "yes"), ("timeout", "9")];
+        for (durability, other) in [
+            ("async", "appendonly yes, timeout 9"),
+            ("quorum", "timeout 9"),
+        ] {
+            let to = [("durability", durability)];
+            assert_eq!(other_settings(&from, &to), other);
+        }
+    }
+}

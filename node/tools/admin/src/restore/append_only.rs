@@ -1,0 +1,90 @@
+//! Recognizes append-only files, whose commands `holdfast restore` cannot apply.
+//!
+//! Their base is an RDB file that is valid by itself. Restoring it alone would bring back old values
+//! and deleted keys.
+
+use super::selection::{entries, has_suffix};
+use holdfast_executor::persist::log::{Manifest, Saved};
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+/// How to restore an append-only file.
+pub const ADVICE: &str = "To convert it, start a server with '--appendonly yes' on a copy of it, and \
+                          fetch an RDB file from that server with 'valkey-cli --rdb'";
+
+/// Whether these bytes look like the start of an append-only file's commands or annotations.
+pub fn starts_with_commands(bytes: &[u8]) -> bool {
+    let Some(end) = bytes.windows(2).position(|pair| pair == b"\r\n") else {
+        return false;
+    };
+    match &bytes[..end] {
+        [b'*', count @ ..] => !count.is_empty() && count.iter().all(u8::is_ascii_digit),
+        [b'#', text @ ..] => text.len() > 1 && text.iter().all(|b| (b' '..=b'~').contains(b)),
+        _ => false,
+    }
+}
+
+/// Whether this directory entry is a manifest or holds commands.
+pub fn is_part(path: &Path) -> bool {
+    has_suffix(path, ".manifest") || has_suffix(path, ".aof")
+}
+
+/// The base file of an append-only directory, if it holds all of the data.
+///
+/// # Errors
+/// There are commands in addition to it, or that cannot be ruled out.
+pub fn complete_base(dir: &Path) -> Result<PathBuf, String> {
+    let manifest = manifest_in(dir);
+    if manifest.as_ref().is_some_and(|it| it.saved != Saved::No) {
+        return Err(format!(
+            "{} is outdated: the server has saved its data since, with 'appendonly no'. Restore \
+             the RDB file next to this directory",
+            dir.display()
+        ));
+    }
+    let base = manifest.and_then(|manifest| {
+        let is_empty = |name| length(&part_path(dir, name)) == Some(0);
+        let has_no_commands = manifest.incr.iter().all(|part| is_empty(&part.name));
+        let base = manifest.base.as_ref();
+        let base = base.filter(|base| base.is_rdb() && has_no_commands)?;
+        Some(part_path(dir, &base.name))
+    });
+    base.ok_or_else(|| {
+        format!(
+            "{} holds an append-only file, and only RDB files can be restored: an RDB file there \
+             lacks the later writes. {ADVICE}",
+            dir.display()
+        )
+    })
+}
+
+/// Whether the append-only directory may have writes that an RDB file next to it lacks.
+/// `log_end`: where the append-only file ended when the RDB file was saved, if that says so.
+pub fn may_be_newer(dir: &Path, log_end: Option<&[u8]>) -> bool {
+    let Some(manifest) = manifest_in(dir) else {
+        return true;
+    };
+    let end = manifest.incr.last().and_then(|last| {
+        let bytes = length(&part_path(dir, &last.name))?;
+        Some([&last.name, format!(" {bytes}").as_bytes()].concat())
+    });
+    manifest.saved != Saved::Since && (end.is_none() || end.as_deref() != log_end)
+}
+
+/// The directory's manifest, if it has exactly one and that is valid.
+fn manifest_in(dir: &Path) -> Option<Manifest> {
+    let mut paths = entries(dir).ok()?;
+    paths.retain(|path| has_suffix(path, ".manifest"));
+    let [path] = &paths[..] else { return None };
+    Manifest::parse(&fs::read(path).ok()?).ok()
+}
+
+fn part_path(dir: &Path, name: &[u8]) -> PathBuf {
+    dir.join(OsStr::from_bytes(name))
+}
+
+fn length(path: &Path) -> Option<u64> {
+    fs::metadata(path).ok().map(|it| it.len())
+}

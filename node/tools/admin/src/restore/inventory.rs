@@ -1,0 +1,228 @@
+//! Reads all files before anything changes, and checks that together they are one backup.
+//!
+//! Two backups of the same data cannot be merged: the older one would bring back deleted keys. They
+//! are recognized by their headers where those name the writer, and otherwise by a common key.
+
+use super::is_due;
+use super::selection::{NAME_THE_FILES, Selection};
+use super::source::{Item, Source};
+use super::tally::{SlotBytes, show_key};
+use crate::migrate::screen::Screen;
+use holdfast_bench::cluster::slot_of;
+use holdfast_engine::catalog::{Kind, Scoped};
+use holdfast_ids::{SLOTS, SlotSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::{BuildHasher, RandomState};
+use std::time::Instant;
+
+/// Keys that are compared in one pass over the files. Each takes about 32 bytes of memory.
+const COMPARED_KEYS_MAX: u64 = 8 << 20;
+
+/// Ranges of slots that a message lists.
+const RANGES_SHOWN_MAX: usize = 5;
+
+/// What the files contain.
+#[derive(Default)]
+pub struct Inventory {
+    pub keys: u64,
+    pub databases: BTreeSet<u32>,
+    /// Estimated memory of the keys.
+    pub memory: SlotBytes,
+    /// What will be missing after the restore, for the user.
+    pub missing: Vec<String>,
+    /// Number of keys in each slot.
+    slot_keys: BTreeMap<u16, u64>,
+    /// Slots with keys in more than one file.
+    shared: SlotSet,
+    /// Slots with keys that a file's writer was still importing. Those keys are not restored.
+    arriving: SlotSet,
+    modules: BTreeMap<String, u64>,
+}
+
+impl Inventory {
+    /// Reads and checks the files. `takes_damaged`: damage ends a file instead of being an error.
+    ///
+    /// # Errors
+    /// A file is damaged, or the files are not one complete backup.
+    pub fn take(
+        selection: &mut Selection,
+        takes_damaged: bool,
+        screen: &mut Screen,
+    ) -> Result<Inventory, String> {
+        check_headers(selection)?;
+        let mut inventory = Inventory::default();
+        for source in &mut selection.sources {
+            match inventory.add(source, screen) {
+                Ok(()) => {}
+                Err(damage) if takes_damaged => inventory.missing.push(damage),
+                Err(damage) => {
+                    return Err(format!(
+                        "{damage}. --damaged restores what comes before that"
+                    ));
+                }
+            }
+        }
+        for slots in inventory.passes() {
+            screen.progress("Looking for keys that are in several files");
+            check_distinct(&mut selection.sources, &slots)?;
+        }
+        inventory.note_gaps(selection);
+        Ok(inventory)
+    }
+
+    /// The slots that have keys to restore.
+    pub fn slots(&self) -> SlotSet {
+        self.slot_keys.keys().copied().collect()
+    }
+
+    fn add(&mut self, source: &mut Source, screen: &mut Screen) -> Result<(), String> {
+        let (name, bytes) = (source.path.display().to_string(), source.bytes());
+        let earlier = self.slots();
+        let mut shown = Instant::now();
+        let mut items = source.items();
+        while let Some(item) = items.next()? {
+            match item {
+                Item::Key(key) => {
+                    let slot = slot_of(&key.name);
+                    self.keys += 1;
+                    self.databases.insert(key.db);
+                    *self.slot_keys.entry(slot).or_default() += 1;
+                    *self.memory.entry(slot).or_default() += key.memory_bytes();
+                    if earlier.contains(slot) {
+                        self.shared.insert(slot);
+                    }
+                }
+                Item::Arriving(slot) => {
+                    self.keys += 1;
+                    self.arriving.insert(slot);
+                }
+                Item::Definition(Kind::Search, text) => {
+                    let db = Scoped::parse(&text).map(|it| u32::from(it.db));
+                    self.databases.extend(db);
+                }
+                Item::Module(module) => *self.modules.entry(module).or_default() += 1,
+                Item::Definition(Kind::Library, _) | Item::Field(..) => {}
+            }
+            if is_due(&mut shown) {
+                let percent = items.offset() * 100 / bytes.max(1);
+                screen.progress(&format!("Checking {name}: {percent} %"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Splits the shared slots into groups of about [`COMPARED_KEYS_MAX`] keys.
+    fn passes(&self) -> Vec<SlotSet> {
+        let mut groups = BTreeMap::<u64, SlotSet>::new();
+        let mut keys = 0;
+        for slot in self.shared.iter() {
+            let group = groups.entry(keys / COMPARED_KEYS_MAX).or_default();
+            group.insert(slot);
+            keys += self.slot_keys[&slot];
+        }
+        groups.into_values().collect()
+    }
+
+    fn note_gaps(&mut self, selection: &Selection) {
+        for (module, count) in &self.modules {
+            let text = format!("{count} values of the module {module}");
+            self.missing.push(text);
+        }
+        let mut orphaned = self.arriving.clone();
+        orphaned.subtract(&self.slots());
+        if !orphaned.is_empty() {
+            self.missing.push(format!(
+                "the keys of the slots {}: they were being moved, and no file of their former \
+                 owner has them",
+                describe_slots(&orphaned)
+            ));
+        }
+        if selection.has_open_slots {
+            let text = "possibly keys of slots that were being migrated during the backup";
+            self.missing.push(text.to_owned());
+        }
+    }
+}
+
+/// Checks what the files say about their writers.
+fn check_headers(selection: &Selection) -> Result<(), String> {
+    let sources = &selection.sources;
+    for (at, second) in sources.iter().enumerate() {
+        for first in &sources[..at] {
+            let (a, b) = (&first.header, &second.header);
+            let is_same = |a: &Option<Vec<u8>>, b| a.is_some() && a == b;
+            if is_same(&a.shard, &b.shard) || is_same(&a.history, &b.history) {
+                return Err(overlap(first, second, "are backups of the same data"));
+            }
+            if let (Some(a), Some(b)) = (&a.slots, &b.slots)
+                && a.intersects(b)
+            {
+                let common = a.iter().filter(|slot| b.contains(*slot)).collect();
+                let what = format!("both cover the slots {}", describe_slots(&common));
+                return Err(overlap(first, second, &what));
+            }
+        }
+    }
+    let mut uncovered = SlotSet::full();
+    for source in sources {
+        match &source.header.slots {
+            Some(slots) => uncovered.subtract(slots),
+            None => return Ok(()),
+        }
+    }
+    match selection.has_directory && !uncovered.is_empty() {
+        true => Err(format!(
+            "the backup is incomplete: no file covers the slots {}. A shard's file is missing, or \
+             slots moved during the backup. {NAME_THE_FILES}",
+            describe_slots(&uncovered)
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Checks that no key of these slots is in two files.
+fn check_distinct(sources: &mut [Source], slots: &SlotSet) -> Result<(), String> {
+    let hasher = RandomState::new();
+    let mut files = HashMap::<u64, usize>::new();
+    for at in 0..sources.len() {
+        let mut items = sources[at].items();
+        // Damage was reported by the first pass.
+        while let Ok(Some(item)) = items.next() {
+            if let Item::Key(key) = item
+                && slots.contains(slot_of(&key.name))
+                && let Some(first) = files.insert(hasher.hash_one((key.db, &key.name)), at)
+                && first != at
+            {
+                let what = format!("both have the key {}", show_key(key.db, &key.name));
+                return Err(overlap(&sources[first], &sources[at], &what));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn overlap(first: &Source, second: &Source, what: &str) -> String {
+    let newer = match (first.header.created_s, second.header.created_s) {
+        (Some(a), Some(b)) if a != b => {
+            let newer = if a > b { first } else { second };
+            format!(" ({} is {} s newer)", newer.path.display(), a.abs_diff(b))
+        }
+        _ => String::new(),
+    };
+    format!(
+        "{} and {} {what}{newer}. Restoring both would mix old and new data: name only the files \
+         of one backup",
+        first.path.display(),
+        second.path.display()
+    )
+}
+
+/// The first ranges of a set of slots, for a message.
+pub fn describe_slots(slots: &SlotSet) -> String {
+    let ranges = slots.ranges().take(RANGES_SHOWN_MAX);
+    let ranges: Vec<String> = ranges.map(|(a, b)| format!("{a}-{b}")).collect();
+    match slots.ranges().nth(RANGES_SHOWN_MAX) {
+        Some(_) => format!("{} … ({} of {SLOTS})", ranges.join(" "), slots.len()),
+        None => ranges.join(" "),
+    }
+}

@@ -1,0 +1,418 @@
+//! `holdfast restore`: puts the keys of RDB files into a running server or cluster.
+//!
+//! One thread reads the files and packs each key as `DUMP` does. Some connections send the keys in
+//! [batches](batch) with `RESTORE`, so that a durable shard commits many at once. The keys in flight
+//! take bounded memory, apart from one long value.
+//!
+//! Before anything changes, the files are [selected](selection) and [read to their end](inventory),
+//! and the [primaries] are checked. Afterwards the primaries are checked for lost keys.
+
+mod answer;
+mod append_only;
+mod batch;
+mod cluster_backup;
+mod definitions;
+mod inventory;
+mod options;
+mod primaries;
+mod queue;
+mod selection;
+mod sender;
+mod source;
+mod tally;
+
+use crate::migrate::facts::{Facts, Role, Software};
+use crate::migrate::peer::{PATIENCE, Peer, Trouble};
+use crate::migrate::screen::Screen;
+use batch::{Aim, Batch, Entry};
+use definitions::Definitions;
+use holdfast_engine::catalog::Kind;
+use holdfast_rdb::{DumpCodec, RdbVersion};
+use inventory::Inventory;
+use options::{Options, Request};
+use primaries::Primaries;
+use queue::Queue;
+use selection::Selection;
+use sender::{Destination, Sender};
+use source::{Item, Key, Source};
+use std::ffi::OsString;
+use std::process::ExitCode;
+use std::thread;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use tally::Tally;
+
+/// Batches that are sent at the same time.
+const CONNECTIONS: usize = 4;
+
+/// Bytes in flight. One value may be longer.
+const FLIGHT_BYTES_MAX: usize = 16 << 20;
+
+/// Longest argument that a server takes unless its `proto-max-bulk-len` says otherwise.
+const ARGUMENT_BYTES_MAX: usize = 512 << 20;
+
+/// Between two lines of progress on a terminal.
+const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
+
+/// Runs the command with the arguments behind `restore`.
+///
+/// The exit code is 0 if all data of the files is in the server, 1 if some is not, and 2 for a wrong
+/// command line.
+pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    let options = match options::parse(args, |name| std::env::var(name).ok()) {
+        Ok(Request::Run(options)) => *options,
+        Ok(Request::Help) => {
+            print!("{}", options::USAGE);
+            return ExitCode::SUCCESS;
+        }
+        Err(reason) => {
+            eprintln!("holdfast restore: {reason} (see --help)");
+            return ExitCode::from(2);
+        }
+    };
+    let prepared = Restore::prepare(options);
+    let prepared = prepared.map_err(|reason| format!("{reason}. Nothing was restored"));
+    match prepared.and_then(Restore::run) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(reason) => {
+            eprintln!("holdfast restore: {reason}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+struct Restore {
+    options: Options,
+    sources: Vec<Source>,
+    inventory: Inventory,
+    primaries: Primaries,
+    is_cluster: bool,
+    codec: DumpCodec,
+    /// Longest value that the server takes.
+    payload_bytes_max: usize,
+    screen: Screen,
+    shown: Instant,
+}
+
+impl Restore {
+    /// Checks the files and the server, and changes nothing.
+    fn prepare(options: Options) -> Result<Restore, String> {
+        let mut selection = selection::select(&options.files)?;
+        let mut peer = Peer::new(options.to.clone());
+        let failed = |trouble: Trouble| format!("{}: {trouble}", options.to.place);
+        let facts = peer.facts_within(PATIENCE).map_err(failed)?;
+        let codec = codec_for(&facts)?;
+        let longest = peer.directive("proto-max-bulk-len").map_err(failed)?;
+        let longest = longest.and_then(|bytes| bytes.parse().ok());
+
+        let mut screen = Screen::new();
+        let inventory = Inventory::take(&mut selection, options.damaged, &mut screen)?;
+        let Selection { sources, notes, .. } = selection;
+        for note in notes {
+            screen.line(&note);
+        }
+        let mut primaries = Primaries::survey(&options.to, facts.is_clustered, inventory.slots())?;
+        primaries.check_databases(&inventory.databases)?;
+        let mut restore = Restore {
+            options,
+            sources,
+            inventory,
+            primaries,
+            is_cluster: facts.is_clustered,
+            codec,
+            payload_bytes_max: longest.unwrap_or(ARGUMENT_BYTES_MAX),
+            screen,
+            shown: Instant::now(),
+        };
+        restore.check_memory()?;
+        Ok(restore)
+    }
+
+    fn check_memory(&mut self) -> Result<(), String> {
+        let fits = self.primaries.check_memory(&self.inventory.memory).is_ok();
+        if fits || self.options.ignore_maxmemory {
+            return Ok(());
+        }
+        // Keys that the server has already, as after an interrupted restore, need no more memory.
+        let (tally, _) = self.pass(Aim::Look)?;
+        self.primaries.check_memory(&tally.absent)
+    }
+
+    /// Whether all data of the files is in the server.
+    fn run(mut self) -> Result<bool, String> {
+        let aim = match (self.options.dry_run, self.options.replace) {
+            (true, _) => Aim::Look,
+            (false, true) => Aim::Replace,
+            (false, false) => Aim::Keep,
+        };
+        let started = Instant::now();
+        let (tally, definitions) = self.pass(aim)?;
+        let mut missing = std::mem::take(&mut self.inventory.missing);
+        if aim != Aim::Look {
+            let lost = self.verify();
+            missing.extend(lost.map_err(|e| format!("the result cannot be verified: {e}"))?);
+        }
+        Ok(self.report(tally, definitions, missing, started))
+    }
+
+    /// What the primaries have lost while the keys were sent, as lines for the user.
+    fn verify(&mut self) -> Result<Vec<String>, String> {
+        let changes = self.primaries.changes()?;
+        let mut lost = changes.evictions;
+        if self.options.ignore_maxmemory {
+            for text in lost.drain(..) {
+                self.screen.line(&format!("Warning: {text}."));
+            }
+        }
+        // Keys are not looked up without such a reason, since clients may delete them meanwhile.
+        if let Some(place) = changes.replaced.first() {
+            let cause = format!("{place} restarted or was replaced. Run the command again");
+            match self.pass(Aim::Look)?.0.restored {
+                0 if self.options.replace => {
+                    lost.push(format!("possibly overwritten values, because {cause}"));
+                }
+                0 => {}
+                absent => lost.push(format!("{absent} keys, because {cause}")),
+            }
+        }
+        Ok(lost)
+    }
+
+    /// Sends a command for each key of the files.
+    fn pass(&mut self, aim: Aim) -> Result<(Tally, Definitions), String> {
+        let to = Destination {
+            target: self.options.to.target.clone(),
+            aim,
+            is_cluster: self.is_cluster,
+        };
+        let (started, queue) = (Instant::now(), Queue::default());
+        let mut definitions = Definitions::default();
+        let mut sources = std::mem::take(&mut self.sources);
+        thread::scope(|scope| {
+            for _ in 0..CONNECTIONS {
+                scope.spawn(|| send(&to, &queue));
+            }
+            let read = sources.iter_mut().try_for_each(|source| {
+                self.send_file(source, &to, &queue, &mut definitions, started)
+            });
+            match &read {
+                Ok(()) => queue.close(),
+                Err(reason) => queue.abort(reason),
+            }
+            read
+        })?;
+        self.sources = sources;
+        let tally = queue.into_tally();
+        if tally.keys() != self.inventory.keys {
+            return Err(format!(
+                "the files have changed since they were checked: they had {} keys, and now have {}",
+                self.inventory.keys,
+                tally.keys()
+            ));
+        }
+        Ok((tally, definitions))
+    }
+
+    /// Sends all of a file, and waits until it is settled.
+    fn send_file(
+        &mut self,
+        source: &mut Source,
+        to: &Destination,
+        queue: &Queue,
+        definitions: &mut Definitions,
+        started: Instant,
+    ) -> Result<(), String> {
+        let (screen, shown, keys) = (&mut self.screen, &mut self.shown, self.inventory.keys);
+        let mut show = |tally: &Tally, trouble: Option<&str>| {
+            if is_due(shown) {
+                screen.progress(&progress(tally, keys, started, trouble));
+            }
+        };
+        let stops_on_eviction = to.aim != Aim::Look && !self.options.ignore_maxmemory;
+        let mut checked = Instant::now();
+        let mut batch = Batch::default();
+        let mut items = source.items();
+        loop {
+            let key = match items.next() {
+                Ok(Some(Item::Key(key))) => key,
+                Ok(Some(Item::Definition(kind, text))) => {
+                    definitions.load(to, kind, text)?;
+                    continue;
+                }
+                Ok(Some(Item::Arriving(_))) => {
+                    queue.count(|tally| tally.arriving += 1);
+                    continue;
+                }
+                Ok(Some(Item::Module(_) | Item::Field(..))) => continue,
+                Ok(None) => break,
+                Err(_) if self.options.damaged => break,
+                Err(damage) => return Err(damage),
+            };
+            definitions.flush(to)?;
+            if has_passed(&key) {
+                queue.count(|tally| tally.expired += 1);
+                continue;
+            }
+            let db = key.db;
+            let entry = Entry::new(key, &self.codec);
+            if entry.payload_bytes() > self.payload_bytes_max {
+                let mb = entry.payload_bytes() >> 20;
+                let reason =
+                    format!("its {mb} MB are more than 'proto-max-bulk-len' of the server");
+                queue.count(|tally| tally.refuse(db, &entry.key, &reason));
+                continue;
+            }
+            if db != batch.db || batch.is_full() {
+                let next = Batch {
+                    db,
+                    ..Batch::default()
+                };
+                queue.push(std::mem::replace(&mut batch, next));
+                queue.settle(FLIGHT_BYTES_MAX, &mut show)?;
+                if stops_on_eviction && is_due(&mut checked) {
+                    self.primaries.check_evictions()?;
+                }
+            }
+            batch.push(entry);
+        }
+        definitions.flush(to)?;
+        queue.push(batch);
+        queue.settle(0, &mut show)
+    }
+
+    /// Says what has become of the files. Whether nothing is missing.
+    fn report(
+        &mut self,
+        tally: Tally,
+        definitions: Definitions,
+        mut missing: Vec<String>,
+        started: Instant,
+    ) -> bool {
+        let (place, seconds) = (&self.options.to.place, started.elapsed().as_secs_f64());
+        let replaces = self.options.replace;
+        let mut lines = vec![match self.options.dry_run {
+            true => {
+                let keys = tally.restored + if replaces { tally.kept } else { 0 };
+                format!("Keys that would be restored: {keys}")
+            }
+            false => {
+                let (keys, mb) = (tally.restored, tally.bytes as f64 / 1e6);
+                format!("Keys restored: {keys} ({mb:.1} MB in {seconds:.1} s)")
+            }
+        }];
+        let mut line = |what: &str, count: u64| {
+            if count > 0 {
+                lines.push(format!("{what}: {count}"));
+            }
+        };
+        let fate = match replaces {
+            true => "would be overwritten",
+            false => "stay as they are",
+        };
+        let there = format!("Keys that are at {place} already, and {fate}");
+        line(&there, tally.kept);
+        line(
+            "Keys that were there when they were sent again after a failure, nearly all from the \
+             first time",
+            tally.kept_or_restored,
+        );
+        line("Expired keys left out", tally.expired);
+        line(
+            "Keys left out since their slots were on their way to the node that wrote the file. The \
+             file of the node that gave them away has them",
+            tally.arriving,
+        );
+        for kind in Kind::ALL {
+            let title = match kind {
+                Kind::Library => "Function libraries",
+                Kind::Search => "Definitions for search",
+            };
+            let state = match self.options.dry_run {
+                true => "in the files",
+                false => "loaded",
+            };
+            line(
+                &format!("{title} {state}"),
+                definitions.loaded[kind as usize],
+            );
+            let kept = format!("{title} that are there already, and stay as they are");
+            line(&kept, definitions.kept[kind as usize]);
+        }
+        for text in lines {
+            self.screen.line(&text);
+        }
+        missing.extend(definitions.refused);
+        if tally.refused > 0 {
+            let (count, named) = (tally.refused, tally.named.len());
+            let some = if count > named as u64 {
+                ". The first ones"
+            } else {
+                ""
+            };
+            missing.push(format!("{count} keys that {place} does not take{some}:"));
+            missing.extend(tally.named.iter().map(|key| format!("  {key}")));
+        }
+        if missing.is_empty() {
+            return true;
+        }
+        eprintln!("holdfast restore: not all data of the files is there. Missing:");
+        for text in missing {
+            eprintln!("  {text}");
+        }
+        false
+    }
+}
+
+/// Sends batches as long as there are any.
+fn send(to: &Destination, queue: &Queue) {
+    let mut sender = Sender::new(to);
+    while let Some(batch) = queue.next() {
+        let bytes = batch.bytes;
+        let result = sender.settle(batch, |trouble| queue.is_delayed(trouble));
+        queue.settled(bytes, result);
+    }
+}
+
+/// The codec whose payloads a server reads.
+fn codec_for(facts: &Facts) -> Result<DumpCodec, String> {
+    if let (Role::Replica { primary, .. }, false) = (&facts.role, facts.is_clustered) {
+        let place = &facts.place;
+        return Err(format!("{place} is a replica: name its primary {primary}"));
+    }
+    let version = match facts.software {
+        Software::Redis if facts.release() < (7, 0) => {
+            let (place, version) = (&facts.place, &facts.version);
+            return Err(format!(
+                "{place} is Redis {version}: 7.0 or later is needed"
+            ));
+        }
+        Software::Redis if facts.release() < (7, 2) => RdbVersion::V10,
+        _ => RdbVersion::V11,
+    };
+    Ok(DumpCodec {
+        version,
+        ..DumpCodec::default()
+    })
+}
+
+fn has_passed(key: &Key) -> bool {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    let now_ms = now.map_or(0, |now| now.as_millis() as u64);
+    key.expire_at_ms.is_some_and(|at| at <= now_ms)
+}
+
+/// Whether progress is to be shown again.
+fn is_due(shown: &mut Instant) -> bool {
+    let is_due = shown.elapsed() >= PROGRESS_PERIOD;
+    if is_due {
+        *shown = Instant::now();
+    }
+    is_due
+}
+
+fn progress(tally: &Tally, of: u64, started: Instant, trouble: Option<&str>) -> String {
+    let (keys, mb) = (tally.keys(), tally.bytes / 1_000_000);
+    let rate = keys as f64 / started.elapsed().as_secs_f64().max(0.001);
+    let trouble = trouble.map_or(String::new(), |text| format!(" (waiting: {text})"));
+    format!("{keys} of {of} keys, {mb} MB, {rate:.0} keys/s{trouble}")
+}

@@ -1,0 +1,212 @@
+//! The primaries that receive the keys: checks before the restore, and verification after it.
+//!
+//! An acknowledged `RESTORE` can still be lost: by eviction, or when a primary without a replicated
+//! log restarts or is replaced.
+
+use super::tally::SlotBytes;
+use crate::command_line::{Place, Server};
+use crate::migrate::facts::Facts;
+use crate::migrate::memory::number;
+use crate::migrate::peer::{Peer, Trouble};
+use holdfast_bench::cluster::Topology;
+use holdfast_bench::net::Address;
+use holdfast_ids::SlotSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+/// How long a needed primary may be missing. Longer than a failover with default settings.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(25);
+const SURVEY_PAUSE: Duration = Duration::from_millis(200);
+
+/// Memory that a server needs for the batches in flight, at most.
+const BUFFER_BYTES_MAX: u64 = 2 << 20;
+
+struct Primary {
+    peer: Peer,
+    /// Its slots among those that the files have keys of.
+    slots: SlotSet,
+    facts: Facts,
+}
+
+/// The primaries as they were when they were surveyed.
+pub struct Primaries {
+    all: Vec<Primary>,
+    entry: Server,
+    slots: SlotSet,
+    /// Nodes to ask for the topology. Empty outside of a cluster.
+    seeds: Vec<Address>,
+}
+
+/// What has happened to the primaries since they were surveyed.
+#[derive(Default)]
+pub struct Changes {
+    /// Evictions, as lines for the user.
+    pub evictions: Vec<String>,
+    /// Primaries that have restarted or were replaced, and may have lost keys.
+    pub replaced: Vec<Place>,
+}
+
+impl Primaries {
+    /// Finds the primaries that own `slots`, starting at the node `entry`.
+    ///
+    /// # Errors
+    /// A slot has no primary that answers.
+    pub fn survey(entry: &Server, is_cluster: bool, slots: SlotSet) -> Result<Primaries, String> {
+        let mut primaries = Primaries {
+            all: Vec::new(),
+            entry: entry.clone(),
+            slots,
+            seeds: Vec::from_iter(is_cluster.then(|| entry.target.address.clone())),
+        };
+        primaries.all = primaries.find()?;
+        Ok(primaries)
+    }
+
+    fn find(&mut self) -> Result<Vec<Primary>, String> {
+        let deadline = Instant::now() + SURVEY_TIMEOUT;
+        loop {
+            match self.try_to_find() {
+                Err(_) if Instant::now() < deadline => sleep(SURVEY_PAUSE),
+                found => return found,
+            }
+        }
+    }
+
+    fn try_to_find(&mut self) -> Result<Vec<Primary>, String> {
+        let ask = |(server, slots): (Server, SlotSet)| {
+            let mut peer = Peer::new(server);
+            let facts = peer.facts().map_err(|e| format!("{}: {e}", peer.place))?;
+            Ok(Primary { peer, slots, facts })
+        };
+        self.owners()?.into_iter().map(ask).collect()
+    }
+
+    fn owners(&mut self) -> Result<Vec<(Server, SlotSet)>, String> {
+        let Some(seed) = self.seeds.first() else {
+            return Ok(vec![(self.entry.clone(), self.slots.clone())]);
+        };
+        let topology = Topology::ask(&self.entry.target.at(seed.clone()));
+        // The next attempt asks another node.
+        self.seeds.rotate_left(1);
+        let topology = topology.map_err(|e| e.to_string())?;
+        for node in topology.nodes.iter().chain(&topology.replicas) {
+            if !self.seeds.contains(node) {
+                self.seeds.push(node.clone());
+            }
+        }
+        let mut owned = BTreeMap::<u16, SlotSet>::new();
+        for slot in self.slots.iter() {
+            let node = topology.slots[usize::from(slot)];
+            owned.entry(node).or_default().insert(slot);
+        }
+        let owner = |(node, slots): (u16, SlotSet)| match topology.nodes.get(usize::from(node)) {
+            Some(address @ Address::Tcp(host, port)) => {
+                let (host, port) = (host.clone(), *port);
+                let target = self.entry.target.at(address.clone());
+                let place = Place { host, port };
+                Ok((Server { place, target }, slots))
+            }
+            _ => Err(format!(
+                "no node serves the slots {}",
+                super::inventory::describe_slots(&slots)
+            )),
+        };
+        owned.into_iter().map(owner).collect()
+    }
+
+    /// # Errors
+    /// A primary lacks one of these databases.
+    pub fn check_databases(&mut self, needed: &BTreeSet<u32>) -> Result<(), String> {
+        for Primary { peer, facts, .. } in &mut self.all {
+            let place = &facts.place;
+            let mut lacking = Vec::new();
+            for db in needed.iter().filter(|db| **db != 0) {
+                match peer.call(&["SELECT", &db.to_string()]) {
+                    Ok(_) => {}
+                    Err(Trouble::Refused(_)) => lacking.push(db.to_string()),
+                    Err(trouble) => return Err(format!("{place}: {trouble}")),
+                }
+            }
+            if !lacking.is_empty() {
+                let directive = match facts.is_clustered {
+                    true => "'cluster-databases' of all nodes",
+                    false => "'databases'",
+                };
+                return Err(format!(
+                    "{place} does not have all databases of the files. It lacks {}. See {directive}",
+                    lacking.join(", ")
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// # Errors
+    /// Adding this much data would take a primary above its `maxmemory`.
+    pub fn check_memory(&self, added: &SlotBytes) -> Result<(), String> {
+        for Primary { slots, facts, .. } in &self.all {
+            let bytes: u64 = slots.iter().filter_map(|slot| added.get(&slot)).sum();
+            if bytes > 0 {
+                let needed = facts.memory.used + bytes + bytes.min(BUFFER_BYTES_MAX);
+                facts.memory.check_fits(&facts.place, needed)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Detects evictions while keys are being sent, so that the restore stops causing more.
+    ///
+    /// # Errors
+    /// A primary has evicted keys since the survey.
+    pub fn check_evictions(&mut self) -> Result<(), String> {
+        for Primary { peer, facts, .. } in &mut self.all {
+            // A primary that does not answer is dealt with by `changes`.
+            if may_evict(facts)
+                && let Ok(info) = peer.text(&["INFO", "stats"])
+                && let Some(text) = evictions(facts, number(&info, "evicted_keys").unwrap_or(0))
+            {
+                return Err(format!("{text}. The restore is incomplete"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Surveys the primaries again, and compares.
+    ///
+    /// # Errors
+    /// A slot has no primary that answers.
+    pub fn changes(&mut self) -> Result<Changes, String> {
+        let now = self.find()?;
+        let mut changes = Changes::default();
+        for Primary { facts, .. } in &self.all {
+            match now.iter().find(|it| it.facts.run == facts.run) {
+                Some(same) => {
+                    // A node of a durable server forwards to its successor, which may have evicted.
+                    if !facts.is_clustered && same.facts.role != facts.role {
+                        changes.replaced.push(facts.place.clone());
+                    }
+                    let evicted = same.facts.memory.evicted_keys;
+                    changes.evictions.extend(evictions(facts, evicted));
+                }
+                None if facts.has_quorum && !may_evict(facts) => {}
+                None => changes.replaced.push(facts.place.clone()),
+            }
+        }
+        Ok(changes)
+    }
+}
+
+fn may_evict(facts: &Facts) -> bool {
+    facts.memory.limit > 0 && facts.memory.evicts
+}
+
+fn evictions(before: &Facts, evicted_keys: u64) -> Option<String> {
+    let count = evicted_keys.saturating_sub(before.memory.evicted_keys);
+    (count > 0).then(|| {
+        format!(
+            "{} has evicted {count} keys during the restore, because it is at its maxmemory",
+            before.place
+        )
+    })
+}

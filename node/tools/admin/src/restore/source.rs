@@ -1,0 +1,269 @@
+//! The files, and what is in them.
+
+use super::append_only::{ADVICE, starts_with_commands};
+use holdfast_bench::cluster::slot_of;
+use holdfast_engine::catalog::{Kind, Scoped};
+use holdfast_engine::{AccessNote, Value, ValueRef};
+use holdfast_executor::persist::log::LOG_END_FIELD;
+use holdfast_executor::persist::provenance::{SHARD_FIELD, SLOTS_FIELD};
+use holdfast_ids::{SLOTS, SlotSet};
+use holdfast_rdb::{Event, RdbReader, ReadOptions};
+use std::fs::File;
+use std::io::{ErrorKind, Read, Seek};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+/// Bytes read at a time.
+const READ_BYTES: usize = 256 << 10;
+
+/// Bytes that are examined to recognize the commands of an append-only file.
+const PROBE_BYTES: usize = 128;
+
+/// Estimate of a server's memory for a key, in addition to its name and value.
+const KEY_OVERHEAD_BYTES: usize = 32;
+
+/// A file that stays open, so that all passes read the same one.
+#[derive(Debug)]
+pub struct Source {
+    pub path: PathBuf,
+    pub header: Header,
+    file: File,
+}
+
+/// What the auxiliary fields at the start of a file say. Each of them is optional.
+#[derive(Debug, Default)]
+pub struct Header {
+    /// Unix time in seconds.
+    pub created_s: Option<u64>,
+    /// The writer's replication id.
+    pub history: Option<Vec<u8>>,
+    /// See [`SHARD_FIELD`].
+    pub shard: Option<Vec<u8>>,
+    /// See [`SLOTS_FIELD`].
+    pub slots: Option<SlotSet>,
+    /// See [`LOG_END_FIELD`].
+    pub log_end: Option<Vec<u8>>,
+    /// The writer was importing or migrating slots key by key.
+    pub has_open_slots: bool,
+}
+
+impl Header {
+    fn set(&mut self, name: &[u8], value: Vec<u8>) {
+        let text = String::from_utf8_lossy(&value);
+        match &*String::from_utf8_lossy(name) {
+            "ctime" => self.created_s = text.parse().ok(),
+            "cluster-slot-states" => self.has_open_slots = !text.is_empty(),
+            SLOTS_FIELD => self.slots = parse_slots(&text),
+            "repl-id" => self.history = Some(value),
+            SHARD_FIELD => self.shard = Some(value),
+            LOG_END_FIELD => self.log_end = Some(value),
+            _ => {}
+        }
+    }
+}
+
+fn parse_slots(text: &str) -> Option<SlotSet> {
+    let range = |range: &str| {
+        let (first, last) = range.split_once('-')?;
+        let (first, last) = (first.parse().ok()?, last.parse().ok()?);
+        (first <= last && last < SLOTS).then_some((first, last))
+    };
+    let ranges: Option<Vec<(u16, u16)>> = text.split_whitespace().map(range).collect();
+    ranges.map(SlotSet::from_ranges)
+}
+
+/// What a file holds.
+#[derive(Debug)]
+pub enum Item {
+    /// The code of a function library, or a definition for search.
+    Definition(Kind, Vec<u8>),
+    /// Data of this module, which nobody else can read.
+    Module(String),
+    /// A key of this slot, which the file's writer was still importing. The node that the slot
+    /// came from had all of its keys.
+    Arriving(u16),
+    /// An auxiliary field: name and value.
+    Field(Vec<u8>, Vec<u8>),
+    Key(Key),
+}
+
+#[derive(Debug)]
+pub struct Key {
+    pub db: u32,
+    pub name: Vec<u8>,
+    /// Unix time in milliseconds.
+    pub expire_at_ms: Option<u64>,
+    pub access: Option<AccessNote>,
+    pub value: Value,
+}
+
+impl Key {
+    /// Estimate of the memory that a server needs for it.
+    pub fn memory_bytes(&self) -> u64 {
+        let value = match self.value.as_ref() {
+            ValueRef::Str(text) => text.len(),
+            value => value.memory(),
+        };
+        (self.name.len() + value + KEY_OVERHEAD_BYTES) as u64
+    }
+}
+
+impl Source {
+    /// Opens a file and reads its header.
+    ///
+    /// # Errors
+    /// It cannot be opened, or is an append-only file.
+    pub fn open(path: &Path) -> Result<Source, String> {
+        let failed = |e| format!("{}: {e}", path.display());
+        // It is read several times. Opening a pipe would also wait for a writer.
+        if !path.metadata().map_err(failed)?.is_file() {
+            return Err(format!("{} is no regular file", path.display()));
+        }
+        let mut source = Source {
+            path: path.to_owned(),
+            header: Header::default(),
+            file: File::open(path).map_err(failed)?,
+        };
+        if source.has_commands_at(0)? {
+            return Err(format!(
+                "{} is an append-only file, and only RDB files can be restored. {ADVICE}",
+                path.display()
+            ));
+        }
+        let mut header = Header::default();
+        let mut items = source.items();
+        // Damage is reported when the whole file is read.
+        while let Ok(Some(Item::Field(name, value))) = items.next() {
+            header.set(&name, value);
+        }
+        source.header = header;
+        Ok(source)
+    }
+
+    fn has_commands_at(&self, offset: u64) -> Result<bool, String> {
+        let mut probe = [0; PROBE_BYTES];
+        let read = self.file.read_at(&mut probe, offset);
+        let bytes = read.map_err(|e| format!("{}: {e}", self.path.display()))?;
+        Ok(starts_with_commands(&probe[..bytes]))
+    }
+
+    /// Checks what follows the RDB data. Other bytes than commands are harmless: `valkey-cli` can
+    /// leave its end mark there, or the rest of a longer file that it has overwritten.
+    fn check_end(&self, offset: u64) -> Result<(), String> {
+        match self.has_commands_at(offset)? {
+            true => Err(format!(
+                "{} is an append-only file, whose commands from offset {offset} on cannot be \
+                 restored. {ADVICE}",
+                self.path.display()
+            )),
+            false => Ok(()),
+        }
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.file.metadata().map_or(0, |it| it.len())
+    }
+
+    /// Reads the file from its beginning.
+    pub fn items(&mut self) -> Items<'_> {
+        Items {
+            source: self,
+            reader: None,
+            arriving: SlotSet::new(),
+            chunk: vec![0; READ_BYTES],
+        }
+    }
+}
+
+/// A file's content in its order.
+pub struct Items<'a> {
+    source: &'a mut Source,
+    reader: Option<RdbReader>,
+    /// Slots that the file's writer was importing.
+    arriving: SlotSet,
+    chunk: Vec<u8>,
+}
+
+impl Items<'_> {
+    /// How much of the file is read.
+    pub fn offset(&self) -> u64 {
+        self.reader.as_ref().map_or(0, RdbReader::offset)
+    }
+
+    /// The next item; `None` behind the last one, when the checksum was right.
+    ///
+    /// # Errors
+    /// A sentence for the user that names the file, and the place where it is damaged.
+    pub fn next(&mut self) -> Result<Option<Item>, String> {
+        let path = &self.source.path;
+        let reader = match &mut self.reader {
+            Some(reader) => reader,
+            None => {
+                let rewound = self.source.file.rewind();
+                rewound.map_err(|e| format!("{}: {e}", path.display()))?;
+                self.reader.insert(RdbReader::with_options(ReadOptions {
+                    relaxed: true,
+                    skip_modules: true,
+                    ..ReadOptions::default()
+                }))
+            }
+        };
+        let damaged = |e: holdfast_rdb::RdbError| {
+            let (path, at) = (path.display(), e.offset);
+            format!("{path} cannot be read from offset {at} on: {}", e.reason)
+        };
+        loop {
+            match reader.poll().map_err(damaged)? {
+                Some(Event::End) => return self.source.check_end(reader.offset()).map(|()| None),
+                Some(Event::Aux { name, value }) => return Ok(Some(Item::Field(name, value))),
+                // The target has a version record of its own.
+                Some(Event::Definition(Kind::Search, text))
+                    if Scoped::parse(&text)
+                        .is_some_and(|it| holdfast_search::is_version_record(&it)) =>
+                {
+                    continue;
+                }
+                Some(Event::Definition(kind, text)) => {
+                    return Ok(Some(Item::Definition(kind, text)));
+                }
+                Some(Event::Module(name)) => return Ok(Some(Item::Module(name))),
+                Some(Event::SlotImport { ranges, .. }) => {
+                    let valid = ranges.into_iter().filter(|(a, b)| a <= b && *b < SLOTS);
+                    self.arriving.extend(&SlotSet::from_ranges(valid));
+                    continue;
+                }
+                Some(Event::Key { key, .. }) if self.arriving.contains(slot_of(&key)) => {
+                    return Ok(Some(Item::Arriving(slot_of(&key))));
+                }
+                Some(Event::Key {
+                    db,
+                    key,
+                    expire_at_ms,
+                    idle_s,
+                    frequency,
+                    value,
+                }) => {
+                    let frequency = frequency.map(AccessNote::Frequency);
+                    return Ok(Some(Item::Key(Key {
+                        db,
+                        name: key,
+                        expire_at_ms,
+                        access: frequency.or(idle_s.map(AccessNote::IdleSeconds)),
+                        value,
+                    })));
+                }
+                Some(_) => continue,
+                None => {}
+            }
+            match self.source.file.read(&mut self.chunk) {
+                Ok(0) => {
+                    reader.end_of_input().map_err(damaged)?;
+                    return Ok(None);
+                }
+                Ok(bytes) => reader.feed(&self.chunk[..bytes]),
+                Err(e) if e.kind() == ErrorKind::Interrupted => {}
+                Err(e) => return Err(format!("{}: {e}", path.display())),
+            }
+        }
+    }
+}

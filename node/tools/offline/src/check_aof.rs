@@ -1,0 +1,488 @@
+//! `holdfast check-aof FILE`: whether an append-only file is whole. `--fix` cuts off what is not, and
+//! `--truncate-to-timestamp` what came after a time. Output and exit status are those of
+//! `valkey-check-aof`, under whose name the program can be called, too.
+
+use holdfast_executor::persist::log::Manifest;
+use holdfast_rdb::{RdbReader, ReadOptions};
+use rustix::termios::{QueueSelector, tcflush};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+/// The names under which the program is this command.
+const NAMES: [&str; 2] = ["valkey-check-aof", "redis-check-aof"];
+/// Read of an argument at a time.
+const PIECE_BYTES: u64 = 64 << 10;
+/// The longest line before an argument.
+const LINE_BYTES_MAX: u64 = 1024;
+
+/// Whether the program was called under one of the command's names.
+pub fn is_name(program: &std::ffi::OsStr) -> bool {
+    let name = Path::new(program).file_name().unwrap_or(program);
+    let name = name.to_string_lossy();
+    NAMES.iter().any(|n| name.contains(n))
+}
+
+/// Runs the command with the arguments behind its name.
+pub fn run(args: impl Iterator<Item = std::ffi::OsString>) -> ExitCode {
+    let args: Vec<String> = args.map(|a| a.to_string_lossy().into_owned()).collect();
+    let words: Vec<&str> = args.iter().map(String::as_str).collect();
+    let mut check = Check {
+        fix: false,
+        until_s: None,
+    };
+    let file = match words[..] {
+        ["-v" | "--version"] => {
+            println!(
+                "valkey-check-aof {}",
+                holdfast_executor::COMPATIBLE_VALKEY_VERSION
+            );
+            return ExitCode::SUCCESS;
+        }
+        [file] => file,
+        ["--fix", file] => {
+            check.fix = true;
+            file
+        }
+        ["--truncate-to-timestamp", time, file] => {
+            let Ok(time) = time.parse() else {
+                println!("Invalid timestamp, aborting...");
+                return ExitCode::FAILURE;
+            };
+            check.until_s = Some(time);
+            file
+        }
+        _ => {
+            println!(
+                "Usage: {} [--fix|--truncate-to-timestamp $timestamp] <file.manifest|file.aof>",
+                NAMES[0]
+            );
+            return ExitCode::FAILURE;
+        }
+    };
+    match check.all(Path::new(file)) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(reason) => {
+            println!("{reason}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// What is to be done.
+struct Check {
+    fix: bool,
+    /// Unix time in seconds.
+    until_s: Option<i64>,
+}
+
+/// What a file turned out to be.
+enum Found {
+    Whole,
+    Empty,
+    Cut,
+    CutToTime,
+}
+
+/// Where a file is at fault.
+type Fault = String;
+
+impl Check {
+    fn all(&self, path: &Path) -> Result<(), Fault> {
+        if !is_manifest(path)? {
+            println!("Start checking Old-Style AOF");
+            let name = path.display().to_string();
+            let found = self.one(&name, path, true)?;
+            self.say(&found, &name, "AOF");
+            return Ok(());
+        }
+        println!("Start checking Multi Part AOF");
+        let text = std::fs::read(path).map_err(|e| cannot_open(path, &e))?;
+        let manifest = Manifest::parse(&text).map_err(|bad| match bad.line {
+            Some((number, line)) => format!(
+                "Reading the manifest file, at line {number}\n>>> '{line}'\n{}",
+                bad.reason
+            ),
+            None => bad.reason.to_owned(),
+        })?;
+        let dir = path.parent().unwrap_or(Path::new("."));
+        let mut left = manifest.parts().count();
+        let mut check = |name: &[u8], kind: &str| {
+            left -= 1;
+            let name = String::from_utf8_lossy(name).into_owned();
+            let found = self.one(&name, &dir.join(&name), left == 0)?;
+            self.say(&found, &name, kind);
+            Ok::<(), Fault>(())
+        };
+        if let Some(base) = &manifest.base {
+            let path: PathBuf = dir.join(&*String::from_utf8_lossy(&base.name));
+            let head = head_of(&path)?;
+            if head.is_empty() && base.is_rdb() {
+                // The server does not start with it.
+                let name = String::from_utf8_lossy(&base.name);
+                return Err(format!("BASE AOF {name} is empty, aborting..."));
+            }
+            let form = if is_rdb(&head) { "RDB" } else { "RESP" };
+            println!("Start to check BASE AOF ({form} format).");
+            check(&base.name, "BASE AOF")?;
+        }
+        if !manifest.incr.is_empty() {
+            println!("Start to check INCR files.");
+        }
+        for part in &manifest.incr {
+            check(&part.name, "INCR AOF")?;
+        }
+        println!("All AOF files and manifest are valid");
+        Ok(())
+    }
+
+    fn say(&self, found: &Found, name: &str, kind: &str) {
+        match found {
+            Found::Whole => println!("{kind} {name} is valid"),
+            Found::Empty => println!("{kind} {name} is empty"),
+            Found::Cut => println!("Successfully truncated AOF {name}"),
+            Found::CutToTime => println!(
+                "Successfully truncated AOF {name} to timestamp {}",
+                self.until_s.unwrap_or(0)
+            ),
+        }
+    }
+
+    /// Checks one file; only the last one may be cut.
+    fn one(&self, name: &str, path: &Path, is_last: bool) -> Result<Found, Fault> {
+        let file = File::options().read(true).write(true).open(path);
+        let file = file.map_err(|e| cannot_open(path, &e))?;
+        let size = file.metadata().map_err(|e| cannot_open(path, &e))?.len();
+        if size == 0 {
+            return Ok(Found::Empty);
+        }
+        let mut from = 0;
+        if is_rdb(&head_of(path)?) {
+            from = end_of_rdb(path).ok_or("RDB preamble of AOF file is not sane, aborting.")?;
+            println!("RDB preamble is OK, proceeding with AOF tail...");
+        }
+        let mut scan = Scan::new(&file, from).map_err(|e| cannot_open(path, &e))?;
+        let fault = loop {
+            match scan.next() {
+                Ok(Next::Command) => {}
+                Ok(Next::Time(at, time)) => {
+                    let Some(until) = self.until_s.filter(|until| time > *until) else {
+                        continue;
+                    };
+                    return self.cut_to_time(name, &file, at, until, is_last);
+                }
+                Ok(Next::End) => break None,
+                Err(fault) => break Some(fault),
+            }
+        };
+        if let Some(fault) = fault {
+            println!("{fault}");
+        }
+        let rest = size - scan.good;
+        if let (0, Some(until)) = (rest, self.until_s) {
+            println!("Truncate nothing in AOF {name} to timestamp {until}");
+            return Ok(Found::Whole);
+        }
+        println!(
+            "AOF analyzed: filename={name}, size={size}, ok_up_to={}, ok_up_to_line={}, diff={rest}",
+            scan.good, scan.line
+        );
+        if rest == 0 {
+            return Ok(Found::Whole);
+        }
+        if !self.fix {
+            return Err(format!(
+                "AOF {name} is not valid. Use the --fix option to try fixing it."
+            ));
+        }
+        if !is_last {
+            return Err(format!(
+                "Failed to truncate AOF {name} because it is not the last file"
+            ));
+        }
+        println!(
+            "This will shrink the AOF {name} from {size} bytes, with {rest} bytes, to {} bytes",
+            scan.good
+        );
+        // What was typed before the question is no answer to it. Only a terminal forgets that.
+        let _ = tcflush(io::stdin(), QueueSelector::IFlush);
+        print!("Continue? [y/N]: ");
+        // Whoever cannot see the question can still answer it.
+        let _ = io::stdout().flush();
+        let mut answer = String::new();
+        let asked = io::stdin().read_line(&mut answer);
+        if asked.is_err() || !answer.to_ascii_lowercase().starts_with('y') {
+            return Err("Aborting...".into());
+        }
+        let cut = file.set_len(scan.good).and_then(|()| file.sync_all());
+        cut.map_err(|e| format!("Failed to truncate AOF {name}: {e}"))?;
+        Ok(Found::Cut)
+    }
+
+    fn cut_to_time(
+        &self,
+        name: &str,
+        file: &File,
+        at: u64,
+        until: i64,
+        is_last: bool,
+    ) -> Result<Found, Fault> {
+        if at == 0 {
+            return Err(format!(
+                "AOF {name} has nothing before timestamp {until}, aborting..."
+            ));
+        }
+        if !is_last {
+            return Err(format!(
+                "Failed to truncate AOF {name} to timestamp {until} to offset {at} because it is not the last file.\n\
+                 If you insist, please delete all files after this file according to the manifest file and delete the \
+                 corresponding records in manifest file manually. Then re-run valkey-check-aof."
+            ));
+        }
+        let cut = file.set_len(at).and_then(|()| file.sync_all());
+        cut.map_err(|e| format!("Failed to truncate AOF {name} to timestamp {until}: {e}"))?;
+        Ok(Found::CutToTime)
+    }
+}
+
+fn cannot_open(path: &Path, e: &io::Error) -> Fault {
+    let text = holdfast_os::errors::system_words(e);
+    format!("Cannot open file {}: {text}, aborting...", path.display())
+}
+
+fn head_of(path: &Path) -> Result<Vec<u8>, Fault> {
+    let mut head = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(8).read_to_end(&mut head));
+    read.map_err(|e| cannot_open(path, &e))?;
+    Ok(head)
+}
+
+/// Whether a file names others. Both kinds may begin with notes.
+fn is_manifest(path: &Path) -> Result<bool, Fault> {
+    let file = File::open(path).map_err(|e| cannot_open(path, &e))?;
+    let mut from = BufReader::new(file);
+    loop {
+        let mut line = Vec::new();
+        let read = Read::by_ref(&mut from)
+            .take(LINE_BYTES_MAX)
+            .read_until(b'\n', &mut line);
+        read.map_err(|e| cannot_open(path, &e))?;
+        if line.first() != Some(&b'#') {
+            return Ok(line.starts_with(b"file"));
+        }
+    }
+}
+
+fn is_rdb(head: &[u8]) -> bool {
+    head.starts_with(b"REDIS0") || head.starts_with(b"VALKEY")
+}
+
+/// Where the RDB file ends with which a file begins, if it is sound.
+fn end_of_rdb(path: &Path) -> Option<u64> {
+    let mut file = File::open(path).ok()?;
+    let mut reader = RdbReader::with_options(ReadOptions::default());
+    let mut piece = vec![0; PIECE_BYTES as usize];
+    while !reader.is_finished() {
+        let n = file.read(&mut piece).ok().filter(|n| *n > 0)?;
+        reader.feed(&piece[..n]);
+        while reader.poll().ok()?.is_some() {}
+    }
+    Some(reader.offset())
+}
+
+/// What comes next in a file of commands.
+enum Next {
+    Command,
+    /// A note of the time, and where it stands.
+    Time(u64, i64),
+    End,
+}
+
+/// Reads commands without keeping them.
+struct Scan<'f> {
+    from: BufReader<&'f File>,
+    at: u64,
+    /// Up to here all is whole.
+    good: u64,
+    line: u64,
+    in_transaction: bool,
+}
+
+impl<'f> Scan<'f> {
+    fn new(mut file: &'f File, at: u64) -> io::Result<Scan<'f>> {
+        file.seek(SeekFrom::Start(at))?;
+        Ok(Scan {
+            from: BufReader::new(file),
+            at,
+            good: at,
+            line: 1,
+            in_transaction: false,
+        })
+    }
+
+    fn fault(&self, what: impl std::fmt::Display) -> Fault {
+        format!("0x{:>16x}: {what}", self.at)
+    }
+
+    /// A line without its end. `None` at the end of the file.
+    fn text(&mut self) -> Result<Option<Vec<u8>>, Fault> {
+        let mut line = Vec::new();
+        let read = Read::by_ref(&mut self.from)
+            .take(LINE_BYTES_MAX)
+            .read_until(b'\n', &mut line);
+        match read {
+            Err(e) => Err(self.fault(e)),
+            Ok(0) => Ok(None),
+            Ok(n) => match line.strip_suffix(b"\r\n") {
+                Some(text) => {
+                    let text = text.to_vec();
+                    self.at += n as u64;
+                    self.line += 1;
+                    Ok(Some(text))
+                }
+                None => Err(self.fault("Expected \\r\\n")),
+            },
+        }
+    }
+
+    fn number(&mut self, prefix: u8) -> Result<u64, Fault> {
+        let at = self.at;
+        let line = self.text()?.unwrap_or_default();
+        let number = match line.split_first() {
+            Some((first, digits)) if *first == prefix => std::str::from_utf8(digits).ok(),
+            _ => None,
+        };
+        number.and_then(|n| n.parse().ok()).ok_or_else(|| {
+            let got = line
+                .first()
+                .map_or("the end".into(), |b| char::from(*b).to_string());
+            format!(
+                "0x{at:>16x}: Expected prefix '{}', got: '{got}'",
+                char::from(prefix)
+            )
+        })
+    }
+
+    /// Skips an argument, and returns it if it is short.
+    fn argument(&mut self) -> Result<Vec<u8>, Fault> {
+        let len = self.number(b'$')?;
+        let mut short = Vec::new();
+        let mut left = len.saturating_add(2);
+        while left > 0 {
+            let mut piece = Vec::new();
+            let wanted = left.min(PIECE_BYTES);
+            let read = Read::by_ref(&mut self.from)
+                .take(wanted)
+                .read_to_end(&mut piece);
+            let n = read.map_err(|e| self.fault(e))? as u64;
+            if n < wanted {
+                return Err(self.fault(format!("Expected to read {left} bytes, got {n} bytes")));
+            }
+            self.at += n;
+            left -= n;
+            if left == 0 && !piece.ends_with(b"\n") {
+                return Err(self.fault("Expected \\r\\n"));
+            }
+            if len < PIECE_BYTES - 2 {
+                piece.truncate(len as usize);
+                short = piece;
+            }
+        }
+        self.line += 1;
+        Ok(short)
+    }
+
+    fn next(&mut self) -> Result<Next, Fault> {
+        let first = match self.from.fill_buf() {
+            Ok(bytes) => bytes.first().copied(),
+            Err(e) => return Err(self.fault(e)),
+        };
+        match first {
+            None if self.in_transaction => {
+                Err(self.fault("Reached EOF before reading EXEC for MULTI"))
+            }
+            None => Ok(Next::End),
+            Some(b'#') => {
+                let at = self.at;
+                let line = self.text()?.unwrap_or_default();
+                if !self.in_transaction {
+                    self.good = self.at;
+                }
+                let time = line.strip_prefix(b"#TS:");
+                let time = time.and_then(|t| std::str::from_utf8(t).ok()?.parse().ok());
+                Ok(time.map_or(Next::Command, |time| Next::Time(at, time)))
+            }
+            Some(b'*') => {
+                let count = self.number(b'*')?;
+                for i in 0..count {
+                    let word = self.argument()?;
+                    let is = |name: &[u8]| i == 0 && word.eq_ignore_ascii_case(name);
+                    if is(b"multi") && std::mem::replace(&mut self.in_transaction, true) {
+                        return Err(self.fault("Unexpected MULTI in AOF"));
+                    }
+                    if is(b"exec") && !std::mem::replace(&mut self.in_transaction, false) {
+                        return Err(self.fault("Unexpected EXEC in AOF"));
+                    }
+                }
+                if !self.in_transaction {
+                    self.good = self.at;
+                }
+                Ok(Next::Command)
+            }
+            Some(_) => Err("AOF format error".into()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn good_up_to(bytes: &[u8]) -> (u64, bool) {
+        let dir = tempfile::tempdir().expect("a folder");
+        let path = dir.path().join("aof");
+        std::fs::write(&path, bytes).expect("written");
+        let file = File::open(&path).expect("a file");
+        let mut scan = Scan::new(&file, 0).expect("a scan");
+        loop {
+            match scan.next() {
+                Ok(Next::End) => return (scan.good, true),
+                Ok(_) => {}
+                Err(_) => return (scan.good, false),
+            }
+        }
+    }
+
+    #[test]
+    fn what_is_whole_is_found_wherever_the_file_ends() {
+        let one = b"*1\r\n$4\r\nPING\r\n";
+        let unit = b"*1\r\n$5\r\nMULTI\r\n*1\r\n$4\r\nPING\r\n*1\r\n$4\r\nEXEC\r\n";
+        let all = [&one[..], b"#TS:12\r\n", unit].concat();
+        let ends = [0, one.len(), one.len() + 8, all.len()];
+        for cut in 0..=all.len() {
+            let good = ends.iter().rev().find(|end| **end <= cut).copied();
+            let (found, is_whole) = good_up_to(&all[..cut]);
+            assert_eq!(Some(found as usize), good, "cut at {cut}");
+            assert_eq!(is_whole, ends.contains(&cut), "cut at {cut}");
+        }
+    }
+
+    /// With `aof-timestamp-enabled` each file of commands does.
+    #[test]
+    fn a_file_of_commands_may_begin_with_a_note() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let path = dir.path().join("aof");
+        for (content, expected) in [
+            ("", false),
+            ("*1\r\n$4\r\nPING\r\n", false),
+            ("#TS:12\r\n*1\r\n$4\r\nPING\r\n", false),
+            ("#TS:12\r\n", false),
+            ("file a seq 1 type b\n", true),
+            ("# a word\n#another\nfile a seq 1 type b\n", true),
+        ] {
+            std::fs::write(&path, content).expect("written");
+            assert_eq!(is_manifest(&path), Ok(expected), "{content:?}");
+        }
+    }
+}

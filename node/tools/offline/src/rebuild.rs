@@ -1,0 +1,356 @@
+//! `holdfast-server rebuild-shard`: when a majority of a shard's voters is gone for good.
+
+use holdfast_control::survivor;
+use holdfast_executor::config::Config;
+use holdfast_ids::{JobId, ShardId};
+use holdfast_raft_log::disk::{Disk, StdDisk};
+use holdfast_raft_log::{EntryId, Role, Survivor};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+
+const CONFIRMATION: &str = "--accept-data-loss";
+
+const USAGE: &str = "\
+Usage: holdfast-server rebuild-shard --dir DIR [--shard ID] [--accept-data-loss]
+
+For a shard under 'durability quorum' that has lost a majority of its voters for good. Turns one data node that is left
+into the only voter of its shard, with all the data that it has. The node must be stopped; DIR is its 'dir'.
+
+Without --accept-data-loss it only says what it finds, and changes nothing.
+  --dir DIR            the node's directory
+  --shard ID           which shard, if the directory has the logs of several
+  --accept-data-loss   do it
+";
+
+struct Options {
+    dir: PathBuf,
+    shard: Option<ShardId>,
+    confirmed: bool,
+}
+
+fn options(args: &[String]) -> Result<Options, String> {
+    let (mut dir, mut shard, mut confirmed) = (None, None, false);
+    let mut args = args.iter();
+    while let Some(arg) = args.next() {
+        let mut value = || args.next().ok_or(format!("{arg}: a value is missing"));
+        match arg.as_str() {
+            "--dir" => dir = Some(PathBuf::from(value()?)),
+            "--shard" => {
+                let id = value()?.parse();
+                shard = Some(id.map_err(|e| format!("--shard: {e}"))?);
+            }
+            CONFIRMATION => confirmed = true,
+            other => return Err(format!("unknown argument '{other}'")),
+        }
+    }
+    let dir = dir.ok_or("--dir is missing")?;
+    Ok(Options {
+        dir,
+        shard,
+        confirmed,
+    })
+}
+
+/// Runs the command with the arguments behind its name.
+pub fn run(args: &[String]) -> ExitCode {
+    if args
+        .iter()
+        .any(|arg| ["-h", "--help"].contains(&arg.as_str()))
+    {
+        print!("{USAGE}");
+        return ExitCode::SUCCESS;
+    }
+    let options = match options(args) {
+        Ok(options) => options,
+        Err(error) => {
+            eprintln!("{error}\n\n{USAGE}");
+            return ExitCode::from(2);
+        }
+    };
+    match work(&options) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::from(3),
+        Err(error) => {
+            eprintln!("{error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// A node that is stopped, and kept from being started as long as this is there.
+pub(crate) struct Stopped {
+    pub disk: Arc<dyn Disk>,
+    /// The directory of a shard's log.
+    pub group: PathBuf,
+    /// For working on them.
+    pub runtime: tokio::runtime::Runtime,
+    _lock: Option<std::fs::File>,
+}
+
+impl Stopped {
+    /// Opens the directory of a node under `durability quorum`.
+    ///
+    /// # Errors
+    /// It has none, has several shards and none is named, or the node is running; as text.
+    pub fn open(dir: &Path, shard: Option<ShardId>) -> Result<Stopped, String> {
+        let text = |error: &dyn std::fmt::Display| error.to_string();
+        let dir = std::path::absolute(dir).map_err(|e| text(&e))?;
+        let raft = dir.join("raft");
+        if !raft.is_dir() {
+            return Err(format!(
+                "{}: no node under 'durability quorum' has its files here",
+                dir.display()
+            ));
+        }
+        let mut config = Config::default();
+        for (name, value) in [
+            ("dir", dir.to_string_lossy()),
+            ("durability", "quorum".into()),
+        ] {
+            config.force(name, &value).map_err(|e| text(&e))?;
+        }
+        let lock = holdfast_os::locks::lock_dir(&config).map_err(|e| text(&e))?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .map_err(|e| text(&e))?;
+        Ok(Stopped {
+            disk: Arc::new(StdDisk::new()),
+            group: raft.join(which(&raft, shard)?.to_string()),
+            runtime,
+            _lock: lock,
+        })
+    }
+}
+
+/// True if the shard was rebuilt; false if that was not asked for.
+fn work(options: &Options) -> Result<bool, String> {
+    let text = |error: &dyn std::fmt::Display| error.to_string();
+    let Stopped {
+        disk,
+        group,
+        runtime,
+        _lock,
+    } = Stopped::open(&options.dir, options.shard)?;
+    let damage = runtime.block_on(holdfast_raft_log::find_damage(&disk, &group));
+    if let Some(damage) = damage.map_err(|e| text(&e))? {
+        println!(
+            "THIS NODE'S FILES ARE DAMAGED: {damage}\n\
+             A rebuild loses every write after the damage. If another data node of the shard is \
+             left, start\nboth and let this one repair itself, or rebuild from that one.\n"
+        );
+        if options.confirmed {
+            let salvaged = runtime.block_on(holdfast_raft_log::salvage(&disk, &group));
+            salvaged.map_err(|e| format!("Nothing can be rebuilt from this node: {e}"))?;
+        } else if runtime
+            .block_on(holdfast_raft_log::inspect(&disk, &group))
+            .is_err()
+        {
+            println!("Nothing was changed. To keep what precedes the damage, add {CONFIRMATION}.");
+            return Ok(false);
+        }
+    }
+    let found = runtime
+        .block_on(holdfast_raft_log::inspect(&disk, &group))
+        .map_err(|e| text(&e))?;
+    let undecided = runtime.block_on(survivor::undecided(&disk, &group))?;
+    print!("{}", describe(&found, &undecided));
+    if !options.confirmed {
+        println!(
+            "\nNothing was changed. {}",
+            match found.role {
+                Role::Data => format!("To rebuild the shard from this node, add {CONFIRMATION}."),
+                Role::Witness => "A witness holds no data: rebuild from a data node.".to_owned(),
+            }
+        );
+        return Ok(false);
+    }
+    runtime.block_on(survivor::rebuild(&disk, &group))?;
+    // Only the nodes of a durable server keep it there.
+    let next = match options.dir.join("raft/nodes.conf").exists() {
+        true => {
+            "Start it as before: it serves with all the data it has. Then start new nodes with \
+             empty directories and the same 'durable-nodes': they join by themselves."
+        }
+        false => {
+            "Start it; it leads the shard with all the data it has. Then CLUSTER FORGET the lost \
+             nodes, and join new ones, with empty directories, by CLUSTER MEET and CLUSTER \
+             REPLICATE.\n\
+             If slots were on their way to this shard or away from it, say CLUSTER GETHELDSLOTS \
+             there once the cluster is well: it lists keys that wait for your decision."
+        }
+    };
+    println!(
+        "\nDone: this node is the only voter of shard {}. {next}\n\
+         All nodes of the shard need this version or a later one from now on.",
+        found.shard
+    );
+    Ok(true)
+}
+
+fn which(raft: &Path, wanted: Option<ShardId>) -> Result<ShardId, String> {
+    let failed = |error: std::io::Error| format!("{}: {error}", raft.display());
+    let mut known = Vec::new();
+    for entry in std::fs::read_dir(raft).map_err(failed)? {
+        let name = entry.map_err(failed)?.file_name();
+        known.extend(name.to_str().and_then(|name| name.parse::<ShardId>().ok()));
+    }
+    known.sort_unstable();
+    match (wanted, known.as_slice()) {
+        (Some(shard), all) if all.contains(&shard) => Ok(shard),
+        (Some(shard), _) => Err(format!("{}: no log of shard {shard}", raft.display())),
+        (None, [only]) => Ok(*only),
+        (None, []) => Err(format!("{}: no log of a shard is here", raft.display())),
+        (None, several) => {
+            let names: Vec<String> = several.iter().map(ToString::to_string).collect();
+            Err(format!(
+                "{}: logs of several shards are here, say which with --shard: {}",
+                raft.display(),
+                names.join(", ")
+            ))
+        }
+    }
+}
+
+fn name_of(found: &Survivor) -> String {
+    let name = found.name().map(|name| name.to_string());
+    name.unwrap_or_else(|| "that is no member".into())
+}
+
+fn describe(found: &Survivor, undecided: &BTreeMap<u64, JobId>) -> String {
+    let entry = |id: Option<EntryId>| match id {
+        Some(id) => format!("entry {} of term {}", id.index, id.term),
+        None => "nothing".to_owned(),
+    };
+    let kind = |role: Role| match role {
+        Role::Data => "data",
+        Role::Witness => "witness",
+    };
+    let mut out = format!(
+        "Shard {}, node {} ({})\n\nMembers, as this node last knew them:\n",
+        found.shard,
+        name_of(found),
+        kind(found.role)
+    );
+    for (id, member, voter) in &found.members {
+        let votes = if *voter { "votes" } else { "does not vote" };
+        let this = if *id == found.node { ", this node" } else { "" };
+        out += &format!("  {}  {}, {votes}{this}\n", member.name, kind(member.role));
+    }
+    if found.name().is_none() {
+        out += "This node is none of them: it was joining, or they had let it go. If they are well, \
+                do not rebuild\nthe shard from here.\n";
+    }
+    out += &format!(
+        "\nIts log ends with {}; known to be committed: {}; its snapshot covers: {}; newest term: {}.\n",
+        entry(found.last),
+        entry(found.committed),
+        entry(found.snapshot),
+        found.term
+    );
+    if let Some(last) = found.last {
+        // One term can have several leaders. The greater one's entries replace those of the others.
+        out += &format!("That last entry is of leader {}.\n", last.leader);
+    }
+    if let Some(why) = &found.ended {
+        out += &format!(
+            "\nTHIS NODE DOES NOT TAKE PART ANY MORE. It has noted why:\n{why}.\n\
+             If other nodes of the shard are well, do not rebuild it from here. They would give \
+             way to this\none, and all that this one lacks would be lost.\n"
+        );
+    }
+    if found.lacks_committed() {
+        out += "ACKNOWLEDGED WRITES ARE MISSING HERE: entries are known to be committed that this node has not got.\n";
+    }
+    for (index, job) in undecided {
+        out += &format!(
+            "\nEntry {index} hands slots to another shard (migration {job}), and is not known to \
+             be committed.\nIt will be taken back, and this shard keeps the slots with their keys. \
+             If the other shard has\ntaken them over, it keeps them, and the keys here are put \
+             aside.\n"
+        );
+    }
+    out += "
+What may be lost: every write behind that last entry that the other voters acknowledged without this node. Nothing here
+tells whether there are any. If another data node of this shard is left, look at it with this command first, and
+rebuild from the one whose last entry has the higher term. If the terms are equal, take the greater
+leader, in the order of 0 to 9 and a to f. Only if that is the same as well, take the higher number.
+What this node has and nobody acknowledged will count as written.
+Slots that were on their way to this shard: this node may have a part of their keys only, or may not
+know that the shard had taken them over. It keeps these keys hidden until the shard that they came from
+has handed them over, until another shard is heard to have them, or until you decide. CLUSTER
+GETHELDSLOTS lists them.
+The other data nodes above must never run again with their present disks. This node will take nothing from them, but
+among themselves they could still go on as this shard, with another history. Rebuild the shard from one node only.
+A witness may go on, since other shards need it. Have it join this one again by CLUSTER REPLICATE.
+That deletes what it has of this shard. If this node was joining, or is an old copy, first save the .snapshot file under
+'raft' in the witness's directory: it may have newer data.
+";
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_ids::MemberId;
+
+    fn found() -> Survivor {
+        Survivor {
+            shard: ShardId([1; 20]),
+            node: MemberId([2; 20]),
+            role: Role::Data,
+            members: Vec::new(),
+            term: 5,
+            last: None,
+            committed: None,
+            snapshot: None,
+            ended: None,
+        }
+    }
+
+    /// It may be an old copy, and the shard may be well.
+    #[test]
+    fn who_was_sent_away_is_told_so_before_it_rebuilds_its_shard() {
+        let found = Survivor {
+            ended: Some("an old copy".into()),
+            ..found()
+        };
+        let text = describe(&found, &BTreeMap::new());
+        assert!(text.contains("\nan old copy.\n"), "{text}");
+    }
+
+    /// Two nodes are left, and both logs end in one term. The longer one may end with entries that
+    /// were never committed, in the place of acknowledged writes. Only the leaders tell.
+    #[test]
+    fn who_chooses_between_two_nodes_is_told_whose_entry_is_the_last_one() {
+        let leader = MemberId([0xb7; 20]);
+        let last = EntryId {
+            term: 5,
+            leader,
+            index: 50,
+        };
+        let found = Survivor {
+            last: Some(last),
+            ..found()
+        };
+        let text = describe(&found, &BTreeMap::new());
+        assert!(text.contains(&format!("leader {leader}")), "{text}");
+        assert!(text.contains("the greater\nleader"), "{text}");
+    }
+
+    /// The others would give way to it.
+    #[test]
+    fn who_is_no_member_is_told_so_before_it_rebuilds_the_shard() {
+        let text = describe(&found(), &BTreeMap::new());
+        assert!(text.contains("This node is none of them"), "{text}");
+    }
+
+    /// Other shards would lose their witness with its disk, and one of them may lack a data node.
+    #[test]
+    fn who_rebuilds_a_shard_keeps_the_witness() {
+        let text = describe(&found(), &BTreeMap::new());
+        assert!(text.contains("A witness may go on"), "{text}");
+    }
+}
