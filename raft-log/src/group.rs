@@ -85,6 +85,8 @@ pub(crate) struct Core {
     /// How many snapshots have come that wait until the App has done what it was told before.
     pub snapshots_waiting: AtomicU64,
     pub stopping: AtomicBool,
+    /// Follows `stopping`, for tasks that wait for it.
+    pub stopped: watch::Sender<bool>,
     /// A voter that was stopped may have promised a leader not to vote for a while: until then it
     /// neither votes nor stands.
     pub mute_until: Option<Promised>,
@@ -261,6 +263,7 @@ impl Core {
         }
         self.lease.revoke();
         self.server.unregister(&self.config.shard);
+        self.stopped.set(true);
         if let Some(seat) = SharedState::lock(&self.shared).seat.take() {
             seat.fence.break_off();
         }

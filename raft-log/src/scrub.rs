@@ -60,6 +60,10 @@ impl Counters {
         self.damaged_files.fetch_add(1, Ordering::Relaxed);
     }
 
+    pub(crate) fn damaged_files(&self) -> u64 {
+        self.damaged_files.load(Ordering::Relaxed)
+    }
+
     pub fn get(&self) -> ScrubStats {
         ScrubStats {
             bytes: self.bytes.load(Ordering::Relaxed),

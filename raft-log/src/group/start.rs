@@ -129,7 +129,8 @@ impl Group {
         };
         let opened = repair::open(&disk, &owner, limits).await?;
         let counters = server.scrub_counters();
-        if opened.was_salvaged {
+        // A repair that an earlier process began counts too.
+        if opened.was_salvaged || opened.damage.is_some() && counters.damaged_files() == 0 {
             counters.count_damage();
         }
         scrub::mend_small_files(&*disk, &config.dir, true, counters).await;
@@ -274,6 +275,7 @@ impl Group {
             snapshot_wanted: AtomicBool::new(false),
             snapshots_waiting: AtomicU64::new(0),
             stopping: AtomicBool::new(false),
+            stopped: watch::channel(false).0,
             mute_until: (!fresh).then(|| promised_now() + promises.longest()),
             promises,
             server: server.clone(),

@@ -181,6 +181,7 @@ pub async fn find_damage(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Option<Stri
 
 async fn check(disk: &Arc<dyn Disk>, dir: &Path) -> Result<(), StartError> {
     let log = Offline::open(disk, dir).await?;
+    Watermark::verify(&**disk, dir).await?;
     let snapshots = verified_snapshots(disk, dir).await?;
     snapshots.check_reach(log.state().purged)
 }

@@ -22,6 +22,7 @@ use crate::raft::{
     LogId, Malformed, Types, entry_from_wire, log_id_to_wire, opt_log_id, vote_from_wire,
     vote_to_wire,
 };
+use crate::watch;
 
 /// So many requests of one stream of entries are taken in before the first is answered.
 const REQUESTS_MAX: usize = 64;
@@ -97,6 +98,7 @@ impl Service {
                 Err(status) => return failed(status),
             };
             let all = futures_util::stream::once(std::future::ready(Ok(first))).chain(requests);
+            let all = until_stopped(core.stopped.subscribe(), all);
             let replies = all.map(move |request: Result<wire::AppendRequest, Status>| {
                 let rpc = request.and_then(|request| {
                     // The member may run twice, and this be the one that the others have given up.
@@ -113,6 +115,21 @@ impl Service {
         });
         Box::pin(replies.flatten())
     }
+}
+
+/// Ends a stream of requests with an error when the group stops.
+///
+/// The process may start the group again with a shorter log. The leader probes that log only when it
+/// opens a new stream, so an idle stream to the old group would delay the repair until the next write.
+fn until_stopped<T>(
+    mut has_stopped: watch::Receiver<bool>,
+    requests: impl Stream<Item = Result<T, Status>>,
+) -> impl Stream<Item = Result<T, Status>> {
+    let at_end = has_stopped.clone();
+    let stop = async move { has_stopped.wait_for(|it| *it).await };
+    let error = std::iter::once_with(move || at_end.get().then(|| stopped("the group stopped")));
+    let error = futures_util::stream::iter(error.flatten().map(Err));
+    requests.take_until(stop).chain(error)
 }
 
 fn empty() -> Replies {

@@ -176,6 +176,28 @@ fn the_only_member_refuses_to_start_until_it_is_rebuilt() {
 }
 
 #[test]
+fn a_survivor_with_a_damaged_watermark_is_rebuilt() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let a = cluster.one().await;
+        let b = cluster.join(1, Role::Data).await;
+        assert!(a.write("first").await);
+        b.stop().await;
+        a.stop().await;
+        flip_at(&cluster.disk, Path::new("/node0/synced"), 30);
+        let disk: Arc<dyn Disk> = Arc::new(cluster.disk.clone());
+        let dir = Path::new("/node0");
+
+        assert!(find_damage(&disk, dir).await.unwrap().is_some());
+        salvage(&disk, dir).await.unwrap();
+        rebuild(&disk, dir, &Amends::default()).await.unwrap();
+        let a = cluster.start(0, Role::Data).await;
+        until("it leads", LONG, || a.leadership().is_some()).await;
+        assert_eq!(a.items(), ["first"]);
+    });
+}
+
+#[test]
 fn damage_that_the_snapshot_covers_needs_no_peer() {
     run(async {
         let cluster = Cluster::new(|config| config.segment_bytes = 16 << 10);

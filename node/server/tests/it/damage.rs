@@ -114,3 +114,12 @@ fn a_node_that_needs_a_damaged_entry_fetches_it_from_the_primary() {
     assert_eq!(cluster.primary(), old);
     assert_eq!(cluster.client(old).ask("GET key"), "acknowledged");
 }
+
+#[test]
+fn a_witness_of_an_idle_server_is_repaired() {
+    let (mut cluster, [.., witness]) = Cluster::durable_server();
+    write_to_all(&mut cluster, "key", "acknowledged");
+    flip(&cluster, witness, "acknowledged");
+    wait_repaired(&mut cluster, witness);
+    assert!(find(&cluster, witness, "acknowledged").is_some());
+}

@@ -112,7 +112,10 @@ impl Control {
         let other = silent.iter().filter(|it| !it.handshake).map(|it| it.id);
         let node = member.or_else(|| other.filter(|node| !is_member(node)).find(lost));
         let before = forming.silent.filter(|(known, _)| Some(*known) == node);
-        forming.silent = match is_complete {
+        // Removing a learner leaves the quorum as it is, and a voter that repairs its log may be
+        // waiting for the learner's report.
+        let is_learner = status.learners().any(|it| Some(id_of(it)) == node);
+        forming.silent = match is_complete || self.shard.leads && is_learner {
             true => before.or(node.map(|node| (node, now_ms))),
             false => None,
         };
