@@ -1,5 +1,6 @@
 //! This node's membership in its shard's group: starting it, joining another shard, leaving.
 
+use super::joined;
 use super::names;
 use crate::durable::app::{Coming, Shard, ShardApp};
 use crate::durable::journal::{GroupCell, QuorumJournal};
@@ -352,20 +353,26 @@ impl Context {
 
     /// Returns when the log is open again, or no longer needed.
     async fn reopen(&self, shard: ShardId, mut pause: Duration) {
+        let mut is_reported = false;
         loop {
             tokio::time::sleep(pause).await;
-            match self.known_shards().await {
-                Ok(known) if !known.contains(&shard) => {
-                    return error!(
-                        "This witness has no directory for shard {shard} and no longer votes in \
-                         it. If the shard needs it, run CLUSTER REPLICATE on this witness"
+            if self.server.group(&shard).is_some() {
+                // `CLUSTER REPLICATE` has started the group again.
+                return;
+            }
+            if (self.known_shards().await).is_ok_and(|known| !known.contains(&shard)) {
+                if (joined::lost(self).await).is_ok_and(|lost| !lost.contains(&shard)) {
+                    return;
+                }
+                if !std::mem::replace(&mut is_reported, true) {
+                    error!(
+                        "This witness has no directory for shard {shard} and cannot vote in it. \
+                         Run CLUSTER REPLICATE on this witness to join the shard again, or \
+                         CLUSTER RESET to leave all shards"
                     );
                 }
-                _ => {}
-            }
-            if self.server.group(&shard).is_some() {
-                // It was said to join again.
-                return;
+                pause = WITNESS_RETRY;
+                continue;
             }
             match self.start_witness(shard, true).await {
                 Ok(group) => {

@@ -20,6 +20,7 @@ mod forgetting;
 mod forming;
 mod handover;
 mod inbox;
+mod joined;
 mod links;
 mod messages;
 mod min_voters;

@@ -1,6 +1,7 @@
 //! What CLUSTER commands ask of a quorum shard, carried out over its log.
 
 use super::close_in_time;
+use super::joined;
 use super::member::{Context, Member, join, until_elected};
 use crate::cluster::{ShardControl, ShardError, ShardRequest, Token};
 use crate::durable::exec::Proposed;
@@ -342,6 +343,8 @@ async fn enter(
 /// Removes the files of a shard that this node is no member of. If its log could not be closed,
 /// they stay: see [`raft::remove_log`].
 pub async fn remove(context: &Context, shard: ShardId) {
+    // First, so that a crash in between does not look like a lost directory.
+    joined::remove(context, shard).await;
     let removed = raft::remove_log(&*context.disk, &context.dir(shard)).await;
     if let Err(error) = removed {
         warn!("The files of shard {shard} are not removed: {error}");
@@ -413,6 +416,9 @@ pub async fn join_as_witness(
             }
         };
         result = join(&group, &via, JOIN_LIMIT).await;
+    }
+    if result.is_ok() {
+        joined::add(&context, target).await;
     }
     Completion {
         witness: vec![group],
@@ -603,6 +609,9 @@ pub async fn witness_leaves(
         }
         group.stop().await;
         remove(&context, group.shard()).await;
+    }
+    for shard in joined::lost(&context).await.unwrap_or_default() {
+        joined::remove(&context, shard).await;
     }
     context.name = node;
     Completion {

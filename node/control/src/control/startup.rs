@@ -1,6 +1,7 @@
 //! How this node starts: from its files to the groups that it is in, and to what moves slots.
 
 use super::forming::Forming;
+use super::joined;
 use super::links::NodeLinks;
 use super::member::{self, Context};
 use super::quorum::{self, QuorumShard};
@@ -338,7 +339,10 @@ impl Control {
                     }
                 };
                 match group.is_initialized() {
-                    true => info!("Witness of shard {shard}"),
+                    true => {
+                        joined::add(&context, shard).await;
+                        info!("Witness of shard {shard}");
+                    }
                     false => warn!(
                         "This witness has no log of shard {shard} yet. If none comes within a minute, say CLUSTER \
                          REPLICATE again"
@@ -349,6 +353,7 @@ impl Control {
             if let Some(error) = failed.filter(|_| self.witness.is_empty()) {
                 return Err(error.into());
             }
+            missing.extend(joined::lost(&context).await?);
             missing
                 .into_iter()
                 .for_each(|shard| context.return_to(shard));

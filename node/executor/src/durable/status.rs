@@ -63,6 +63,7 @@ pub fn outage(
         .find(|it| Some(it.node) == status.leader);
     let is_stuck = |member: &MemberStatus| match status.condition_of(member) {
         Condition::NoQuorum | Condition::Loading | Condition::Repairing | Condition::Down => true,
+        Condition::Busy => Some(member.node) == status.leader,
         // A leader whose own disk lags still serves. One that has entries to apply does not.
         Condition::Behind => status.reported.get(&member.node) == Some(&Condition::Behind),
         _ => false,

@@ -301,3 +301,49 @@ fn a_cluster_node_is_ready_by_its_own_shards() {
     nodes.wait_readyz(a, "503 no_quorum");
     assert_eq!(nodes.cluster.client(a).ask("PING"), "PONG");
 }
+
+#[test]
+fn a_witness_that_lost_the_directory_of_one_shard_is_not_ready() {
+    let mut cluster = Cluster::new();
+    let data = [(); 3].map(|()| cluster.add_node(&["durability quorum"]));
+    let [a, replica, b] = data;
+    let witness = cluster.add_witness();
+    let mut nodes = Probed::start(cluster);
+    nodes.cluster.add_slots(a, 0, 99);
+    nodes.cluster.add_slots(b, 100, 16383);
+    nodes.cluster.meet_all();
+    nodes.cluster.replicate(replica, a);
+    nodes.cluster.replicate(witness, a);
+    nodes.cluster.replicate(witness, b);
+    nodes.cluster.wait_voters(&[a], 3);
+    nodes.wait_readyz(witness, "200 ok");
+
+    let shard = nodes.cluster.client(a).ask("CLUSTER MYSHARDID");
+    nodes.cluster.kill(witness);
+    let dir = nodes.cluster.node_dir(witness).join("raft").join(shard);
+    std::fs::remove_dir_all(dir).expect("the directory exists");
+    nodes.cluster.start(witness);
+    nodes.wait_readyz(witness, "503 disk_error");
+
+    nodes.cluster.replicate(witness, a);
+    nodes.wait_readyz(witness, "200 ok");
+}
+
+#[test]
+fn ping_fails_at_every_node_while_a_script_blocks_the_primary() {
+    let (mut server, nodes @ [primary, ..]) = Probed::server();
+    let mut client = server.cluster.client(primary);
+    client.ok("CONFIG SET busy-reply-threshold 100");
+    let script: [&[u8]; 3] = [b"EVAL", b"while true do end", b"0"];
+    client.send(&script).expect("the script is sent");
+    let mut wait_ping = |is_served: bool| {
+        for node in nodes {
+            server.cluster.wait("PING to change", |cluster| {
+                matches!(cluster.client(node).run("PING"), Reply::Error(_)) != is_served
+            });
+        }
+        server.cluster.client(primary).run("SCRIPT KILL");
+    };
+    wait_ping(false);
+    wait_ping(true);
+}
