@@ -24,7 +24,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
-use view::{View, Way};
+use view::{Node, View, Way};
 
 /// Connections at a time. A client may keep one for as long as it runs.
 const CONNECTIONS_MAX: usize = 4096;
@@ -213,7 +213,29 @@ impl Shared {
                         of the nodes elects one without it";
             return Err(text.to_owned());
         };
-        failover::request(&primary, client.way(), client.login(), &self.tls).await
+        let replaced = async {
+            let is_new = |it: &Node| it.id != primary.id;
+            while !view
+                .borrow_and_update()
+                .primary
+                .as_ref()
+                .is_some_and(is_new)
+            {
+                if view.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            }
+        };
+        let mut replaced = std::pin::pin!(replaced);
+        tokio::select! {
+            biased;
+            result = failover::request(&primary, client.way(), client.login(), &self.tls) => result?,
+            // A primary that does not answer is replaced by an election.
+            () = &mut replaced => return Ok(()),
+        }
+        // The client asks for the new address next.
+        let _ = timeout(PRIMARY_WAIT, replaced).await;
+        Ok(())
     }
 }
 

@@ -131,6 +131,9 @@ pub(crate) struct Passed {
     pub(crate) is_owing: bool,
     /// Keys that have changed while a read was on its way whose client keeps what it reads. Empty: any.
     pub(crate) stale: Option<BTreeSet<Box<[u8]>>>,
+    /// The client has forwarded a script, or a transaction that publishes. Its `PUBLISH` commands
+    /// are forwarded too, since messages that leave from two nodes can overtake each other.
+    pub(crate) publishes_at_primary: bool,
     /// The last command of the queue is a part of this transaction.
     pub(crate) split: Option<Box<Split>>,
 }

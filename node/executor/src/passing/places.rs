@@ -169,6 +169,10 @@ pub(crate) fn must_go(
         let is_control = entry.spec.flags.has(Flags::ALLOW_BUSY);
         scripts.is_paused() && entry.spec.group == Group::Scripting && is_control
     };
+    if matches!(entry.spec.name, "publish" | "spublish") {
+        let passed = core.conns.get(id).and_then(Connection::passed);
+        return passed.is_some_and(|it| it.publishes_at_primary);
+    }
     needs_primary(core.table, entry) && !(is_reader && reads_here()) && !controls_script()
 }
 

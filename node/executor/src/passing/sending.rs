@@ -72,6 +72,7 @@ impl Passing {
         let mut writes = may_write_there(core, scripts, entry, argv, slot);
         // To say something twice would be as bad as to write it.
         let mut says = entry.spec.flags.has(Flags::PUBSUB);
+        let mut runs_script = entry.runs_scripts;
         let queue = match is_exec {
             true => core.conns.get_mut(id).and_then(|c| c.multi.take()),
             false => None,
@@ -82,6 +83,7 @@ impl Passing {
             if let Some(entry) = core.table.find(&argv) {
                 writes |= may_write_there(core, scripts, entry, &argv, slot);
                 says |= entry.spec.flags.has(Flags::PUBSUB);
+                runs_script |= entry.runs_scripts;
             }
         }
 
@@ -99,6 +101,7 @@ impl Passing {
         let Side::Client(passed) = &mut **side else {
             return;
         };
+        passed.publishes_at_primary |= says || runs_script;
         let before = passed.bytes.len();
         // A durable server has the scripts that clients load at the primary. Each node of a cluster has its own.
         let scripts = (!core.shard.is_server).then_some(&scripts.cache);

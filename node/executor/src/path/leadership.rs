@@ -49,6 +49,10 @@ impl Executor {
         if has_led {
             // Before their held replies become errors: the next primary may answer instead.
             self.end_guests();
+            if self.core.shard.is_server {
+                // `CLIENT UNPAUSE` is forwarded to the new primary, and could not end it here.
+                self.end_pause_of_clients();
+            }
             self.core.shard.leadership.on_lead_lost();
             self.break_stream();
             self.core.abandon_commit();

@@ -359,3 +359,42 @@ fn the_reply_to_reset_can_be_skipped() {
         assert_eq!(client.ask("ECHO next"), "next");
     }
 }
+
+#[test]
+fn a_pause_ends_with_a_failover() {
+    let (mut cluster, [primary, replica, witness]) = server();
+    cluster.client(witness).ok("CLIENT PAUSE 600000 WRITE");
+    let paused = |cluster: &Cluster| cluster.client(primary).info("clients", "paused_actions");
+    assert_eq!(paused(&cluster).as_deref(), Some("write"));
+    cluster.client(primary).ok("FAILOVER");
+    assert_eq!(cluster.primary(), replica);
+    cluster.wait("the pause to end", |cluster| {
+        paused(cluster).as_deref() == Some("none")
+    });
+}
+
+#[test]
+fn messages_of_scripts_and_of_publish_keep_their_order() {
+    let (mut cluster, nodes @ [.., witness]) = server();
+    let mut subscribers = nodes.map(|node| cluster.client(node));
+    for subscriber in &mut subscribers {
+        subscriber.run("SUBSCRIBE c");
+    }
+    wait_for(&mut cluster, witness, "PUBSUB NUMSUB c", "c 3");
+    let mut publisher = cluster.client(witness);
+    let script = b"redis.call('INCR', 'n') return redis.call('PUBLISH', 'c', ARGV[1])";
+    for n in 0..200 {
+        let message = n.to_string();
+        let sent = match n % 2 {
+            0 => publisher.send(&[b"EVAL", script, b"0", message.as_bytes()]),
+            _ => publisher.send(&[b"PUBLISH", b"c", message.as_bytes()]),
+        };
+        sent.expect("the command is sent");
+    }
+    for subscriber in &mut subscribers {
+        for n in 0..200 {
+            let message = subscriber.receive().expect("a message");
+            assert_eq!(words(&message), format!("message c {n}"));
+        }
+    }
+}
