@@ -34,6 +34,8 @@ impl Now {
 }
 
 /// The bus's settings. All may be changed while it runs, through [`crate::Bus::reconfigure`].
+///
+/// A flat record with one field per setting: there is no invariant by which to split it.
 #[derive(Clone, Debug)]
 pub struct BusConfig {
     /// `cluster-node-timeout`: silence for so long makes a node suspect.

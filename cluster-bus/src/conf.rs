@@ -307,20 +307,24 @@ impl NodesConf {
             let shard = conf.shard.unwrap_or(ShardId(id.0));
             let mut node = Node::new(id, shard, conf.flags, now.mono_ms);
             node.config_epoch = conf.config_epoch;
-            node.ip.clone_from(&conf.ip);
-            node.port = conf.port;
-            node.tls_port = conf.tls_port;
-            node.bus_port = conf.bus_port;
-            node.hostname.clone_from(&conf.hostname);
-            node.human_nodename.clone_from(&conf.human_nodename);
-            node.availability_zone.clone_from(&conf.availability_zone);
-            node.client_ipv4.clone_from(&conf.client_ipv4);
-            node.client_ipv6.clone_from(&conf.client_ipv6);
-            node.client_port = conf.client_port;
-            node.client_tls_port = conf.client_tls_port;
-            node.ping_sent = conf.ping_pending.then_some(now.mono_ms);
-            node.pong_received = conf.pong_seen.then_some(now.mono_ms);
-            node.fail_since = now.mono_ms;
+            node.addr.ip.clone_from(&conf.ip);
+            node.addr.port = conf.port;
+            node.addr.tls_port = conf.tls_port;
+            node.addr.bus_port = conf.bus_port;
+            node.addr.hostname.clone_from(&conf.hostname);
+            node.announced
+                .human_nodename
+                .clone_from(&conf.human_nodename);
+            node.announced
+                .availability_zone
+                .clone_from(&conf.availability_zone);
+            node.announced.client_ipv4.clone_from(&conf.client_ipv4);
+            node.announced.client_ipv6.clone_from(&conf.client_ipv6);
+            node.announced.client_port = conf.client_port;
+            node.announced.client_tls_port = conf.client_tls_port;
+            node.liveness.ping_sent = conf.ping_pending.then_some(now.mono_ms);
+            node.liveness.pong_received = conf.pong_seen.then_some(now.mono_ms);
+            node.liveness.fail_since = now.mono_ms;
             node.shard_is_guessed = conf.shard.is_none() && conf.flags & flags::MYSELF == 0;
             let ix = table.insert(node);
             for slot in conf.slots.iter() {
@@ -414,38 +418,38 @@ pub(crate) fn text(bus: &Bus, now: Now) -> String {
             out,
             "{} {}:{}@{},{}",
             node.id,
-            node.ip,
-            bus.ordered_ports(node.port, node.tls_port).0,
-            node.bus_port,
-            node.hostname
+            node.addr.ip,
+            bus.ordered_ports(node.addr.port, node.addr.tls_port).0,
+            node.addr.bus_port,
+            node.addr.hostname
         );
-        for (name, text) in [("availability-zone", &node.availability_zone)] {
+        for (name, text) in [("availability-zone", &node.announced.availability_zone)] {
             if !text.is_empty() {
                 let _ = write!(out, ",{name}={text}");
             }
         }
         for (name, port) in [
-            ("client-tls-port", node.client_tls_port),
-            ("client-tcp-port", node.client_port),
+            ("client-tls-port", node.announced.client_tls_port),
+            ("client-tcp-port", node.announced.client_port),
         ] {
             if port != 0 {
                 let _ = write!(out, ",{name}={port}");
             }
         }
         for (name, text) in [
-            ("client-ipv6", &node.client_ipv6),
-            ("client-ipv4", &node.client_ipv4),
+            ("client-ipv6", &node.announced.client_ipv6),
+            ("client-ipv4", &node.announced.client_ipv4),
         ] {
             if !text.is_empty() {
                 let _ = write!(out, ",{name}={text}");
             }
         }
         let _ = match bus.config().tls {
-            true => write!(out, ",tcp-port={}", node.port),
-            false => write!(out, ",tls-port={}", node.tls_port),
+            true => write!(out, ",tcp-port={}", node.addr.port),
+            false => write!(out, ",tls-port={}", node.addr.tls_port),
         };
-        if !node.human_nodename.is_empty() {
-            let _ = write!(out, ",nodename={}", node.human_nodename);
+        if !node.announced.human_nodename.is_empty() {
+            let _ = write!(out, ",nodename={}", node.announced.human_nodename);
         }
         if !node.shard_is_guessed {
             let _ = write!(out, ",shard-id={}", node.shard);
@@ -509,8 +513,8 @@ pub(crate) fn write_tail(
         out,
         " {} {primary} {} {} {} {}",
         flag_names(flags),
-        unix(node.ping_sent),
-        unix(node.pong_received),
+        unix(node.liveness.ping_sent),
+        unix(node.liveness.pong_received),
         table.epoch(ix),
         if linked { "connected" } else { "disconnected" }
     );

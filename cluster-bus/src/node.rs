@@ -1,6 +1,7 @@
 //! The nodes that the bus knows, and the table of slots that ties owners to them.
 
 use crate::api::{LinkId, Now};
+use crate::bus::ReplicaHistory;
 use crate::claim::SlotClaims;
 use crate::wire::{HoldfastInfo, Membership, flags};
 use holdfast_ids::{NodeId, SLOTS, ShardId, SlotSet};
@@ -25,6 +26,91 @@ pub(crate) struct Said {
     pub claims_version: u64,
 }
 
+/// Where other nodes reach a node.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Address {
+    /// Text of an address; empty if not known.
+    pub ip: String,
+    pub port: u16,
+    pub tls_port: u16,
+    pub bus_port: u16,
+    pub hostname: String,
+}
+
+/// Optional names and client endpoints that a node announces in ping extensions.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Announced {
+    pub human_nodename: String,
+    pub availability_zone: String,
+    pub client_ipv4: String,
+    pub client_ipv6: String,
+    pub client_port: u16,
+    pub client_tls_port: u16,
+}
+
+/// The failure detector's evidence about a node. Times are monotonic milliseconds.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Liveness {
+    /// The pending ping, if one is.
+    pub ping_sent: Option<u64>,
+    pub pong_received: Option<u64>,
+    /// When something came from it last. Time in which this node did not run is left out: it is
+    /// nobody's silence. The same is true of `ping_sent`.
+    pub data_received: u64,
+    /// How much time was left out since the later one of the two.
+    missed_ms: u64,
+    /// When it said something of itself last, by the clock alone. `None`: not since this node's
+    /// start.
+    pub spoke_at: Option<u64>,
+    pub fail_since: u64,
+    /// Who says that it cannot reach this node, and when it said so last.
+    pub fail_reports: BTreeMap<Ix, u64>,
+}
+
+impl Liveness {
+    /// An answer is awaited from now on. If one was before, it is late since then: a node that only
+    /// accepts connections would look alive otherwise.
+    pub fn await_answer(&mut self, now: Now) {
+        if self.ping_sent.is_none() {
+            self.ping_sent = Some(now.mono_ms);
+            self.missed_ms = 0;
+        }
+    }
+
+    /// Something has come from it.
+    pub fn note_data(&mut self, now: Now) {
+        self.data_received = now.mono_ms;
+        self.missed_ms = 0;
+    }
+
+    /// Excludes `late_ms`, during which this process did not run, from the node's silence.
+    pub fn excuse(&mut self, late_ms: u64, now: Now) {
+        self.data_received = (self.data_received + late_ms).min(now.mono_ms);
+        self.ping_sent = self.ping_sent.map(|at| (at + late_ms).min(now.mono_ms));
+        self.missed_ms += late_ms;
+    }
+
+    /// How long the pending ping has gone unanswered at `at_ms`, including excused time.
+    pub fn unanswered_ms(&self, at_ms: u64) -> Option<u64> {
+        let silent_ms = at_ms.saturating_sub(self.ping_sent?.max(self.data_received));
+        Some(silent_ms + self.missed_ms)
+    }
+}
+
+/// The two links to a node, and the state of connection attempts.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Connections {
+    /// The link that we made.
+    pub link: Option<LinkId>,
+    /// The link that it made.
+    pub inbound: Option<LinkId>,
+    pub meet_sent: Option<u64>,
+    pub connect_tried: Option<u64>,
+    pub inbound_freed: u64,
+    /// The next connection goes to the host name, if there is one: the address did not answer.
+    pub try_name: bool,
+}
+
 /// A known node. All times are of the monotonic clock, in milliseconds.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
@@ -36,36 +122,10 @@ pub(crate) struct Node {
     pub slot_count: usize,
     pub replica_of: Option<Ix>,
     pub created: u64,
-    /// The pending ping, if one is.
-    pub ping_sent: Option<u64>,
-    pub pong_received: Option<u64>,
-    /// When something came from it last. Time in which this node did not run is left out: it is
-    /// nobody's silence. The same is true of `ping_sent`.
-    pub data_received: u64,
-    /// How much time was left out since the later one of the two.
-    pub missed_ms: u64,
-    /// When it said something of itself last, by the clock alone. `None`: not since this node's
-    /// start.
-    pub spoke_at: Option<u64>,
-    pub meet_sent: Option<u64>,
-    pub fail_since: u64,
-    pub connect_tried: Option<u64>,
-    pub inbound_freed: u64,
+    pub liveness: Liveness,
     pub offset: u64,
-    /// Text of an address; empty if not known.
-    pub ip: String,
-    pub port: u16,
-    pub tls_port: u16,
-    pub bus_port: u16,
-    pub hostname: String,
-    /// The next connection goes to the host name, if there is one: the address did not answer.
-    pub try_name: bool,
-    pub human_nodename: String,
-    pub availability_zone: String,
-    pub client_ipv4: String,
-    pub client_ipv6: String,
-    pub client_port: u16,
-    pub client_tls_port: u16,
+    pub addr: Address,
+    pub announced: Announced,
     /// It has said something of itself since this node's start.
     pub heard: bool,
     /// The config epoch that it claimed its slots under when it was heard last. 0 if it was a replica, or
@@ -92,22 +152,12 @@ pub(crate) struct Node {
     pub asked: bool,
     /// Its clock is far ahead of this node's, which was logged.
     pub clock_is_ahead: bool,
-    /// The link that we made.
-    pub link: Option<LinkId>,
-    /// The link that it made.
-    pub inbound: Option<LinkId>,
-    /// Who says that it cannot reach this node, and when it said so last.
-    pub fail_reports: BTreeMap<Ix, u64>,
+    pub conn: Connections,
     /// Of which primaries this node was told because it did not seem to know them: under which epoch, and when.
     pub told_of: BTreeMap<Ix, (u64, u64)>,
     /// The name of its shard is made up here, until it says something itself.
     pub shard_is_guessed: bool,
-    /// Under `durability async`: it had replicas, and slots, at the last tick.
-    pub had_replicas: bool,
-    /// See `had_replicas`.
-    pub had_slots: bool,
-    /// Since when it has been a primary whose replicas have all failed or gone.
-    pub orphaned_since: Option<u64>,
+    pub history: ReplicaHistory,
 }
 
 impl Node {
@@ -121,28 +171,10 @@ impl Node {
             slot_count: 0,
             replica_of: None,
             created: now_ms,
-            ping_sent: None,
-            pong_received: None,
-            data_received: 0,
-            missed_ms: 0,
-            spoke_at: None,
-            meet_sent: None,
-            fail_since: 0,
-            connect_tried: None,
-            inbound_freed: now_ms,
+            liveness: Liveness::default(),
             offset: 0,
-            ip: String::new(),
-            port: 0,
-            tls_port: 0,
-            bus_port: 0,
-            hostname: String::new(),
-            try_name: false,
-            human_nodename: String::new(),
-            availability_zone: String::new(),
-            client_ipv4: String::new(),
-            client_ipv6: String::new(),
-            client_port: 0,
-            client_tls_port: 0,
+            addr: Address::default(),
+            announced: Announced::default(),
             heard: false,
             heard_epoch: 0,
             is_holdfast: false,
@@ -156,14 +188,13 @@ impl Node {
             is_needed: false,
             asked: false,
             clock_is_ahead: false,
-            link: None,
-            inbound: None,
-            fail_reports: BTreeMap::new(),
+            conn: Connections {
+                inbound_freed: now_ms,
+                ..Connections::default()
+            },
             told_of: BTreeMap::new(),
             shard_is_guessed: false,
-            had_replicas: false,
-            had_slots: false,
-            orphaned_since: None,
+            history: ReplicaHistory::default(),
         }
     }
 
@@ -185,21 +216,6 @@ impl Node {
 
     pub fn is_replica(&self) -> bool {
         self.has(flags::REPLICA)
-    }
-
-    /// An answer is awaited from now on. If one was before, it is late since then: a node that only
-    /// accepts connections would look alive otherwise.
-    pub fn await_answer(&mut self, now: Now) {
-        if self.ping_sent.is_none() {
-            self.ping_sent = Some(now.mono_ms);
-            self.missed_ms = 0;
-        }
-    }
-
-    /// Something has come from it.
-    pub fn note_data(&mut self, now: Now) {
-        self.data_received = now.mono_ms;
-        self.missed_ms = 0;
     }
 
     /// A primary with slots: what a majority is counted of.
@@ -248,7 +264,7 @@ impl Node {
 
     /// Nobody knows where it is: another node has its last address, and it has no host name.
     pub fn is_nowhere(&self) -> bool {
-        self.has(flags::NOADDR) && self.hostname.is_empty()
+        self.has(flags::NOADDR) && self.addr.hostname.is_empty()
     }
 
     /// Neither joining nor in trouble.
@@ -346,7 +362,7 @@ impl Table {
             self.owners[usize::from(slot)] = None;
         }
         for node in self.nodes.iter_mut().flatten() {
-            node.fail_reports.remove(&ix);
+            node.liveness.fail_reports.remove(&ix);
             node.told_of.remove(&ix);
             if node.replica_of == Some(ix) {
                 node.replica_of = None;

@@ -167,7 +167,7 @@ impl Bus {
     fn view_of(&self, ix: Ix, node: &Node) -> NodeView {
         let port = |announced: u16, port: u16| if announced != 0 { announced } else { port };
         let ip = |announced: &str| match announced.is_empty() {
-            true => node.ip.clone(),
+            true => node.addr.ip.clone(),
             false => announced.to_owned(),
         };
         let holdfast = node.holdfast.as_ref();
@@ -175,14 +175,14 @@ impl Bus {
         NodeView {
             id: node.id,
             shard: node.shard,
-            ip: node.ip.clone(),
-            client_ipv4: ip(&node.client_ipv4),
-            client_ipv6: ip(&node.client_ipv6),
-            port: port(node.client_port, node.port),
-            tls_port: port(node.client_tls_port, node.tls_port),
-            bus_port: node.bus_port,
-            hostname: node.hostname.clone(),
-            availability_zone: node.availability_zone.clone(),
+            ip: node.addr.ip.clone(),
+            client_ipv4: ip(&node.announced.client_ipv4),
+            client_ipv6: ip(&node.announced.client_ipv6),
+            port: port(node.announced.client_port, node.addr.port),
+            tls_port: port(node.announced.client_tls_port, node.addr.tls_port),
+            bus_port: node.addr.bus_port,
+            hostname: node.addr.hostname.clone(),
+            availability_zone: node.announced.availability_zone.clone(),
             myself: node.has(flags::MYSELF),
             replica: node.is_replica() || leader.is_some(),
             primary: leader.or_else(|| Some(self.table().node(node.replica_of?).id)),
@@ -323,7 +323,7 @@ impl Bus {
     pub fn link_views(&self) -> Vec<LinkView> {
         let mut views = Vec::new();
         for (_, node) in self.table().iter() {
-            for link in [node.link, node.inbound].into_iter().flatten() {
+            for link in [node.conn.link, node.conn.inbound].into_iter().flatten() {
                 if let Some((inbound, created_unix_ms, queued)) = self.link_facts(link) {
                     views.push(LinkView {
                         inbound,
@@ -377,11 +377,11 @@ impl Bus {
             node.id,
             view.ip_for(reach),
             view.port_for(reach),
-            node.bus_port
+            node.addr.bus_port
         );
-        if !node.hostname.is_empty() {
+        if !node.addr.hostname.is_empty() {
             out.push(',');
-            out.push_str(&node.hostname);
+            out.push_str(&node.addr.hostname);
         }
         let shown = self.shown_as(node);
         conf::write_tail(self, &mut out, (ix, node), shown, now);

@@ -46,7 +46,9 @@ impl Bus {
                     self.correct(sender, header);
                 } else {
                     // It may have claimed less for a while.
-                    self.not_claimed.subtract(&self.table.node(sender).slots);
+                    self.moves
+                        .not_claimed
+                        .subtract(&self.table.node(sender).slots);
                 }
             }
             Some(primary) => {
@@ -184,8 +186,8 @@ impl Bus {
         for slot in slots.iter() {
             self.table.assign(slot, to);
         }
-        let importing = hand_on(&mut self.importing, from, to);
-        let migrating = hand_on(&mut self.migrating, from, to);
+        let importing = hand_on(&mut self.moves.importing, from, to);
+        let migrating = hand_on(&mut self.moves.migrating, from, to);
         let (old, successor, node) = (self.titled(from), self.titled(to), self.table.node(to));
         let (shard, epoch) = (node.shard, node.config_epoch);
         info!(
@@ -227,14 +229,19 @@ impl Bus {
     /// Whether the own shard's log holds `slot`, so that no epoch heard on the bus may move it to a node outside of the shard.
     /// A witness holds none: it guards the logs of several shards, and speaks for no one.
     fn is_held(&self, slot: u16) -> bool {
-        self.truth
+        self.log
+            .truth
             .as_ref()
             .is_some_and(|truth| truth.role != ShardRole::Witness && truth.slots.contains(slot))
     }
 
     /// Whether our shard's log has handed `slot` to the shard of `node`: then its claim counts, whatever its epoch.
     fn is_handed_to(&self, slot: u16, node: Ix) -> bool {
-        let to = self.truth.as_ref().and_then(|truth| truth.leaves_to(slot));
+        let to = self
+            .log
+            .truth
+            .as_ref()
+            .and_then(|truth| truth.leaves_to(slot));
         to == Some(self.table.node(node).shard)
     }
 
@@ -245,12 +252,12 @@ impl Bus {
     /// have the slots down for it still. Should it fail now, its replica would claim them. So this
     /// node's epoch has to be above that one first.
     fn confirm_gains(&mut self, sender: Ix, header: &Header<'_>, now: Now) {
-        if self.gained.is_empty() {
+        if self.moves.gained.is_empty() {
             return;
         }
         let shard = self.table.node(sender).shard;
         let has = SlotSet::from_bitmap(header.slots);
-        let gained = self.gained.iter().filter(|(_, from)| **from == shard);
+        let gained = self.moves.gained.iter().filter(|(_, from)| **from == shard);
         let given: SlotSet = gained
             .map(|(slot, _)| *slot)
             .filter(|slot| !has.contains(*slot))
@@ -263,21 +270,21 @@ impl Bus {
                 return;
             }
         }
-        self.gained.retain(|slot, _| !given.contains(*slot));
+        self.moves.gained.retain(|slot, _| !given.contains(*slot));
     }
 
     /// Slots that come by hand stay open on a replica until its primary claims them. By `SETSLOT`
     /// that one has said only that it is about to take them.
     fn close_taken_slots(&mut self, sender: Ix, header: &Header<'_>) {
         let is_ours = self.my().replica_of == Some(sender) && !self.cfg.quorum;
-        if !is_ours || self.importing.is_empty() {
+        if !is_ours || self.moves.importing.is_empty() {
             return;
         }
         let claimed = SlotSet::from_bitmap(header.slots);
         let has = |slot| claimed.contains(slot) && self.table.owner(slot) == Some(sender);
-        let open = self.importing.len();
-        self.importing.retain(|slot, _| !has(*slot));
-        if self.importing.len() < open {
+        let open = self.moves.importing.len();
+        self.moves.importing.retain(|slot, _| !has(*slot));
+        if self.moves.importing.len() < open {
             self.save(false);
         }
     }
@@ -287,7 +294,7 @@ impl Bus {
     ///
     /// The leader of a quorum shard is told of the greater epoch instead, and goes above it.
     fn is_given_up(&self, slot: u16, node: Ix) -> bool {
-        self.not_claimed.contains(slot)
+        self.moves.not_claimed.contains(slot)
             && self.table.owner(slot) != Some(self.me)
             && !self.table.node(node).is_of_quorum()
     }
@@ -333,17 +340,17 @@ impl Bus {
             if !claimed.contains(slot) {
                 if owner == Some(claimant) {
                     // Left with its old owner for now, who will redirect; but not spread as that one's any more.
-                    self.not_claimed.insert(slot);
+                    self.moves.not_claimed.insert(slot);
                 }
                 self.follow_migration(slot, claimant, epoch, now);
                 continue;
             }
             if owner == Some(claimant) {
-                self.not_claimed.remove(slot);
+                self.moves.not_claimed.remove(slot);
                 continue;
             }
             let is_mine = owner == Some(self.me);
-            let is_granted = is_mine && self.granted.get(&slot) == Some(&shard);
+            let is_granted = is_mine && self.moves.granted.get(&slot) == Some(&shard);
             let is_led =
                 |owner: &Node| leads_by_log && owner.shard == shard && owner.config_epoch == epoch;
             let wins = owner.is_none_or(|owner| self.table.node(owner).config_epoch < epoch)
@@ -366,33 +373,33 @@ impl Bus {
                 outdated |= is_mine && has_log.is_some();
                 continue;
             }
-            if is_mine && !is_granted && self.gained.get(&slot) == Some(&shard) {
+            if is_mine && !is_granted && self.moves.gained.get(&slot) == Some(&shard) {
                 // It has given us the slot, and has yet to hear that we have taken it. Its greater epoch is for others.
                 outdated = true;
                 continue;
             }
             if owner.is_some() && owner == leader {
                 // One that is still open here was only about to come to our primary.
-                taken |= !self.importing.contains_key(&slot);
-                self.granted.remove(&slot);
+                taken |= !self.moves.importing.contains_key(&slot);
+                self.moves.granted.remove(&slot);
                 self.note_vacated(slot);
             }
             if !owner.is_some_and(|owner| {
                 self.table.node(owner).shard == self.table.node(claimant).shard
             }) {
-                self.migrating.remove(&slot);
+                self.moves.migrating.remove(&slot);
             }
-            if let Some(source) = self.importing.get(&slot).copied()
+            if let Some(source) = self.moves.importing.get(&slot).copied()
                 && source != claimant
             {
                 if self.table.node(source).shard == self.table.node(claimant).shard {
-                    self.importing.insert(slot, claimant);
+                    self.moves.importing.insert(slot, claimant);
                 } else {
-                    self.importing.remove(&slot);
+                    self.moves.importing.remove(&slot);
                 }
             }
             self.table.assign(slot, claimant);
-            self.not_claimed.remove(slot);
+            self.moves.not_claimed.remove(slot);
             moved = true;
         }
         if moved {
@@ -408,14 +415,14 @@ impl Bus {
 
     /// A failover in the shard that a slot migrates to, or comes from, changes whom it migrates to, or ends the import.
     fn follow_migration(&mut self, slot: u16, claimant: Ix, epoch: u64, now: Now) {
-        if let Some(target) = self.migrating.get(&slot).copied()
+        if let Some(target) = self.moves.migrating.get(&slot).copied()
             && target != claimant
         {
             let node = self.table.node(target);
             if (node.config_epoch < epoch || node.is_replica())
                 && node.shard == self.table.node(claimant).shard
             {
-                self.migrating.insert(slot, claimant);
+                self.moves.migrating.insert(slot, claimant);
                 self.save(true);
             }
         }
@@ -425,7 +432,7 @@ impl Bus {
         // Under `durability quorum` the log decides, also while this node has yet to read it.
         if !self.cfg.quorum
             && self.my().is_primary()
-            && self.importing.get(&slot) == Some(&claimant)
+            && self.moves.importing.get(&slot) == Some(&claimant)
             && self.table.owner(slot).is_none_or(was_its)
         {
             let is_mine = self.table.owner(slot) == Some(self.me);
@@ -435,10 +442,10 @@ impl Bus {
                 return;
             }
             // The source gave the slot up and it was coming to us: it is ours.
-            self.importing.remove(&slot);
+            self.moves.importing.remove(&slot);
             if !is_mine {
                 self.table.assign(slot, self.me);
-                self.not_claimed.remove(slot);
+                self.moves.not_claimed.remove(slot);
                 self.bump_epoch();
             }
             self.changed(true);
@@ -452,10 +459,10 @@ impl Bus {
     /// a second: should two nodes do the same, they do not outbid each other without end.
     pub(super) fn reclaim(&mut self, above: u64, now: Now) {
         let is_recent = |at| now.since(at) < RECLAIM_INTERVAL_MS;
-        if self.reclaimed_at.is_some_and(is_recent) || self.may_have_successor(now) {
+        if self.disputes.reclaimed_at.is_some_and(is_recent) || self.may_have_successor(now) {
             return;
         }
-        self.reclaimed_at = Some(now.mono_ms);
+        self.disputes.reclaimed_at = Some(now.mono_ms);
         self.current_epoch = self.current_epoch.max(above).saturating_add(1);
         self.table.node_mut(self.me).config_epoch = self.current_epoch;
         info!(
@@ -507,12 +514,13 @@ impl Bus {
             // that our log has handed off, or must give up, there is nothing to fight for.
             let claimed = SlotSet::from_bitmap(slots);
             let held = self
+                .log
                 .truth
                 .as_ref()
                 .is_some_and(|truth| truth.slots.intersects(&claimed));
-            let leaving = self.truth.iter().flat_map(|truth| &truth.leaving);
+            let leaving = self.log.truth.iter().flat_map(|truth| &truth.leaving);
             let given = !held
-                && (self.outranked.intersects(&claimed)
+                && (self.log.outranked.intersects(&claimed)
                     || leaving
                         .into_iter()
                         .any(|(slots, _)| slots.intersects(&claimed)));
@@ -548,7 +556,7 @@ impl Bus {
     /// A durable shard has one vote as well: that of the leader whom a quorum follows. One that is
     /// cut off may have a successor, who votes elsewhere.
     pub(super) fn consider_vote(&mut self, candidate: Ix, header: &Header<'_>) {
-        if !self.my().votes() || !self.safe_to_vote {
+        if !self.my().votes() || !self.health.safe_to_vote {
             return;
         }
         let node = self.table.node(candidate);
@@ -579,6 +587,7 @@ impl Bus {
         }
         let claimed = SlotSet::from_bitmap(header.slots);
         if self
+            .log
             .truth
             .as_ref()
             .is_some_and(|truth| truth.slots.intersects(&claimed))
@@ -588,7 +597,7 @@ impl Bus {
         let claims_epoch = header.config_epoch;
         let newer = claimed
             .iter()
-            .filter(|slot| !self.not_claimed.contains(*slot))
+            .filter(|slot| !self.moves.not_claimed.contains(*slot))
             .filter_map(|slot| Some((slot, self.table.owner(slot)?)))
             .map(|(slot, owner)| (slot, owner, self.table.node(owner).config_epoch))
             .find(|(_, _, epoch)| *epoch > claims_epoch);

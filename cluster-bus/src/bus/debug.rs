@@ -71,7 +71,10 @@ impl Bus {
             return false;
         };
         let node = self.table.node(ix);
-        let links = [node.link.filter(|_| to), node.inbound.filter(|_| from)];
+        let links = [
+            node.conn.link.filter(|_| to),
+            node.conn.inbound.filter(|_| from),
+        ];
         for link in links.into_iter().flatten() {
             self.close_link(link, now);
         }

@@ -45,10 +45,56 @@ fn owned_by_sender(body: &PingBody<'_>) -> SlotClaims {
     newest
 }
 
+/// The slot claims of all shards, and the state needed to assert this shard's claims against them.
+#[derive(Default, Debug)]
+pub(super) struct Disputes {
+    /// The newest claims of all shards that were heard of.
+    claims: SlotClaims,
+    /// How often they have changed.
+    claims_version: u64,
+    /// The last epoch that was drawn for slots, and the cluster's since then if only this node has
+    /// raised it: then the next slots may have the same one.
+    pub(super) drawn: Option<(u64, u64)>,
+    /// Whoever knows that our slots were given to others has had the time to say so.
+    pub(super) introduced: bool,
+    /// When this node led its shard for the first time since its start, under `durability quorum`.
+    pub(super) led_since: Option<u64>,
+    /// When our claim was last raised above a foreign one.
+    pub(super) reclaimed_at: Option<u64>,
+}
+
+impl Disputes {
+    /// Starts with the claims recorded in `nodes.conf`.
+    pub fn with_claims(claims: SlotClaims) -> Disputes {
+        Disputes {
+            claims,
+            ..Disputes::default()
+        }
+    }
+
+    /// The newest known claim to each slot.
+    pub fn claims(&self) -> &SlotClaims {
+        &self.claims
+    }
+
+    /// Drops the claims of one shard.
+    pub fn forget(&mut self, shard: ShardId) {
+        self.claims.forget(shard);
+        self.claims_version += 1;
+    }
+
+    /// Drops all claims, and the last epoch drawn for slots.
+    pub fn clear(&mut self) {
+        self.claims = SlotClaims::default();
+        self.claims_version += 1;
+        self.drawn = None;
+    }
+}
+
 impl Bus {
     /// What our shard's log owns, if we lead it.
     pub(super) fn own_claims(&self) -> impl Iterator<Item = &SlotClaim> {
-        let truth = self.truth.as_ref().filter(|_| self.leads());
+        let truth = self.log.truth.as_ref().filter(|_| self.leads());
         truth.into_iter().flat_map(|truth| &truth.claims)
     }
 
@@ -58,8 +104,8 @@ impl Bus {
     pub(super) fn take_from_logs(&mut self, slots: &SlotSet) {
         let taken = self.draw_slot_epoch();
         let claims = slots.ranges().map(|run| SlotClaim::without_log(run, taken));
-        let is_news = self.claims.hear(&claims.collect::<Vec<_>>());
-        self.claims_version += u64::from(is_news);
+        let is_news = self.disputes.claims.hear(&claims.collect::<Vec<_>>());
+        self.disputes.claims_version += u64::from(is_news);
         self.save(true);
     }
 
@@ -67,7 +113,11 @@ impl Bus {
     /// may be lost when the shard returns.
     pub(super) fn claims_without_log(&self) -> impl Iterator<Item = &SlotClaim> {
         let me = self.my();
-        let claims = self.claims.iter().filter(|claim| claim.is_without_log());
+        let claims = self
+            .disputes
+            .claims
+            .iter()
+            .filter(|claim| claim.is_without_log());
         claims.filter(move |claim| {
             let is_ours = me.slots.intersects_run(claim.first, claim.last);
             me.is_primary() && !self.cfg.quorum && is_ours
@@ -76,7 +126,7 @@ impl Bus {
 
     /// Whether an operator has given a slot to a node without a log, and no log has had it since.
     pub(super) fn is_without_log(&self, slot: u16) -> bool {
-        let claim = self.claims.get(slot);
+        let claim = self.disputes.claims.get(slot);
         claim.is_some_and(SlotClaim::is_without_log)
     }
 
@@ -103,7 +153,7 @@ impl Bus {
         let theirs = |claim: &&SlotClaim| {
             claim.owner != shard && claimed.intersects_run(claim.first, claim.last)
         };
-        let news = self.claims.iter().filter(theirs);
+        let news = self.disputes.claims.iter().filter(theirs);
         news.flat_map(|claim| self.standing_parts(claim))
             .take(NEWS_MAX)
             .collect()
@@ -119,7 +169,7 @@ impl Bus {
             let (first, last) = (now.first.max(claim.first), now.last.min(claim.last));
             (first <= last).then(|| claim.part(first, last))
         };
-        if let Some(ours) = self.truth.as_ref().filter(|it| it.shard == claim.owner) {
+        if let Some(ours) = self.log.truth.as_ref().filter(|it| it.shard == claim.owner) {
             return ours.claims.iter().filter_map(part).collect();
         }
         match self.table.iter().find(speaks) {
@@ -134,7 +184,7 @@ impl Bus {
         let node = self.table.node(ix);
         let is_there =
             node.shard != self.my().shard && self.is_linked(node) && self.answers(node, now);
-        let Some(link) = node.link.filter(|_| is_there) else {
+        let Some(link) = node.conn.link.filter(|_| is_there) else {
             return;
         };
         let stray = Stray {
@@ -142,7 +192,7 @@ impl Bus {
             heard_at: now.mono_ms,
             node: other_node(node),
         };
-        self.strays.insert(node.id, stray);
+        self.forgotten.strays.insert(node.id, stray);
     }
 
     /// A forgotten node that goes on leading a shard: its slots are not free.
@@ -168,7 +218,7 @@ impl Bus {
                 heard_at,
                 node,
             };
-            self.strays.insert(header.sender, stray);
+            self.forgotten.strays.insert(header.sender, stray);
         }
     }
 
@@ -212,7 +262,7 @@ impl Bus {
         let is_repeated = node.said.owned == body.owned && node.said.shard == ext.shard;
         let is_known = is_repeated
             && node.said.leads == leads
-            && node.said.claims_version == self.claims_version
+            && node.said.claims_version == self.disputes.claims_version
             && node.said.slots.equals_bitmap(header.slots);
         if is_known && ext.claims.is_empty() {
             return;
@@ -222,14 +272,14 @@ impl Bus {
             false => owned_by_sender(body),
         };
         let shard = ext.shard.filter(|_| leads);
-        let heard = self.claims.hear_all(&own) | self.claims.hear(&ext.claims);
+        let heard = self.disputes.claims.hear_all(&own) | self.disputes.claims.hear(&ext.claims);
         // Beside what the shard has, the message may repeat what was heard of it earlier.
         let repeated = ext.claims.iter().filter(|it| Some(it.owner) == ext.shard);
         let repeated: Vec<SlotClaim> = repeated.copied().collect();
         let mut all = own.clone();
         all.hear(&repeated);
         let given_up = shard.is_some_and(|shard| self.note_given_up(shard, header, &all));
-        self.claims_version += u64::from(heard || given_up);
+        self.disputes.claims_version += u64::from(heard || given_up);
         let node = self.table.node_mut(sender);
         node.claims = own;
         node.said = Said {
@@ -237,19 +287,19 @@ impl Bus {
             slots: SlotSet::from_bitmap(header.slots),
             shard: ext.shard,
             leads,
-            claims_version: self.claims_version,
+            claims_version: self.disputes.claims_version,
         };
         if !heard && !given_up {
             return;
         }
         // Whoever takes slots goes above it, also after a restart. And a shard that returns after
         // all nodes have started again still has to hear that its slots were taken.
-        self.current_epoch = self.current_epoch.max(self.claims.max_taken());
+        self.current_epoch = self.current_epoch.max(self.disputes.claims.max_taken());
         self.save(true);
-        let Some(truth) = &self.truth else { return };
+        let Some(truth) = &self.log.truth else { return };
         let mut slots = truth.slots.clone();
-        slots.extend(&self.outranked);
-        if truth.outranked(&slots, &self.claims) != self.outranked {
+        slots.extend(&self.log.outranked);
+        if truth.outranked(&slots, &self.disputes.claims) != self.log.outranked {
             // No warning here: the shard may have handed the slots off, and the bus has yet to hear
             // that from the log. If they were taken, the server warns once the log gives them up.
             let truth = ShardTruth {
@@ -268,23 +318,24 @@ impl Bus {
     fn note_given_up(&mut self, shard: ShardId, header: &Header<'_>, own: &SlotClaims) -> bool {
         let mut has = SlotSet::from_ranges(own.iter().map(|it| (it.first, it.last)));
         has.extend(&SlotSet::from_bitmap(header.slots));
-        let given_up = self.claims.give_up(shard, &has);
-        self.claims.fall_back(own) || given_up
+        let given_up = self.disputes.claims.give_up(shard, &has);
+        self.disputes.claims.fall_back(own) || given_up
     }
 
     /// Whether `node`'s shard has a newer claim to a slot than ours, to which its present owner belongs.
     pub(super) fn is_taken_by(&self, slot: u16, node: Ix) -> bool {
         let ours = |ix| self.table.node(ix).shard == self.my().shard;
-        self.outranked.contains(slot)
+        self.log.outranked.contains(slot)
             && self.table.owner(slot).is_none_or(ours)
-            && self.claims.get(slot).map(|claim| claim.owner) == Some(self.table.node(node).shard)
+            && self.disputes.claims.get(slot).map(|claim| claim.owner)
+                == Some(self.table.node(node).shard)
     }
 
     /// The newest claims to those slots that our shard's log owns and is to give up. None if there is no such slot.
     pub fn claims_over_ours(&self) -> Vec<SlotClaim> {
         let mut claims: Vec<SlotClaim> = Vec::new();
-        for slot in self.outranked.iter() {
-            let Some(claim) = self.claims.get(slot) else {
+        for slot in self.log.outranked.iter() {
+            let Some(claim) = self.disputes.claims.get(slot) else {
                 continue;
             };
             match claims.last_mut() {
@@ -306,19 +357,22 @@ impl Bus {
 
     /// The newest claims that are known.
     pub fn slot_claims(&self) -> &SlotClaims {
-        &self.claims
+        &self.disputes.claims
     }
 
     /// An epoch above all that this node has heard of. [`ALONE`] if it has never heard of any: nobody disputes its slots.
     pub fn next_slot_epoch(&self) -> u64 {
         // A node that has forgotten all others is alone, too.
-        let never = self.current_epoch == 0 && self.claims.iter().next().is_none();
+        let never = self.current_epoch == 0 && self.disputes.claims.iter().next().is_none();
         if self.has_met_nobody || self.is_fresh() && never {
             return ALONE;
         }
-        let own = self.truth.iter().flat_map(|truth| &truth.claims);
+        let own = self.log.truth.iter().flat_map(|truth| &truth.claims);
         let own = own.map(|claim| claim.epoch.taken).max().unwrap_or(0);
-        let known = self.max_epoch().max(self.claims.max_taken()).max(own);
+        let known = self
+            .max_epoch()
+            .max(self.disputes.claims.max_taken())
+            .max(own);
         known.max(SETTLED).saturating_add(1)
     }
 
@@ -330,10 +384,10 @@ impl Bus {
             let is_known = node.heard && node.is_normal();
             ix != self.me && is_known && now.since(node.created) > SETTLING_MS
         };
-        let slots = self.truth.as_ref().map_or(0, |truth| truth.slots.len());
+        let slots = self.log.truth.as_ref().map_or(0, |truth| truth.slots.len());
         self.leads()
-            && self.outranked.is_empty()
-            && self.settled < slots
+            && self.log.outranked.is_empty()
+            && self.log.settled < slots
             && self.table.iter().any(company)
     }
 
@@ -346,7 +400,7 @@ impl Bus {
         let is_older = |claim: &SlotClaim, epoch: u64| {
             claim.epoch.taken < epoch || claim.epoch.taken == epoch && claim.is_without_log()
         };
-        if let Some((epoch, latest)) = self.drawn
+        if let Some((epoch, latest)) = self.disputes.drawn
             && latest == self.max_epoch()
             && self.claims_of_others().all(|claim| is_older(claim, epoch))
         {
@@ -356,7 +410,7 @@ impl Bus {
         // A fresh node's own epochs stay zero: tools give it one by `SET-CONFIG-EPOCH`.
         if epoch != ALONE {
             self.current_epoch = epoch;
-            self.drawn = Some((epoch, epoch));
+            self.disputes.drawn = Some((epoch, epoch));
             self.save(true);
         }
         epoch
@@ -364,7 +418,10 @@ impl Bus {
 
     fn claims_of_others(&self) -> impl Iterator<Item = &SlotClaim> {
         let shard = self.my().shard;
-        self.claims.iter().filter(move |claim| claim.owner != shard)
+        self.disputes
+            .claims
+            .iter()
+            .filter(move |claim| claim.owner != shard)
     }
 
     /// Without an epoch, and alone: a node that tools have yet to put into a cluster.
@@ -377,7 +434,7 @@ impl Bus {
     pub fn served_elsewhere(&self, slots: &SlotSet, now: Now) -> Option<(u16, NodeId)> {
         self.other_nodes(now).into_iter().find_map(|node| {
             let owned = node.claims.iter().flat_map(|it| it.first..=it.last);
-            let given = self.truth.iter().flat_map(|truth| &truth.leaving);
+            let given = self.log.truth.iter().flat_map(|truth| &truth.leaving);
             let given = given.filter(|(_, shard)| node.leads == Some(*shard));
             let mut its = owned.chain(given.flat_map(|(slots, _)| slots.iter()));
             Some((its.find(|slot| slots.contains(*slot))?, node.id))
@@ -424,7 +481,7 @@ impl Bus {
     /// Whom others have just heard nobody asks again. So a node that is well may be silent here for
     /// several node time-outs. Its link says that it is there.
     fn answers(&self, node: &Node, now: Now) -> bool {
-        now.since(node.data_received) < self.cfg.node_timeout_ms
+        now.since(node.liveness.data_received) < self.cfg.node_timeout_ms
             || self.is_linked(node) && node.is_normal()
     }
 
@@ -437,7 +494,7 @@ impl Bus {
             let is_heard = now.since(it.heard_at) < self.cfg.node_timeout_ms;
             is_heard || self.links.contains_key(&it.link)
         };
-        let strays = self.strays.values().filter(is_there);
+        let strays = self.forgotten.strays.values().filter(is_there);
         let known = known.map(|(_, node)| self.spoken_for(node, now));
         known.chain(strays.map(|it| it.node.clone())).collect()
     }
@@ -454,7 +511,11 @@ impl Bus {
         let has_log = !node.is_removed() && !self.has_no_log(&node.id);
         let is_silent = node.claims.iter().next().is_none();
         if has_log && (is_silent || !self.table.iter().any(leads)) {
-            let last = self.claims.iter().filter(|it| it.owner == node.shard);
+            let last = self
+                .disputes
+                .claims
+                .iter()
+                .filter(|it| it.owner == node.shard);
             other.claims.extend(last);
         }
         other
@@ -469,7 +530,7 @@ impl Bus {
         let leads = |node: &&Node| {
             node.shard != shard
                 && node.is_followed()
-                && now.since(node.data_received) < self.cfg.node_timeout_ms
+                && now.since(node.liveness.data_received) < self.cfg.node_timeout_ms
         };
         let leaders = self.table.iter().map(|(_, node)| node).filter(leads);
         leaders.map(|leader| leader.claims.clone()).collect()
@@ -477,7 +538,7 @@ impl Bus {
 
     /// A slot that this shard's log has handed off, and a known node of the shard that has yet to take it over.
     pub fn handed_to(&self, slots: &SlotSet) -> Option<(u16, NodeId)> {
-        let truth = self.truth.as_ref()?;
+        let truth = self.log.truth.as_ref()?;
         slots.iter().find_map(|slot| {
             let shard = truth.leaves_to(slot)?;
             let mut nodes = self.table.iter().map(|(_, node)| node);
@@ -488,16 +549,16 @@ impl Bus {
     /// Whether this node may serve as a leader: since its start, whoever can be reached has been asked whether our slots
     /// were given to others.
     pub fn is_introduced(&self) -> bool {
-        self.introduced
+        self.disputes.introduced
     }
 
     /// This node leads. If it has not done so since its start, it asks the others whether the slots are still its own: to
     /// followers, who speak for no slots, nobody tells that. Returns whether it asks.
     pub(super) fn ask_for_claims(&mut self, now: Now) -> bool {
-        if self.led_since.is_some() {
+        if self.disputes.led_since.is_some() {
             return false;
         }
-        self.led_since = Some(now.mono_ms);
+        self.disputes.led_since = Some(now.mono_ms);
         self.ping_all(now);
         true
     }
@@ -505,7 +566,7 @@ impl Bus {
     /// Has a node say at once what it is. One without a link is asked when it has one.
     pub fn ping(&mut self, node: &NodeId, now: Now) {
         let known = self.table.lookup(node);
-        if let Some(link) = known.and_then(|ix| self.table.node(ix).link) {
+        if let Some(link) = known.and_then(|ix| self.table.node(ix).conn.link) {
             self.send_ping(link, MessageType::Ping, now);
         }
     }
@@ -516,7 +577,7 @@ impl Bus {
             .table
             .iter()
             .filter(|(_, node)| !node.has(flags::HANDSHAKE))
-            .map(|(ix, node)| (ix, node.link))
+            .map(|(ix, node)| (ix, node.conn.link))
             .collect();
         for (ix, link) in links {
             self.table.node_mut(ix).asked = false;
@@ -531,31 +592,31 @@ impl Bus {
     }
 
     pub(super) fn introduce(&mut self, now: Now) {
-        if self.introduced {
+        if self.disputes.introduced {
             return;
         }
-        let is_doubted = self.other_line.is_some() && self.is_rebuilt();
+        let is_doubted = self.other_line_at().is_some() && self.is_rebuilt();
         let doubts = |since| now.since(since) < PROOF_MS;
-        if self.rival.is_some() || is_doubted && self.led_since.is_none_or(doubts) {
+        if self.rival().is_some() || is_doubted && self.disputes.led_since.is_none_or(doubts) {
             return;
         }
         let silent = flags::NOADDR | flags::HANDSHAKE | flags::FAIL | flags::PFAIL;
         let knows = |(ix, node): (Ix, &crate::node::Node)| {
             let may_answer = match node.shard == self.my().shard {
                 // They know no more of its slots than this node. One of them may just have died.
-                true if !self.is_rebuilt() || self.line_served_at.is_some() => false,
+                true if !self.is_rebuilt() || self.lineage.was_served() => false,
                 // Those that were lost may be back, and be a shard of their own.
                 true => !node.has(flags::NOADDR | flags::HANDSHAKE),
                 false => !node.has(silent),
             };
             ix != self.me && !node.asked && may_answer
         };
-        let waits = match self.led_since {
+        let waits = match self.disputes.led_since {
             None => true,
             Some(since) => now.since(since) < INTRODUCTION_MS && self.table.iter().any(knows),
         };
         if !self.cfg.quorum || !waits {
-            self.introduced = true;
+            self.disputes.introduced = true;
             self.todo.view = true;
         }
     }

@@ -102,7 +102,7 @@ impl Bus {
         if self.election.epoch.is_none() {
             return self.begin_election(primary, now);
         }
-        if self.election.votes.len() > self.size / 2 {
+        if self.election.votes.len() > self.health.size / 2 {
             info!("Failover election won: I'm the new primary.");
             let epoch = self.election.epoch.unwrap_or(0);
             let me = self.table.node_mut(self.me);
@@ -215,7 +215,7 @@ impl Bus {
             node.has(flags::FAIL)
                 && node.votes()
                 && replicated.contains(ix)
-                && (factor == 0 || now.since(node.fail_since) <= valid_ms)
+                && (factor == 0 || now.since(node.liveness.fail_since) <= valid_ms)
                 && node.shard.text() < self.my().shard.text()
         };
         self.table.iter().filter(is_before).count() as u64
@@ -235,8 +235,8 @@ impl Bus {
     /// voters know better: it may be back, and this node may have missed that.
     fn outvotes_news(&self, primary: Ix, now: Now) -> bool {
         let node = self.table.node(primary);
-        let has_just_failed = now.since(node.fail_since) < self.cfg.node_timeout_ms
-            && node.data_received <= node.fail_since;
+        let has_just_failed = now.since(node.liveness.fail_since) < self.cfg.node_timeout_ms
+            && node.liveness.data_received <= node.liveness.fail_since;
         has_just_failed && self.is_first(primary)
     }
 
@@ -338,10 +338,10 @@ impl Bus {
         for slot in slots.iter() {
             // What a durable shard does not claim an operator had it give up, for us to take. Or its
             // next owner has a log, too, which no epoch of ours can outdo.
-            if has_log || !self.not_claimed.contains(slot) {
+            if has_log || !self.moves.not_claimed.contains(slot) {
                 self.table.assign(slot, self.me);
-                self.not_claimed.remove(slot);
-                self.importing.remove(&slot);
+                self.moves.not_claimed.remove(slot);
+                self.moves.importing.remove(&slot);
             } else if is_failed {
                 // It had given the slot away, and this node has yet to hear to whom. Under our new
                 // epoch we would take it from there.
@@ -351,14 +351,14 @@ impl Bus {
         // Slots that their owners have given away, and nobody has told to whom. Keys of them may
         // be here: our old primary had not deleted them yet, or they have just come to it.
         // Not those that were to come to it by hand: their keys may be nowhere else.
-        let is_left = |slot: &u16| !self.importing.contains_key(slot);
-        let left: SlotSet = self.not_claimed.iter().filter(is_left).collect();
-        self.vacated.extend(&left);
+        let is_left = |slot: &u16| !self.moves.importing.contains_key(slot);
+        let left: SlotSet = self.moves.not_claimed.iter().filter(is_left).collect();
+        self.moves.vacated.extend(&left);
         if is_old_server {
             // Any keys may have come by hand, and be nowhere else.
-            self.vacated = SlotSet::new();
+            self.moves.vacated = SlotSet::new();
         }
-        self.dropped = SlotSet::new();
+        self.moves.dropped = SlotSet::new();
         // The news of this is to say whether the cluster is up.
         self.update_state(now);
         self.changed(true);
@@ -375,7 +375,7 @@ impl Bus {
         if self.election.epoch.is_some() {
             info!(
                 "Needed quorum: {}. Number of votes received so far: {}",
-                self.size / 2 + 1,
+                self.health.size / 2 + 1,
                 self.election.votes.len()
             );
         }

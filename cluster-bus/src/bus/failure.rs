@@ -22,18 +22,69 @@ const UNFOLLOWED_PARTS: u64 = 8;
 /// Bounds of the time that a primary stays down after it was with the minority.
 const REJOIN_DELAY_MS: std::ops::RangeInclusive<u64> = 500..=5000;
 
+/// This node's view of the cluster state, and the times at which it lost or regained contact.
+#[derive(Debug)]
+pub(super) struct Health {
+    /// `None`: the cluster is ok.
+    pub(super) down: Option<DownReason>,
+    pub(super) safe_to_vote: bool,
+    pub(super) size: usize,
+    started: u64,
+    /// It was in a cluster before its start.
+    pub(super) is_back: bool,
+    minority_at: Option<u64>,
+    /// The same, but for a node that did not know any primary with slots yet. Or when a silence ended:
+    /// see [`Bus::end_silence`].
+    cut_off_at: Option<u64>,
+    /// When anybody was heard last.
+    heard_at: Option<u64>,
+    returned_at: Option<u64>,
+    /// Since when no quorum has followed this node, while it leads.
+    pub(super) unfollowed_since: Option<u64>,
+    /// All others were told so.
+    pub(super) told_unfollowed: bool,
+    /// What [`Bus::is_well`] said at the last tick.
+    was_well: bool,
+}
+
+impl Health {
+    /// The cluster is down until the state has been computed for the first time.
+    pub fn new(now: Now) -> Health {
+        Health {
+            down: Some(DownReason::NotCovered),
+            safe_to_vote: false,
+            size: 1,
+            started: now.mono_ms,
+            is_back: false,
+            minority_at: None,
+            cut_off_at: None,
+            heard_at: None,
+            returned_at: None,
+            unfollowed_since: None,
+            told_unfollowed: false,
+            was_well: false,
+        }
+    }
+}
+
 impl Bus {
     /// Notes that `sender`, a primary with slots, cannot reach `ix`.
     pub(super) fn report_failure(&mut self, ix: Ix, sender: Ix, now: Now) {
         let node = self.table.node_mut(ix);
-        if !node.has(flags::FAIL) && node.fail_reports.insert(sender, now.mono_ms).is_none() {
+        if !node.has(flags::FAIL)
+            && node
+                .liveness
+                .fail_reports
+                .insert(sender, now.mono_ms)
+                .is_none()
+        {
             self.log_report(sender, ix, "as not reachable");
         }
     }
 
     /// Notes that `sender` can reach `ix`.
     pub(super) fn withdraw_report(&mut self, ix: Ix, sender: Ix) {
-        let reports = &mut self.table.node_mut(ix).fail_reports;
+        let reports = &mut self.table.node_mut(ix).liveness.fail_reports;
         if reports.remove(&sender).is_some() {
             self.log_report(sender, ix, "is back online");
         }
@@ -52,7 +103,7 @@ impl Bus {
     /// How many primaries have lately said that they cannot reach `ix`, ourselves not counted.
     pub(super) fn fail_reports(&mut self, ix: Ix, now: Now) -> usize {
         let valid_ms = self.cfg.node_timeout_ms * REPORT_VALIDITY;
-        let reports = &mut self.table.node_mut(ix).fail_reports;
+        let reports = &mut self.table.node_mut(ix).liveness.fail_reports;
         reports.retain(|_, at| now.since(*at) <= valid_ms);
         reports.len()
     }
@@ -70,7 +121,7 @@ impl Bus {
             return;
         }
         let reports = self.fail_reports(ix, now) + usize::from(self.my().votes());
-        if reports < self.size / 2 + 1 {
+        if reports < self.health.size / 2 + 1 {
             return;
         }
         info!(
@@ -86,7 +137,7 @@ impl Bus {
         let node = self.table.node_mut(ix);
         node.set(flags::PFAIL, false);
         node.set(flags::FAIL, true);
-        node.fail_since = now.mono_ms;
+        node.liveness.fail_since = now.mono_ms;
         if self.my().replica_of == Some(ix) {
             self.table
                 .node_mut(self.me)
@@ -100,7 +151,7 @@ impl Bus {
     /// cannot reach it; clients may.
     pub(super) fn is_heard_leading(&self, ix: Ix, now: Now) -> bool {
         let node = self.table.node(ix);
-        node.is_followed() && now.since(node.data_received) < self.cfg.node_timeout_ms / 2
+        node.is_followed() && now.since(node.liveness.data_received) < self.cfg.node_timeout_ms / 2
     }
 
     /// A primary is heard that has a quorum behind it: whatever was said of it before is over.
@@ -113,7 +164,7 @@ impl Bus {
             "Clear FAIL state for node {}: a quorum of its shard follows it.",
             node.id
         );
-        node.fail_reports.clear();
+        node.liveness.fail_reports.clear();
         self.clear_fail_flag(ix);
     }
 
@@ -130,7 +181,9 @@ impl Bus {
     /// A failed node has answered us.
     pub(super) fn clear_failure(&mut self, ix: Ix, now: Now) {
         let node = self.table.node(ix);
-        if node.votes() && now.since(node.fail_since) <= self.cfg.node_timeout_ms * FAIL_UNDO {
+        if node.votes()
+            && now.since(node.liveness.fail_since) <= self.cfg.node_timeout_ms * FAIL_UNDO
+        {
             return;
         }
         info!(
@@ -146,12 +199,15 @@ impl Bus {
     /// of other shards it can reach, and not by how long it has been up. See also [`Bus::serves`].
     pub(super) fn update_state(&mut self, now: Now) {
         let guarded = self.my().is_primary() && !self.cfg.quorum;
-        if guarded && self.down.is_some() && now.since(self.started) < WRITABLE_DELAY_MS {
-            self.safe_to_vote = false;
+        if guarded
+            && self.health.down.is_some()
+            && now.since(self.health.started) < WRITABLE_DELAY_MS
+        {
+            self.health.safe_to_vote = false;
             self.count_size();
             return;
         }
-        self.safe_to_vote = true;
+        self.health.safe_to_vote = true;
         self.count_size();
         let has_majority = self.reaches_majority();
         // Without a majority nobody can find that a silent owner has failed.
@@ -176,19 +232,19 @@ impl Bus {
         }
         if !has_majority && !self.cfg.quorum {
             down = Some(DownReason::Minority);
-            self.minority_at = Some(now.mono_ms);
-            if self.size > 0 {
-                self.cut_off_at = Some(now.mono_ms);
+            self.health.minority_at = Some(now.mono_ms);
+            if self.health.size > 0 {
+                self.health.cut_off_at = Some(now.mono_ms);
             }
         }
         if down.is_none()
-            && self.down.is_some()
+            && self.health.down.is_some()
             && guarded
-            && self.is_rejoining(self.minority_at, now)
+            && self.is_rejoining(self.health.minority_at, now)
         {
             return;
         }
-        if down == self.down {
+        if down == self.health.down {
             return;
         }
         match down {
@@ -201,7 +257,7 @@ impl Bus {
                 warn!("Cluster is currently down: I am part of a minority partition.")
             }
         }
-        self.down = down;
+        self.health.down = down;
         self.todo.view = true;
     }
 
@@ -227,7 +283,7 @@ impl Bus {
         self.my().is_primary()
             && !self.manual.is_under_way()
             && self.reaches_majority()
-            && !self.is_rejoining(self.cut_off_at, now)
+            && !self.is_rejoining(self.health.cut_off_at, now)
             && !self.has_just_started(now)
     }
 
@@ -240,45 +296,45 @@ impl Bus {
     /// Whoever was cut off before has yet to hear of an election.
     pub fn hears_elections(&self, asked_ms: u64, now: Now) -> bool {
         let is_silent = |ix: Ix, node: &Node| {
-            let is_late = node.spoke_at < Some(asked_ms);
+            let is_late = node.liveness.spoke_at < Some(asked_ms);
             ix != self.me && (is_late || node.unfollowed_since.is_some())
         };
         !self.are_majority(is_silent)
-            && !self.is_rejoining(self.cut_off_at, now)
+            && !self.is_rejoining(self.health.cut_off_at, now)
             && !self.has_just_started(now)
     }
 
     /// Under `durability quorum`: notes that those who cannot be reached may elect others.
     pub(super) fn watch_majority(&mut self, now: Now) {
         if self.are_majority(|_, node| node.has(flags::FAIL | flags::PFAIL)) {
-            self.cut_off_at = Some(now.mono_ms);
+            self.health.cut_off_at = Some(now.mono_ms);
         }
     }
 
     /// Whether the primaries of which this is true are enough for an election.
     fn are_majority(&self, is_one: impl Fn(Ix, &Node) -> bool) -> bool {
         let primaries = self.table.iter().filter(|(_, node)| node.votes());
-        primaries.filter(|(ix, node)| is_one(*ix, node)).count() > self.size / 2
+        primaries.filter(|(ix, node)| is_one(*ix, node)).count() > self.health.size / 2
     }
 
     /// Whether this node is back in its cluster since its start, and may not have heard all others.
     fn has_just_started(&self, now: Now) -> bool {
-        let age_ms = now.since(self.started);
+        let age_ms = now.since(self.health.started);
         // By then it suspects whoever does not answer.
         let known_ms = self.cfg.node_timeout_ms * SILENCE + WRITABLE_DELAY_MS;
         let is_heard = |(ix, node): &(Ix, &Node)| node.votes() && (*ix == self.me || node.heard);
-        let hears_few = || self.table.iter().filter(is_heard).count() <= self.size / 2;
-        self.is_back && (age_ms < WRITABLE_DELAY_MS || age_ms < known_ms && hears_few())
+        let hears_few = || self.table.iter().filter(is_heard).count() <= self.health.size / 2;
+        self.health.is_back && (age_ms < WRITABLE_DELAY_MS || age_ms < known_ms && hears_few())
     }
 
     /// Somebody is heard. If nobody was for a node time-out, this node was cut off, whether or not it
     /// has noticed that. It may hear somebody else before its successor. The same is true of the first
     /// word after its start, since its network may have come later than it.
     pub(super) fn end_silence(&mut self, now: Now) {
-        let before = self.heard_at.replace(now.mono_ms);
+        let before = self.health.heard_at.replace(now.mono_ms);
         let limit_ms = self.cfg.node_timeout_ms;
-        if before.map_or(self.is_back, |at| now.since(at) >= limit_ms) {
-            self.cut_off_at = Some(now.mono_ms);
+        if before.map_or(self.health.is_back, |at| now.since(at) >= limit_ms) {
+            self.health.cut_off_at = Some(now.mono_ms);
         }
     }
 
@@ -287,7 +343,7 @@ impl Bus {
     /// durable shard may have been deposed if no quorum follows it.
     pub fn may_have_successor(&self, now: Now) -> bool {
         match self.cfg.quorum {
-            true => self.unfollowed_since.is_some(),
+            true => self.health.unfollowed_since.is_some(),
             false => self.my().votes() && !self.surely_leads(now),
         }
     }
@@ -317,10 +373,10 @@ impl Bus {
         // The executor may have been told meanwhile to serve nobody.
         self.todo.view = true;
         if self.table.len() > 1 {
-            self.down = Some(DownReason::Minority);
-            self.minority_at = Some(now.mono_ms);
-            self.cut_off_at = self.minority_at;
-            self.returned_at = Some(now.mono_ms);
+            self.health.down = Some(DownReason::Minority);
+            self.health.minority_at = Some(now.mono_ms);
+            self.health.cut_off_at = self.health.minority_at;
+            self.health.returned_at = Some(now.mono_ms);
             self.end_election();
             self.ping_all(now);
             self.todo.state = true;
@@ -329,12 +385,12 @@ impl Bus {
 
     /// Whether this node was absent, and may not have heard all others since.
     pub(super) fn has_just_returned(&self, now: Now) -> bool {
-        self.is_rejoining(self.returned_at, now)
+        self.is_rejoining(self.health.returned_at, now)
     }
 
     /// Counts the primaries with slots.
     fn count_size(&mut self) {
-        self.size = self.table.iter().filter(|(_, node)| node.votes()).count();
+        self.health.size = self.table.iter().filter(|(_, node)| node.votes()).count();
     }
 
     /// Whether a primary can be reached.
@@ -352,13 +408,12 @@ impl Bus {
     /// the others go by the clock, and so does this node when it asks whether it may serve. After
     /// an absence all of them have yet to speak.
     fn is_out_of_touch(&self, node: &Node) -> bool {
-        let tick = self.ticked_at.unwrap_or(self.started);
-        let owes_ms = |sent: u64| {
-            let silent_ms = tick.saturating_sub(sent.max(node.data_received));
-            silent_ms + node.missed_ms
-        };
-        let is_late = node.ping_sent.map(owes_ms) > Some(self.cfg.node_timeout_ms);
-        let is_unheard = self.returned_at.is_some_and(|at| node.spoke_at < Some(at));
+        let tick = self.ticks.ticked_at.unwrap_or(self.health.started);
+        let is_late = node.liveness.unanswered_ms(tick) > Some(self.cfg.node_timeout_ms);
+        let is_unheard = self
+            .health
+            .returned_at
+            .is_some_and(|at| node.liveness.spoke_at < Some(at));
         !self.cfg.quorum && (is_late || is_unheard)
     }
 
@@ -377,7 +432,7 @@ impl Bus {
 
     /// Whether the cluster is ok.
     pub fn is_ok(&self) -> bool {
-        self.down.is_none()
+        self.health.down.is_none()
     }
 
     /// Whether all slots are served, as far as this node knows. This is for those who watch.
@@ -402,13 +457,13 @@ impl Bus {
         // In a large cluster the next ping to a node may be many time-outs away. Until it hears of
         // this, a primary without a log may write on, although a replica was elected elsewhere.
         let is_long = |at| now.since(at) >= limit_ms / UNFOLLOWED_PARTS;
-        let is_told = self.told_unfollowed || !self.my().is_primary();
-        if !is_told && self.unfollowed_since.is_some_and(is_long) {
-            self.told_unfollowed = true;
+        let is_told = self.health.told_unfollowed || !self.my().is_primary();
+        if !is_told && self.health.unfollowed_since.is_some_and(is_long) {
+            self.health.told_unfollowed = true;
             self.todo.broadcast = true;
         }
         let is_well = self.is_well();
-        self.todo.view |= std::mem::replace(&mut self.was_well, is_well) != is_well;
+        self.todo.view |= std::mem::replace(&mut self.health.was_well, is_well) != is_well;
     }
 
     /// Whether clients are served, slots permitting.
@@ -422,11 +477,11 @@ impl Bus {
 
     /// Why the cluster is down; `None` if it is ok.
     pub fn down_reason(&self) -> Option<DownReason> {
-        self.down
+        self.health.down
     }
 
     /// How many primaries with slots there are.
     pub fn size(&self) -> usize {
-        self.size
+        self.health.size
     }
 }

@@ -78,8 +78,8 @@ impl Bus {
         info!("Stop replication and turning myself into empty primary.");
         self.become_primary();
         self.source.leave_shard(true);
-        self.migrating.clear();
-        self.importing.clear();
+        self.moves.migrating.clear();
+        self.moves.importing.clear();
         let shard = self.new_shard_id();
         self.table.node_mut(self.me).shard = shard;
         info!("Moving myself to a new shard {shard}.");
@@ -116,8 +116,8 @@ impl Bus {
     pub fn is_replica_of(&self, host: &[u8], port: i64) -> bool {
         let primary = self.my().replica_of.map(|ix| self.table.node(ix));
         primary.is_some_and(|node| {
-            let ports = [node.port, node.tls_port].map(i64::from);
-            node.ip.as_bytes() == host && ports.contains(&port)
+            let ports = [node.addr.port, node.addr.tls_port].map(i64::from);
+            node.addr.ip.as_bytes() == host && ports.contains(&port)
         })
     }
 
@@ -145,9 +145,9 @@ impl Bus {
         me.set(flags::REPLICA, true);
         me.set(flags::MY_PRIMARY_FAIL, failed);
         if !same_history {
-            self.migrating.clear();
-            self.importing.clear();
-            self.vacated = SlotSet::new();
+            self.moves.migrating.clear();
+            self.moves.importing.clear();
+            self.moves.vacated = SlotSet::new();
             self.source.is_foreign = true;
             self.source.heard_at = None;
         }
@@ -177,7 +177,7 @@ impl Bus {
         let (me, other) = (self.my(), self.table.node(claimant));
         // What the old one had given away its successor in our shard has left with it.
         let is_ours = other.shard == me.shard;
-        let keeps = |slot| !(is_ours && self.not_claimed.contains(slot));
+        let keeps = |slot| !(is_ours && self.moves.not_claimed.contains(slot));
         if self.table.node(leader).slots.iter().any(keeps) {
             return false;
         }
@@ -186,7 +186,7 @@ impl Bus {
         let successor = Some(self.present_primary(leader)).filter(|ix| *ix != leader);
         // The claimant's data would replace keys that have come by hand, and are nowhere else. A
         // durable shard is followed like any other: whoever gave way to it keeps a copy that way.
-        let may_move = self.cfg.allow_replica_migration && self.importing.is_empty();
+        let may_move = self.cfg.allow_replica_migration && self.moves.importing.is_empty();
         let Some(next) = successor.or(may_move.then_some(claimant)) else {
             if me.is_primary() {
                 info!(
@@ -204,7 +204,7 @@ impl Bus {
     /// Whether a node has slots that it has not given up.
     pub(super) fn claims_slots(&self, node: Ix) -> bool {
         let mut slots = self.table.node(node).slots.iter();
-        slots.any(|slot| !self.not_claimed.contains(slot))
+        slots.any(|slot| !self.moves.not_claimed.contains(slot))
     }
 
     /// `sender` has spoken for itself, and said that it is of `shard`. If it leads ours, and our primary
@@ -259,20 +259,20 @@ impl Bus {
             return;
         };
         let port = match self.cfg.tls_replication {
-            true => node.tls_port,
-            false => node.port,
+            true => node.addr.tls_port,
+            false => node.addr.port,
         };
         let known = self.source.told.as_ref();
         let is_told =
-            known.is_some_and(|(id, host, at)| (id, host, *at) == (&node.id, &node.ip, port));
+            known.is_some_and(|(id, host, at)| (id, host, *at) == (&node.id, &node.addr.ip, port));
         // Until its address is known, the executor does what it did.
-        if node.ip.is_empty() || port == 0 || (is_told && !self.source.is_foreign) {
+        if node.addr.ip.is_empty() || port == 0 || (is_told && !self.source.is_foreign) {
             return;
         }
-        self.source.told = Some((node.id, node.ip.clone(), port));
+        self.source.told = Some((node.id, node.addr.ip.clone(), port));
         self.actions.push_back(Action::FollowPrimary {
             node: node.id,
-            host: node.ip.clone(),
+            host: node.addr.ip.clone(),
             port,
             is_foreign: std::mem::take(&mut self.source.is_foreign),
         });

@@ -63,7 +63,7 @@ impl Bus {
             warn!(
                 "The clock of node {} ({}:{}) is {ahead_s} s ahead of this node's. Set the one that is \
                  wrong: keys expire by the clock of their primary",
-                node.id, node.ip, node.port
+                node.id, node.addr.ip, node.addr.port
             );
         }
         node.clock_is_ahead = is_ahead;
@@ -84,14 +84,14 @@ impl Bus {
         // Only a leader itself says that it has its quorum again, and it may have told nobody else
         // that it had none.
         let lacks_quorum = node.votes() && node.unfollowed_since.is_some();
-        let is_well = node.is_normal() && node.fail_reports.is_empty() && !lacks_quorum;
-        if !down && is_well && node.ping_sent.is_none() {
+        let is_well = node.is_normal() && node.liveness.fail_reports.is_empty() && !lacks_quorum;
+        if !down && is_well && node.liveness.ping_sent.is_none() {
             // Somebody else had a pong of it: that saves us a ping.
             let told = u64::from(entry.pong_received_s) * 1000;
             if told <= now.unix_ms + CLOCK_TOLERANCE_MS {
                 let at = now.mono_ms.saturating_sub(now.unix_ms.saturating_sub(told));
-                if node.pong_received.is_none_or(|known| at > known) && told != 0 {
-                    node.pong_received = Some(at.min(now.mono_ms));
+                if node.liveness.pong_received.is_none_or(|known| at > known) && told != 0 {
+                    node.liveness.pong_received = Some(at.min(now.mono_ms));
                 }
             }
         }
@@ -154,13 +154,13 @@ impl Bus {
         let shard = ShardId(self.rng.bytes20());
         let mut node = Node::new(entry.node, shard, entry.flags & TOLD_FLAGS, now.mono_ms);
         node.shard_is_guessed = true;
-        node.ip = entry.address.to_owned();
+        node.addr.ip = entry.address.to_owned();
         // Then its own messages say where it is.
         node.set(flags::NOADDR, entry.address.is_empty());
-        (node.port, node.tls_port) = self.ordered_ports(entry.port, entry.other_port);
-        node.bus_port = entry.bus_port;
+        (node.addr.port, node.addr.tls_port) = self.ordered_ports(entry.port, entry.other_port);
+        node.addr.bus_port = entry.bus_port;
         if node.has(flags::FAIL) {
-            node.fail_since = now.mono_ms;
+            node.liveness.fail_since = now.mono_ms;
         }
         self.table.insert(node);
         self.todo.state = true;
@@ -177,7 +177,7 @@ impl Bus {
             // A shard's log knows its members better than somebody who forgot one a while ago.
             let is_member = node.is_followed() || self.members.contains(&gone.node);
             let is_needed = is_member && !node.has(flags::FAIL | flags::PFAIL);
-            let is_full = self.forgotten.len() >= FORGOTTEN_MAX;
+            let is_full = self.forgotten.until.len() >= FORGOTTEN_MAX;
             let stays = ix == self.me || ix == sender || is_needed || is_full;
             if !stays && self.my().replica_of != Some(ix) {
                 info!(
@@ -194,19 +194,25 @@ impl Bus {
         let node = self.table.node_mut(sender);
         let mut news = false;
         for (field, told) in [
-            (&mut node.hostname, &ext.hostname),
-            (&mut node.human_nodename, &ext.human_nodename),
-            (&mut node.availability_zone, &ext.availability_zone),
-            (&mut node.client_ipv4, &ext.client_ipv4),
-            (&mut node.client_ipv6, &ext.client_ipv6),
+            (&mut node.addr.hostname, &ext.hostname),
+            (&mut node.announced.human_nodename, &ext.human_nodename),
+            (
+                &mut node.announced.availability_zone,
+                &ext.availability_zone,
+            ),
+            (&mut node.announced.client_ipv4, &ext.client_ipv4),
+            (&mut node.announced.client_ipv6, &ext.client_ipv6),
         ] {
             if field != told {
                 field.clone_from(told);
                 news = true;
             }
         }
-        if (node.client_port, node.client_tls_port) != (ext.client_port, ext.client_tls_port) {
-            (node.client_port, node.client_tls_port) = (ext.client_port, ext.client_tls_port);
+        if (node.announced.client_port, node.announced.client_tls_port)
+            != (ext.client_port, ext.client_tls_port)
+        {
+            (node.announced.client_port, node.announced.client_tls_port) =
+                (ext.client_port, ext.client_tls_port);
             news = true;
         }
         if let Some(info) = &ext.holdfast {
@@ -252,7 +258,7 @@ impl Bus {
         }
         // Our own shard's name follows our primary's, unless the shard's log gives it.
         if !self.cfg.quorum
-            && self.truth.is_none()
+            && self.log.truth.is_none()
             && ix != self.me
             && self.my().replica_of == Some(ix)
             && self.my().shard != shard

@@ -186,7 +186,7 @@ impl Bus {
     /// Not while another node may claim slots of ours. The replica would take them, too. What it
     /// answers until it hears of that claim would be lost.
     pub(super) fn pause_flag(&self) -> u8 {
-        let is_final = self.manual.is_paused && self.granted.is_empty();
+        let is_final = self.manual.is_paused && self.moves.granted.is_empty();
         match is_final && self.my().is_primary() {
             true => mflags::PAUSED,
             false => 0,
@@ -198,7 +198,7 @@ impl Bus {
         let Some(ix) = candidate.and_then(|id| self.table.lookup(&id)) else {
             return;
         };
-        if let Some(link) = self.table.node(ix).link {
+        if let Some(link) = self.table.node(ix).conn.link {
             self.send_ping(link, MessageType::Ping, now);
         }
     }

@@ -1,11 +1,11 @@
 //! Nodes come and go: MEET, FORGET, RESET.
 
-use super::{Bus, HANDSHAKES_MAX, Ix, NODES_MAX, flags};
+use super::{Bus, HANDSHAKES_MAX, Ix, NODES_MAX, Stray, flags};
 use crate::api::{Action, LinkId, Now};
 use crate::node::Node;
 use crate::wire::{DropReason, Header, Membership, PingBody};
 use holdfast_ids::{NodeId, ShardId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use tracing::{info, warn};
 
@@ -29,6 +29,28 @@ pub enum ForgetError {
     Myself,
     /// It is this node's primary.
     MyPrimary,
+}
+
+/// What the bus remembers about nodes that `CLUSTER FORGET` removed.
+#[derive(Default, Debug)]
+pub(super) struct Forgotten {
+    /// Forgotten nodes, and until when (monotonic milliseconds) they are not added again.
+    pub(super) until: BTreeMap<NodeId, u64>,
+    /// No node that was ever forgotten here had a greater config epoch.
+    pub(super) max_epoch: u64,
+    /// One of them may have been of a shard whose log still owns slots. Or such a shard was forgotten
+    /// before this node came.
+    pub(super) has_log: bool,
+    /// Forgotten nodes that go on speaking.
+    pub(super) strays: BTreeMap<NodeId, Stray>,
+}
+
+impl Forgotten {
+    /// Lifts the bans that have run out. Only a banned node can be a stray.
+    pub fn expire(&mut self, now: Now) {
+        self.until.retain(|_, until| *until > now.mono_ms);
+        self.strays.retain(|node, _| self.until.contains_key(node));
+    }
 }
 
 impl Bus {
@@ -105,9 +127,9 @@ impl Bus {
     fn handshake_with(&self, ip: &str, ports: (u16, u16), bus_port: u16) -> bool {
         self.table.iter().any(|(_, node)| {
             node.has(flags::HANDSHAKE)
-                && node.ip == ip
-                && (node.port, node.tls_port) == ports
-                && node.bus_port == bus_port
+                && node.addr.ip == ip
+                && (node.addr.port, node.addr.tls_port) == ports
+                && node.addr.bus_port == bus_port
         })
     }
 
@@ -139,10 +161,10 @@ impl Bus {
         let shard = ShardId(self.rng.bytes20());
         let mut node = Node::new(id, shard, flags::HANDSHAKE | more, now.mono_ms);
         node.shard_is_guessed = true;
-        node.ip = ip;
-        node.port = port;
-        node.tls_port = tls;
-        node.bus_port = bus_port;
+        node.addr.ip = ip;
+        node.addr.port = port;
+        node.addr.tls_port = tls;
+        node.addr.bus_port = bus_port;
         let ix = self.table.insert(node);
         self.todo.news = true;
         Some(ix)
@@ -159,7 +181,7 @@ impl Bus {
     ) {
         if let Some(ix) = sender {
             let node = self.table.node(ix);
-            if let Some(link) = node.link
+            if let Some(link) = node.conn.link
                 && link != link_id
                 && now.since(node.created) > self.handshake_timeout_ms()
             {
@@ -198,7 +220,7 @@ impl Bus {
         };
         let (port, tls_port) = self.ordered_ports(header.port, header.other_port);
         let ix = self.add_handshake(ip, port, tls_port, header.bus_port, flags, now)?;
-        self.table.node_mut(ix).inbound = Some(link_id);
+        self.table.node_mut(ix).conn.inbound = Some(link_id);
         if let Some(link) = self.links.get_mut(&link_id) {
             link.node = Some(ix);
         }
@@ -207,6 +229,7 @@ impl Bus {
 
     pub(super) fn is_forgotten(&self, node: &NodeId, now: Now) -> bool {
         self.forgotten
+            .until
             .get(node)
             .is_some_and(|until| *until > now.mono_ms)
     }
@@ -234,7 +257,7 @@ impl Bus {
     /// Removes a node that an operator wants forgotten, and does not take it in again for so long.
     pub(super) fn banish(&mut self, ix: Ix, for_ms: u64, now: Now) {
         let node = self.table.node(ix).id;
-        self.forgotten.insert(node, now.mono_ms + for_ms);
+        self.forgotten.until.insert(node, now.mono_ms + for_ms);
         self.keep_claims(ix, now);
         self.remove_node(ix, now);
     }
@@ -265,43 +288,34 @@ impl Bus {
 
     pub(super) fn remove_node(&mut self, ix: Ix, now: Now) {
         let node = self.table.node(ix);
-        for link in [node.link, node.inbound].into_iter().flatten() {
+        for link in [node.conn.link, node.conn.inbound].into_iter().flatten() {
             self.close_link(link, now);
         }
         // Slots that are open towards it stay open towards its shard.
         let successor = self.present_primary(ix);
-        for open in [&mut self.migrating, &mut self.importing] {
+        for open in [&mut self.moves.migrating, &mut self.moves.importing] {
             let peers = open.values_mut().filter(|peer| **peer == ix);
             peers.for_each(|peer| *peer = successor);
             open.retain(|_, peer| *peer != ix);
         }
         let node = self.table.remove(ix);
         // They are nobody's now. What is left here of their keys may be the last copies.
-        self.vacated.subtract(&node.slots);
+        self.moves.vacated.subtract(&node.slots);
         let shard = node.shard;
-        self.forgotten_epoch = self.forgotten_epoch.max(node.config_epoch);
+        self.forgotten.max_epoch = self.forgotten.max_epoch.max(node.config_epoch);
         // A node that has not been heard since our start has not said what it is.
         let is_unknown = !node.heard && !node.has(flags::HANDSHAKE);
-        self.has_forgotten_log |= node.is_of_quorum() || is_unknown;
+        self.forgotten.has_log |= node.is_of_quorum() || is_unknown;
         if !self.table.iter().any(|(_, node)| node.shard == shard) {
             // What it owned is up to an operator now. Should it come back, it says itself what it owns.
-            self.claims.forget(shard);
-            self.claims_version += 1;
+            self.disputes.forget(shard);
         }
         self.changed(false);
     }
 
     /// `CLUSTER RESET`: forgets all nodes, slots and, with a new `id` (a hard reset), all epochs; a shard of its own.
     pub fn reset(&mut self, id: Option<NodeId>, shard: ShardId, now: Now) {
-        self.migrating.clear();
-        self.importing.clear();
-        self.open_in_log.clear();
-        self.not_claimed = Default::default();
-        self.vacated = Default::default();
-        self.dropped = Default::default();
-        self.granted.clear();
-        self.added = Default::default();
-        self.gained.clear();
+        self.moves.clear();
         let mine = self.my().slots.clone();
         for slot in mine.iter() {
             self.table.unassign(slot);
@@ -316,18 +330,13 @@ impl Bus {
         for link in loose {
             self.close_link(link, now);
         }
-        self.forgotten.clear();
-        self.forgotten_epoch = 0;
-        self.has_forgotten_log = false;
-        self.truth = None;
-        self.outranked = Default::default();
-        self.claims = Default::default();
-        self.claims_version += 1;
-        self.drawn = None;
-        self.strays.clear();
-        self.leader_wanted = None;
+        self.forgotten = Forgotten::default();
+        self.log.truth = None;
+        self.log.outranked = Default::default();
+        self.disputes.clear();
+        self.log.leader_wanted = None;
         self.has_met_nobody = true;
-        self.is_back = false;
+        self.health.is_back = false;
         self.forget_failovers();
         self.source.leave_shard(self.my().is_replica());
         if let Some(id) = id {

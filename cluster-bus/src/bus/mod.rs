@@ -27,7 +27,6 @@ mod send;
 mod tick;
 
 use crate::api::{Action, BusConfig, LinkId, Now, OtherNode, ShardTruth, Stats};
-use crate::claim::SlotClaims;
 use crate::conf::{NodesConf, OpenSlots};
 use crate::node::{Ix, Node, Table};
 use crate::rng::Rng;
@@ -39,6 +38,7 @@ pub use debug::Hindrance;
 pub use following::ReplicateError;
 pub use manual::{Failover, FailoverError};
 pub use membership::{ForgetError, MeetError};
+pub(crate) use orphans::ReplicaHistory;
 pub use own::{EpochError, SlotError};
 pub use tick::TICK_MS;
 
@@ -151,94 +151,17 @@ pub struct Bus {
     next_link: u64,
     current_epoch: u64,
     last_vote_epoch: u64,
-    /// `None`: the cluster is ok.
-    down: Option<DownReason>,
-    safe_to_vote: bool,
-    size: usize,
-    started: u64,
-    /// It was in a cluster before its start.
-    is_back: bool,
-    /// Since its start it has learned by which address others come.
-    is_located: bool,
-    /// Until then: since when they have come by another one than it knows.
-    elsewhere_since: Option<u64>,
-    minority_at: Option<u64>,
-    /// The same, but for a node that did not know any primary with slots yet. Or when a silence ended:
-    /// see [`Bus::end_silence`].
-    cut_off_at: Option<u64>,
-    /// When anybody was heard last.
-    heard_at: Option<u64>,
-    returned_at: Option<u64>,
-    /// Forgotten nodes, and until when (monotonic milliseconds) they are not added again.
-    forgotten: BTreeMap<NodeId, u64>,
-    /// No node that was ever forgotten here had a greater config epoch.
-    forgotten_epoch: u64,
-    /// One of them may have been of a shard whose log still owns slots. Or such a shard was forgotten
-    /// before this node came.
-    has_forgotten_log: bool,
+    health: failure::Health,
+    own_address: receive::AddressDiscovery,
+    forgotten: membership::Forgotten,
     members: BTreeSet<NodeId>,
-    migrating: BTreeMap<u16, Ix>,
-    importing: BTreeMap<u16, Ix>,
-    /// Under `durability quorum`: the slots that are open by the shard's log. The other nodes may
-    /// have been forgotten here.
-    open_in_log: OpenSlots,
-    /// Slots that their owner no longer claims: not to be spread as its own.
-    not_claimed: SlotSet,
-    /// Under `durability async`: slots that this node's shard has lost, and to which no key can have
-    /// come since. What is left here of their keys goes by [`Bus::drop_lost_keys`].
-    vacated: SlotSet,
-    /// Of these, those whose keys the executor was told to delete since this node leads.
-    dropped: SlotSet,
-    /// Under `durability async`: slots of ours that a shard may claim, whatever its epoch is.
-    granted: BTreeMap<u16, ShardId>,
-    /// Under `durability async`: slots that an operator has added here, and that others may have.
-    added: SlotSet,
-    /// When the last of them were.
-    added_at: u64,
-    /// Slots that such a grant brought us, or that came by hand, until the shard that gave them
-    /// says that it has them no more.
-    gained: BTreeMap<u16, ShardId>,
-    /// Under `durability quorum`: what the shard's log says, without `outranked`.
-    truth: Option<ShardTruth>,
-    /// Slots that the shard's log owns, and to which another shard has a newer claim.
-    outranked: SlotSet,
-    /// What our shard's log owns, as other nodes are told: see [`crate::wire::encode_owned`].
-    owned: Vec<u8>,
-    /// How many of its slots have been settled in a cluster.
-    settled: usize,
-    /// The newest claims of all shards that were heard of.
-    claims: SlotClaims,
-    /// How often they have changed.
-    claims_version: u64,
-    /// The last epoch that was drawn for slots, and the cluster's since then if only this node has
-    /// raised it: then the next slots may have the same one.
-    drawn: Option<(u64, u64)>,
-    /// Forgotten nodes that go on speaking.
-    strays: BTreeMap<NodeId, Stray>,
+    moves: own::SlotMoves,
+    log: own::LogState,
+    disputes: disputes::Disputes,
     /// Since its first start or the last reset: nobody disputes what it is given, whatever its epochs are.
     has_met_nobody: bool,
-    /// Whoever knows that our slots were given to others has had the time to say so.
-    introduced: bool,
-    /// When this node led its shard for the first time since its start, under `durability quorum`.
-    led_since: Option<u64>,
-    lines: Vec<u64>,
-    /// When another member was heard last that leads our shard with our line.
-    line_served_at: Option<u64>,
-    other_line: Option<NodeId>,
-    rival: Option<NodeId>,
-    is_outlived: bool,
-    /// A leader that the log names and the table does not know yet.
-    leader_wanted: Option<NodeId>,
-    /// When our claim was last raised above a foreign one.
-    reclaimed_at: Option<u64>,
-    /// Since when no quorum has followed this node, while it leads.
-    unfollowed_since: Option<u64>,
-    /// All others were told so.
-    told_unfollowed: bool,
-    /// What [`Bus::is_well`] said at the last tick.
-    was_well: bool,
-    /// When the last tick was.
-    ticked_at: Option<u64>,
+    lineage: rivals::Lineage,
+    ticks: tick::Ticks,
     /// Under `durability async`: whose data this node copies.
     source: following::Source,
     election: election::Election,
@@ -249,10 +172,6 @@ pub struct Bus {
     todo: Todo,
     actions: VecDeque<Action>,
     view_version: u64,
-    iteration: u64,
-    /// Not before this tick is `nodes.conf` written for [`Bus::note`] alone.
-    news_due: u64,
-    suspects: usize,
     stats: Stats,
 }
 
@@ -277,18 +196,18 @@ impl Bus {
         let (table, me) = conf.to_table(now);
         let mut bus = Bus::with_table(cfg, table, me, seed, now);
         bus.last_vote_epoch = conf.last_vote_epoch;
-        bus.claims = conf.taken.clone();
+        bus.disputes = disputes::Disputes::with_claims(conf.taken.clone());
         bus.has_met_nobody = conf.has_met_nobody;
-        bus.is_back = !conf.has_met_nobody;
+        bus.health.is_back = !conf.has_met_nobody;
         bus.current_epoch = conf.current_epoch.max(bus.max_epoch());
-        bus.forgotten_epoch = bus.current_epoch;
-        bus.has_forgotten_log = !bus.has_met_nobody;
+        bus.forgotten.max_epoch = bus.current_epoch;
+        bus.forgotten.has_log = !bus.has_met_nobody;
         for ix in bus.table.places() {
             let node = bus.table.node_mut(ix);
             // A suspicion of this node's own, from before: it may have been the one that was cut off.
             node.set(flags::PFAIL, false);
             // Its first slots are no news.
-            node.had_slots = node.slot_count > 0;
+            node.history.had_slots = node.slot_count > 0;
         }
         // Earlier builds wrote that when its shard had removed it. Nobody would ever clear it.
         bus.table.node_mut(bus.me).set(flags::FAIL, false);
@@ -304,18 +223,18 @@ impl Bus {
         }
         for (slot, node) in &conf.migrating {
             if let Some(ix) = bus.table.lookup(node) {
-                bus.migrating.insert(*slot, ix);
+                bus.moves.migrating.insert(*slot, ix);
             }
         }
         for (slot, node) in &conf.importing {
             if let Some(ix) = bus.table.lookup(node) {
-                bus.importing.insert(*slot, ix);
+                bus.moves.importing.insert(*slot, ix);
             }
         }
         if !bus.cfg.quorum {
             // The last life may have ended before their keys were gone. Or the data file is older
             // than that.
-            bus.vacated.clone_from(&conf.vacated);
+            bus.moves.vacated.clone_from(&conf.vacated);
         }
         bus
     }
@@ -335,53 +254,16 @@ impl Bus {
             next_link: 1,
             current_epoch: 0,
             last_vote_epoch: 0,
-            down: Some(DownReason::NotCovered),
-            safe_to_vote: false,
-            size: 1,
-            started: now.mono_ms,
-            is_back: false,
-            is_located: false,
-            elsewhere_since: None,
-            minority_at: None,
-            cut_off_at: None,
-            heard_at: None,
-            returned_at: None,
-            forgotten: BTreeMap::new(),
-            forgotten_epoch: 0,
-            has_forgotten_log: false,
+            health: failure::Health::new(now),
+            own_address: receive::AddressDiscovery::default(),
+            forgotten: membership::Forgotten::default(),
             members: BTreeSet::new(),
-            migrating: BTreeMap::new(),
-            importing: BTreeMap::new(),
-            open_in_log: OpenSlots::new(),
-            not_claimed: SlotSet::new(),
-            vacated: SlotSet::new(),
-            dropped: SlotSet::new(),
-            granted: BTreeMap::new(),
-            added: SlotSet::new(),
-            added_at: 0,
-            gained: BTreeMap::new(),
-            truth: None,
-            outranked: SlotSet::new(),
-            owned: Vec::new(),
-            settled: 0,
-            claims: SlotClaims::default(),
-            claims_version: 0,
-            drawn: None,
-            strays: BTreeMap::new(),
+            moves: own::SlotMoves::default(),
+            log: own::LogState::default(),
+            disputes: disputes::Disputes::default(),
             has_met_nobody: false,
-            introduced: false,
-            led_since: None,
-            lines: Vec::new(),
-            line_served_at: None,
-            other_line: None,
-            rival: None,
-            is_outlived: false,
-            leader_wanted: None,
-            reclaimed_at: None,
-            unfollowed_since: None,
-            told_unfollowed: false,
-            was_well: false,
-            ticked_at: None,
+            lineage: rivals::Lineage::default(),
+            ticks: tick::Ticks::default(),
             source: Default::default(),
             election: Default::default(),
             manual: Default::default(),
@@ -394,9 +276,6 @@ impl Bus {
             },
             actions: VecDeque::new(),
             view_version: 0,
-            iteration: 0,
-            news_due: 0,
-            suspects: 0,
             stats: Stats::default(),
         };
         bus.reconfigure(cfg);
@@ -410,19 +289,21 @@ impl Bus {
             true,
         );
         me.set(flags::NOFAILOVER, cfg.no_failover);
-        me.hostname.clone_from(&cfg.hostname);
-        me.human_nodename.clone_from(&cfg.human_nodename);
-        me.availability_zone.clone_from(&cfg.availability_zone);
-        me.client_ipv4.clone_from(&cfg.client_ipv4);
-        me.client_ipv6.clone_from(&cfg.client_ipv6);
-        me.client_port = cfg.client_port;
-        me.client_tls_port = cfg.client_tls_port;
-        me.port = cfg.port;
-        me.tls_port = cfg.tls_port;
-        me.bus_port = cfg.bus_port;
+        me.addr.hostname.clone_from(&cfg.hostname);
+        me.announced.human_nodename.clone_from(&cfg.human_nodename);
+        me.announced
+            .availability_zone
+            .clone_from(&cfg.availability_zone);
+        me.announced.client_ipv4.clone_from(&cfg.client_ipv4);
+        me.announced.client_ipv6.clone_from(&cfg.client_ipv6);
+        me.announced.client_port = cfg.client_port;
+        me.announced.client_tls_port = cfg.client_tls_port;
+        me.addr.port = cfg.port;
+        me.addr.tls_port = cfg.tls_port;
+        me.addr.bus_port = cfg.bus_port;
         // One that is taken back is not told any more. Others say where they reach this node.
         if !cfg.announce_ip.is_empty() || !self.cfg.announce_ip.is_empty() {
-            me.ip.clone_from(&cfg.announce_ip);
+            me.addr.ip.clone_from(&cfg.announce_ip);
         }
         me.is_holdfast = true;
         me.witness = Some(cfg.witness);
@@ -489,7 +370,7 @@ impl Bus {
     /// Notes that `nodes.conf` has changed: written at the next tick, or with `sync` before anything else leaves.
     fn save(&mut self, sync: bool) {
         if let Some(leader) = self.my_leader() {
-            self.vacated.subtract(&self.table.node(leader).slots);
+            self.moves.vacated.subtract(&self.table.node(leader).slots);
         }
         self.todo.save = true;
         self.todo.sync |= sync;
@@ -597,9 +478,9 @@ impl Bus {
         if let (false, Some(ix)) = (link.inbound, link.node) {
             let (up, by_name) = (link.up, link.by_name);
             let node = self.table.node_mut(ix);
-            node.await_answer(now);
+            node.liveness.await_answer(now);
             // Address and name are tried in turns.
-            node.try_name = !up && !by_name;
+            node.conn.try_name = !up && !by_name;
             node.asked = true;
             if self.cfg.server && self.table.node(ix).has(flags::HANDSHAKE) {
                 // It is greeted anew in a moment, if it is wanted still.
@@ -634,12 +515,12 @@ impl Bus {
         };
         let Some(ix) = link.node else { return };
         let node = self.table.node_mut(ix);
-        if node.link == Some(id) {
-            node.link = None;
+        if node.conn.link == Some(id) {
+            node.conn.link = None;
         }
-        if node.inbound == Some(id) {
-            node.inbound = None;
-            node.inbound_freed = now.mono_ms;
+        if node.conn.inbound == Some(id) {
+            node.conn.inbound = None;
+            node.conn.inbound_freed = now.mono_ms;
         }
     }
 
@@ -692,13 +573,13 @@ impl Bus {
     /// What the log calls a node beside its id: the name that an operator has given it, or its address.
     fn human_name(&self, ix: Ix) -> String {
         let node = self.table.node(ix);
-        if !node.human_nodename.is_empty() {
-            return node.human_nodename.clone();
+        if !node.announced.human_nodename.is_empty() {
+            return node.announced.human_nodename.clone();
         }
-        let (port, _) = self.ordered_ports(node.port, node.tls_port);
-        match node.ip.contains(':') {
-            true => format!("[{}]:{port}", node.ip),
-            false => format!("{}:{port}", node.ip),
+        let (port, _) = self.ordered_ports(node.addr.port, node.addr.tls_port);
+        match node.addr.ip.contains(':') {
+            true => format!("[{}]:{port}", node.addr.ip),
+            false => format!("{}:{port}", node.addr.ip),
         }
     }
 
@@ -712,7 +593,7 @@ impl Bus {
     }
 
     pub(crate) fn shard_truth(&self) -> Option<&ShardTruth> {
-        self.truth.as_ref()
+        self.log.truth.as_ref()
     }
 
     pub(crate) fn table(&self) -> &Table {
@@ -728,15 +609,15 @@ impl Bus {
     }
 
     pub(crate) fn open_slots(&self) -> (&BTreeMap<u16, Ix>, &BTreeMap<u16, Ix>) {
-        (&self.migrating, &self.importing)
+        (&self.moves.migrating, &self.moves.importing)
     }
 
     pub(crate) fn open_in_log(&self) -> &OpenSlots {
-        &self.open_in_log
+        &self.moves.open_in_log
     }
 
     pub(crate) fn vacated(&self) -> &SlotSet {
-        &self.vacated
+        &self.moves.vacated
     }
 
     pub(crate) fn has_met_nobody(&self) -> bool {
@@ -749,7 +630,8 @@ impl Bus {
 
     /// Whether a link of ours to the node stands.
     pub(crate) fn is_linked(&self, node: &Node) -> bool {
-        node.link
+        node.conn
+            .link
             .and_then(|link| self.links.get(&link))
             .is_some_and(|link| link.up)
     }

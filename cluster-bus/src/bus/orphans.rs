@@ -13,6 +13,17 @@ const SPARE_MIN: usize = 2;
 /// Of each primary that has replicas, how many of them have not failed.
 type Working = BTreeMap<Ix, usize>;
 
+/// What replica migration remembers about a primary between ticks.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct ReplicaHistory {
+    /// Under `durability async`: it had replicas, and slots, at the last tick.
+    had_replicas: bool,
+    /// See `had_replicas`.
+    pub had_slots: bool,
+    /// Since when it has been a primary whose replicas have all failed or gone.
+    orphaned_since: Option<u64>,
+}
+
 impl Bus {
     /// What is due with each tick.
     pub(super) fn tend_replicas(&mut self, now: Now) {
@@ -39,21 +50,25 @@ impl Bus {
             let (has_replicas, has_slots) = (working.contains_key(&ix), node.slot_count > 0);
             if has_replicas {
                 node.set(flags::MIGRATE_TO, true);
-            } else if node.had_replicas {
+            } else if node.history.had_replicas {
                 // The last one was taken away. It has not failed.
                 node.set(flags::MIGRATE_TO, false);
-            } else if has_slots && !node.had_slots && !working.is_empty() && node.is_primary() {
+            } else if has_slots
+                && !node.history.had_slots
+                && !working.is_empty()
+                && node.is_primary()
+            {
                 // A new shard, where others have replicas.
                 node.set(flags::MIGRATE_TO, true);
             }
-            (node.had_replicas, node.had_slots) = (has_replicas, has_slots);
+            (node.history.had_replicas, node.history.had_slots) = (has_replicas, has_slots);
             let is_orphan = node.is_primary()
                 && !node.has(flags::FAIL)
                 && node.has(flags::MIGRATE_TO)
                 && !node.is_of_quorum()
                 && working.get(&ix).is_none_or(|count| *count == 0);
-            let since = node.orphaned_since.unwrap_or(now.mono_ms);
-            node.orphaned_since = is_orphan.then_some(since);
+            let since = node.history.orphaned_since.unwrap_or(now.mono_ms);
+            node.history.orphaned_since = is_orphan.then_some(since);
         }
     }
 
@@ -66,7 +81,7 @@ impl Bus {
             return;
         }
         let is_orphan = |(_, node): &(Ix, &crate::node::Node)| {
-            node.slot_count > 0 && node.orphaned_since.is_some()
+            node.slot_count > 0 && node.history.orphaned_since.is_some()
         };
         let Some((orphan, _)) = self.table.iter().find(is_orphan) else {
             return;
@@ -105,7 +120,7 @@ impl Bus {
         }
         let node = self.table.node(orphan);
         let is_late = |since| now.since(since) > MOVE_DELAY_MS;
-        if node.orphaned_since.is_some_and(is_late) {
+        if node.history.orphaned_since.is_some_and(is_late) {
             info!(
                 "Migrating to orphaned primary {} in shard {}",
                 node.id, node.shard

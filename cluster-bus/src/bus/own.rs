@@ -2,7 +2,7 @@
 
 use super::{Bus, Ix, flags};
 use crate::api::{Action, Now, ShardTruth};
-use crate::conf::open_slots;
+use crate::conf::{OpenSlots, open_slots};
 use crate::node::Node;
 use crate::wire::encode_owned;
 use holdfast_ids::{NodeId, SETTLED, SLOTS, ShardId, ShardRole, SlotSet};
@@ -27,10 +27,67 @@ pub enum EpochError {
     NotZero,
 }
 
+/// Slots that are entering or leaving this node's shard, or have recently done so.
+#[derive(Default, Debug)]
+pub(super) struct SlotMoves {
+    pub(super) migrating: BTreeMap<u16, Ix>,
+    pub(super) importing: BTreeMap<u16, Ix>,
+    /// Under `durability quorum`: the slots that are open by the shard's log. The other nodes may
+    /// have been forgotten here.
+    pub(super) open_in_log: OpenSlots,
+    /// Slots that their owner no longer claims: not to be spread as its own.
+    pub(super) not_claimed: SlotSet,
+    /// Under `durability async`: slots that this node's shard has lost, and to which no key can have
+    /// come since. What is left here of their keys goes by [`Bus::drop_lost_keys`].
+    pub(super) vacated: SlotSet,
+    /// Of these, those whose keys the executor was told to delete since this node leads.
+    pub(super) dropped: SlotSet,
+    /// Under `durability async`: slots of ours that a shard may claim, whatever its epoch is.
+    pub(super) granted: BTreeMap<u16, ShardId>,
+    /// Under `durability async`: slots that an operator has added here, and that others may have.
+    added: SlotSet,
+    /// When the last of them were.
+    added_at: u64,
+    /// Slots that such a grant brought us, or that came by hand, until the shard that gave them
+    /// says that it has them no more.
+    pub(super) gained: BTreeMap<u16, ShardId>,
+}
+
+impl SlotMoves {
+    /// Forgets all moves.
+    pub fn clear(&mut self) {
+        self.migrating.clear();
+        self.importing.clear();
+        self.open_in_log.clear();
+        self.not_claimed = Default::default();
+        self.vacated = Default::default();
+        self.dropped = Default::default();
+        self.granted.clear();
+        self.added = Default::default();
+        self.gained.clear();
+    }
+}
+
+/// Under `durability quorum`: the state that the shard's log last reported.
+#[derive(Default, Debug)]
+pub(super) struct LogState {
+    /// Under `durability quorum`: what the shard's log says, without `outranked`.
+    pub(super) truth: Option<ShardTruth>,
+    /// Slots that the shard's log owns, and to which another shard has a newer claim.
+    pub(super) outranked: SlotSet,
+    /// What our shard's log owns, as other nodes are told: see [`crate::wire::encode_owned`].
+    pub(super) owned: Vec<u8>,
+    /// How many of its slots have been settled in a cluster.
+    pub(super) settled: usize,
+    /// A leader that the log names and the table does not know yet.
+    pub(super) leader_wanted: Option<NodeId>,
+}
+
 impl Bus {
     /// Under `durability quorum`: leads its shard, by the log.
     pub(super) fn leads(&self) -> bool {
-        self.truth
+        self.log
+            .truth
             .as_ref()
             .is_some_and(|truth| truth.role == ShardRole::Primary)
     }
@@ -42,17 +99,17 @@ impl Bus {
     /// While no leader is known, or only a witness that will hand its leadership over, this node goes on saying on the bus
     /// what it said before: a witness is nobody's primary there.
     pub fn set_self(&mut self, mut truth: ShardTruth, now: Now) {
-        self.outranked = truth.outranked(&truth.slots, &self.claims);
-        truth.slots.subtract(&self.outranked);
-        if self.truth.as_ref() == Some(&truth) {
+        self.log.outranked = truth.outranked(&truth.slots, self.disputes.claims());
+        truth.slots.subtract(&self.log.outranked);
+        if self.log.truth.as_ref() == Some(&truth) {
             return;
         }
-        let known = self.truth.as_ref().map(|truth| &truth.claims);
+        let known = self.log.truth.as_ref().map(|truth| &truth.claims);
         if known != Some(&truth.claims) {
-            self.owned = encode_owned(&truth.claims);
+            self.log.owned = encode_owned(&truth.claims);
             let claims = truth.claims.iter();
             let settled = claims.filter(|claim| claim.epoch.taken >= SETTLED);
-            self.settled = settled.map(|c| usize::from(c.last - c.first) + 1).sum();
+            self.log.settled = settled.map(|c| usize::from(c.last - c.first) + 1).sum();
         }
         let led = self.leads();
         let me = self.me;
@@ -67,14 +124,14 @@ impl Bus {
         if truth.role != ShardRole::Witness {
             self.enter_shard(truth.shard);
         }
-        if truth.leaves_more_than(self.truth.as_ref()) {
+        if truth.leaves_more_than(self.log.truth.as_ref()) {
             // What was handed off and is taken again needs a greater epoch than it had. This node
             // may hear of the hand-off between two terms in which it leads.
-            self.drawn = None;
+            self.disputes.drawn = None;
         }
         match truth.role {
             ShardRole::Primary => {
-                self.leader_wanted = None;
+                self.log.leader_wanted = None;
                 let mut slots = truth.slots.clone();
                 for slot in truth.leaving.iter().flat_map(|(leaving, _)| leaving.iter()) {
                     // Still answered for by this shard, unless its new owner has claimed it already.
@@ -83,7 +140,7 @@ impl Bus {
                         slots.insert(slot);
                     }
                 }
-                self.truth = Some(truth);
+                self.log.truth = Some(truth);
                 let has_lost = self.lead(&slots, led);
                 // Whoever has them now may have said so before this node believed it.
                 if !self.ask_for_claims(now) && has_lost && !led {
@@ -92,19 +149,19 @@ impl Bus {
             }
             ShardRole::Replica => {
                 let leader = truth.primary;
-                self.truth = Some(truth);
-                self.leader_wanted = leader.filter(|leader| *leader != self.my().id);
+                self.log.truth = Some(truth);
+                self.log.leader_wanted = leader.filter(|leader| *leader != self.my().id);
                 self.todo.view = true;
                 self.follow_wanted_leader(now);
             }
-            ShardRole::Witness => self.truth = Some(truth),
+            ShardRole::Witness => self.log.truth = Some(truth),
             ShardRole::Removed => {
                 // What it says of slots and leaders is as old as its data.
                 for slot in self.my().slots.clone().iter() {
                     self.table.unassign(slot);
                 }
-                self.leader_wanted = None;
-                self.truth = Some(truth);
+                self.log.leader_wanted = None;
+                self.log.truth = Some(truth);
             }
         }
     }
@@ -116,7 +173,7 @@ impl Bus {
             self.table.node_mut(self.me).shard = shard;
             // Others may remember the old shard's claim to a slot that this one is given next. Of
             // two under one epoch the names of the shards decide.
-            self.drawn = None;
+            self.disputes.drawn = None;
             self.save(true);
         }
     }
@@ -124,13 +181,13 @@ impl Bus {
     /// Under `durability quorum`: another node leads the shard, or nobody. For when the log's word on the
     /// slots has to wait: until then this node does not defend them any more.
     pub fn step_down(&mut self, leader: Option<NodeId>, now: Now) {
-        let Some(mut truth) = self.truth.clone() else {
+        let Some(mut truth) = self.log.truth.clone() else {
             return;
         };
         // An old leader mostly hears first that it leads no longer, and then who does.
         if matches!(truth.role, ShardRole::Primary | ShardRole::Replica) {
             (truth.role, truth.primary) = (ShardRole::Replica, leader);
-            truth.slots.extend(&self.outranked);
+            truth.slots.extend(&self.log.outranked);
             self.set_self(truth, now);
         }
     }
@@ -152,10 +209,10 @@ impl Bus {
             return;
         }
         info.followed = followed;
-        self.unfollowed_since = (!followed).then_some(now.mono_ms);
+        self.health.unfollowed_since = (!followed).then_some(now.mono_ms);
         if followed {
             // Who was told of the silence need not wait for the next ping.
-            self.todo.broadcast |= std::mem::take(&mut self.told_unfollowed);
+            self.todo.broadcast |= std::mem::take(&mut self.health.told_unfollowed);
         }
     }
 
@@ -180,8 +237,8 @@ impl Bus {
         gained.subtract(&self.my().slots);
         for slot in gained.iter() {
             self.table.assign(slot, me);
-            self.importing.remove(&slot);
-            self.not_claimed.remove(slot);
+            self.moves.importing.remove(&slot);
+            self.moves.not_claimed.remove(slot);
         }
         if gained.is_empty() && gone.is_empty() && led {
             return false;
@@ -192,7 +249,7 @@ impl Bus {
             let before = self.max_epoch();
             self.current_epoch = before.saturating_add(1);
             self.table.node_mut(me).config_epoch = self.current_epoch;
-            if let Some((_, latest)) = &mut self.drawn
+            if let Some((_, latest)) = &mut self.disputes.drawn
                 && *latest == before
             {
                 *latest = self.current_epoch;
@@ -208,19 +265,20 @@ impl Bus {
         self.changed(false);
         self.todo.broadcast = true;
         // Its followers' answers may wait to be looked at. The others are told once they are.
-        self.told_unfollowed |= !self.my().is_followed();
+        self.health.told_unfollowed |= !self.my().is_followed();
         !gone.is_empty()
     }
 
     /// Becomes the replica of the leader that the log names, as soon as the table knows that node.
     pub(super) fn follow_wanted_leader(&mut self, _now: Now) {
         let Some(leader) = self
+            .log
             .leader_wanted
             .and_then(|leader| self.table.lookup(&leader))
         else {
             return;
         };
-        self.leader_wanted = None;
+        self.log.leader_wanted = None;
         if self.table.node(leader).is_witness() {
             return;
         }
@@ -230,7 +288,7 @@ impl Bus {
         }
         // Slots of this shard's go with its leadership; their old owner may be dead, and the leader's own word is on its way.
         let mut moving = self.my().slots.clone();
-        if let Some(truth) = &self.truth {
+        if let Some(truth) = &self.log.truth {
             moving.extend(&truth.slots);
         }
         let shard = self.my().shard;
@@ -252,7 +310,7 @@ impl Bus {
             false,
         );
         node.set(flags::REPLICA, true);
-        if let Some(shard) = self.truth.as_ref().map(|truth| truth.shard) {
+        if let Some(shard) = self.log.truth.as_ref().map(|truth| truth.shard) {
             self.table.node_mut(leader).shard = shard;
         }
         info!("Following node {}", self.table.node(leader).id);
@@ -265,11 +323,11 @@ impl Bus {
     /// then sent there at once. A node that the table does not know leaves them without an owner.
     pub fn hand_over(&mut self, slots: &SlotSet, to: &NodeId) {
         // What was handed off and is taken again needs a greater epoch than it had.
-        self.drawn = None;
+        self.disputes.drawn = None;
         let target = self.table.lookup(to).filter(|ix| *ix != self.me);
         let shard = self.my().shard;
         for slot in slots.iter() {
-            self.migrating.remove(&slot);
+            self.moves.migrating.remove(&slot);
             // A node that starts reads old decisions again. The slots may have moved on since.
             let elsewhere = |ix| self.table.node(ix).shard != shard;
             if self.table.owner(slot).is_some_and(elsewhere) {
@@ -279,9 +337,9 @@ impl Bus {
                 Some(ix) => self.table.assign(slot, ix),
                 None => drop(self.table.unassign(slot)),
             }
-            self.not_claimed.remove(slot);
+            self.moves.not_claimed.remove(slot);
         }
-        if let Some(truth) = &mut self.truth {
+        if let Some(truth) = &mut self.log.truth {
             truth.slots.subtract(slots);
         }
         self.changed(true);
@@ -291,7 +349,11 @@ impl Bus {
     /// Whether a slot has no owner. One that our shard has handed to another one of which no node is left has none.
     pub fn is_unassigned(&self, slot: u16) -> bool {
         let is_lost = || {
-            let to = self.truth.as_ref().and_then(|truth| truth.leaves_to(slot));
+            let to = self
+                .log
+                .truth
+                .as_ref()
+                .and_then(|truth| truth.leaves_to(slot));
             let may_be_of = |node: &Node, shard| node.shard == shard || node.shard_is_guessed;
             to.is_some_and(|to| !self.table.iter().any(|(_, node)| may_be_of(node, to)))
         };
@@ -339,11 +401,11 @@ impl Bus {
         }
         for slot in slots.iter() {
             self.table.assign(slot, self.me);
-            self.importing.remove(&slot);
-            self.not_claimed.remove(slot);
+            self.moves.importing.remove(&slot);
+            self.moves.not_claimed.remove(slot);
         }
-        self.added.extend(slots);
-        self.added_at = now.mono_ms;
+        self.moves.added.extend(slots);
+        self.moves.added_at = now.mono_ms;
         self.outbid_forgotten(now);
         self.changed(true);
         Ok(())
@@ -356,10 +418,10 @@ impl Bus {
     /// epoch grows no further than it has to. Above that of the election it would take all slots
     /// back, and what was written since would be lost.
     pub(super) fn outbid_forgotten(&mut self, now: Now) {
-        if self.added.is_empty() || self.manual.is_under_way() || self.awaits_owners(now) {
+        if self.moves.added.is_empty() || self.manual.is_under_way() || self.awaits_owners(now) {
             return;
         }
-        let added = std::mem::take(&mut self.added);
+        let added = std::mem::take(&mut self.moves.added);
         let added: SlotSet = added
             .iter()
             .filter(|slot| self.my().slots.contains(*slot))
@@ -367,7 +429,7 @@ impl Bus {
         if added.is_empty() {
             return;
         }
-        let (mine, theirs) = (self.my().config_epoch, self.forgotten_epoch);
+        let (mine, theirs) = (self.my().config_epoch, self.forgotten.max_epoch);
         if !self.has_met_nobody && mine <= theirs {
             // Nobody takes the place of a node that had no slots, and has no replica since.
             let had_slots = self.my().slots.len() > added.len();
@@ -378,7 +440,7 @@ impl Bus {
                 self.take_epoch(theirs.saturating_add(1));
             }
         }
-        if self.has_forgotten_log {
+        if self.forgotten.has_log {
             self.take_from_logs(&added);
         }
     }
@@ -390,7 +452,7 @@ impl Bus {
     /// Such a node may be lost for good. If this one waited for it, a shard whose slots were given
     /// up could return and take them from here.
     fn awaits_owners(&self, now: Now) -> bool {
-        let is_told = now.since(self.added_at) >= self.cfg.node_timeout_ms;
+        let is_told = now.since(self.moves.added_at) >= self.cfg.node_timeout_ms;
         let is_told = is_told && self.reaches_majority();
         self.newcomer(now).is_some() || !is_told && self.unknown_peer().is_some()
     }
@@ -400,12 +462,13 @@ impl Bus {
     pub fn del_slots(&mut self, slots: &SlotSet) {
         for slot in slots.iter() {
             if !self
+                .log
                 .truth
                 .as_ref()
                 .is_some_and(|truth| truth.slots.contains(slot))
             {
                 self.table.unassign(slot);
-                self.importing.remove(&slot);
+                self.moves.importing.remove(&slot);
             }
         }
         self.changed(true);
@@ -418,19 +481,20 @@ impl Bus {
             return;
         };
         if self
+            .log
             .truth
             .as_ref()
             .is_some_and(|truth| truth.slots.contains(slot))
-            || (self.truth.is_some() && ix == self.me)
+            || (self.log.truth.is_some() && ix == self.me)
         {
             return;
         }
         let before = self.table.owner(slot);
         let leader = self.my_leader();
         let is_ours = ix == self.me || !self.cfg.quorum && Some(ix) == leader;
-        let is_open =
-            self.migrating.contains_key(&slot) || is_ours && self.importing.contains_key(&slot);
-        if before == Some(ix) && !is_open && !self.not_claimed.contains(slot) {
+        let is_open = self.moves.migrating.contains_key(&slot)
+            || is_ours && self.moves.importing.contains_key(&slot);
+        if before == Some(ix) && !is_open && !self.moves.not_claimed.contains(slot) {
             // Its own claim was here first. Tools tell every primary: there is nothing to save.
             return;
         }
@@ -440,20 +504,20 @@ impl Bus {
             self.note_vacated(slot);
         }
         self.table.assign(slot, ix);
-        self.migrating.remove(&slot);
-        self.not_claimed.remove(slot);
+        self.moves.migrating.remove(&slot);
+        self.moves.not_claimed.remove(slot);
         if was_mine && self.follow_successor(ix) {
             return;
         }
         // A primary tells its replicas before it takes the slot, and may fail in between. So there
         // the slot stays open until the primary claims it: see `Bus::close_taken_slots`.
-        if ix == self.me && self.importing.remove(&slot).is_some() {
+        if ix == self.me && self.moves.importing.remove(&slot).is_some() {
             // Its owner may take a greater epoch before it hears of this, as in `take_granted`. No
             // claim counts against a log.
             let source = before.map(|ix| self.table.node(ix));
             let source = source.filter(|it| it.shard != self.my().shard && self.has_no_log(&it.id));
             if let Some(shard) = source.map(|it| it.shard) {
-                self.gained.insert(slot, shard);
+                self.moves.gained.insert(slot, shard);
             }
             self.bump_epoch();
             self.todo.broadcast = true;
@@ -466,12 +530,13 @@ impl Bus {
     /// do with, and the new owner has claimed it. Then it changes nothing here. Nor need replicas
     /// hear of it: in this node's place they would claim no more than its slots.
     pub fn moved_elsewhere(&self, slot: u16, node: &NodeId) -> bool {
-        let is_open = self.migrating.contains_key(&slot) || self.importing.contains_key(&slot);
+        let is_open =
+            self.moves.migrating.contains_key(&slot) || self.moves.importing.contains_key(&slot);
         let ix = self.table.lookup(node);
         ix.is_some_and(|ix| self.table.node(ix).shard != self.my().shard)
             && self.table.owner(slot) == ix
-            && !self.not_claimed.contains(slot)
-            && !self.vacated.contains(slot)
+            && !self.moves.not_claimed.contains(slot)
+            && !self.moves.vacated.contains(slot)
             && !is_open
     }
 
@@ -480,16 +545,16 @@ impl Bus {
     /// Keys that come by hand may be nowhere else. A replica may have been told by its primary that
     /// the slot is open for them before it hears from others who has it.
     pub(super) fn note_vacated(&mut self, slot: u16) {
-        if !self.cfg.quorum && !self.importing.contains_key(&slot) {
-            self.vacated.insert(slot);
-            self.dropped.remove(slot);
+        if !self.cfg.quorum && !self.moves.importing.contains_key(&slot) {
+            self.moves.vacated.insert(slot);
+            self.moves.dropped.remove(slot);
         }
     }
 
     /// Under `durability async`: whether keys that are here of a slot are left from when it was
     /// our shard's, and are about to go.
     pub fn is_vacated(&self, slot: u16) -> bool {
-        self.vacated.contains(slot)
+        self.moves.vacated.contains(slot)
     }
 
     /// Under `durability async`: `owner` has said of itself which slots it has, and of which shard
@@ -510,15 +575,15 @@ impl Bus {
     /// here go then.
     pub(super) fn drop_lost_keys(&mut self, owner: Ix, now: Now) {
         let node = self.table.node(owner);
-        if node.shard == self.my().shard || !self.vacated.intersects(&node.slots) {
+        if node.shard == self.my().shard || !self.moves.vacated.intersects(&node.slots) {
             return;
         }
         let is_due = |slot: &u16| {
             node.slots.contains(*slot)
-                && !self.not_claimed.contains(*slot)
-                && !self.dropped.contains(*slot)
+                && !self.moves.not_claimed.contains(*slot)
+                && !self.moves.dropped.contains(*slot)
         };
-        let slots: SlotSet = self.vacated.iter().filter(is_due).collect();
+        let slots: SlotSet = self.moves.vacated.iter().filter(is_due).collect();
         if slots.is_empty() || !self.surely_leads(now) {
             return;
         }
@@ -527,7 +592,7 @@ impl Bus {
             slots.len(),
             self.titled(owner)
         );
-        self.dropped.extend(&slots);
+        self.moves.dropped.extend(&slots);
         self.actions.push_back(Action::SlotsLost { slots });
     }
 
@@ -537,17 +602,20 @@ impl Bus {
     pub fn grant(&mut self, slots: &SlotSet, to: &NodeId) {
         if let Some(ix) = self.table.lookup(to) {
             let shard = self.table.node(ix).shard;
-            self.granted.extend(slots.iter().map(|slot| (slot, shard)));
+            self.moves
+                .granted
+                .extend(slots.iter().map(|slot| (slot, shard)));
             // They may go back to where they came from, before that node has said that it had them
             // no more. Both would insist on them for ever.
-            self.gained
+            self.moves
+                .gained
                 .retain(|slot, from| *from != shard || !slots.contains(*slot));
         }
     }
 
     /// These slots have been taken, or are to stay here.
     pub fn end_grant(&mut self, slots: &SlotSet) {
-        self.granted.retain(|slot, _| !slots.contains(*slot));
+        self.moves.granted.retain(|slot, _| !slots.contains(*slot));
     }
 
     /// Under `durability async`: takes slots whose owner has given them to this node
@@ -563,14 +631,14 @@ impl Bus {
             return false;
         }
         for slot in slots.iter() {
-            self.granted.remove(&slot);
+            self.moves.granted.remove(&slot);
             if let Some(owner) = self.table.owner(slot) {
-                self.gained.insert(slot, self.table.node(owner).shard);
+                self.moves.gained.insert(slot, self.table.node(owner).shard);
             }
             self.table.assign(slot, self.me);
-            self.migrating.remove(&slot);
-            self.importing.remove(&slot);
-            self.not_claimed.remove(slot);
+            self.moves.migrating.remove(&slot);
+            self.moves.importing.remove(&slot);
+            self.moves.not_claimed.remove(slot);
         }
         self.current_epoch = self.max_epoch().saturating_add(1);
         self.table.node_mut(self.me).config_epoch = self.current_epoch;
@@ -591,10 +659,10 @@ impl Bus {
         let Some(ix) = self.table.lookup(to) else {
             return false;
         };
-        self.migrating.insert(slot, ix);
+        self.moves.migrating.insert(slot, ix);
         // As in `Bus::grant`.
-        if self.gained.get(&slot) == Some(&self.table.node(ix).shard) {
-            self.gained.remove(&slot);
+        if self.moves.gained.get(&slot) == Some(&self.table.node(ix).shard) {
+            self.moves.gained.remove(&slot);
         }
         self.save_open_slots();
         true
@@ -605,18 +673,18 @@ impl Bus {
         let Some(ix) = self.table.lookup(from) else {
             return false;
         };
-        self.importing.insert(slot, ix);
+        self.moves.importing.insert(slot, ix);
         // Should the move be given up, there may be the only copies of keys here.
-        self.vacated.remove(slot);
+        self.moves.vacated.remove(slot);
         self.save_open_slots();
         true
     }
 
     /// `SETSLOT … STABLE`: ends both.
     pub fn set_stable(&mut self, slot: u16) {
-        self.migrating.remove(&slot);
-        self.importing.remove(&slot);
-        self.open_in_log.remove(&slot);
+        self.moves.migrating.remove(&slot);
+        self.moves.importing.remove(&slot);
+        self.moves.open_in_log.remove(&slot);
         self.save_open_slots();
     }
 
@@ -648,16 +716,18 @@ impl Bus {
     /// Where clients reach the node that has taken the place of the primary at this address, if one
     /// has, and no log decides about its slots.
     pub fn successor_of(&self, host: &str, port: u16) -> Option<(String, u16)> {
-        let is_there = |node: &Node| node.ip == host && [node.port, node.tls_port].contains(&port);
+        let is_there = |node: &Node| {
+            node.addr.ip == host && [node.addr.port, node.addr.tls_port].contains(&port)
+        };
         let (ix, known) = self.table.iter().find(|(_, node)| is_there(node))?;
         let next = self.table.node(self.present_primary(ix));
-        let port = match known.port == port {
-            true => next.port,
-            false => next.tls_port,
+        let port = match known.addr.port == port {
+            true => next.addr.port,
+            false => next.addr.tls_port,
         };
         let leads = next.slot_count > 0 && !next.has(flags::FAIL) && !next.is_of_quorum();
-        let is_found = port != 0 && !next.ip.is_empty();
-        (next.id != known.id && leads && is_found).then(|| (next.ip.clone(), port))
+        let is_found = port != 0 && !next.addr.ip.is_empty();
+        (next.id != known.id && leads && is_found).then(|| (next.addr.ip.clone(), port))
     }
 
     /// Exactly these slots are open. Under `durability quorum` the shard's log says so, and on a
@@ -669,7 +739,8 @@ impl Bus {
     /// shows that the log has it open.
     pub fn set_open_slots(&mut self, migrating: &[(u16, NodeId)], importing: &[(u16, NodeId)]) {
         if self.cfg.quorum {
-            self.open_in_log = open_slots(migrating.iter().copied(), importing.iter().copied());
+            self.moves.open_in_log =
+                open_slots(migrating.iter().copied(), importing.iter().copied());
         }
         let known = |open: &[(u16, NodeId)], before: &BTreeMap<u16, Ix>| {
             let places = open.iter().filter_map(|(slot, node)| {
@@ -679,14 +750,14 @@ impl Bus {
             });
             places.collect()
         };
-        let migrating = known(migrating, &self.migrating);
-        let importing = known(importing, &self.importing);
-        if (&self.migrating, &self.importing) != (&migrating, &importing) {
-            self.migrating = migrating;
-            self.importing = importing;
-            for slot in self.importing.keys() {
+        let migrating = known(migrating, &self.moves.migrating);
+        let importing = known(importing, &self.moves.importing);
+        if (&self.moves.migrating, &self.moves.importing) != (&migrating, &importing) {
+            self.moves.migrating = migrating;
+            self.moves.importing = importing;
+            for slot in self.moves.importing.keys() {
                 // As in `Bus::set_importing`.
-                self.vacated.remove(*slot);
+                self.moves.vacated.remove(*slot);
             }
             self.save_open_slots();
         }
@@ -695,11 +766,11 @@ impl Bus {
     /// Nodes that were forgotten come back, for example when they are met again. The log has had
     /// the slots open all the time.
     pub(super) fn find_open_slots(&mut self) {
-        if self.open_in_log.len() <= self.migrating.len() + self.importing.len() {
+        if self.moves.open_in_log.len() <= self.moves.migrating.len() + self.moves.importing.len() {
             return;
         }
         let marks = |wanted: char| {
-            let marks = self.open_in_log.iter();
+            let marks = self.moves.open_in_log.iter();
             let marks = marks.filter(move |(_, (way, _))| *way == wanted);
             marks.map(|(slot, (_, node))| (*slot, *node)).collect()
         };

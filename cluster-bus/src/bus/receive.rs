@@ -15,6 +15,15 @@ const EPOCHS_MIN: u64 = 1 << 40;
 /// and they last for centuries.
 const EPOCHS_PER_MS: u64 = 1 << 20;
 
+/// Progress of learning this node's own address from incoming connections.
+#[derive(Default, Debug)]
+pub(super) struct AddressDiscovery {
+    /// Since its start it has learned by which address others come.
+    is_located: bool,
+    /// Until then: since when they have come by another one than it knows.
+    elsewhere_since: Option<u64>,
+}
+
 impl Bus {
     /// Takes one whole message, cut out of the stream by [`crate::wire::frame_len`].
     ///
@@ -181,7 +190,7 @@ impl Bus {
             self.close_link(link, now);
             return Err(DropReason::LightFromUnknown);
         };
-        self.table.node_mut(ix).note_data(now);
+        self.table.node_mut(ix).liveness.note_data(now);
         if let Body::Publish {
             sharded,
             channel,
@@ -239,10 +248,10 @@ impl Bus {
 
     /// Ties an accepted link to its node. An older one of that node is more likely dead than this one.
     fn bind_inbound(&mut self, ix: Ix, link_id: LinkId, now: Now) {
-        if let Some(old) = self.table.node(ix).inbound {
+        if let Some(old) = self.table.node(ix).conn.inbound {
             self.close_link(old, now);
         }
-        self.table.node_mut(ix).inbound = Some(link_id);
+        self.table.node_mut(ix).conn.inbound = Some(link_id);
         if let Some(link) = self.links.get_mut(&link_id) {
             link.node = Some(ix);
         }
@@ -257,11 +266,11 @@ impl Bus {
         let extensions = self.links.get(&link).is_some_and(|l| l.extensions);
         let my_epoch = self.my().config_epoch;
         let node = self.table.node_mut(ix);
-        node.note_data(now);
-        node.spoke_at = Some(now.mono_ms);
+        node.liveness.note_data(now);
+        node.liveness.spoke_at = Some(now.mono_ms);
         // Where slots were given out before this node came, shards may also have been lost before.
         let had_slots = !node.heard && header.slots.iter().any(|slots| *slots != 0);
-        self.has_forgotten_log |= had_slots;
+        self.forgotten.has_log |= had_slots;
         node.heard = true;
         node.is_holdfast = header.holdfast;
         node.membership = header.membership;
@@ -328,7 +337,7 @@ impl Bus {
                 "Node {} was forgotten, but leads its shard now: taking it in again",
                 header.sender
             );
-            self.forgotten.remove(&header.sender);
+            self.forgotten.until.remove(&header.sender);
             self.on_meet(link, sender, header, body, now);
             if let Some(ix) = self.links.get(&link).and_then(|l| l.node) {
                 self.table.node_mut(ix).is_needed = true;
@@ -424,8 +433,8 @@ impl Bus {
         if self.cfg.server && sender == Some(self.me) {
             return;
         }
-        let is_told = kind == MessageType::Meet && !greets_again || self.my().ip.is_empty();
-        let may_be_old = !self.is_located && sender.is_some_and(|ix| ix != self.me);
+        let is_told = kind == MessageType::Meet && !greets_again || self.my().addr.ip.is_empty();
+        let may_be_old = !self.own_address.is_located && sender.is_some_and(|ix| ix != self.me);
         if !self.cfg.announce_ip.is_empty() || !is_told && !may_be_old {
             return;
         }
@@ -440,11 +449,11 @@ impl Bus {
         if !is_told && !self.is_found_at(&local, now) {
             return;
         }
-        self.is_located = true;
+        self.own_address.is_located = true;
         let me = self.table.node_mut(self.me);
-        if me.ip != local {
+        if me.addr.ip != local {
             info!("IP address for this node updated to {local}");
-            me.ip = local;
+            me.addr.ip = local;
             self.save(false);
         }
     }
@@ -455,14 +464,14 @@ impl Bus {
     /// by another network than clients do. So the one in the file stays if anybody comes by it
     /// within a node time-out.
     fn is_found_at(&mut self, local: &str, now: Now) -> bool {
-        if self.my().ip == local {
+        if self.my().addr.ip == local {
             return true;
         }
         // Clients of other machines could not use it.
         if local.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()) {
             return false;
         }
-        let since = *self.elsewhere_since.get_or_insert(now.mono_ms);
+        let since = *self.own_address.elsewhere_since.get_or_insert(now.mono_ms);
         now.since(since) > self.cfg.node_timeout_ms
     }
 
@@ -474,14 +483,14 @@ impl Bus {
             return;
         };
         if let Some(ip) = found_at
-            && (self.table.node(ix).ip != ip || self.table.node(ix).has(flags::NOADDR))
+            && (self.table.node(ix).addr.ip != ip || self.table.node(ix).has(flags::NOADDR))
         {
             let node = self.table.node_mut(ix);
             info!(
                 "Address updated for node {}, now {ip}, found by its name",
                 node.id
             );
-            node.ip = ip;
+            node.addr.ip = ip;
             node.set(flags::NOADDR, false);
             self.save(false);
         }
@@ -491,9 +500,9 @@ impl Bus {
         let is_vague = |link: &Link| link.holdfast && !link.names_shard;
         let asks_again = counts && self.leads() && self.links.get(&link).is_some_and(is_vague);
         let node = self.table.node_mut(ix);
-        node.pong_received = Some(now.mono_ms);
+        node.liveness.pong_received = Some(now.mono_ms);
         node.asked |= counts && !asks_again;
-        node.ping_sent = None;
+        node.liveness.ping_sent = None;
         if node.has(flags::PFAIL) {
             node.set(flags::PFAIL, false);
             self.changed(false);
@@ -520,11 +529,11 @@ impl Bus {
             node.id
         );
         node.set(flags::NOADDR, true);
-        node.ip.clear();
-        if node.hostname.is_empty() {
-            node.port = 0;
-            node.tls_port = 0;
-            node.bus_port = 0;
+        node.addr.ip.clear();
+        if node.addr.hostname.is_empty() {
+            node.addr.port = 0;
+            node.addr.tls_port = 0;
+            node.addr.bus_port = 0;
         }
         self.changed(false);
     }
@@ -535,8 +544,8 @@ impl Bus {
         let node = self.table.node(ix);
         let is_long_ago = |at| now.since(at) > self.cfg.node_timeout_ms / 2;
         if !node.has(flags::MYSELF)
-            && node.ping_sent.is_some_and(is_long_ago)
-            && let Some(id) = node.link
+            && node.liveness.ping_sent.is_some_and(is_long_ago)
+            && let Some(id) = node.conn.link
             && self
                 .links
                 .get(&id)
@@ -548,7 +557,7 @@ impl Bus {
 
     /// Takes a node's address from a message of its own, if it is news.
     fn update_address(&mut self, ix: Ix, link_id: LinkId, header: &Header<'_>, now: Now) {
-        if ix == self.me || self.table.node(ix).link == Some(link_id) {
+        if ix == self.me || self.table.node(ix).conn.link == Some(link_id) {
             return;
         }
         let Some(link) = self.links.get(&link_id) else {
@@ -582,21 +591,21 @@ impl Bus {
         now: Now,
     ) {
         let node = self.table.node_mut(ix);
-        if node.ip == ip
-            && node.port == port
-            && node.tls_port == tls_port
-            && node.bus_port == bus_port
+        if node.addr.ip == ip
+            && node.addr.port == port
+            && node.addr.tls_port == tls_port
+            && node.addr.bus_port == bus_port
         {
             return;
         }
-        let has_moved = node.ip != ip || node.bus_port != bus_port;
-        node.ip = ip.to_owned();
-        node.port = port;
-        node.tls_port = tls_port;
-        node.bus_port = bus_port;
+        let has_moved = node.addr.ip != ip || node.addr.bus_port != bus_port;
+        node.addr.ip = ip.to_owned();
+        node.addr.port = port;
+        node.addr.tls_port = tls_port;
+        node.addr.bus_port = bus_port;
         node.set(flags::NOADDR, false);
         info!("Address updated for node {}, now {ip}:{port}", node.id);
-        if let Some(link) = node.link
+        if let Some(link) = node.conn.link
             && has_moved
         {
             self.close_link(link, now);

@@ -23,9 +23,9 @@ impl Bus {
             .node(me.replica_of.filter(|_| me.is_replica()).unwrap_or(self.me));
         HeaderOut {
             sender: me.id,
-            port: self.ordered_ports(me.port, me.tls_port).0,
-            other_port: self.ordered_ports(me.port, me.tls_port).1,
-            bus_port: me.bus_port,
+            port: self.ordered_ports(me.addr.port, me.addr.tls_port).0,
+            other_port: self.ordered_ports(me.addr.port, me.addr.tls_port).1,
+            bus_port: me.addr.bus_port,
             current_epoch: self.current_epoch,
             config_epoch: match me.is_primary() {
                 true => self.told_epoch(self.me),
@@ -36,7 +36,7 @@ impl Bus {
             replica_of: me.replica_of.map(|primary| self.table.node(primary).id),
             address: &self.cfg.announce_ip,
             flags: me.flags,
-            state: u8::from(self.down.is_some()),
+            state: u8::from(self.health.down.is_some()),
             mflags: self.pause_flag()
                 | mflags::OWNED_BY_EPOCH
                 | match self.cfg.tls {
@@ -60,7 +60,7 @@ impl Bus {
             return node.config_epoch;
         }
         match primary == self.me {
-            true if self.led_since.is_none() => 0,
+            true if self.disputes.led_since.is_none() => 0,
             true => node.config_epoch,
             false => node.heard_epoch,
         }
@@ -93,7 +93,7 @@ impl Bus {
         self.table
             .iter()
             .filter(|(_, node)| !node.has(flags::MYSELF | flags::HANDSHAKE))
-            .filter_map(|(_, node)| node.link.map(|link| (node, link)))
+            .filter_map(|(_, node)| node.conn.link.map(|link| (node, link)))
             .filter(|(_, link)| self.links.get(link).is_some_and(|link| link.up))
     }
 
@@ -129,7 +129,7 @@ impl Bus {
         let gossip: Vec<_> = told.iter().map(|ix| self.gossip_about(*ix, now)).collect();
         let extensions = extended.then(|| self.extensions((to_holdfast, reads_epochs), news, now));
         let owned = match reads_epochs && self.leads() {
-            true => &self.owned[..],
+            true => &self.log.owned[..],
             false => &[],
         };
         let header = self.header();
@@ -143,8 +143,8 @@ impl Bus {
         if let (false, Some(ix)) = (inbound, to) {
             let node = self.table.node_mut(ix);
             match kind {
-                MessageType::Ping => node.await_answer(now),
-                MessageType::Meet => node.meet_sent = Some(now.mono_ms),
+                MessageType::Ping => node.liveness.await_answer(now),
+                MessageType::Meet => node.conn.meet_sent = Some(now.mono_ms),
                 _ => {}
             }
         }
@@ -167,13 +167,13 @@ impl Bus {
         let wanted = (places.len() * usize::from(self.cfg.gossip_percent) / 100)
             .max(GOSSIP_MIN)
             .min(places.len().saturating_sub(2));
-        let mut told = Vec::with_capacity(wanted + self.suspects);
+        let mut told = Vec::with_capacity(wanted + self.ticks.suspects);
         if wanted > 0 {
             let start = self.rng.below(places.len());
             for ix in places.iter().cycle().skip(start).take(places.len()) {
                 let node = self.table.node(*ix);
                 let dull = node.has(flags::PFAIL | flags::HANDSHAKE | flags::NOADDR)
-                    || (node.link.is_none() && node.slot_count == 0);
+                    || (node.conn.link.is_none() && node.slot_count == 0);
                 if *ix != self.me && Some(*ix) != to && !dull {
                     told.push(*ix);
                     if told.len() == wanted {
@@ -182,7 +182,7 @@ impl Bus {
                 }
             }
         }
-        if self.suspects > 0 {
+        if self.ticks.suspects > 0 {
             told.extend(places.into_iter().filter(|ix| {
                 let node = self.table.node(*ix);
                 node.has(flags::PFAIL) && !node.has(flags::HANDSHAKE)
@@ -196,13 +196,13 @@ impl Bus {
         let seconds = |at: Option<u64>| at.map_or(0, |at| (now.unix_of(at) / 1000) as u32);
         GossipOut {
             node: node.id,
-            ping_sent_s: seconds(node.ping_sent),
-            pong_received_s: seconds(node.pong_received),
-            address: &node.ip,
-            port: self.ordered_ports(node.port, node.tls_port).0,
-            bus_port: node.bus_port,
+            ping_sent_s: seconds(node.liveness.ping_sent),
+            pong_received_s: seconds(node.liveness.pong_received),
+            address: &node.addr.ip,
+            port: self.ordered_ports(node.addr.port, node.addr.tls_port).0,
+            bus_port: node.addr.bus_port,
             flags: node.flags,
-            other_port: self.ordered_ports(node.port, node.tls_port).1,
+            other_port: self.ordered_ports(node.addr.port, node.addr.tls_port).1,
         }
     }
 
@@ -218,6 +218,7 @@ impl Bus {
         // the next one to forget a moment longer.
         let forgotten = self
             .forgotten
+            .until
             .iter()
             .map(|(node, until)| ForgottenNode {
                 node: *node,
@@ -226,15 +227,15 @@ impl Bus {
             .filter(|gone| gone.ttl_s > 0)
             .collect();
         Extensions {
-            hostname: me.hostname.clone(),
-            human_nodename: me.human_nodename.clone(),
+            hostname: me.addr.hostname.clone(),
+            human_nodename: me.announced.human_nodename.clone(),
             forgotten,
             shard: Some(me.shard),
-            client_ipv4: me.client_ipv4.clone(),
-            client_ipv6: me.client_ipv6.clone(),
-            client_port: me.client_port,
-            client_tls_port: me.client_tls_port,
-            availability_zone: me.availability_zone.clone(),
+            client_ipv4: me.announced.client_ipv4.clone(),
+            client_ipv6: me.announced.client_ipv6.clone(),
+            client_port: me.announced.client_port,
+            client_tls_port: me.announced.client_tls_port,
+            availability_zone: me.announced.availability_zone.clone(),
             holdfast: me.holdfast.clone().filter(|_| to_holdfast),
             line: self.served_line(now),
             claims: match to_holdfast {
@@ -279,6 +280,7 @@ impl Bus {
         let Some(link) = self
             .table
             .node(to)
+            .conn
             .link
             .filter(|link| self.links.get(link).is_some_and(|l| l.up))
         else {
@@ -290,7 +292,7 @@ impl Bus {
         }
         let node = self.table.node(about);
         let mut slots = node.slots.clone();
-        slots.subtract(&self.not_claimed);
+        slots.subtract(&self.moves.not_claimed);
         let header = HeaderOut {
             mflags,
             ..self.header()
@@ -305,7 +307,10 @@ impl Bus {
     /// lost, and the next election has to wait for several time-outs.
     fn any_link(&self, node: &Node) -> Option<LinkId> {
         let is_up = |link: &LinkId| self.links.get(link).is_some_and(|l| l.up);
-        [node.link, node.inbound].into_iter().flatten().find(is_up)
+        [node.conn.link, node.conn.inbound]
+            .into_iter()
+            .flatten()
+            .find(is_up)
     }
 
     pub(super) fn send_vote(&mut self, to: Ix) {
@@ -342,7 +347,7 @@ impl Bus {
         let link = self
             .my()
             .replica_of
-            .and_then(|primary| self.table.node(primary).link);
+            .and_then(|primary| self.table.node(primary).conn.link);
         let Some(link) = link.filter(|link| self.links.get(link).is_some_and(|l| l.up)) else {
             return false;
         };
@@ -367,10 +372,11 @@ impl Bus {
                 continue;
             }
             // A light message says nothing of its sender, so the other end must know it by this very link.
-            let greeted = self
-                .links
-                .get(&link)
-                .is_some_and(|l| node.pong_received.is_some_and(|at| at >= l.created));
+            let greeted = self.links.get(&link).is_some_and(|l| {
+                node.liveness
+                    .pong_received
+                    .is_some_and(|at| at >= l.created)
+            });
             targets.push((link, greeted && node.has(flags::LIGHT_PUBLISH)));
         }
         let full = targets

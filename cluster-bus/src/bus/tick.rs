@@ -26,6 +26,17 @@ const PLACES_PER_TIMEOUT: u64 = 4;
 /// `cluster-link-sendbuf-limit`, so that a limit of 1 has all links made anew.
 const LINK_BYTES: u64 = size_of::<Link>() as u64;
 
+/// Counters and times that [`Bus::on_tick`] maintains.
+#[derive(Default, Debug)]
+pub(super) struct Ticks {
+    /// When the last tick was.
+    pub(super) ticked_at: Option<u64>,
+    iteration: u64,
+    /// Not before this tick is `nodes.conf` written for [`Bus::note`] alone.
+    news_due: u64,
+    pub(super) suspects: usize,
+}
+
 impl Bus {
     pub(super) fn handshake_timeout_ms(&self) -> u64 {
         self.cfg.node_timeout_ms.max(HANDSHAKE_TIMEOUT_MIN_MS)
@@ -34,21 +45,20 @@ impl Bus {
     /// Reconnects, pings, suspects; writes `nodes.conf` if something in it has changed. To be
     /// called every [`TICK_MS`].
     pub fn on_tick(&mut self, now: Now) {
-        self.iteration += 1;
+        self.ticks.iteration += 1;
         self.excuse_own_absence(now);
-        self.forgotten.retain(|_, until| *until > now.mono_ms);
-        self.strays
-            .retain(|node, _| self.forgotten.contains_key(node));
+        self.forgotten.expire(now);
         self.follow_wanted_leader(now);
 
-        self.suspects = 0;
+        self.ticks.suspects = 0;
         let half_timeout = (self.cfg.node_timeout_ms / 2).max(1);
         let mut connects_left =
             self.table.len() as u64 * TICK_MS / half_timeout * CONNECTS_PER_HALF_TIMEOUT;
         for ix in self.table.places() {
             self.tend_link(ix, &mut connects_left, now);
         }
-        if self.iteration.is_multiple_of(RANDOM_PING_TICKS) && !self.hindrances.no_random_ping {
+        if self.ticks.iteration.is_multiple_of(RANDOM_PING_TICKS) && !self.hindrances.no_random_ping
+        {
             self.ping_a_random_node(now);
         }
         for ix in self.table.places() {
@@ -64,13 +74,13 @@ impl Bus {
             self.todo.state |= !self.reaches_majority();
         }
         self.watch_quorums(now);
-        if self.down.is_some() || !self.safe_to_vote {
+        if self.health.down.is_some() || !self.health.safe_to_vote {
             self.todo.state = true;
         }
         self.show_news();
-        if self.todo.unsaved && self.iteration >= self.news_due {
+        if self.todo.unsaved && self.ticks.iteration >= self.ticks.news_due {
             self.todo.save = true;
-            self.news_due = self.iteration + NEWS_TICKS;
+            self.ticks.news_due = self.ticks.iteration + NEWS_TICKS;
         }
         if std::mem::take(&mut self.todo.save) {
             self.todo.unsaved = false;
@@ -82,16 +92,13 @@ impl Bus {
 
     /// While this node itself did not run, what others sent waited unread. Such time is nobody's silence.
     fn excuse_own_absence(&mut self, now: Now) {
-        let since = self.ticked_at.replace(now.mono_ms);
+        let since = self.ticks.ticked_at.replace(now.mono_ms);
         let late = since.map_or(0, |at| now.since(at).saturating_sub(TICK_MS));
         if late <= LATE_MS {
             return;
         }
         for ix in self.table.places() {
-            let node = self.table.node_mut(ix);
-            node.data_received = (node.data_received + late).min(now.mono_ms);
-            node.ping_sent = node.ping_sent.map(|at| (at + late).min(now.mono_ms));
-            node.missed_ms += late;
+            self.table.node_mut(ix).liveness.excuse(late, now);
         }
     }
 
@@ -100,7 +107,7 @@ impl Bus {
         let limit = self.cfg.link_sendbuf_limit;
         let node = self.table.node(ix);
         let is_over = |link: &Link| LINK_BYTES + link.queued > limit;
-        let links = [node.link, node.inbound].into_iter().flatten();
+        let links = [node.conn.link, node.conn.inbound].into_iter().flatten();
         for link in links.filter(|_| limit != 0) {
             if self.links.get(&link).is_some_and(is_over) {
                 warn!(
@@ -116,23 +123,29 @@ impl Bus {
         if node.has(flags::MYSELF) {
             return;
         }
-        self.suspects += usize::from(node.has(flags::PFAIL));
+        self.ticks.suspects += usize::from(node.has(flags::PFAIL));
         if node.is_nowhere() {
             // Nobody can ask it. It is silent until it is heard.
-            self.table.node_mut(ix).await_answer(now);
+            self.table.node_mut(ix).liveness.await_answer(now);
             return;
         }
         if node.has(flags::HANDSHAKE) && now.since(node.created) > timeout_ms {
-            warn!("Clusterbus handshake timeout {}:{}", node.ip, node.bus_port);
+            warn!(
+                "Clusterbus handshake timeout {}:{}",
+                node.addr.ip, node.addr.bus_port
+            );
             self.remove_node(ix, now);
             return;
         }
-        if let Some(link) = node.link {
+        if let Some(link) = node.conn.link {
             // A link to it but none from it, for long: it does not know us. Valkey asks the same way, from 8.1 on.
             if node.is_normal()
-                && node.inbound.is_none()
-                && now.since(node.inbound_freed) > timeout_ms
-                && node.meet_sent.is_none_or(|at| now.since(at) > timeout_ms)
+                && node.conn.inbound.is_none()
+                && now.since(node.conn.inbound_freed) > timeout_ms
+                && node
+                    .conn
+                    .meet_sent
+                    .is_none_or(|at| now.since(at) > timeout_ms)
                 && node.has(flags::LIGHT_MODULE)
             {
                 info!(
@@ -147,19 +160,24 @@ impl Bus {
         if self.hindrances.no_reconnection {
             return;
         }
-        let recently = node.connect_tried.is_some_and(|at| {
+        let recently = node.conn.connect_tried.is_some_and(|at| {
             now.since(at) < self.cfg.node_timeout_ms / 2 / CONNECTS_PER_HALF_TIMEOUT
         });
-        if node.inbound.is_none() && recently && *connects_left == 0 {
+        if node.conn.inbound.is_none() && recently && *connects_left == 0 {
             return;
         }
         *connects_left = connects_left.saturating_sub(1);
         // Where addresses are given out anew, the name is what stays.
-        let by_name = !node.hostname.is_empty() && (node.try_name || node.has(flags::NOADDR));
-        let host = if by_name { &node.hostname } else { &node.ip };
-        let (host, port) = (host.clone(), node.bus_port);
+        let by_name =
+            !node.addr.hostname.is_empty() && (node.conn.try_name || node.has(flags::NOADDR));
+        let host = if by_name {
+            &node.addr.hostname
+        } else {
+            &node.addr.ip
+        };
+        let (host, port) = (host.clone(), node.addr.bus_port);
         // After a restart of all nodes at new addresses nobody may answer at the old ones.
-        let limit_ms = match node.hostname.is_empty() {
+        let limit_ms = match node.addr.hostname.is_empty() {
             true => timeout_ms,
             false => (timeout_ms / PLACES_PER_TIMEOUT).max(HANDSHAKE_TIMEOUT_MIN_MS),
         };
@@ -168,8 +186,8 @@ impl Bus {
             link.by_name = by_name;
         }
         let node = self.table.node_mut(ix);
-        node.connect_tried = Some(now.mono_ms);
-        node.link = Some(link);
+        node.conn.connect_tried = Some(now.mono_ms);
+        node.conn.link = Some(link);
         self.actions.push_back(Action::Connect {
             link,
             host,
@@ -184,16 +202,17 @@ impl Bus {
         for _ in 0..RANDOM_PING_SAMPLE {
             let node = self.table.node(places[self.rng.below(places.len())]);
             let Some(link) = node
+                .conn
                 .link
                 .filter(|link| self.links.get(link).is_some_and(|l| l.up))
             else {
                 continue;
             };
-            if node.ping_sent.is_some() || node.has(flags::MYSELF | flags::HANDSHAKE) {
+            if node.liveness.ping_sent.is_some() || node.has(flags::MYSELF | flags::HANDSHAKE) {
                 continue;
             }
-            if oldest.is_none_or(|(pong, _)| node.pong_received < pong) {
-                oldest = Some((node.pong_received, link));
+            if oldest.is_none_or(|(pong, _)| node.liveness.pong_received < pong) {
+                oldest = Some((node.liveness.pong_received, link));
             }
         }
         if let Some((_, link)) = oldest {
@@ -210,14 +229,15 @@ impl Bus {
         }
         let interval_ms = self.cfg.ping_interval_ms.unwrap_or(timeout_ms / 2);
         let is_due = |at| now.since(at) > interval_ms;
-        if node.ping_sent.is_none() && !node.pong_received.is_none_or(is_due) {
+        if node.liveness.ping_sent.is_none() && !node.liveness.pong_received.is_none_or(is_due) {
             return;
         }
-        let silent_ms = now.since(node.data_received);
+        let silent_ms = now.since(node.liveness.data_received);
         let link = node
+            .conn
             .link
             .and_then(|id| self.links.get(&id).map(|link| (id, link.created, link.up)));
-        if let (Some((id, created, _)), Some(sent)) = (link, node.ping_sent)
+        if let (Some((id, created, _)), Some(sent)) = (link, node.liveness.ping_sent)
             && now.since(created) > timeout_ms
             && now.since(sent) > timeout_ms / 2
             && silent_ms > timeout_ms / 2
@@ -226,7 +246,7 @@ impl Bus {
             self.close_link(id, now);
         }
         let node = self.table.node(ix);
-        let Some(sent) = node.ping_sent else {
+        let Some(sent) = node.liveness.ping_sent else {
             if let Some((id, _, true)) = link {
                 self.send_ping(id, MessageType::Ping, now);
             }
