@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use holdfast_ids::{MemberId, NodeId};
@@ -21,6 +21,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 
+use crate::clock::Moment;
 use crate::drive::is_alone;
 use crate::group::Core;
 use crate::incarnations::{Incarnation, Mark, OLD_COPY, Rejection, Shown};
@@ -31,7 +32,7 @@ use crate::raft::{
     member_to_wire, membership_to_wire,
 };
 use crate::server::is_superseded;
-use crate::types::Member;
+use crate::types::{Greeting, Member};
 
 /// Between two rounds while somebody has not been met.
 const ROUND: Duration = Duration::from_millis(50);
@@ -53,6 +54,24 @@ const STILL_RUNS: Duration = Duration::from_millis(500);
 /// How long members are asked for a secret that is lost, before the members are looked at again.
 #[cfg(not(madsim))]
 const SECRET: Duration = Duration::from_secs(5);
+
+/// What this node has learned by greeting the other members.
+#[derive(Default)]
+pub(crate) struct Introductions {
+    /// Members that know of this start of the node.
+    met: Mutex<BTreeSet<MemberId>>,
+    /// The newest membership that a member has told of.
+    heard: Mutex<StoredMembership>,
+    /// When members have last greeted this node, and what they said.
+    greetings: Mutex<BTreeMap<MemberId, (Moment, Greeting)>>,
+}
+
+impl Introductions {
+    pub fn greetings(&self) -> MutexGuard<'_, BTreeMap<MemberId, (Moment, Greeting)>> {
+        let greetings = self.greetings.lock();
+        greetings.unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+}
 
 enum Answer {
     Met,
@@ -106,17 +125,7 @@ pub async fn greet(core: Arc<Core>) {
         due.retain(|id, _| *id != core.config.me && (again || !met.contains(id)));
         #[cfg(not(madsim))]
         if core.context.secrets.get().is_none() && !due.is_empty() {
-            let via: Vec<NodeId> = due.values().map(|member| member.name).collect();
-            match timeout(SECRET, core.enroll(&via)).await {
-                Ok(Ok(())) => {
-                    tracing::info!(shard = %core.config.shard, "learnt the shard's secret")
-                }
-                Ok(Err(error)) => {
-                    tracing::warn!(shard = %core.config.shard, "no member tells the shard's secret: {error}");
-                    sleep(SECRET).await;
-                }
-                Err(_) => {}
-            }
+            learn_secret(&core, &due).await;
             continue;
         }
         if due.is_empty() {
@@ -182,6 +191,22 @@ pub async fn greet(core: Arc<Core>) {
             pause = ROUND;
             core.doze(pause).await;
         }
+    }
+}
+
+/// Asks the members for the shard's secret, which this node lacks.
+#[cfg(not(madsim))]
+async fn learn_secret(core: &Arc<Core>, due: &BTreeMap<MemberId, Member>) {
+    let via: Vec<NodeId> = due.values().map(|member| member.name).collect();
+    match timeout(SECRET, core.enroll(&via)).await {
+        Ok(Ok(())) => {
+            tracing::info!(shard = %core.config.shard, "learnt the shard's secret")
+        }
+        Ok(Err(error)) => {
+            tracing::warn!(shard = %core.config.shard, "no member tells the shard's secret: {error}");
+            sleep(SECRET).await;
+        }
+        Err(_) => {}
     }
 }
 
@@ -324,21 +349,24 @@ impl Core {
 
     /// Members that know of this incarnation.
     fn met(&self) -> BTreeSet<MemberId> {
-        self.met
+        self.introductions
+            .met
             .lock()
             .unwrap_or_else(|poisoned| poisoned.into_inner())
             .clone()
     }
 
-    fn note_met(&self, member: MemberId) {
-        self.met
+    pub fn note_met(&self, member: MemberId) {
+        self.introductions
+            .met
             .lock()
             .unwrap_or_else(|poisoned| poisoned.into_inner())
             .insert(member);
     }
 
     fn heard(&self) -> MutexGuard<'_, StoredMembership> {
-        self.heard
+        self.introductions
+            .heard
             .lock()
             .unwrap_or_else(|poisoned| poisoned.into_inner())
     }

@@ -1,15 +1,16 @@
 //! One group at this node: what its tasks, the server and its handles share.
 
+mod contact;
 mod cuts;
 mod handle;
 mod histories;
+mod leases;
 mod start;
 mod status;
 mod votes;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -18,26 +19,30 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
-use crate::clock::{Clock, Moment, Promised};
+use crate::clock::Clock;
+use crate::greet::Introductions;
 use crate::incarnations::Mark;
-use crate::lease::{Hearing, Lease, Punctuality};
 use crate::log::LogStore;
-use crate::members::{Changes, Ends};
+use crate::members::{Changes, MemberRecords};
 use crate::net::{Context, known_level};
 use crate::promises::Promises;
 use crate::propose::{Pending, Seat};
-use crate::raft::{LeaderId, LogId, Malformed, Membership, StoredMembership, Types};
+use crate::raft::{LeaderId, Malformed, Membership, Types};
 use crate::rebuild::Excluded;
 use crate::repair::Repair;
 use crate::server::RaftServer;
 use crate::sm::{Applied, StateMachine};
 use crate::snapshots::{Snapshots, Stored};
-use crate::types::{Greeting, GroupConfig, Leadership, Member, Role};
+use crate::types::{GroupConfig, Leadership, Member, Role};
 use crate::watch;
-use cuts::Cuts;
+use contact::LeaderContact;
+use cuts::Compaction;
 pub use handle::Group;
+use handle::Tuning;
 use histories::Ended;
 use holdfast_ids::{MemberId, NodeId};
+use leases::Leases;
+use votes::{Candidacy, LaggingPeers};
 
 pub(crate) type Raft = openraft::Raft<Types, StateMachine>;
 pub(crate) type Metrics = RaftMetrics<Types>;
@@ -57,81 +62,29 @@ pub(crate) struct Core {
     /// Wakes the task that looks after the leadership.
     pub wake: Arc<Notify>,
     pub clock: Clock,
-    /// For reads: shorter than the followers'.
-    pub lease: Lease,
-    /// While it lasts, openraft takes proposals.
-    pub writable: Lease,
-    /// While it lasts, this leader trusts that it is one: it sends heartbeats, and votes for nobody.
-    pub followed: Lease,
-    /// Changes when reads that wait for [`Group::followed_since`] should look again.
-    pub confirmed: watch::Sender<Option<Moment>>,
-    pub punctuality: Mutex<Punctuality>,
-    /// What `punctuality` says.
-    pub starved: AtomicBool,
-    /// How often it has begun to say so.
-    pub starvations: AtomicU64,
-    /// This data node may stand for election, unless it is starved.
-    pub may_stand: AtomicBool,
+    pub leases: Leases,
+    pub candidacy: Candidacy,
     /// The only voter may trust itself, but not while that changes.
     pub changes: Changes,
-    /// Peers whose vote was refused because they lack entries that this node has, and when.
-    pub behind: Mutex<BTreeMap<MemberId, Instant>>,
-    pub behind_seen: Notify,
-    /// A connection over which a leader has spoken has ended.
-    pub left: Notify,
-    /// Whom a leader has last handed over to, and up to where that one has the log.
-    successor: Mutex<Option<(MemberId, Option<LogId>)>>,
-    pub snapshot_wanted: AtomicBool,
-    /// How many snapshots have come that wait until the App has done what it was told before.
-    pub snapshots_waiting: AtomicU64,
+    pub lagging: LaggingPeers,
+    pub compaction: Compaction,
     pub stopping: AtomicBool,
     /// Follows `stopping`, for tasks that wait for it.
     pub stopped: watch::Sender<bool>,
-    /// A voter that was stopped may have promised a leader not to vote for a while: until then it
-    /// neither votes nor stands.
-    pub mute_until: Option<Promised>,
     pub promises: Promises,
     pub server: RaftServer,
     /// Members that were given up for good: nothing that they send is taken.
     pub excluded: Excluded,
-    /// Members that know of this start of the node.
-    pub met: Mutex<BTreeSet<MemberId>>,
-    /// When members have last greeted this node, and what they said.
-    greetings: Mutex<BTreeMap<MemberId, (Moment, Greeting)>>,
-    /// What members say of themselves since they were started. The log may say something older.
-    pub told: Mutex<BTreeMap<MemberId, Member>>,
-    /// Where the log ended lately, while this node leads.
-    pub ends: Mutex<Ends>,
-    /// The newest membership that a member has told of.
-    pub heard: Mutex<StoredMembership>,
+    pub introductions: Introductions,
+    pub records: MemberRecords,
     ended: Mutex<Ended>,
-    /// What the witnesses may cut, by this node's word.
-    pub cuts: Mutex<Cuts>,
     /// The format level of what this node writes to the log; see [`Group::level`].
     pub level: AtomicU32,
-    /// Clients may read here: commits are to be heard of at once.
-    pub is_read: AtomicBool,
-    pub log_bytes_max: AtomicU64,
-    /// See [`GroupConfig::scrub_rate`].
-    pub scrub_rate: AtomicU64,
+    pub tuning: Tuning,
     pub repair: Repair,
     /// The shard goes on without this node.
     pub removed: watch::Sender<bool>,
-    /// When this node asked last to be taken in without a log, as [`Moment::nanos`]; 0: never.
-    pub asked_without_log: AtomicU64,
-    /// Whether a leader's messages are news. Whoever leads hears itself.
-    pub hearing: Hearing,
-    /// When a leader's message came last, as [`Moment::nanos`]; 0: never.
-    led_at: AtomicU64,
-    /// When a leader that a quorum follows told last how many entries are committed, and that was
-    /// news, likewise.
-    told_at: AtomicU64,
-    /// How many that were.
-    told_commits: AtomicU64,
-    /// When the last heartbeat came whose sender this node follows, likewise.
-    heeded_at: AtomicU64,
-    /// As leader: it tells the others that it is there.
-    pub speaks: AtomicBool,
+    pub contact: LeaderContact,
     complained: Mutex<Option<Instant>>,
 }
 
@@ -261,15 +214,15 @@ impl Core {
         if self.stopping.swap(true, Ordering::SeqCst) {
             return;
         }
-        self.lease.revoke();
+        self.leases.read.revoke();
         self.server.unregister(&self.config.shard);
         self.stopped.set(true);
         if let Some(seat) = SharedState::lock(&self.shared).seat.take() {
             seat.fence.break_off();
         }
         self.wake.notify_one();
-        self.behind_seen.notify_one();
-        self.left.notify_one();
+        self.lagging.behind_seen.notify_one();
+        self.candidacy.left.notify_one();
         self.applied.unloaded.notify_one();
         self.context.acks.end();
         self.context.kept.retain(|_| false);

@@ -8,13 +8,14 @@
 mod absence;
 mod changes;
 mod handover;
+mod records;
 mod rehearsal;
 mod seats;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -38,6 +39,7 @@ use crate::types::{Member, Role};
 use absence::Missed;
 pub use changes::Changes;
 use holdfast_ids::{MemberId, NodeId};
+pub use records::MemberRecords;
 use seats::{CaughtUp, NEEDS_DATA_NODE, Seat};
 
 /// A learner may become a voter when it lacks no more entries than this.
@@ -134,9 +136,9 @@ pub async fn tend(core: Arc<Core>) {
         match core.leads() {
             Ok(()) => {
                 let end = core.log.last().map_or(0, |last| last.index + 1);
-                core.ends().note(core.clock.now(), end);
+                core.records.ends().note(core.clock.now(), end);
             }
-            Err(_) => core.ends().0.clear(),
+            Err(_) => core.records.ends().0.clear(),
         }
         let membership = core.membership();
         let voters = membership.get_joint_config().last();
@@ -186,7 +188,7 @@ impl Core {
         let length = self
             .config
             .lease_under(self.context.acks.promise(leader_term));
-        let since = self.followed.followed_since(leader_term.term);
+        let since = self.leases.followed.followed_since(leader_term.term);
         match since.is_some_and(|since| self.clock.now() < since.after(length)) {
             true => Ok(()),
             false => Err(ChangeError::Busy("no quorum answers".into())),
@@ -297,13 +299,8 @@ impl Core {
     /// commits take long, everybody always lacks many.
     fn is_near(&self, metrics: &Metrics, end: u64) -> bool {
         let last = metrics.last_log_index.map_or(0, |last| last + 1);
-        let recent = self.ends().a_moment_ago(self.clock.now());
+        let recent = self.records.ends().a_moment_ago(self.clock.now());
         end + LEVEL >= last || recent.is_some_and(|recent| end >= recent)
-    }
-
-    fn ends(&self) -> MutexGuard<'_, Ends> {
-        let ends = self.ends.lock();
-        ends.unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
     async fn tend_once(
@@ -433,22 +430,17 @@ impl Core {
     /// A member that is not what the log says of it: it was started with another version since.
     fn news_of(&self, membership: &Membership) -> Option<(MemberId, Member)> {
         let (me, own) = (self.config.me, self.self_member());
-        let told = self.told();
+        let told = self.records.told();
         membership.nodes().find_map(|(id, known)| {
             let now = if *id == me { &own } else { told.get(id)? };
             (now != known && now.role == known.role).then(|| (*id, now.clone()))
         })
     }
 
-    fn told(&self) -> MutexGuard<'_, BTreeMap<MemberId, Member>> {
-        let told = self.told.lock();
-        told.unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
     /// A member has said what it is. Whoever leads, now or later, sees to it that the log says so, too.
     pub fn on_told(&self, from: MemberId, member: Member) {
         let membership = self.membership();
-        let mut told = self.told();
+        let mut told = self.records.told();
         told.insert(from, member);
         told.retain(|id, _| membership.get_node(id).is_some());
     }
@@ -762,8 +754,7 @@ impl Core {
         self.ask(via, |name| async move {
             let mut client = self.context.client(Callee { name, id: None })?;
             if !self.has_log() {
-                let now = self.clock.now().nanos();
-                self.asked_without_log.store(now, Ordering::Relaxed);
+                self.records.on_asked_without_log(self.clock.now());
             }
             let request = wire::JoinRequest {
                 route: Some(self.context.route(None)),
@@ -836,10 +827,7 @@ impl Core {
             return false;
         }
         // In this order: see `Core::ask_to_join`.
-        let asked = match self.asked_without_log.load(Ordering::Relaxed) {
-            0 => None,
-            at => Some(Moment::of_nanos(at)),
-        };
+        let asked = self.records.asked_without_log();
         asked.is_none_or(|at| self.clock.now().since(at) >= STRAY)
     }
 

@@ -116,7 +116,7 @@ pub async fn run(core: Arc<Core>) {
 
 impl Core {
     fn scrubs(&self) -> bool {
-        self.scrub_rate.load(Ordering::Relaxed) > 0 && !self.stopping.load(Ordering::Relaxed)
+        self.tuning.scrub_rate.load(Ordering::Relaxed) > 0 && !self.stopping.load(Ordering::Relaxed)
     }
 
     /// Sleeps for `time`. Returns `false` early if the group stops.
@@ -138,7 +138,7 @@ impl Core {
         let began = Instant::now();
         while self.scrubs() {
             // The rate can change during a long wait.
-            let rate = self.scrub_rate.load(Ordering::Relaxed).max(1);
+            let rate = self.tuning.scrub_rate.load(Ordering::Relaxed).max(1);
             let time = Duration::from_secs_f64(bytes as f64 / rate as f64);
             match time.saturating_sub(began.elapsed()) {
                 Duration::ZERO => return true,

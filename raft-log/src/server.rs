@@ -130,7 +130,7 @@ impl Shared {
             let of_it = groups
                 .values()
                 .filter(|core| proven.is_none_or(|shard| shard == core.config.shard));
-            of_it.for_each(|core| core.left.notify_one());
+            of_it.for_each(|core| core.candidacy.left.notify_one());
         });
     }
 

@@ -28,7 +28,7 @@ const APART: Duration = Duration::from_millis(50);
 /// Stands for election whenever the leader's connections have ended, and it is gone.
 pub async fn succeed(core: Arc<Core>) {
     loop {
-        core.left.notified().await;
+        core.candidacy.left.notified().await;
         if core.stopping.load(Ordering::Relaxed) {
             return;
         }
@@ -52,12 +52,12 @@ async fn stand(core: &Core, since: Moment) {
     while core.clock.now() < end && !core.is_led_since(since) {
         let metrics = core.metrics();
         let vote = metrics.vote.leader_id;
-        let stands = core.may_stand.load(Ordering::Relaxed)
+        let stands = core.candidacy.may_stand()
             && !core.is_mute()
             && !core.removed.get()
             // Another one that has begun may be about to win.
             && (vote == before || vote.node_id == core.config.me)
-            && !core.starved.load(Ordering::Relaxed);
+            && !core.candidacy.is_starved();
         match metrics.state {
             ServerState::Follower if stands => {
                 // The others say first whether they would vote for it. Nothing changes until then.

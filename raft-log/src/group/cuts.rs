@@ -1,6 +1,7 @@
-//! What the witnesses may cut from their logs. How much they keep is in `drive.rs` (`cut_witness`).
+//! What the witnesses may cut from their logs. How much they keep is in `drive/compaction.rs` (`cut_witness`).
 
-use std::sync::MutexGuard;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Mutex, MutexGuard};
 
 use holdfast_ids::MemberId;
 
@@ -28,9 +29,19 @@ impl Cuts {
     }
 }
 
+/// Pending snapshot work, and the limit on what witnesses may purge.
+#[derive(Default)]
+pub(crate) struct Compaction {
+    pub snapshot_wanted: AtomicBool,
+    /// How many snapshots have come that wait until the App has done what it was told before.
+    pub snapshots_waiting: AtomicU64,
+    /// What the witnesses may cut, by this node's word.
+    cuts: Mutex<Cuts>,
+}
+
 impl Core {
     pub fn cuts(&self) -> MutexGuard<'_, Cuts> {
-        let cuts = self.cuts.lock();
+        let cuts = self.compaction.cuts.lock();
         cuts.unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 }

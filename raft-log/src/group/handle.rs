@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,6 +33,25 @@ const _: () = assert!(PROPOSAL_MAX < MESSAGE_MAX as u64);
 
 /// What openraft sets aside at its start for commands that are to come.
 const QUEUES_BYTES: u64 = 2_400_000;
+
+/// The settings of a group that can be changed while it runs.
+pub(crate) struct Tuning {
+    /// Clients may read here: commits are to be heard of at once.
+    pub is_read: AtomicBool,
+    pub log_bytes_max: AtomicU64,
+    /// See [`GroupConfig::scrub_rate`].
+    pub scrub_rate: AtomicU64,
+}
+
+impl Tuning {
+    pub(super) fn new(config: &GroupConfig) -> Tuning {
+        Tuning {
+            is_read: AtomicBool::new(config.role == Role::Data),
+            log_bytes_max: AtomicU64::new(config.log_bytes_max),
+            scrub_rate: AtomicU64::new(config.scrub_rate),
+        }
+    }
+}
 
 /// One shard's replicated log at this node. A handle, for any thread; clones are the same group.
 #[derive(Clone)]
@@ -118,7 +137,10 @@ impl Group {
 
     /// Changes [`GroupConfig::scrub_rate`].
     pub fn set_scrub_rate(&self, bytes_per_s: u64) {
-        self.core.scrub_rate.store(bytes_per_s, Ordering::Relaxed);
+        self.core
+            .tuning
+            .scrub_rate
+            .store(bytes_per_s, Ordering::Relaxed);
     }
 
     /// Whether a leader has taken this node in, and its first snapshot is still on its way. The log
@@ -318,7 +340,8 @@ impl Group {
     /// relies on stands in the crate's description, under "Why a lease is safe".
     pub fn lease_valid(&self, leadership: LeadershipId) -> bool {
         self.core
-            .lease
+            .leases
+            .read
             .valid(leadership.term, self.core.clock.now())
     }
 
@@ -364,7 +387,7 @@ impl Group {
     /// Since when a quorum is known to follow this node in `leadership`. What was read in that leadership before this moment
     /// was not out of date when it was read, whatever any clock says.
     pub fn followed_since(&self, leadership: LeadershipId) -> Option<Moment> {
-        self.core.lease.followed_since(leadership.term)
+        self.core.leases.read.followed_since(leadership.term)
     }
 
     /// This machine's clock, which [`Group::followed_since`] speaks of.
@@ -380,7 +403,7 @@ impl Group {
 
     /// Changes with each round that [`Group::confirm`] has asked for.
     pub fn confirmed(&self) -> watch::Receiver<Option<Moment>> {
-        self.core.confirmed.subscribe()
+        self.core.leases.confirmed.subscribe()
     }
 
     /// Whether the shard has gone on without this node; see [`GroupStatus::removed`].
@@ -412,12 +435,15 @@ impl Group {
     /// heartbeats and some of the entries, and not by messages of their own. Until this is called
     /// somebody does, but for a witness.
     pub fn set_read(&self, is_read: bool) {
-        self.core.is_read.store(is_read, Ordering::Relaxed);
+        self.core.tuning.is_read.store(is_read, Ordering::Relaxed);
     }
 
     /// Changes [`GroupConfig::log_bytes_max`]. The log is cut accordingly from its next snapshot on.
     pub fn set_log_bytes_max(&self, bytes: u64) {
-        self.core.log_bytes_max.store(bytes, Ordering::Relaxed);
+        self.core
+            .tuning
+            .log_bytes_max
+            .store(bytes, Ordering::Relaxed);
     }
 
     /// The newest format level, from `in_force` up to `newest`, that every member reads. On the leader
@@ -498,7 +524,10 @@ impl Group {
 
     /// Takes a snapshot soon, and cuts the log behind it.
     pub fn request_snapshot(&self) {
-        self.core.snapshot_wanted.store(true, Ordering::Relaxed);
+        self.core
+            .compaction
+            .snapshot_wanted
+            .store(true, Ordering::Relaxed);
     }
 
     /// Stops taking part. Everything that was flushed stays flushed.

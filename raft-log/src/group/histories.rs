@@ -13,9 +13,19 @@ const LINES_MAX: usize = 64;
 
 /// Histories of the shard that ended when it was rebuilt, as other members have told.
 pub(super) struct Ended {
-    pub lines: BTreeSet<u64>,
+    lines: BTreeSet<u64>,
     /// So many of them are on the disk.
-    pub noted: usize,
+    noted: usize,
+}
+
+impl Ended {
+    /// Starts with lines that are already on disk.
+    pub fn from_disk(lines: BTreeSet<u64>) -> Ended {
+        Ended {
+            noted: lines.len(),
+            lines,
+        }
+    }
 }
 
 impl Core {

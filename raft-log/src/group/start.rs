@@ -7,17 +7,22 @@ use std::time::Duration;
 use openraft::{Config, SnapshotPolicy, StepDownPolicy};
 use tokio::sync::{Notify, mpsc};
 
+use super::contact::LeaderContact;
+use super::cuts::Compaction;
+use super::handle::Tuning;
 use super::histories::Ended;
+use super::leases::Leases;
+use super::votes::{Candidacy, LaggingPeers};
 use super::{Core, Group, Raft, SharedState, rand_u64};
 use crate::app::DynApp;
 use crate::clock::{Clock, promised_now};
 use crate::disk::Disk;
 use crate::drive;
 use crate::error::StartError;
+use crate::greet::Introductions;
 use crate::incarnations::{self, Incarnations, Mark};
-use crate::lease::{Hearing, Lease, Punctuality};
-use crate::log::{Limits, Owner};
-use crate::members::Changes;
+use crate::log::{Limits, LogStore, Owner};
+use crate::members::{Changes, MemberRecords};
 use crate::net::{Context, Factory, Kept, Needed};
 use crate::promises::Promises;
 use crate::raft::LeaderId;
@@ -27,7 +32,8 @@ use crate::scrub;
 use crate::secret::{self, Secret, SecretCell, Secrets};
 use crate::server::RaftServer;
 use crate::sm::{Applied, StateMachine};
-use crate::types::{GroupConfig, Leadership, Role};
+use crate::snapshots::Snapshots;
+use crate::types::{GroupConfig, Leadership};
 use crate::watch;
 
 /// Commits that may wait for the App.
@@ -39,12 +45,6 @@ const APPLY_QUEUE: u64 = 1 << 20;
 /// each commit that the App has applied adds one. Were the queue full then, the core would wait for
 /// itself for ever.
 const CORE_QUEUE: u64 = 1 << 28;
-/// A leader whom no quorum has followed for so many election time-outs falls silent, so that others stand.
-const PATIENCE: u32 = 3;
-/// Whoever is late by less than this part of an election time-out misses nothing.
-const LATE: u32 = 5;
-/// A node that is late for so many election time-outs is slow, and stands for election all the same.
-const STARVED_MAX: u32 = 5;
 
 fn config(config: &GroupConfig) -> Result<Config, StartError> {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
@@ -100,6 +100,52 @@ async fn load(raft: Raft) -> Result<Raft, StartError> {
         tracing::warn!("raft did not shut down: {e}");
     }
     Err(error)
+}
+
+/// Reads the shard's secrets. `has_history`: this node has a log, intact or damaged.
+async fn read_secrets(
+    disk: &dyn Disk,
+    config: &GroupConfig,
+    has_history: bool,
+    incarnations: &Incarnations,
+) -> Result<SecretCell, StartError> {
+    let mut known = Secrets::read(disk, &config.dir).await?;
+    if known.is_none() && has_history {
+        if incarnations.own.count == 1 {
+            // Written down, so that a secret that is missing later is known to be lost.
+            let old = Secrets::first(Secret::of_old_shard(config.shard));
+            old.write(disk, &config.dir).await?;
+            known = Some(old);
+        } else {
+            tracing::warn!(
+                shard = %config.shard,
+                "the file with the shard's secret is gone: this node asks the other members for it"
+            );
+        }
+    }
+    Ok(known.map(SecretCell::from).unwrap_or_default())
+}
+
+/// Returns the callback that subtracts each applied proposal from the leader's backlog.
+fn backlog_counter(shared: Arc<Mutex<SharedState>>) -> impl Fn(LeaderId, u64, u64) + Send + Sync {
+    move |leader: LeaderId, index: u64, len: u64| {
+        if let Some(seat) = &SharedState::lock(&shared).seat
+            && seat.leader == leader
+            && index > seat.id.first_index
+        {
+            seat.backlog.fetch_sub(len, Ordering::Relaxed);
+        }
+    }
+}
+
+/// What this node's disk holds at the start, or held before it was damaged.
+fn mark_at_start(log: &LogStore, snapshots: &Snapshots, damage: Option<&Damage>) -> Mark {
+    let covered = snapshots.current().map_or(0, |stored| stored.index() + 1);
+    let started = Mark {
+        end: log.durable().end.max(covered),
+        ..log.durable()
+    };
+    started.max(damage.map(Damage::mark).unwrap_or_default())
 }
 
 impl Group {
@@ -162,30 +208,12 @@ impl Group {
         let last_leader = log.last().map(|id| id.leader_id);
         rebuild::settle(&*disk, &config.dir, last_leader).await?;
         let excluded = Excluded::read(&*disk, &config.dir).await?;
-        let covered = snapshots.current().map_or(0, |stored| stored.index() + 1);
-        let started = Mark {
-            end: log.durable().end.max(covered),
-            ..log.durable()
-        };
-        let started = started.max(damage.as_ref().map(Damage::mark).unwrap_or_default());
+        let started = mark_at_start(&log, &snapshots, damage.as_ref());
         let incarnations =
             Incarnations::begin(disk.clone(), &config.dir, rand_u64(), started).await?;
         let promises = Promises::begin(disk.clone(), &config.dir, config.election_max).await?;
-        let mut known = Secrets::read(&*disk, &config.dir).await?;
-        if known.is_none() && (log.last().is_some() || damage.is_some()) {
-            if incarnations.own.count == 1 {
-                // Written down, so that a secret that is missing later is known to be lost.
-                let old = Secrets::first(Secret::of_old_shard(config.shard));
-                old.write(&*disk, &config.dir).await?;
-                known = Some(old);
-            } else {
-                tracing::warn!(
-                    shard = %config.shard,
-                    "the file with the shard's secret is gone: this node asks the other members for it"
-                );
-            }
-        }
-        let secrets = known.map(SecretCell::from).unwrap_or_default();
+        let has_history = log.last().is_some() || damage.is_some();
+        let secrets = read_secrets(&*disk, &config, has_history, &incarnations).await?;
         let ended = secret::read_ended(&*disk, &config.dir).await?;
         let applied = Applied::new();
         let clock = Clock::here();
@@ -210,15 +238,7 @@ impl Group {
             clock,
         });
         let shared: Arc<Mutex<SharedState>> = Arc::default();
-        let counter = shared.clone();
-        let on_applied = Box::new(move |leader: LeaderId, index: u64, len: u64| {
-            if let Some(seat) = &SharedState::lock(&counter).seat
-                && seat.leader == leader
-                && index > seat.id.first_index
-            {
-                seat.backlog.fetch_sub(len, Ordering::Relaxed);
-            }
-        });
+        let on_applied = Box::new(backlog_counter(shared.clone()));
         let machine = StateMachine::new(
             app,
             config.me,
@@ -242,8 +262,8 @@ impl Group {
             leader: None,
             term: 0,
         });
-        let (confirmed, _) = watch::channel(None);
         let (pump, proposals) = mpsc::unbounded_channel();
+        let mute_until = (!fresh).then(|| promised_now() + promises.longest());
         let core = Arc::new(Core {
             raft,
             log,
@@ -255,54 +275,24 @@ impl Group {
             pump,
             wake: Arc::new(Notify::new()),
             clock,
-            lease: Lease::new(config.lease_under(None)),
-            // A proposal may wait for openraft for as long as the rest of its lease.
-            writable: Lease::new(config.election_max - config.lease_margin * 2),
-            followed: Lease::new(config.election_max * PATIENCE),
-            confirmed,
-            punctuality: Mutex::new(Punctuality::new(
-                config.election_max / LATE,
-                config.election_max * STARVED_MAX,
-            )),
-            starved: AtomicBool::new(false),
-            starvations: AtomicU64::new(0),
-            may_stand: AtomicBool::new(false),
+            leases: Leases::new(&config),
+            candidacy: Candidacy::new(&config, mute_until),
             changes: Changes::default(),
-            behind: Mutex::default(),
-            behind_seen: Notify::new(),
-            left: Notify::new(),
-            successor: Mutex::default(),
-            snapshot_wanted: AtomicBool::new(false),
-            snapshots_waiting: AtomicU64::new(0),
+            lagging: LaggingPeers::default(),
+            compaction: Compaction::default(),
             stopping: AtomicBool::new(false),
             stopped: watch::channel(false).0,
-            mute_until: (!fresh).then(|| promised_now() + promises.longest()),
             promises,
             server: server.clone(),
             excluded,
-            met: Mutex::default(),
-            greetings: Mutex::default(),
-            told: Mutex::default(),
-            ends: Mutex::default(),
-            heard: Mutex::default(),
-            ended: Mutex::new(Ended {
-                noted: ended.len(),
-                lines: ended,
-            }),
-            cuts: Mutex::default(),
+            introductions: Introductions::default(),
+            records: MemberRecords::default(),
+            ended: Mutex::new(Ended::from_disk(ended)),
             level: AtomicU32::new(0),
-            is_read: AtomicBool::new(config.role == Role::Data),
-            log_bytes_max: AtomicU64::new(config.log_bytes_max),
-            scrub_rate: AtomicU64::new(config.scrub_rate),
+            tuning: Tuning::new(&config),
             repair: Repair::new(damage),
             removed: watch::channel(false).0,
-            asked_without_log: AtomicU64::new(0),
-            hearing: Hearing::default(),
-            led_at: AtomicU64::new(0),
-            told_at: AtomicU64::new(0),
-            told_commits: AtomicU64::new(0),
-            heeded_at: AtomicU64::new(0),
-            speaks: AtomicBool::new(true),
+            contact: LeaderContact::default(),
             complained: Mutex::default(),
             config,
         });

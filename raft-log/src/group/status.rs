@@ -1,7 +1,6 @@
 //! What a group tells people of itself.
 
 use std::collections::BTreeMap;
-use std::sync::MutexGuard;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -37,21 +36,15 @@ fn settled_voters(metrics: &Metrics) -> Vec<MemberId> {
 impl Core {
     /// How long ago a leader's message came.
     fn led(&self) -> Option<Duration> {
-        match self.led_at.load(Ordering::Relaxed) {
-            0 => None,
-            at => Some(self.clock.now().since(Moment::of_nanos(at))),
-        }
+        self.contact.led_at().map(|at| self.clock.now().since(at))
     }
 
     /// How long ago a leader that a quorum follows was heard, and how many entries were committed
     /// then. Without a quorum a leader may have a successor whom this node does not hear. What comes
     /// right after a silence does not count: it may have been said before.
     pub fn told_commits(&self) -> Option<(Duration, u64)> {
-        let at = match self.told_at.load(Ordering::Acquire) {
-            0 => return None,
-            at => Moment::of_nanos(at),
-        };
-        let commits = self.told_commits.load(Ordering::Relaxed);
+        let at = self.contact.told_at()?;
+        let commits = self.contact.told_commits();
         Some((self.clock.now().since(at), commits))
     }
 
@@ -81,12 +74,7 @@ impl Core {
     /// How many entries are committed, as far as this node has heard.
     fn known_commits(&self) -> u64 {
         let own = self.metrics().local_committed.map_or(0, |id| id.index + 1);
-        own.max(self.told_commits.load(Ordering::Relaxed))
-    }
-
-    fn lock_greetings(&self) -> MutexGuard<'_, BTreeMap<MemberId, (Moment, Greeting)>> {
-        let greetings = self.greetings.lock();
-        greetings.unwrap_or_else(|poisoned| poisoned.into_inner())
+        own.max(self.contact.told_commits())
     }
 
     /// A member has said what it holds. Those of earlier versions do not.
@@ -96,7 +84,7 @@ impl Core {
             end: held.map_or(0, |held| held.end),
             lacked: held.map_or(0, |held| self.known_commits().saturating_sub(held.end)),
         };
-        let mut greetings = self.lock_greetings();
+        let mut greetings = self.introductions.greetings();
         greetings.retain(|member, _| membership.get_node(member).is_some());
         greetings.insert(from, (self.clock.now(), greeting));
     }
@@ -110,7 +98,7 @@ impl Core {
                 lacked: self.known_commits().saturating_sub(end),
             });
         }
-        let (at, greeting) = self.lock_greetings().get(member).copied()?;
+        let (at, greeting) = self.introductions.greetings().get(member).copied()?;
         let silent = self.clock.now().since(at);
         Some(Greeting { silent, ..greeting })
     }
@@ -197,7 +185,8 @@ impl Core {
 
     /// Whether a leader's snapshot has come that the App has yet to load.
     fn snapshot_waits(&self) -> bool {
-        self.snapshots_waiting.load(Ordering::Relaxed) > 0 || self.has_unloaded_snapshot()
+        self.compaction.snapshots_waiting.load(Ordering::Relaxed) > 0
+            || self.has_unloaded_snapshot()
     }
 
     fn loads_snapshot(&self) -> bool {
@@ -290,8 +279,8 @@ impl Core {
             snapshot: index(self.snapshots.current().and_then(|s| s.meta.last_log_id)),
             snapshot_waits: self.snapshot_waits(),
             purged: index(self.log.purged()),
-            lease_remaining: self.lease.remaining(self.clock.now()),
-            starvations: self.starvations.load(Ordering::Relaxed),
+            lease_remaining: self.leases.read.remaining(self.clock.now()),
+            starvations: self.candidacy.starvations(),
             log_bytes: self.log.bytes(),
             backlog_bytes: {
                 let shared = SharedState::lock(&self.shared);

@@ -1,35 +1,128 @@
 //! Whether this node votes and stands for election, by what it has heard, promised and missed.
 
-use std::sync::MutexGuard;
-use std::sync::atomic::Ordering;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use holdfast_ids::MemberId;
 use openraft::raft::VoteResponse;
+use tokio::sync::Notify;
 
 use super::Core;
-use crate::clock::{Moment, promised_now};
+use crate::clock::{Moment, Promised, promised_now};
 use crate::incarnations::Mark;
+use crate::lease::Punctuality;
 use crate::raft::{LogId, Types};
-use crate::types::{Role, SILENT};
+use crate::types::{GroupConfig, Role};
+
+/// Whoever is late by less than this part of an election time-out misses nothing.
+const LATE: u32 = 5;
+/// A node that is late for so many election time-outs is slow, and stands for election all the same.
+const STARVED_MAX: u32 = 5;
+
+/// What decides, apart from the log, whether this node may vote and stand for election.
+pub(crate) struct Candidacy {
+    punctuality: Mutex<Punctuality>,
+    /// What `punctuality` says.
+    starved: AtomicBool,
+    /// How often it has begun to say so.
+    starvations: AtomicU64,
+    /// This data node may stand for election, unless it is starved.
+    may_stand: AtomicBool,
+    /// A voter that was stopped may have promised a leader not to vote for a while: until then it
+    /// neither votes nor stands.
+    pub mute_until: Option<Promised>,
+    /// Whom a leader has last handed over to, and up to where that one has the log.
+    successor: Mutex<Option<(MemberId, Option<LogId>)>>,
+    /// A connection over which a leader has spoken has ended.
+    pub left: Notify,
+}
+
+impl Candidacy {
+    pub(super) fn new(config: &GroupConfig, mute_until: Option<Promised>) -> Candidacy {
+        Candidacy {
+            punctuality: Mutex::new(Punctuality::new(
+                config.election_max / LATE,
+                config.election_max * STARVED_MAX,
+            )),
+            starved: AtomicBool::new(false),
+            starvations: AtomicU64::new(0),
+            may_stand: AtomicBool::new(false),
+            mute_until,
+            successor: Mutex::default(),
+            left: Notify::new(),
+        }
+    }
+
+    /// Whether this process has recently been descheduled for long enough to miss messages.
+    pub fn is_starved(&self) -> bool {
+        self.starved.load(Ordering::Relaxed)
+    }
+
+    /// How many times starvation has begun.
+    pub fn starvations(&self) -> u64 {
+        self.starvations.load(Ordering::Relaxed)
+    }
+
+    /// Whether this node may stand for election when it is not starved.
+    pub fn may_stand(&self) -> bool {
+        self.may_stand.load(Ordering::Relaxed)
+    }
+
+    /// Allows this node to stand for election from now on.
+    pub fn allow_standing(&self) {
+        self.may_stand.store(true, Ordering::Relaxed);
+    }
+
+    #[cfg(all(test, not(madsim)))]
+    pub fn set_starved(&self, starved: bool) {
+        self.starved.store(starved, Ordering::Relaxed);
+    }
+}
+
+/// On a witness: the data nodes that cannot be elected until the witness has sent them its entries.
+#[derive(Default)]
+pub(crate) struct LaggingPeers {
+    /// Peers whose vote was refused because they lack entries that this node has, and when.
+    behind: Mutex<BTreeMap<MemberId, Instant>>,
+    pub behind_seen: Notify,
+}
+
+impl LaggingPeers {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<MemberId, Instant>> {
+        let behind = self.behind.lock();
+        behind.unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+
+    fn note(&self, member: MemberId) {
+        let mut behind = self.lock();
+        if behind.len() < 64 {
+            behind.insert(member, Instant::now());
+        }
+        drop(behind);
+        self.behind_seen.notify_one();
+    }
+
+    /// Whether a peer was noted less than `age` ago. Older records are dropped.
+    pub fn any_within(&self, age: Duration) -> bool {
+        let mut behind = self.lock();
+        let now = Instant::now();
+        behind.retain(|_, at| now.duration_since(*at) < age);
+        !behind.is_empty()
+    }
+
+    /// Removes the record of a peer. Returns whether there was one.
+    #[cfg(all(test, not(madsim)))]
+    pub fn remove(&self, member: &MemberId) -> bool {
+        self.lock().remove(member).is_some()
+    }
+}
 
 impl Core {
     /// A leader's append or heartbeat has come.
     pub fn on_append(&self, request: &holdfast_proto::raft::AppendRequest) {
-        let moment = self.clock.now();
-        let (now, is_news) = (moment.nanos(), self.hearing.hear(moment, SILENT));
-        self.led_at.store(now, Ordering::Relaxed);
-        if let Some(last) = &request.leader_commit
-            && !request.unfollowed
-        {
-            let count = last.index.saturating_add(1);
-            // What was held up may come behind what was said later.
-            self.told_commits.fetch_max(count, Ordering::Relaxed);
-            if is_news {
-                // Whoever sees this sees that count, or a later one.
-                self.told_at.store(now, Ordering::Release);
-            }
-        }
+        self.contact.on_append(request, self.clock.now());
         if request.all_data_matched > 0 {
             self.context
                 .all_data_matched
@@ -39,27 +132,28 @@ impl Core {
 
     /// Whether a leader has said something since then.
     pub fn is_led_since(&self, moment: Moment) -> bool {
-        Moment::of_nanos(self.led_at.load(Ordering::Relaxed)) > moment
+        self.contact.led_at().is_some_and(|at| at > moment)
     }
 
     /// A heartbeat that came at `moment` was answered: this node follows its sender.
     pub fn on_heeded(&self, moment: Moment) {
-        self.heeded_at.fetch_max(moment.nanos(), Ordering::Relaxed);
+        self.contact.on_heeded(moment);
     }
 
     /// Whether this node has followed a leader so lately that no election can be due before the next look at this. After
     /// a heartbeat it stands for none for `election_max`.
     pub fn heeds(&self, now: Moment) -> bool {
-        let heeded = match self.heeded_at.load(Ordering::Relaxed) {
-            0 => return false,
-            at => Moment::of_nanos(at),
+        let Some(heeded) = self.contact.heeded_at() else {
+            return false;
         };
         now.since(heeded) < self.config.election_max / 2
     }
 
     /// Whether a promise of an earlier incarnation to a leader may still bind this node.
     pub fn is_mute(&self) -> bool {
-        self.mute_until.is_some_and(|until| promised_now() < until)
+        self.candidacy
+            .mute_until
+            .is_some_and(|until| promised_now() < until)
     }
 
     /// Whether this node votes, by its own log.
@@ -90,10 +184,10 @@ impl Core {
         if self.is_mute() {
             return Err("started a moment ago: may have promised a leader not to vote");
         }
-        if self.starved.load(Ordering::Relaxed) {
+        if self.candidacy.is_starved() {
             return Err("did not run for a while: may have missed its leader's messages");
         }
-        if !self.followed.remaining(self.clock.now()).is_zero() {
+        if !self.leases.followed.remaining(self.clock.now()).is_zero() {
             return Err("leads, and a quorum has followed it lately");
         }
         Ok(())
@@ -104,14 +198,15 @@ impl Core {
     pub fn note_sleep(&self, meant: Duration, took: Duration) {
         let starved = {
             let mut punctuality = self
+                .candidacy
                 .punctuality
                 .lock()
                 .unwrap_or_else(|poisoned| poisoned.into_inner());
             punctuality.slept(meant, took);
             punctuality.is_starved()
         };
-        if starved && !self.starved.load(Ordering::Relaxed) {
-            let before = self.starvations.fetch_add(1, Ordering::Relaxed);
+        if starved && !self.candidacy.is_starved() {
+            let before = self.candidacy.starvations.fetch_add(1, Ordering::Relaxed);
             let late_ms = took.saturating_sub(meant).as_millis();
             tracing::debug!(shard = %self.config.shard, "{late_ms} ms late: suspects no leader for a while");
             if before == 0 {
@@ -122,8 +217,8 @@ impl Core {
                 );
             }
         }
-        self.starved.store(starved, Ordering::Relaxed);
-        let may_stand = self.may_stand.load(Ordering::Relaxed) && !self.removed.get();
+        self.candidacy.starved.store(starved, Ordering::Relaxed);
+        let may_stand = self.candidacy.may_stand() && !self.removed.get();
         let stands = !starved && may_stand;
         self.raft.runtime_config().elect(stands);
     }
@@ -176,7 +271,7 @@ impl Core {
     }
 
     fn lock_successor(&self) -> MutexGuard<'_, Option<(MemberId, Option<LogId>)>> {
-        let successor = self.successor.lock();
+        let successor = self.candidacy.successor.lock();
         successor.unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
@@ -186,14 +281,6 @@ impl Core {
         if self.config.role != Role::Witness || self.heeds(self.clock.now()) {
             return;
         }
-        let mut behind = self
-            .behind
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner());
-        if behind.len() < 64 {
-            behind.insert(member, Instant::now());
-        }
-        drop(behind);
-        self.behind_seen.notify_one();
+        self.lagging.note(member);
     }
 }

@@ -169,7 +169,7 @@ impl Core {
             shared.leaving = Some(leader_term);
             let seat = shared.seat.take();
             // Once members have been told to let go, there is no lease: it ends before, for good.
-            self.lease.revoke();
+            self.leases.read.revoke();
             seat
         };
         let term = leader_term.term;
@@ -204,6 +204,16 @@ impl Core {
         if self.raft.trigger().transfer_leader(node).await.is_err() {
             return Err(ChangeError::Stopped);
         }
+        self.until_taken_over(node, leader_term).await?;
+        Ok(true)
+    }
+
+    /// Waits until another data node leads, after `node` was told to take over from `leader_term`.
+    async fn until_taken_over(
+        &self,
+        node: MemberId,
+        leader_term: LeaderId,
+    ) -> Result<(), ChangeError> {
         let deadline = Instant::now() + self.config.election_max * 4;
         while Instant::now() < deadline {
             let now = self.metrics();
@@ -217,7 +227,7 @@ impl Core {
             let leader = leader.and_then(|leader| membership.get_node(&leader));
             // A witness hands over in its turn.
             if leader.is_some_and(|leader| leader.role == Role::Data) {
-                return Ok(true);
+                return Ok(());
             }
             sleep(Duration::from_millis(5)).await;
         }

@@ -233,7 +233,7 @@ fn append_reply(core: &Core, result: StreamAppendResult<Types>) -> wire::AppendR
     let promise = core.config.election_max;
     wire::AppendReply {
         result: Some(result),
-        unread: !core.is_read.load(Ordering::Relaxed),
+        unread: !core.tuning.is_read.load(Ordering::Relaxed),
         promise_ms: u32::try_from(promise.as_millis()).unwrap_or(u32::MAX),
         ..wire::AppendReply::default()
     }

@@ -85,7 +85,7 @@ impl Drop for Waiting<'_> {
 /// openraft neither votes nor takes entries from when it is given a snapshot until the state machine
 /// has that. The App may be busy for minutes, as when it loads the snapshot before.
 async fn until_idle(core: &Core) -> Result<(), Status> {
-    let _waiting = Waiting::begin(&core.snapshots_waiting);
+    let _waiting = Waiting::begin(&core.compaction.snapshots_waiting);
     let (tell, idle) = oneshot::channel();
     let asked = core.raft.external_state_machine_request(move |_| {
         Box::pin(async move {

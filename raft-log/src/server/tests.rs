@@ -1,5 +1,8 @@
 //! Requests of other nodes as a group gets them, some late or amid other work.
 
+mod membership;
+mod snapshots;
+
 use super::*;
 use crate::app::NoApp;
 use crate::disk::MemDisk;
@@ -16,7 +19,6 @@ use holdfast_proto::raft as wire;
 use holdfast_proto::raft::raft_service_server::RaftService;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use openraft::storage::RaftLogStorage;
-use std::sync::atomic::Ordering;
 
 /// It says that it is of any shard, and cannot be reached.
 const NEWCOMER: NodeId = NodeId([9; 20]);
@@ -130,7 +132,7 @@ async fn a_late_successor_ends_no_promise_to_a_later_leader() {
         };
         let has_entry = tokio::time::timeout(Duration::from_secs(10), has_entry).await;
         has_entry.expect("it knows the members");
-        core.met.lock().expect("no panic").extend(voters);
+        voters.into_iter().for_each(|voter| core.note_met(voter));
 
         let request = wire::VoteRequest {
             route: Some(wire::Route {
@@ -214,19 +216,19 @@ async fn no_vote_breaks_a_promise_also_after_a_restart() {
         let has_entry = tokio::time::timeout(Duration::from_secs(10), has_entry).await;
         has_entry.expect("it knows the members");
         assert_eq!(votes(), [false; 2], "no member knows of this start");
-        core.met.lock().expect("no panic").extend(voters);
+        voters.into_iter().for_each(|voter| core.note_met(voter));
         assert_eq!(
             votes(),
             [!is_back, true],
             "what was promised before binds it"
         );
         if !is_back {
-            core.starved.store(true, Ordering::Relaxed);
+            core.candidacy.set_starved(true);
             assert_eq!(votes(), [false, true], "it may have missed its leader");
-            core.starved.store(false, Ordering::Relaxed);
-            core.followed.grant(1, core.clock.now());
+            core.candidacy.set_starved(false);
+            core.leases.followed.grant(1, core.clock.now());
             assert_eq!(votes(), [false, true], "it leads itself");
-            core.followed.revoke();
+            core.leases.followed.revoke();
             assert_eq!(votes(), [true; 2]);
         }
         core.removed.set(true);
@@ -320,7 +322,7 @@ async fn a_voter_follows_nobody_before_its_disk_knows() {
     };
     let has_entry = tokio::time::timeout(limit, has_entry).await;
     has_entry.expect("it knows the members");
-    core.met.lock().expect("no panic").extend(voters);
+    voters.into_iter().for_each(|voter| core.note_met(voter));
     let heartbeat = wire::AppendRequest {
         route: Some(wire::Route {
             group: Bytes::copy_from_slice(&shard.0),
@@ -362,123 +364,6 @@ async fn a_voter_follows_nobody_before_its_disk_knows() {
     assert_eq!(core.log.leader(), Some(vote(2, later).leader_id));
     let stored = tokio::time::timeout(limit, stored).await;
     stored.expect("an answer").expect("it is there");
-    group.stop().await;
-    server.stop().await;
-}
-
-/// It loads the snapshot before, for instance, and has missed much since. If the leader dies, the
-/// others may need its vote.
-#[tokio::test]
-async fn a_voter_votes_although_a_snapshot_comes_while_its_app_is_busy() {
-    let server = RaftServer::new(Arc::new(Nowhere));
-    let shard = ShardId([1; 20]);
-    let voters = [2, 3, 4].map(|n| MemberId([n; 20]));
-    let [leader, me, next] = voters;
-    let name = NodeId([3; 20]);
-    let config = GroupConfig::new(shard, name, me, Role::Witness, "/group".into());
-    let (group, core) = start(config, MemDisk::new(), &server).await;
-    let nodes = BTreeMap::from(voters.map(|id| (id, Member::default())));
-    let membership = Membership::new(vec![voters.into()], nodes).expect("all have nodes");
-    let vote = |term, node_id, committed| Vote {
-        leader_id: LeaderId { term, node_id },
-        committed,
-    };
-    let [first, covered] = [0, 9].map(|index| log_id(1, leader, index));
-    let request = AppendEntriesRequest::<Types> {
-        vote: vote(1, leader, true),
-        prev_log_id: None,
-        entries: vec![Entry {
-            id: first,
-            payload: Payload::Membership(membership.clone()),
-        }],
-        leader_commit: None,
-    };
-    let taken = core.raft.append_entries(request).await;
-    taken.expect("it follows");
-
-    let (go_on, is_over) = oneshot::channel::<()>();
-    let work = core.raft.external_state_machine_request(move |_| {
-        Box::pin(async move {
-            let _ = is_over.await;
-        })
-    });
-    work.await.expect("it runs");
-    let header = wire::SnapshotHeader {
-        vote: Some(vote_to_wire(&vote(1, leader, true))),
-        ..wire::SnapshotHeader::default()
-    };
-    let meta = SnapshotMeta {
-        last_log_id: Some(covered),
-        last_membership: StoredMembership::new(Some(first), membership),
-    };
-    let stored = Stored { meta, file: None };
-    let mut installed = Box::pin(snapshot::install(&core, &header, stored));
-    let early = tokio::time::timeout(Duration::from_millis(100), installed.as_mut()).await;
-    assert!(early.is_err(), "the App is busy");
-    assert!(group.status().snapshot_waits);
-
-    let limit = Duration::from_secs(10);
-    let mut request = VoteRequest::new(vote(2, next, false), Some(covered));
-    request.leadership_transfer = true;
-    let answer = tokio::time::timeout(limit, core.raft.vote(request)).await;
-    let answer = answer.expect("an answer").expect("it runs");
-    assert!(answer.vote_granted);
-    go_on.send(()).expect("the App waits for that");
-    let installed = tokio::time::timeout(limit, installed).await;
-    installed.expect("an answer").expect("it runs");
-    assert!(!group.status().snapshot_waits);
-    group.stop().await;
-    server.stop().await;
-}
-
-/// That may take minutes. openraft would wait for room then, which the snapshot itself takes, and
-/// neither vote nor take entries.
-#[tokio::test]
-async fn a_snapshot_gives_way_where_the_disk_is_full_once_the_app_is_idle() {
-    let server = RaftServer::new(Arc::new(Nowhere));
-    let shard = ShardId([1; 20]);
-    let [leader, me] = [2, 3].map(|n| MemberId([n; 20]));
-    let name = NodeId([3; 20]);
-    let config = GroupConfig::new(shard, name, me, Role::Witness, "/group".into());
-    let disk = MemDisk::new();
-    let (group, core) = start(config, disk.clone(), &server).await;
-    let (go_on, is_over) = oneshot::channel::<()>();
-    let work = core.raft.external_state_machine_request(move |_| {
-        Box::pin(async move {
-            let _ = is_over.await;
-        })
-    });
-    work.await.expect("it runs");
-
-    let path = core.snapshots.new_path();
-    disk.set_content(&path, vec![0; 9]);
-    let meta = SnapshotMeta {
-        last_log_id: Some(log_id(1, leader, 9)),
-        ..SnapshotMeta::default()
-    };
-    let stored = core.snapshots.complete(meta, path.clone(), 0).await;
-    let stored = stored.expect("it has come");
-    let vote = Vote {
-        leader_id: LeaderId {
-            term: 1,
-            node_id: leader,
-        },
-        committed: true,
-    };
-    let header = wire::SnapshotHeader {
-        vote: Some(vote_to_wire(&vote)),
-        ..wire::SnapshotHeader::default()
-    };
-    let mut installed = Box::pin(snapshot::install(&core, &header, stored));
-    let early = tokio::time::timeout(Duration::from_millis(100), installed.as_mut()).await;
-    assert!(early.is_err(), "the App is busy");
-    disk.set_capacity(Some(0));
-    go_on.send(()).expect("the App waits for that");
-    let installed = tokio::time::timeout(Duration::from_secs(10), installed).await;
-    let refused = installed.expect("an answer").expect_err("there is no room");
-    assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
-    assert!(!disk.files().contains(&path));
-    disk.set_capacity(None);
     group.stop().await;
     server.stop().await;
 }
@@ -608,8 +493,7 @@ async fn a_witness_does_not_stand_for_a_successor_that_has_everything() {
 
     let is_behind = || {
         core.on_greeted(successor, None, None, false);
-        let mut behind = core.behind.lock().expect("no panic");
-        behind.remove(&successor).is_some()
+        core.lagging.remove(&successor)
     };
     assert!(is_behind());
     core.on_transfer(successor, Some(first));
@@ -643,316 +527,6 @@ async fn a_witness_that_leads_takes_no_node_in() {
     };
     let refused = tokio::time::timeout(Duration::from_secs(10), refused).await;
     refused.expect("it leads");
-    group.stop().await;
-    server.stop().await;
-}
-
-/// A member's disk is slow, and the leader has cut the entries that it has yet to confirm.
-/// Witnesses cut what all data nodes have confirmed. Nobody might have it after a crash.
-#[tokio::test]
-async fn a_snapshot_is_confirmed_when_what_it_covers_is_on_the_disk() {
-    let server = RaftServer::new(Arc::new(Nowhere));
-    let shard = ShardId([1; 20]);
-    let [leader, me] = [2, 3].map(|n| MemberId([n; 20]));
-    let name = NodeId([3; 20]);
-    let config = GroupConfig::new(shard, name, me, Role::Witness, "/group".into());
-    let disk = MemDisk::new();
-    let (group, core) = start(config, disk.clone(), &server).await;
-    let nodes = BTreeMap::from([leader, me].map(|id| (id, Member::default())));
-    let membership = Membership::new(vec![[leader, me].into()], nodes).expect("all have nodes");
-    let vote = Vote {
-        leader_id: LeaderId {
-            term: 1,
-            node_id: leader,
-        },
-        committed: true,
-    };
-    let committed = |prev, id, payload| AppendEntriesRequest::<Types> {
-        vote,
-        prev_log_id: prev,
-        entries: vec![Entry { id, payload }],
-        leader_commit: Some(id),
-    };
-    let [first, second] = [0, 1].map(|index| log_id(1, leader, index));
-    let request = committed(None, first, Payload::Membership(membership));
-    let taken = core.raft.append_entries(request).await;
-    taken.expect("it follows");
-
-    disk.hold_syncs(true);
-    let request = committed(Some(first), second, Payload::Blank);
-    let follower = core.clone();
-    let taken = tokio::task::spawn(async move { follower.raft.append_entries(request).await });
-    let has_heard = async {
-        while core.metrics().local_committed != Some(second) {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    let has_heard = tokio::time::timeout(Duration::from_secs(10), has_heard).await;
-    has_heard.expect("it knows what is committed");
-    let header = wire::SnapshotHeader {
-        vote: Some(vote_to_wire(&vote)),
-        ..wire::SnapshotHeader::default()
-    };
-    let meta = SnapshotMeta {
-        last_log_id: Some(second),
-        ..SnapshotMeta::default()
-    };
-    let stored = Stored { meta, file: None };
-    let mut confirmed = Box::pin(snapshot::install(&core, &header, stored));
-    let early = tokio::time::timeout(Duration::from_millis(100), confirmed.as_mut()).await;
-    assert!(early.is_err(), "the disk has yet to write the entry");
-    disk.hold_syncs(false);
-    let confirmed = tokio::time::timeout(Duration::from_secs(10), confirmed).await;
-    confirmed.expect("an answer").expect("it has all of it");
-    taken.await.expect("no panic").expect("it follows");
-    group.stop().await;
-    server.stop().await;
-}
-
-/// The power failed when a leader's snapshot was on the disk and the log not cut yet. The log
-/// ended with an entry that was never committed, of a later term than what the snapshot covers.
-#[tokio::test]
-async fn a_log_that_ends_before_the_snapshot_goes_on_behind_it() {
-    let server = RaftServer::new(Arc::new(Nowhere));
-    let shard = ShardId([1; 20]);
-    let voters = [2, 3, 4, 5].map(|n| MemberId([n; 20]));
-    let [former, me, cut_off, leader] = voters;
-    let disk = MemDisk::new();
-    let begin = async || {
-        let name = NodeId([3; 20]);
-        let config = GroupConfig::new(shard, name, me, Role::Witness, "/group".into());
-        start(config, disk.clone(), &server).await
-    };
-    let append = async |core: Arc<Core>, prev: Option<LogId>, id: LogId, payload: Payload| {
-        let request = AppendEntriesRequest::<Types> {
-            vote: Vote {
-                leader_id: id.leader_id,
-                committed: true,
-            },
-            prev_log_id: prev,
-            entries: vec![Entry { id, payload }],
-            leader_commit: None,
-        };
-        let taken = core.raft.append_entries(request).await;
-        assert!(taken.expect("it follows").is_success());
-        assert_eq!(core.log.last(), Some(id));
-    };
-    let nodes = BTreeMap::from(voters.map(|id| (id, Member::default())));
-    let membership = Membership::new(vec![voters.into()], nodes).expect("all have nodes");
-    let (first, never_committed) = (log_id(1, former, 0), log_id(5, cut_off, 1));
-    let (covered, next) = (log_id(3, former, 4), log_id(6, leader, 5));
-
-    let (group, core) = begin().await;
-    let members = Payload::Membership(membership.clone());
-    append(core.clone(), None, first, members).await;
-    append(core, Some(first), never_committed, Payload::Blank).await;
-    group.stop().await;
-    let snapshots = Snapshots::open(Arc::new(disk.clone()), "/group".as_ref()).await;
-    let snapshots = snapshots.expect("there are none yet");
-    let meta = SnapshotMeta {
-        last_log_id: Some(covered),
-        last_membership: StoredMembership::new(Some(first), membership),
-    };
-    let adopted = snapshots.adopt(Stored { meta, file: None }).await;
-    adopted.expect("it is on the disk");
-
-    let (group, core) = begin().await;
-    append(core, Some(covered), next, Payload::Blank).await;
-    group.stop().await;
-    server.stop().await;
-}
-
-/// The node's directory is a copy that was made while it ran: the snapshot first, and then the
-/// log, which had been cut behind a later one. The operator has to hear what to do.
-#[tokio::test]
-async fn a_log_that_begins_behind_the_snapshot_is_not_gone_on_with() {
-    let server = RaftServer::new(Arc::new(Nowhere));
-    let (disk, shard) = (MemDisk::new(), ShardId([1; 20]));
-    let (name, me) = (NodeId([2; 20]), MemberId([3; 20]));
-    let start = async || {
-        let config = GroupConfig::new(shard, name, me, Role::Witness, "/group".into());
-        Group::start(config, Arc::new(disk.clone()), NoApp, &server).await
-    };
-    let group = start().await.expect("an empty log");
-    let core = server.shared.groups().get(&shard).cloned();
-    let mut log = core.expect("it takes part").log.clone();
-    log.purge(log_id(1, me, 9)).await.expect("it is cut");
-    group.stop().await;
-    let refused = start().await.err().expect("there is no snapshot");
-    assert!(refused.to_string().contains("Keep all files"), "{refused}");
-    server.stop().await;
-}
-
-/// A broken network has held it up until the node has joined again.
-#[tokio::test]
-async fn a_late_removal_is_not_that_of_a_later_member_of_the_name() {
-    use wire::member_reply::Outcome;
-
-    let server = RaftServer::new(Arc::new(Nowhere));
-    let shard = ShardId([1; 20]);
-    let [me, before, now] = [2, 3, 4].map(|n| MemberId([n; 20]));
-    let [name, other] = [5, 6].map(|n| NodeId([n; 20]));
-    let config = GroupConfig::new(shard, name, me, Role::Data, "/group".into());
-    let (group, core) = start(config, MemDisk::new(), &server).await;
-    group.initialize().await.expect("a new shard");
-    let member = Member {
-        name: other,
-        role: Role::Data,
-        level: 1,
-    };
-    let has_joined = || {
-        let metrics = core.metrics();
-        let members = metrics.committed_membership_config.membership();
-        members.get_node(&now).is_some()
-    };
-    let joined = async {
-        while !has_joined() {
-            // It has to be elected first.
-            let _ = core.step_add(now, member.clone(), false).await;
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    let joined = tokio::time::timeout(Duration::from_secs(10), joined).await;
-    joined.expect("it is taken in");
-
-    let leave = async |meant: MemberId| {
-        let mut request = tonic::Request::new(wire::LeaveRequest {
-            route: Some(wire::Route {
-                group: Bytes::copy_from_slice(&shard.0),
-                from: id_bytes(&now),
-                to: id_bytes(&me),
-                incarnation: 1,
-                nonce: 1,
-            }),
-            name: Bytes::copy_from_slice(&other.0),
-            node: id_bytes(&meant),
-            committed: None,
-        });
-        request.extensions_mut().insert(shard);
-        let shared = server.shared.clone();
-        let reply = Service { shared }.leave(request).await;
-        reply.expect("an answer").into_inner().outcome()
-    };
-    assert_eq!(leave(before).await, Outcome::InProgress);
-    assert!(has_joined());
-    let left = async {
-        while has_joined() {
-            leave(now).await;
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    let left = tokio::time::timeout(Duration::from_secs(10), left).await;
-    left.expect("it is removed");
-    group.stop().await;
-    server.stop().await;
-}
-
-/// The others may have elected somebody whom it does not hear, and who has taken the node in.
-/// Whoever is told that it is no member throws its log away.
-#[tokio::test]
-async fn who_lets_the_others_go_says_of_nobody_that_it_is_no_member() {
-    let server = RaftServer::new(Arc::new(Nowhere));
-    let shard = ShardId([1; 20]);
-    let [me, other] = [2, 3].map(|n| MemberId([n; 20]));
-    let name = NodeId([4; 20]);
-    let config = GroupConfig::new(shard, name, me, Role::Data, "/group".into());
-    let (group, core) = start(config, MemDisk::new(), &server).await;
-    group.initialize().await.expect("a new shard");
-    let answer = async || core.step_add(other, Member::default(), true).await;
-    let leads = async {
-        // It has to be elected first.
-        while answer().await != Err(ChangeError::Removed) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    let leads = tokio::time::timeout(Duration::from_secs(10), leads).await;
-    leads.expect("it leads");
-    SharedState::lock(&core.shared).leaving = Some(core.metrics().vote.leader_id);
-    let answer = answer().await;
-    assert!(matches!(answer, Err(ChangeError::Busy(_))), "{answer:?}");
-    group.stop().await;
-    server.stop().await;
-}
-
-/// It is from before the other one came, and leads until a leader or a greeting reaches it.
-#[tokio::test]
-async fn an_old_copy_that_votes_alone_says_of_nobody_that_it_is_no_member() {
-    use wire::member_reply::Outcome;
-
-    let server = RaftServer::new(Arc::new(Nowhere));
-    let shard = ShardId([1; 20]);
-    let [me, other] = [2, 3].map(|n| MemberId([n; 20]));
-    let [name, its] = [4, 5].map(|n| NodeId([n; 20]));
-    let config = GroupConfig::new(shard, name, me, Role::Data, "/group".into());
-    let started = Group::start(config, Arc::new(MemDisk::new()), NoApp, &server).await;
-    let group = started.expect("an empty log");
-    group.initialize().await.expect("a new shard");
-    // It asks whether it is a member, and then to leave.
-    let ask = async |committed: Option<LogId>| {
-        let committed = committed.as_ref().map(log_id_to_wire);
-        let route = Some(wire::Route {
-            group: Bytes::copy_from_slice(&shard.0),
-            from: id_bytes(&other),
-            to: Bytes::new(),
-            incarnation: 1,
-            nonce: 1,
-        });
-        let mut join = tonic::Request::new(wire::JoinRequest {
-            route: route.clone(),
-            member: Some(member_to_wire(&other, &Member::default())),
-            has_log: true,
-            committed: committed.clone(),
-            ..wire::JoinRequest::default()
-        });
-        let mut leave = tonic::Request::new(wire::LeaveRequest {
-            route,
-            name: Bytes::copy_from_slice(&its.0),
-            node: id_bytes(&other),
-            committed,
-        });
-        join.extensions_mut().insert(shard);
-        leave.extensions_mut().insert(shard);
-        let shared = server.shared.clone();
-        let service = Service { shared };
-        let joined = service.join(join).await.expect("an answer");
-        let left = service.leave(leave).await.expect("an answer");
-        [joined, left].map(|reply| reply.into_inner().outcome())
-    };
-    let leads = async {
-        // It has to be elected first.
-        while ask(None).await != [Outcome::Removed, Outcome::Done] {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    let leads = tokio::time::timeout(Duration::from_secs(10), leads).await;
-    leads.expect("it leads");
-    let newer = log_id(1, other, 9);
-    // Whoever asks goes on to the next one.
-    assert_eq!(ask(Some(newer)).await, [Outcome::NotLeader; 2]);
-    group.stop().await;
-    server.stop().await;
-}
-
-/// It asks a member that others have told of, which may only be away.
-#[tokio::test]
-async fn who_gets_no_answer_does_not_count_as_removed() {
-    let server = RaftServer::new(Arc::new(Nowhere));
-    let shard = ShardId([1; 20]);
-    let [me, other] = [2, 3].map(|n| MemberId([n; 20]));
-    let name = NodeId([4; 20]);
-    let config = GroupConfig::new(shard, name, me, Role::Data, "/group".into());
-    let (group, core) = start(config, MemDisk::new(), &server).await;
-    group.initialize().await.expect("a new shard");
-    let member = |name: NodeId| Member {
-        name,
-        role: Role::Data,
-        level: 1,
-    };
-    let nodes = BTreeMap::from([(me, member(name)), (other, member(NEWCOMER))]);
-    let members = Membership::new(vec![[me, other].into()], nodes).expect("all have nodes");
-    core.on_membership(Some(log_id(9, other, 9)), members);
-    let asked = tokio::time::timeout(Duration::from_secs(30), core.is_left_behind()).await;
-    assert_eq!(asked, Ok(false));
     group.stop().await;
     server.stop().await;
 }
@@ -1031,26 +605,6 @@ async fn the_log_has_a_form_that_all_members_read() {
     let reached = tokio::time::timeout(limit, until_level(4)).await;
     reached.expect("there is another member");
     assert_eq!(group.level(6, 7), 6, "no form is given up");
-    group.stop().await;
-    server.stop().await;
-}
-
-/// The witness would cut its log behind it.
-#[tokio::test]
-async fn a_witness_keeps_no_snapshot_of_what_may_not_be_committed() {
-    let server = RaftServer::new(Arc::new(Nowhere));
-    let shard = ShardId([1; 20]);
-    let [me, leader] = [2, 3].map(|n| MemberId([n; 20]));
-    let name = NodeId([4; 20]);
-    let config = GroupConfig::new(shard, name, me, Role::Witness, "/group".into());
-    let (group, core) = start(config, MemDisk::new(), &server).await;
-    let meta = SnapshotMeta {
-        last_log_id: Some(log_id(1, leader, 9)),
-        ..SnapshotMeta::default()
-    };
-    let kept = core.keep_snapshot(Stored { meta, file: None }).await;
-    assert!(kept.is_err());
-    assert!(core.snapshots.current().is_none());
     group.stop().await;
     server.stop().await;
 }

@@ -1,0 +1,83 @@
+//! Passes proposals to openraft in order, and holds them back while the leader's disk lags.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use super::ABSENT;
+use crate::group::{Core, SharedState};
+use crate::propose::{Pending, Responder};
+use crate::raft::{Fence, Proposal};
+use crate::rt;
+
+/// A leader's disk may lack so much of what the others have committed: this part of the longest backlog.
+const OVERDUE: u64 = 8;
+/// Hands proposals to openraft, in order.
+pub(super) async fn pump(core: Arc<Core>, mut proposals: mpsc::UnboundedReceiver<Option<Pending>>) {
+    while let Some(Some(pending)) = proposals.recv().await {
+        wait_for_disk(&core, &pending.fence).await;
+        // openraft would refuse it without a lease, and the leadership would end. A slow disk or network
+        // is no reason for that: it is held back until the lease is renewed, or the leadership ends anyhow.
+        while !core
+            .leases
+            .writable
+            .valid(pending.leader.term, core.clock.now())
+            && !pending.fence.is_broken()
+        {
+            if core.stopping.load(Ordering::Relaxed) {
+                return;
+            }
+            sleep(Duration::from_millis(2)).await;
+        }
+        if pending.fence.is_broken() {
+            continue;
+        }
+        let responder = Responder::new(pending.fence.clone(), core.wake.clone());
+        let fence = Some((pending.fence, pending.number));
+        let write = core
+            .raft
+            .write(Proposal {
+                data: pending.data,
+                fence,
+            })
+            .with_leader(pending.leader)
+            .responder(responder);
+        if write.await.is_err() {
+            return;
+        }
+    }
+}
+
+/// While this leader's own disk is far behind those of the others, holds proposals back: memory must not take what it
+/// does not write. If it writes nothing at all, another one is to lead.
+async fn wait_for_disk(core: &Arc<Core>, fence: &Fence) {
+    let flushed = core.log.watch_flushed();
+    let (mut last, mut since) = (flushed.get(), core.clock.now());
+    while core.log.overdue_bytes() > core.config.backlog_bytes_max / OVERDUE
+        && !fence.is_broken()
+        && !core.stopping.load(Ordering::Relaxed)
+    {
+        // What is still to be proposed goes along with the leadership.
+        if SharedState::lock(&core.shared).leaving.is_some() {
+            return;
+        }
+        let now = core.clock.now();
+        if flushed.get() != last {
+            (last, since) = (flushed.get(), now);
+        } else if now.since(since) > core.config.election_max * ABSENT
+            && let Some(next) = core.any_next_leader()
+        {
+            since = now;
+            tracing::warn!(
+                shard = %core.config.shard, to = %core.name_of(&next),
+                "this node's disk does not take the log in: another one is to lead"
+            );
+            let core = core.clone();
+            rt::spawn(async move { core.hand_over(next).await });
+        }
+        sleep(Duration::from_millis(2)).await;
+    }
+}

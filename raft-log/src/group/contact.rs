@@ -1,0 +1,80 @@
+//! When this node last heard from a leader, and which commits that leader reported.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use holdfast_proto::raft::AppendRequest;
+
+use crate::clock::Moment;
+use crate::lease::Hearing;
+use crate::types::SILENT;
+
+/// Records of the leaders' messages. Readable from any thread without a lock.
+#[derive(Default)]
+pub(crate) struct LeaderContact {
+    /// Whether a leader's messages are news. Whoever leads hears itself.
+    hearing: Hearing,
+    /// When a leader's message came last, as [`Moment::nanos`]; 0: never.
+    led_at: AtomicU64,
+    /// When a leader that a quorum follows told last how many entries are committed, and that was
+    /// news, likewise.
+    told_at: AtomicU64,
+    /// How many that were.
+    told_commits: AtomicU64,
+    /// When the last heartbeat came whose sender this node follows, likewise.
+    heeded_at: AtomicU64,
+}
+
+impl LeaderContact {
+    /// Records an append or heartbeat that arrived at `moment`.
+    pub fn on_append(&self, request: &AppendRequest, moment: Moment) {
+        let (now, is_news) = (moment.nanos(), self.hearing.hear(moment, SILENT));
+        self.led_at.store(now, Ordering::Relaxed);
+        if let Some(last) = &request.leader_commit
+            && !request.unfollowed
+        {
+            let count = last.index.saturating_add(1);
+            // What was held up may come behind what was said later.
+            self.told_commits.fetch_max(count, Ordering::Relaxed);
+            if is_news {
+                // Whoever sees this sees that count, or a later one.
+                self.told_at.store(now, Ordering::Release);
+            }
+        }
+    }
+
+    /// Records that this node was the leader at `moment`, so that the time does not count as silence.
+    pub fn on_leading(&self, moment: Moment) {
+        self.hearing.hear(moment, SILENT);
+    }
+
+    /// Records that this node accepted a heartbeat that arrived at `moment`.
+    pub fn on_heeded(&self, moment: Moment) {
+        self.heeded_at.fetch_max(moment.nanos(), Ordering::Relaxed);
+    }
+
+    /// When the last message from a leader arrived.
+    pub fn led_at(&self) -> Option<Moment> {
+        moment_of(self.led_at.load(Ordering::Relaxed))
+    }
+
+    /// When the last accepted heartbeat arrived.
+    pub fn heeded_at(&self) -> Option<Moment> {
+        moment_of(self.heeded_at.load(Ordering::Relaxed))
+    }
+
+    /// When a leader with a quorum last reported its commits. A later call of
+    /// [`Self::told_commits`] returns at least that count.
+    pub fn told_at(&self) -> Option<Moment> {
+        moment_of(self.told_at.load(Ordering::Acquire))
+    }
+
+    /// The highest number of committed entries that a leader with a quorum has reported.
+    pub fn told_commits(&self) -> u64 {
+        self.told_commits.load(Ordering::Relaxed)
+    }
+}
+
+/// Decodes a stored time, where 0 means never.
+fn moment_of(nanos: u64) -> Option<Moment> {
+    (nanos != 0).then(|| Moment::of_nanos(nanos))
+}

@@ -1,0 +1,414 @@
+use std::sync::Arc;
+
+use tokio::io::DuplexStream;
+use tokio::net::{TcpListener, TcpStream};
+
+use super::*;
+
+const SHARD: ShardId = ShardId([5; 20]);
+const ME: MemberId = MemberId([1; 20]);
+const OTHER: MemberId = MemberId([2; 20]);
+const SECRET: Secret = Secret([9; 32]);
+const FORMER: Secret = Secret([8; 32]);
+const PASSWORD: &str = "a password";
+
+fn secrets() -> Secrets {
+    Secrets {
+        present: SECRET,
+        former: vec![FORMER],
+    }
+}
+
+fn run<T>(future: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    runtime.unwrap().block_on(future)
+}
+
+/// Both ends of a connection that counts as one with TLS.
+fn with_tls() -> (Carried, Carried) {
+    let (a, b) = tokio::io::duplex(4096);
+    (Carried::Other(Box::new(a)), Carried::Other(Box::new(b)))
+}
+
+type Asking = std::pin::Pin<Box<dyn Future<Output = Result<Secrets, Failure>>>>;
+
+async fn without_tls() -> (Carried, Carried) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let a = TcpStream::connect(listener.local_addr().unwrap()).await;
+    let (b, _) = listener.accept().await.unwrap();
+    (Carried::Tcp(a.unwrap()), Carried::Tcp(b))
+}
+
+/// Takes a connection, in a shard whose members all seal theirs or not.
+async fn receive(
+    mut stream: Carried,
+    admission: Admission,
+    all_seal: bool,
+) -> Result<(Proven, Carried), Failure> {
+    let mut magic = [0; 4];
+    stream.read_exact(&mut magic).await?;
+    assert_eq!(magic, MAGIC);
+    let known = |shard: &ShardId| {
+        (*shard == SHARD).then(|| Known {
+            me: ME,
+            secrets: secrets(),
+            takes_offers: true,
+            all_seal: Arc::new(move || all_seal),
+            all_admit: all_seal,
+            takes_clients: all_seal,
+        })
+    };
+    let from = IpAddr::from([127, 0, 0, 1]);
+    accept(stream, from, known, |_, _| admission.clone()).await
+}
+
+/// Has both sides talk, and returns what each says of it.
+fn talk<T>(
+    admission: Admission,
+    caller: impl AsyncFnOnce(Carried) -> Result<T, Failure>,
+) -> (Result<T, Failure>, Result<Proven, Failure>) {
+    let (a, b) = with_tls();
+    let (caller, receiver) = run(async { tokio::join!(caller(a), receive(b, admission, true)) });
+    (caller, receiver.map(|(proven, _)| proven))
+}
+
+fn refused<T: std::fmt::Debug>(result: Result<T, Failure>) -> Refusal {
+    match result {
+        Err(Failure::Refused(refusal)) => refusal,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn members_prove_that_they_know_the_secret() {
+    let speak = |shard, to, secret: Secret, speech| {
+        talk(Admission::Open, async move |stream| {
+            let connected = connect(stream, shard, to, &secret, speech, true).await;
+            connected.map(drop)
+        })
+    };
+    for to in [ME, MemberId::default()] {
+        for (speech, proven) in [
+            (Speech::Calls, Proven::Member(SHARD)),
+            (Speech::Entries, Proven::Entries(SHARD)),
+            (Speech::Heartbeats, Proven::Heartbeats(SHARD)),
+            (Speech::Clients, Proven::Clients(SHARD)),
+        ] {
+            let (caller, receiver) = speak(SHARD, to, SECRET, speech);
+            assert!(caller.is_ok());
+            assert_eq!(receiver.unwrap(), proven);
+        }
+    }
+    let (caller, receiver) = speak(SHARD, ME, FORMER, Speech::Calls);
+    assert!(caller.is_ok());
+    let given_up = Proven::Member(ShardId::default());
+    assert_eq!(
+        receiver.unwrap(),
+        given_up,
+        "it is told with its first call"
+    );
+    let elsewhere = ShardId([6; 20]);
+    for (shard, to, secret, why) in [
+        (elsewhere, ME, SECRET, Refusal::NotThisShard),
+        (SHARD, OTHER, SECRET, Refusal::AnotherMember),
+        (SHARD, ME, Secret([3; 32]), Refusal::WrongSecret),
+    ] {
+        let (caller, receiver) = speak(shard, to, secret, Speech::Calls);
+        assert_eq!((refused(caller), refused(receiver)), (why, why));
+    }
+}
+
+/// As a member of an earlier version does with what it does not know. Callers then say it otherwise.
+#[test]
+fn an_unknown_purpose_is_refused_as_such() {
+    let (caller, receiver) = talk(Admission::Open, async |mut stream| {
+        let mut hello = [0; HELLO];
+        hello[0] = u8::MAX;
+        stream.write_all(&[&MAGIC[..], &hello].concat()).await?;
+        Ok(Refusal::check(stream.read_u8().await?)?)
+    });
+    let refusals = (refused(caller), refused(receiver));
+    assert_eq!(refusals, (Refusal::Unknown, Refusal::Unknown));
+}
+
+#[test]
+fn members_of_any_time_are_told_the_present_line() {
+    let ask = |secret: Secret| {
+        talk(Admission::Open, async move |mut stream| {
+            ask_line(&mut stream, SHARD, &secret, false).await
+        })
+    };
+    for secret in [SECRET, FORMER] {
+        let (caller, receiver) = ask(secret);
+        assert_eq!(caller.unwrap(), SECRET.line());
+        assert_eq!(receiver.unwrap(), Proven::Answered);
+    }
+    let (caller, receiver) = ask(Secret([3; 32]));
+    let refusals = (refused(caller), refused(receiver));
+    assert_eq!(refusals, (Refusal::WrongSecret, Refusal::WrongSecret));
+}
+
+fn shows(password: &str) -> Credentials {
+    Credentials {
+        user: "joiner".into(),
+        password: password.into(),
+    }
+}
+
+#[test]
+fn a_joining_node_learns_the_secrets_for_the_password() {
+    let ask = |admission: &Admission, password| {
+        talk(admission.clone(), async move |stream| {
+            join(stream, SHARD, &shows(password), false).await
+        })
+    };
+    let guarded = Admission::Passwords(vec![[1; 32], password_hash(PASSWORD.as_bytes())]);
+    for (admission, password) in [(&guarded, PASSWORD), (&Admission::Open, "")] {
+        let (caller, receiver) = ask(admission, password);
+        assert_eq!(caller.unwrap(), secrets());
+        assert_eq!(
+            receiver.unwrap(),
+            Proven::Answered,
+            "it may not speak as a member"
+        );
+    }
+    // It would take any secret from anybody.
+    let (caller, receiver) = ask(&Admission::Open, PASSWORD);
+    assert_eq!(refused(caller), Refusal::NoPassword);
+    assert!(receiver.is_err());
+    for (admission, password, why) in [
+        (&guarded, "", Refusal::WrongPassword),
+        (&guarded, "another one", Refusal::WrongPassword),
+        (
+            &Admission::Passwords(vec![]),
+            PASSWORD,
+            Refusal::WrongPassword,
+        ),
+        (&Admission::Protected, "", Refusal::Protected),
+    ] {
+        let (caller, receiver) = ask(admission, password);
+        assert_eq!((refused(caller), refused(receiver)), (why, why));
+    }
+}
+
+/// A file of users has the hashes, and they are shown by `ACL LIST`.
+#[test]
+fn the_hash_of_a_password_is_not_enough_to_join() {
+    let hash = password_hash(PASSWORD.as_bytes());
+    let guarded = Admission::Passwords(vec![hash]);
+    let (caller, receiver) = talk(guarded, async |mut stream| {
+        let joining = Call {
+            purpose: Purpose::Join,
+            seals: false,
+            shard: SHARD,
+            to: MemberId::default(),
+            user: "joiner",
+            known: &hash,
+        };
+        call(&mut stream, joining).await?;
+        let shown = [&32_u16.to_le_bytes()[..], &hash].concat();
+        stream.write_all(&shown).await?;
+        Ok(Refusal::check(stream.read_u8().await?)?)
+    });
+    let refusals = (refused(caller), refused(receiver));
+    assert_eq!(refusals, (Refusal::WrongPassword, Refusal::WrongPassword));
+}
+
+#[test]
+fn whoever_does_not_know_the_secret_cannot_pose_as_a_member() {
+    // A receiver without the secret answers with a proof of its own making, or says that none is needed.
+    for status in [OK, OPEN] {
+        let end = run(async {
+            let (a, mut b) = tokio::io::duplex(4096);
+            let caller = async move {
+                let a = Carried::Other(Box::new(a));
+                let connected = connect(a, SHARD, ME, &SECRET, Speech::Calls, true).await;
+                connected.map(drop)
+            };
+            let impostor = async move {
+                let mut hello = [0; 4 + HELLO + OFFER.len()];
+                b.read_exact(&mut hello).await?;
+                let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new())?;
+                let public = own.compute_public_key()?;
+                b.write_all(&[&[status], public.as_ref()].concat()).await?;
+                b.read_exact(&mut [0; 32]).await?;
+                let (hello, theirs) = (&hello[4..], &hello[4 + KEY_AT..3 + HELLO]);
+                let shared = shared(own, theirs)?;
+                let transcript = [hello, &[], public.as_ref()];
+                let session = Session::new(&NO_PASSWORD, &shared, &transcript);
+                b.write_all(&[&[OK][..], &session.proof(RECEIVER)].concat())
+                    .await?;
+                Ok::<(), Failure>(())
+            };
+            tokio::join!(caller, impostor).0
+        });
+        assert_eq!(refused(end), Refusal::WrongSecret);
+    }
+}
+
+async fn pass(from: &mut DuplexStream, to: &mut DuplexStream, len: usize) -> io::Result<()> {
+    let mut bytes = vec![0; len];
+    from.read_exact(&mut bytes).await?;
+    to.write_all(&bytes).await
+}
+
+fn is_forged<T>(end: &Result<T, Failure>) -> bool {
+    matches!(end, Err(Failure::Io(error)) if error.kind() == io::ErrorKind::InvalidData)
+}
+
+/// The cluster bus brings it between them: it believes whoever says that a node has moved.
+#[test]
+fn whoever_passes_a_handshake_on_speaks_for_neither_side() {
+    type Change = fn(&[u8]) -> Vec<u8>;
+    let changes: [(&str, Change); 4] = [
+        ("nothing is changed", |record| record.to_vec()),
+        ("a bit is changed", |record| {
+            let mut record = record.to_vec();
+            record[5] ^= 1;
+            record
+        }),
+        ("something is added", |record| {
+            [&b"\x04\0\0\0more"[..], record].concat()
+        }),
+        ("something else is said", |_| b"else".to_vec()),
+    ];
+    for (what, change) in changes {
+        let (caller, receiver, passed) = run(async {
+            let (a, mut to_a) = tokio::io::duplex(4096);
+            let (b, mut to_b) = tokio::io::duplex(4096);
+            let caller = async move {
+                let a = Carried::Other(Box::new(a));
+                let mut a = connect(a, SHARD, ME, &SECRET, Speech::Calls, true).await?;
+                a.write_all(b"text").await?;
+                a.flush().await?;
+                a.read_exact(&mut [0; 4]).await?;
+                Ok::<_, Failure>(())
+            };
+            let receiver = async move {
+                let b = Carried::Other(Box::new(b));
+                let (proven, mut b) = receive(b, Admission::Open, true).await?;
+                assert_eq!(proven, Proven::Member(SHARD));
+                let mut heard = [0; 4];
+                b.read_exact(&mut heard).await?;
+                Ok::<_, Failure>(heard)
+            };
+            let intruder = async move {
+                pass(&mut to_a, &mut to_b, 4 + HELLO + OFFER.len()).await?;
+                pass(&mut to_b, &mut to_a, 33).await?;
+                pass(&mut to_a, &mut to_b, 32).await?;
+                pass(&mut to_b, &mut to_a, 33).await?;
+                // Length, text and tag.
+                let mut record = [0; 4 + 4 + 16];
+                to_a.read_exact(&mut record).await?;
+                to_b.write_all(&change(&record)).await?;
+                // Nor are the caller's own words an answer.
+                to_a.write_all(&record).await
+            };
+            tokio::join!(caller, receiver, intruder)
+        });
+        assert!(passed.is_ok(), "{what}");
+        assert!(is_forged(&caller), "{what}: {caller:?}");
+        match what {
+            "nothing is changed" => assert_eq!(receiver.unwrap(), *b"text"),
+            _ => assert!(is_forged(&receiver), "{what}: {receiver:?}"),
+        }
+    }
+}
+
+/// Calls as a member. Earlier versions send an empty `user`.
+async fn call_with(
+    mut stream: Carried,
+    secret: &Secret,
+    user: &str,
+    seals: bool,
+) -> Result<KeyPolicy, Failure> {
+    let member = Call {
+        purpose: Purpose::Member,
+        seals,
+        shard: SHARD,
+        to: ME,
+        user,
+        known: &secret.0,
+    };
+    Ok(call(&mut stream, member).await?.policy)
+}
+
+#[test]
+fn keys_are_rotated_only_if_the_caller_offers_it() {
+    for (user, seals, policy) in [
+        (OFFER, true, KeyPolicy::Rotate),
+        ("", true, KeyPolicy::Reconnect),
+        ("", false, KeyPolicy::Reconnect),
+    ] {
+        let (caller, receiver) = talk(Admission::Open, async |stream| {
+            call_with(stream, &SECRET, user, seals).await
+        });
+        assert_eq!(caller.unwrap(), policy);
+        assert_eq!(receiver.unwrap(), Proven::Member(SHARD));
+    }
+}
+
+/// A relay can claim that the receiver is too old to encrypt. The caller then retries without.
+#[test]
+fn current_versions_cannot_be_downgraded() {
+    run(async {
+        for (a, b) in [with_tls(), without_tls().await] {
+            let caller = connect(a, SHARD, ME, &SECRET, Speech::Entries, false);
+            let (caller, receiver) = tokio::join!(caller, receive(b, Admission::Open, false));
+            assert_eq!(refused(caller.map(drop)), Refusal::Unknown);
+            assert_eq!(refused(receiver.map(drop)), Refusal::Unknown);
+        }
+    });
+}
+
+#[test]
+fn nobody_does_without_seals_once_all_members_know_them() {
+    let speak = |secret: Secret, seals, all_seal| {
+        run(async {
+            let (a, b) = without_tls().await;
+            let caller = call_with(a, &secret, "", seals);
+            let receiver = receive(b, Admission::Open, all_seal);
+            let (caller, receiver) = tokio::join!(caller, receiver);
+            (caller.map(drop), receiver.map(|(proven, _)| proven))
+        })
+    };
+    for (seals, all_seal) in [(true, true), (true, false), (false, false)] {
+        let (caller, receiver) = speak(SECRET, seals, all_seal);
+        assert!(caller.is_ok());
+        assert_eq!(receiver.unwrap(), Proven::Member(SHARD));
+    }
+    let (caller, receiver) = speak(SECRET, false, true);
+    let refusals = (refused(caller), refused(receiver));
+    assert_eq!(refusals, (Refusal::Unknown, Refusal::Unknown));
+    // Whoever was given up has to hear of it.
+    let (caller, receiver) = speak(FORMER, false, true);
+    assert!(caller.is_ok());
+    assert_eq!(receiver.unwrap(), Proven::Member(ShardId::default()));
+
+    let asked = |all_admit, ask: fn(Carried) -> Asking| {
+        run(async {
+            let (a, b) = without_tls().await;
+            tokio::join!(ask(a), receive(b, Admission::Open, all_admit)).0
+        })
+    };
+    let sealed = |stream| -> Asking {
+        Box::pin(async { join(stream, SHARD, &Credentials::default(), true).await })
+    };
+    let open = |stream| -> Asking {
+        Box::pin(async { join(stream, SHARD, &Credentials::default(), false).await })
+    };
+    let earlier = |mut stream| -> Asking {
+        Box::pin(async move {
+            let secret = enroll(&mut stream, SHARD, &Credentials::default(), true).await;
+            secret.map(Secrets::first)
+        })
+    };
+    for all_admit in [true, false] {
+        assert_eq!(asked(all_admit, sealed).unwrap(), secrets());
+        assert_eq!(refused(asked(all_admit, open)), Refusal::Unknown);
+    }
+    assert_eq!(asked(false, earlier).unwrap(), Secrets::first(SECRET));
+    assert_eq!(refused(asked(true, earlier)), Refusal::Unknown);
+}

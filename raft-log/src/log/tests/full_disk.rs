@@ -1,0 +1,235 @@
+//! The log on a disk that is full or fails.
+
+use super::*;
+
+#[test]
+fn a_failed_sync_is_final_and_a_full_disk_is_waited_for() {
+    run(async {
+        let disk = MemDisk::new();
+        let (mut log, _) = open(&disk).await.unwrap();
+        assert!(append(&mut log, vec![entry(1, 0)]).await);
+        disk.set_capacity(Some(0));
+        let (tx, mut rx) = Types::oneshot();
+        log.append(vec![entry(1, 1)], IOFlushed::signal(tx))
+            .await
+            .unwrap();
+        while log.stalled().is_none() {
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        }
+        assert!((&mut rx).now_or_never().is_none(), "it is not written");
+        assert_eq!(log.watch_flushed().get(), Some(0));
+        disk.set_capacity(None);
+        assert!(matches!(rx.await, Ok(Ok(()))));
+        assert!(log.stalled().is_none());
+
+        disk.fail_syncs(true);
+        assert!(!append(&mut log, vec![entry(1, 2)]).await);
+        disk.fail_syncs(false);
+        assert!(
+            !append(&mut log, vec![entry(1, 3)]).await,
+            "never trusted again"
+        );
+        assert!(log.save_vote(&vote(1)).await.is_err());
+        assert!(log.watch_failed().get().is_some());
+    });
+}
+
+/// Whoever is about to make room for it may need a little of that first.
+#[test]
+fn a_log_that_waits_for_room_takes_none() {
+    run(async {
+        let disk = MemDisk::new();
+        let (mut log, _) = open(&disk).await.unwrap();
+        assert!(append(&mut log, vec![entry(1, 0)]).await);
+        let segment = Path::new("/log/0000000000000000.log");
+        let len = || disk.content(segment).unwrap().len();
+        let with_room_ahead = len();
+        disk.set_capacity(Some(0));
+        let (tx, rx) = Types::oneshot();
+        log.append(vec![entry(1, 1)], IOFlushed::signal(tx))
+            .await
+            .unwrap();
+        while log.stalled().is_none() {
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        }
+        assert!(len() < with_room_ahead);
+        disk.set_capacity(None);
+        assert!(matches!(rx.await, Ok(Ok(()))));
+        log.close().await;
+        let (log, _) = open(&disk).await.unwrap();
+        assert_eq!(log.last(), Some(log_id(1, ME, 1)));
+    });
+}
+
+/// A member was away, and has caught up. What was kept for it is what fills the disk.
+#[test]
+fn a_log_that_waits_for_room_is_cut_before_it_goes_on() {
+    run(async {
+        let disk = MemDisk::new();
+        let (mut log, _) = open(&disk).await.unwrap();
+        for index in 0..40 {
+            assert!(append(&mut log, vec![entry(1, index)]).await);
+        }
+        log.settle().await.unwrap();
+        let files = disk.files();
+        let used = files.iter().filter_map(|path| disk.content(path));
+        let used: usize = used.map(|content| content.len()).sum();
+        // Enough for a short record.
+        disk.set_capacity(Some(used as u64 + 100));
+        let (tx, rx) = Types::oneshot();
+        let entries: Vec<Entry> = (40..60).map(|index| entry(1, index)).collect();
+        log.append(entries, IOFlushed::signal(tx)).await.unwrap();
+        while log.stalled().is_none() {
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        }
+        log.purge(log_id(1, ME, 35)).await.unwrap();
+        let limit = std::time::Duration::from_secs(10);
+        let written = tokio::time::timeout(limit, rx).await;
+        assert!(matches!(written, Ok(Ok(Ok(())))));
+        disk.set_capacity(None);
+        assert!(append(&mut log, vec![entry(1, 60)]).await);
+        log.purge(log_id(1, ME, 50)).await.unwrap();
+        let before = seen(&mut log).await;
+        assert!(before.entries.keys().copied().eq(51..=60));
+        log.close().await;
+        let (mut log, _) = open(&disk).await.unwrap();
+        assert_eq!(seen(&mut log).await, before);
+    });
+}
+
+/// The disk is full when a segment has just ended. There is no room for the next one, or for the
+/// note that it is in use. While that changes, the power may fail.
+#[test]
+fn a_log_without_room_for_a_segment_is_cut_before_it_goes_on() {
+    async fn begin(disk: &MemDisk) -> LogStore {
+        let (mut log, _) = open(disk).await.unwrap();
+        for index in 0..40 {
+            assert!(append(&mut log, vec![entry(1, index)]).await);
+        }
+        log.settle().await.unwrap();
+        log
+    }
+
+    async fn end_segment(log: &mut LogStore) {
+        let long = Entry {
+            id: log_id(1, ME, 40),
+            payload: normal(vec![b'x'; 800].into()),
+        };
+        assert!(append(log, vec![long]).await);
+    }
+
+    /// The power fails after so many changes.
+    async fn check(capacity: u64, changes: u64, crash: Crash) {
+        let what = format!("{capacity} {changes} {crash:?}");
+        let disk = MemDisk::new();
+        let mut log = begin(&disk).await;
+        disk.set_capacity(Some(capacity));
+        end_segment(&mut log).await;
+        while log.stalled().is_none() {
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        }
+        log.purge(log_id(1, ME, 35)).await.unwrap();
+        disk.power_off_after(changes);
+        let limit = std::time::Duration::from_secs(10);
+        let settled = tokio::time::timeout(limit, log.settle()).await;
+        let is_cut = settled.expect("it does not wait for itself").is_ok();
+        assert!(is_cut || changes < 1000, "{what}");
+        disk.set_capacity(None);
+        disk.crash(crash);
+        let reopened = open(&disk).await;
+        let (mut log, _) = reopened.unwrap_or_else(|e| panic!("{what}: {e}"));
+        let found = seen(&mut log).await;
+        let purged = found.purged.map(|id| id.index);
+        assert!(purged == Some(35) || purged.is_none() && !is_cut, "{what}");
+        let first = purged.map_or(0, |index| index + 1);
+        assert!(found.entries.keys().copied().eq(first..=40), "{what}");
+        assert!(append(&mut log, vec![entry(1, 41)]).await, "{what}");
+    }
+
+    run(async {
+        let disk = MemDisk::new();
+        let mut log = begin(&disk).await;
+        end_segment(&mut log).await;
+        log.settle().await.unwrap();
+        let len = |path: &PathBuf| disk.content(path).unwrap().len() as u64;
+        let all: u64 = disk.files().iter().map(len).sum();
+        let next = len(&newest_segment(&disk));
+        // Enough for a short record more.
+        for capacity in [all - next + 100, all + 100] {
+            let mut checks = Vec::new();
+            for changes in (0..32).chain([1000]) {
+                for crash in [Crash::LoseUnsynced, Crash::KeepAll, Crash::Torn(changes)] {
+                    checks.push(check(capacity, changes, crash));
+                }
+            }
+            // Each waits for a moment.
+            futures_util::future::join_all(checks).await;
+        }
+    });
+}
+
+/// The disk has entries of a leader that was elected without those of an earlier one. A later leader
+/// has committed these.
+#[test]
+fn a_log_that_waits_for_room_is_not_cut_where_its_entries_are_yet_to_be_replaced() {
+    run(async {
+        let disk = MemDisk::new();
+        let (mut log, _) = open(&disk).await.unwrap();
+        for index in 0..20 {
+            let term = if index < 10 { 1 } else { 3 };
+            assert!(append(&mut log, vec![entry(term, index)]).await);
+        }
+        log.settle().await.unwrap();
+        // What comes while the writer waits for this one is written at once.
+        disk.hold_syncs(true);
+        let (tx, _first) = Types::oneshot();
+        let first = vec![entry(3, 20)];
+        log.append(first, IOFlushed::signal(tx)).await.unwrap();
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        let files = disk.files();
+        let used = files.iter().filter_map(|path| disk.content(path));
+        let used: usize = used.map(|content| content.len()).sum();
+        // Enough for a short record.
+        disk.set_capacity(Some(used as u64 + 100));
+        log.truncate_after(Some(log_id(1, ME, 9))).await.unwrap();
+        let (tx, _rest) = Types::oneshot();
+        let rest: Vec<Entry> = (10..40).map(|index| entry(2, index)).collect();
+        log.append(rest, IOFlushed::signal(tx)).await.unwrap();
+        disk.hold_syncs(false);
+        while log.stalled().is_none() {
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        }
+        log.purge(log_id(2, ME, 15)).await.unwrap();
+        tokio::time::sleep(FULL_RETRY * 2).await;
+        disk.set_capacity(None);
+        log.settle().await.unwrap();
+        let before = seen(&mut log).await;
+        assert!(before.entries.keys().copied().eq(16..40));
+        log.close().await;
+        let (mut log, _) = open(&disk).await.unwrap();
+        assert_eq!(seen(&mut log).await, before);
+    });
+}
+
+/// A node that leaves its shard gives back the room that its log takes.
+#[test]
+fn a_log_that_waits_for_room_can_be_closed() {
+    run(async {
+        let disk = MemDisk::new();
+        let (mut log, _) = open(&disk).await.unwrap();
+        assert!(append(&mut log, vec![entry(1, 0)]).await);
+        disk.set_capacity(Some(0));
+        let (tx, rx) = Types::oneshot();
+        log.append(vec![entry(1, 1)], IOFlushed::signal(tx))
+            .await
+            .unwrap();
+        let limit = std::time::Duration::from_secs(10);
+        let closed = tokio::time::timeout(limit, log.close()).await;
+        closed.expect("it does not wait for room");
+        assert!(!matches!(rx.await, Ok(Ok(()))), "it is not on the disk");
+        disk.set_capacity(None);
+        let opened = open_with(&disk, owner(), 64).await;
+        let (log, _) = opened.expect("nobody has it open");
+        assert_eq!(log.last(), Some(log_id(1, ME, 0)));
+    });
+}

@@ -1,0 +1,382 @@
+//! The order in which entries and votes become readable, durable and committed.
+
+use super::*;
+
+/// They are nowhere else. Followers need them, and the shard goes on without this disk.
+#[test]
+fn entries_stay_in_memory_until_they_are_on_the_disk() {
+    run(async {
+        let disk = MemDisk::new();
+        let (mut log, _) = open_with(&disk, owner(), 0).await.unwrap();
+        disk.hold_syncs(true);
+        let (tx, first) = Types::oneshot();
+        log.append(vec![entry(1, 0)], IOFlushed::signal(tx))
+            .await
+            .unwrap();
+        // The first one is being written when the others come, and there is no room for these.
+        while disk.content(&newest_segment(&disk)).unwrap().len() < 700 {
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        }
+        let mut later = Vec::new();
+        for index in 1..5 {
+            let (tx, rx) = Types::oneshot();
+            log.append(vec![entry(1, index)], IOFlushed::signal(tx))
+                .await
+                .unwrap();
+            later.push(rx);
+        }
+        disk.set_capacity(Some(0));
+        disk.hold_syncs(false);
+        assert!(matches!(first.await, Ok(Ok(()))));
+        for _ in 0..2 {
+            let read = log.read(0, 5, u64::MAX).await.unwrap();
+            assert!(read.iter().map(|entry| entry.id.index).eq(0..5));
+            while log.stalled().is_none() {
+                tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+            }
+        }
+        disk.set_capacity(None);
+        for rx in later {
+            assert!(matches!(rx.await, Ok(Ok(()))));
+        }
+        assert_eq!(seen(&mut log).await.entries.len(), 5);
+    });
+}
+
+#[test]
+fn a_replaced_tail_is_not_read_before_the_truncation_is_durable() {
+    run(async {
+        let disk = MemDisk::new();
+        let (mut log, _) = open_with(&disk, owner(), 0).await.unwrap();
+        assert!(append(&mut log, (0..8).map(|i| entry(1, i)).collect()).await);
+        let _ = log.settle().await;
+        // The writer cannot write: everything that follows is in memory alone.
+        disk.set_capacity(Some(0));
+        log.truncate_after(Some(log_id(1, ME, 5))).await.unwrap();
+        let ids = |entries: Vec<Entry>| entries.iter().map(|e| e.id).collect::<Vec<_>>();
+        let read = log.read(4, 10, u64::MAX).await.unwrap();
+        assert_eq!(ids(read), [log_id(1, ME, 4), log_id(1, ME, 5)]);
+        let (tx, rx) = Types::oneshot();
+        log.append(vec![entry(2, 6), entry(2, 7)], IOFlushed::signal(tx))
+            .await
+            .unwrap();
+        let replaced = [4, 5, 6, 7].map(|i| log_id(if i < 6 { 1 } else { 2 }, ME, i));
+        assert_eq!(ids(log.read(4, 10, u64::MAX).await.unwrap()), replaced);
+        disk.set_capacity(None);
+        assert!(matches!(rx.await, Ok(Ok(()))));
+        assert_eq!(ids(log.read(4, 10, u64::MAX).await.unwrap()), replaced);
+    });
+}
+
+#[test]
+fn only_what_this_log_holds_is_taken_for_committed() {
+    let state = |committed: (u64, u64), last: (u64, u64)| State {
+        purged: Some(log_id(1, ME, 10)),
+        committed: Some(log_id(committed.0, ME, committed.1)),
+        last: Some(log_id(last.0, ME, last.1)),
+        ..State::default()
+    };
+    let here = |committed, last| state(committed, last).committed_here();
+    assert_eq!(here((2, 20), (2, 25)), Some(log_id(2, ME, 20)));
+    assert_eq!(here((2, 20), (3, 25)), Some(log_id(2, ME, 20)));
+    assert_eq!(here((2, 20), (2, 15)), Some(log_id(2, ME, 15)));
+    // A tail that leader 3 replaced, and a shorter log of an older leader: nothing is known of either.
+    assert_eq!(here((3, 20), (2, 25)), Some(log_id(1, ME, 10)));
+    assert_eq!(here((3, 20), (2, 15)), Some(log_id(1, ME, 10)));
+    assert_eq!(State::default().committed_here(), None);
+}
+
+#[test]
+fn a_log_has_no_gaps_and_shows_none() {
+    run(async {
+        let disk = MemDisk::new();
+        let (mut log, _) = open(&disk).await.unwrap();
+        assert!(append(&mut log, (0..8).map(|i| entry(1, i)).collect()).await);
+        assert!(!append(&mut log, vec![entry(1, 9)]).await);
+        assert!(!append(&mut log, vec![entry(1, 8), entry(1, 10)]).await);
+        assert!(!append(&mut log, vec![entry(1, 7)]).await);
+        assert!(append(&mut log, vec![entry(1, 8), entry(1, 9)]).await);
+        log.purge(log_id(1, ME, 4)).await.unwrap();
+        let limited = log.limited_get_log_entries(3, 8).await.unwrap();
+        assert!(limited.is_empty(), "{limited:?}");
+        let limited = log.limited_get_log_entries(5, 8).await.unwrap();
+        assert_eq!(limited.len(), 3);
+    });
+}
+
+#[test]
+fn what_is_left_of_a_cut_range_is_not_sent() {
+    run(async {
+        let disk = MemDisk::new();
+        let (mut log, _) = open_with(&disk, owner(), 0).await.unwrap();
+        assert!(append(&mut log, (0..8).map(|i| entry(1, i)).collect()).await);
+        let mut missed = log.watch_missed();
+        let sent = log.limited_get_log_entries(3, 8).await.unwrap();
+        assert_eq!(sent.len(), 5);
+        log.purge(log_id(1, ME, 4)).await.unwrap();
+        let _ = log.settle().await;
+        assert_eq!(missed.get(), 0);
+        assert!(log.limited_get_log_entries(3, 8).await.unwrap().is_empty());
+        assert_eq!(missed.changed().await, Ok(1));
+        let sent = log.limited_get_log_entries(5, 8).await.unwrap();
+        assert_eq!(sent[0].id, log_id(1, ME, 5));
+        assert_eq!(missed.get(), 1);
+    });
+}
+
+#[test]
+fn many_appends_share_a_sync() {
+    run(async {
+        let disk = MemDisk::new();
+        let limits = Limits {
+            segment_bytes: 1 << 20,
+            cache_bytes: 0,
+        };
+        let (mut log, _) = LogStore::open(Arc::new(disk.clone()), owner(), limits)
+            .await
+            .unwrap();
+        let before = disk.syncs();
+        let mut waits = Vec::new();
+        for i in 0..500 {
+            let (tx, rx) = Types::oneshot();
+            log.append(vec![entry(1, i)], IOFlushed::signal(tx))
+                .await
+                .unwrap();
+            waits.push(rx);
+        }
+        for wait in waits {
+            assert!(matches!(wait.await, Ok(Ok(()))));
+        }
+        assert!(
+            disk.syncs() - before < 400,
+            "{} syncs",
+            disk.syncs() - before
+        );
+    });
+}
+
+/// Others would stand for election if a new leader was silent until its disk knows that it leads.
+#[test]
+fn a_vote_is_waited_for_and_not_that_its_node_was_elected() {
+    run(async {
+        let disk = MemDisk::new();
+        let (mut log, _) = open(&disk).await.unwrap();
+        let seen = log.clone();
+        let [none, soon, long] = [0, 50, 10_000].map(std::time::Duration::from_millis);
+        assert!(!seen.has_just_voted(long));
+        let elected = vote(1);
+        let asked_for = Vote {
+            committed: false,
+            ..elected
+        };
+        log.save_vote(&asked_for).await.unwrap();
+        assert!(seen.has_just_voted(long) && !seen.has_just_voted(none));
+        disk.hold_syncs(true);
+        let saved = tokio::time::timeout(long, log.save_vote(&elected)).await;
+        saved.expect("at once").unwrap();
+        let next = vote(2);
+        let mut saved = Box::pin(log.save_vote(&next));
+        assert!(tokio::time::timeout(soon, saved.as_mut()).await.is_err());
+        assert!(seen.has_just_voted(none), "it is being written");
+        assert!(seen.is_voting_for(none) && !seen.is_voting_for(long));
+        disk.hold_syncs(false);
+        saved.await.unwrap();
+        assert!(!seen.is_voting_for(none));
+        log.close().await;
+        let (mut log, _) = open(&disk).await.unwrap();
+        assert_eq!(log.read_vote().await.unwrap(), Some(next));
+    });
+}
+
+/// openraft confirms to a leader what it was sent by an earlier one, once the vote is saved.
+#[test]
+fn no_vote_is_saved_before_the_entries_that_came_first() {
+    run(async {
+        let disk = MemDisk::new();
+        let (mut log, _) = open(&disk).await.unwrap();
+        let elected = vote(1);
+        let asked_for = Vote {
+            committed: false,
+            ..elected
+        };
+        log.save_vote(&asked_for).await.unwrap();
+        disk.hold_syncs(true);
+        let unheard = IOFlushed::noop();
+        log.append(vec![entry(1, 0)], unheard).await.unwrap();
+        let soon = std::time::Duration::from_millis(50);
+        let mut saved = Box::pin(log.save_vote(&elected));
+        assert!(tokio::time::timeout(soon, saved.as_mut()).await.is_err());
+        disk.hold_syncs(false);
+        saved.await.unwrap();
+    });
+}
+
+/// The type that openraft is given is the one meant.
+const _: fn() = || {
+    fn is_storage<C: RaftTypeConfig, S: RaftLogStorage<C>>() {}
+    is_storage::<Types, LogStore>();
+};
+
+#[test]
+fn what_another_leader_replaces_is_not_said_to_be_held() {
+    run(async {
+        let disk = MemDisk::new();
+        let (mut log, _) = open(&disk).await.unwrap();
+        let entries =
+            |term, indices: std::ops::Range<u64>| indices.map(move |i| entry(term, i)).collect();
+        assert!(append(&mut log, entries(1, 0..10)).await);
+        assert_eq!(log.durable().end, 10);
+        // As long as nothing is synced, ten old entries are on the disk.
+        disk.hold_syncs(true);
+        log.truncate_after(Some(log_id(1, ME, 4))).await.unwrap();
+        assert_eq!(log.durable().end, 0);
+        let (tx, rx) = Types::oneshot();
+        let new: Vec<Entry> = entries(2, 5..8);
+        log.append(new, IOFlushed::signal(tx)).await.unwrap();
+        assert_eq!(log.durable().end, 0);
+        disk.hold_syncs(false);
+        assert!(matches!(rx.await, Ok(Ok(()))));
+        assert_eq!(log.durable().end, 8);
+        log.close().await;
+        let (log, _) = open(&disk).await.unwrap();
+        assert_eq!(log.durable().end, 8);
+    });
+}
+
+#[test]
+fn a_leader_hears_of_its_disk_with_the_answer_that_it_needs() {
+    run(async {
+        let disk = MemDisk::new();
+        let (mut log, _) = open(&disk).await.unwrap();
+        log.tell_with_answers(true);
+        let (tx, mut first) = Types::oneshot();
+        let done = IOFlushed::<Types>::signal(tx);
+        log.append(vec![entry(1, 0)], done).await.unwrap();
+        log.settle().await.unwrap();
+        assert!(first.try_recv().is_err(), "nobody else has it");
+        log.on_copied(Some(0));
+        assert!(matches!(first.await, Ok(Ok(()))));
+        // This answer has come before, and there may be no other one.
+        disk.hold_syncs(true);
+        let (tx, second) = Types::oneshot();
+        let done = IOFlushed::<Types>::signal(tx);
+        log.append(vec![entry(1, 1)], done).await.unwrap();
+        log.on_copied(Some(1));
+        disk.hold_syncs(false);
+        assert!(matches!(second.await, Ok(Ok(()))));
+        // The others have gone.
+        let (tx, mut third) = Types::oneshot();
+        let done = IOFlushed::<Types>::signal(tx);
+        log.append(vec![entry(1, 2)], done).await.unwrap();
+        log.settle().await.unwrap();
+        assert!(third.try_recv().is_err(), "nobody else has it");
+        log.tell_with_answers(false);
+        assert!(matches!(third.await, Ok(Ok(()))));
+    });
+}
+
+/// The disk has stalled. Meanwhile one leader has sent much that was never committed, and a later
+/// one has replaced it.
+#[test]
+fn what_is_about_to_be_replaced_is_not_taken_for_committed() {
+    run(async {
+        let long = Entry {
+            id: log_id(3, ME, 2),
+            payload: normal(vec![b'x'; 1 << 20].into()),
+        };
+        for changes in 0.. {
+            let disk = MemDisk::new();
+            let (mut log, _) = open(&disk).await.unwrap();
+            assert!(append(&mut log, vec![entry(1, 0)]).await);
+            disk.hold_syncs(true);
+            let before = disk.changes();
+            let unheard = IOFlushed::noop;
+            log.append(vec![entry(1, 1)], unheard()).await.unwrap();
+            while disk.changes() == before {
+                tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+            }
+            log.append(vec![long.clone()], unheard()).await.unwrap();
+            log.truncate_after(Some(log_id(1, ME, 1))).await.unwrap();
+            // What an earlier leader had appended, and the later one has.
+            log.append(vec![entry(2, 2)], unheard()).await.unwrap();
+            log.save_committed(Some(log_id(2, ME, 2))).await.unwrap();
+            disk.power_off_after(changes);
+            disk.hold_syncs(false);
+            let is_all_written = log.settle().await.is_ok();
+            disk.crash(Crash::LoseUnsynced);
+            let (mut log, _) = open(&disk).await.unwrap();
+            if let Some(id) = log.read_committed().await.unwrap() {
+                let found = log.try_get_log_entries(id.index..=id.index).await.unwrap();
+                let found: Vec<LogId> = found.iter().map(|entry| entry.id).collect();
+                assert_eq!(found, [id], "after {changes} changes");
+            }
+            if is_all_written {
+                return;
+            }
+        }
+    });
+}
+
+/// A snapshot that ends with such an entry may be put to use. Nothing on the disk may contradict it.
+#[test]
+fn entries_on_their_way_to_the_disk_are_not_said_to_be_there() {
+    run(async {
+        let disk = MemDisk::new();
+        let (mut log, _) = open(&disk).await.unwrap();
+        let entries = |indices: std::ops::Range<u64>| -> Vec<Entry> {
+            indices.map(|index| entry(1, index)).collect()
+        };
+        let seen = log.clone();
+        let held = || {
+            let is_there = |index: &u64| seen.has_flushed(&log_id(1, ME, *index));
+            (0..9).filter(is_there).count()
+        };
+        assert!(append(&mut log, entries(0..5)).await);
+        assert_eq!(held(), 5);
+        disk.hold_syncs(true);
+        let unheard = IOFlushed::noop();
+        log.append(entries(5..8), unheard).await.unwrap();
+        assert_eq!(held(), 5);
+        log.truncate_after(Some(log_id(1, ME, 2))).await.unwrap();
+        assert_eq!(held(), 3);
+        disk.hold_syncs(false);
+        log.settle().await.unwrap();
+        assert_eq!(held(), 3);
+    });
+}
+
+/// A leader whose disk is slow holds proposals back by it. Memory would fill up otherwise.
+#[test]
+fn what_others_have_committed_before_this_disk_has_it_is_counted() {
+    run(async {
+        let disk = MemDisk::new();
+        let (mut log, _) = open(&disk).await.unwrap();
+        assert!(append(&mut log, vec![entry(1, 0)]).await);
+        log.save_committed(Some(log_id(1, ME, 0))).await.unwrap();
+        assert_eq!(log.overdue_bytes(), 0);
+        disk.hold_syncs(true);
+        let late: Vec<Entry> = (1..5).map(|index| entry(1, index)).collect();
+        let committed: u64 = late[..3].iter().map(Entry::bytes).sum();
+        let unheard = IOFlushed::noop();
+        log.append(late, unheard).await.unwrap();
+        assert_eq!(log.overdue_bytes(), 0, "nobody has them yet");
+        log.save_committed(Some(log_id(1, ME, 3))).await.unwrap();
+        assert_eq!(log.overdue_bytes(), committed);
+        disk.hold_syncs(false);
+        log.settle().await.unwrap();
+        assert_eq!(log.overdue_bytes(), 0);
+    });
+}
+
+/// Each write would take memory for good otherwise.
+#[test]
+fn entries_leave_the_memory_once_they_are_on_the_disk() {
+    run(async {
+        let disk = MemDisk::new();
+        let (mut log, _) = open_with(&disk, owner(), 300).await.unwrap();
+        for index in 0..200 {
+            assert!(append(&mut log, vec![entry(1, index)]).await);
+        }
+        assert!(log.cached_bytes() < 8000, "{}", log.cached_bytes());
+    });
+}

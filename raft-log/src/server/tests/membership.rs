@@ -1,0 +1,177 @@
+//! Removals, and what a node reports about other members.
+
+use super::*;
+
+/// A broken network has held it up until the node has joined again.
+#[tokio::test]
+async fn a_late_removal_is_not_that_of_a_later_member_of_the_name() {
+    use wire::member_reply::Outcome;
+
+    let server = RaftServer::new(Arc::new(Nowhere));
+    let shard = ShardId([1; 20]);
+    let [me, before, now] = [2, 3, 4].map(|n| MemberId([n; 20]));
+    let [name, other] = [5, 6].map(|n| NodeId([n; 20]));
+    let config = GroupConfig::new(shard, name, me, Role::Data, "/group".into());
+    let (group, core) = start(config, MemDisk::new(), &server).await;
+    group.initialize().await.expect("a new shard");
+    let member = Member {
+        name: other,
+        role: Role::Data,
+        level: 1,
+    };
+    let has_joined = || {
+        let metrics = core.metrics();
+        let members = metrics.committed_membership_config.membership();
+        members.get_node(&now).is_some()
+    };
+    let joined = async {
+        while !has_joined() {
+            // It has to be elected first.
+            let _ = core.step_add(now, member.clone(), false).await;
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let joined = tokio::time::timeout(Duration::from_secs(10), joined).await;
+    joined.expect("it is taken in");
+
+    let leave = async |meant: MemberId| {
+        let mut request = tonic::Request::new(wire::LeaveRequest {
+            route: Some(wire::Route {
+                group: Bytes::copy_from_slice(&shard.0),
+                from: id_bytes(&now),
+                to: id_bytes(&me),
+                incarnation: 1,
+                nonce: 1,
+            }),
+            name: Bytes::copy_from_slice(&other.0),
+            node: id_bytes(&meant),
+            committed: None,
+        });
+        request.extensions_mut().insert(shard);
+        let shared = server.shared.clone();
+        let reply = Service { shared }.leave(request).await;
+        reply.expect("an answer").into_inner().outcome()
+    };
+    assert_eq!(leave(before).await, Outcome::InProgress);
+    assert!(has_joined());
+    let left = async {
+        while has_joined() {
+            leave(now).await;
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let left = tokio::time::timeout(Duration::from_secs(10), left).await;
+    left.expect("it is removed");
+    group.stop().await;
+    server.stop().await;
+}
+
+/// The others may have elected somebody whom it does not hear, and who has taken the node in.
+/// Whoever is told that it is no member throws its log away.
+#[tokio::test]
+async fn who_lets_the_others_go_says_of_nobody_that_it_is_no_member() {
+    let server = RaftServer::new(Arc::new(Nowhere));
+    let shard = ShardId([1; 20]);
+    let [me, other] = [2, 3].map(|n| MemberId([n; 20]));
+    let name = NodeId([4; 20]);
+    let config = GroupConfig::new(shard, name, me, Role::Data, "/group".into());
+    let (group, core) = start(config, MemDisk::new(), &server).await;
+    group.initialize().await.expect("a new shard");
+    let answer = async || core.step_add(other, Member::default(), true).await;
+    let leads = async {
+        // It has to be elected first.
+        while answer().await != Err(ChangeError::Removed) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let leads = tokio::time::timeout(Duration::from_secs(10), leads).await;
+    leads.expect("it leads");
+    SharedState::lock(&core.shared).leaving = Some(core.metrics().vote.leader_id);
+    let answer = answer().await;
+    assert!(matches!(answer, Err(ChangeError::Busy(_))), "{answer:?}");
+    group.stop().await;
+    server.stop().await;
+}
+
+/// It is from before the other one came, and leads until a leader or a greeting reaches it.
+#[tokio::test]
+async fn an_old_copy_that_votes_alone_says_of_nobody_that_it_is_no_member() {
+    use wire::member_reply::Outcome;
+
+    let server = RaftServer::new(Arc::new(Nowhere));
+    let shard = ShardId([1; 20]);
+    let [me, other] = [2, 3].map(|n| MemberId([n; 20]));
+    let [name, its] = [4, 5].map(|n| NodeId([n; 20]));
+    let config = GroupConfig::new(shard, name, me, Role::Data, "/group".into());
+    let started = Group::start(config, Arc::new(MemDisk::new()), NoApp, &server).await;
+    let group = started.expect("an empty log");
+    group.initialize().await.expect("a new shard");
+    // It asks whether it is a member, and then to leave.
+    let ask = async |committed: Option<LogId>| {
+        let committed = committed.as_ref().map(log_id_to_wire);
+        let route = Some(wire::Route {
+            group: Bytes::copy_from_slice(&shard.0),
+            from: id_bytes(&other),
+            to: Bytes::new(),
+            incarnation: 1,
+            nonce: 1,
+        });
+        let mut join = tonic::Request::new(wire::JoinRequest {
+            route: route.clone(),
+            member: Some(member_to_wire(&other, &Member::default())),
+            has_log: true,
+            committed: committed.clone(),
+            ..wire::JoinRequest::default()
+        });
+        let mut leave = tonic::Request::new(wire::LeaveRequest {
+            route,
+            name: Bytes::copy_from_slice(&its.0),
+            node: id_bytes(&other),
+            committed,
+        });
+        join.extensions_mut().insert(shard);
+        leave.extensions_mut().insert(shard);
+        let shared = server.shared.clone();
+        let service = Service { shared };
+        let joined = service.join(join).await.expect("an answer");
+        let left = service.leave(leave).await.expect("an answer");
+        [joined, left].map(|reply| reply.into_inner().outcome())
+    };
+    let leads = async {
+        // It has to be elected first.
+        while ask(None).await != [Outcome::Removed, Outcome::Done] {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let leads = tokio::time::timeout(Duration::from_secs(10), leads).await;
+    leads.expect("it leads");
+    let newer = log_id(1, other, 9);
+    // Whoever asks goes on to the next one.
+    assert_eq!(ask(Some(newer)).await, [Outcome::NotLeader; 2]);
+    group.stop().await;
+    server.stop().await;
+}
+
+/// It asks a member that others have told of, which may only be away.
+#[tokio::test]
+async fn who_gets_no_answer_does_not_count_as_removed() {
+    let server = RaftServer::new(Arc::new(Nowhere));
+    let shard = ShardId([1; 20]);
+    let [me, other] = [2, 3].map(|n| MemberId([n; 20]));
+    let name = NodeId([4; 20]);
+    let config = GroupConfig::new(shard, name, me, Role::Data, "/group".into());
+    let (group, core) = start(config, MemDisk::new(), &server).await;
+    group.initialize().await.expect("a new shard");
+    let member = |name: NodeId| Member {
+        name,
+        role: Role::Data,
+        level: 1,
+    };
+    let nodes = BTreeMap::from([(me, member(name)), (other, member(NEWCOMER))]);
+    let members = Membership::new(vec![[me, other].into()], nodes).expect("all have nodes");
+    core.on_membership(Some(log_id(9, other, 9)), members);
+    let asked = tokio::time::timeout(Duration::from_secs(30), core.is_left_behind()).await;
+    assert_eq!(asked, Ok(false));
+    group.stop().await;
+    server.stop().await;
+}
