@@ -6,12 +6,18 @@
 pub mod bus;
 pub mod clock;
 pub mod cluster;
-pub mod control;
 pub mod durable;
+mod event_loop;
 pub mod forwarding;
+mod leadership;
+pub mod membership;
 pub mod migration;
 pub mod rdb_reader;
 mod replica_link;
+pub mod requests;
 pub mod sentinel;
+mod startup;
 pub mod survivor;
 pub mod sync_files;
+
+pub use event_loop::{ControlError, Parts, is_needed, run};

@@ -1,8 +1,8 @@
 //! Runs the control plane on a thread of its own, with the real disk and clock.
 
 use holdfast_control::clock::Clock;
-use holdfast_control::control::{Parts, is_needed, run};
 use holdfast_control::forwarding::Ends;
+use holdfast_control::{Parts, is_needed, run};
 use holdfast_executor::config::Config;
 use holdfast_executor::seam::{ControlInbox, ExecutorHandle};
 use holdfast_net::tls::Tls;

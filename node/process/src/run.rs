@@ -206,7 +206,7 @@ fn start(
         control_thread::start(config, spare, inbox, clock, spare_tls, None)
     }));
     let mut control_inbox = None;
-    if holdfast_control::control::is_needed(&config) {
+    if holdfast_control::is_needed(&config) {
         let (out, inbox) = holdfast_executor::seam::control_queue();
         control = out;
         control_inbox = Some(inbox);
@@ -225,7 +225,7 @@ fn start(
         began = executor.begin_persistence();
         executor.follow_as_configured();
     }
-    // A node of a durable shard is ready once it has its log: `control::run` says so.
+    // A node of a durable shard is ready once it has its log: `holdfast_control::run` says so.
     let is_ready = config.get("durability") != "quorum" && !executor.is_loading();
     let mut driver = MioDriver::new(parts, executor, clock, tls.clone())?;
     driver.set_title(title);
@@ -235,7 +235,7 @@ fn start(
         control_thread::start(&config, handle.clone(), inbox, clock, tls, links)?;
     }
     watch_signals(handle)?;
-    if holdfast_control::control::is_needed(&config) {
+    if holdfast_control::is_needed(&config) {
         // A node that cannot start must not answer clients or report that it is ready. If the
         // control thread fails, it ends the process.
         control_thread::wait_until_listening();

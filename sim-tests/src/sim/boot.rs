@@ -10,7 +10,6 @@ use crate::plan::{Fault, Plan, Subject, Target};
 use crate::record::Recorder;
 use crate::rng::Rng;
 use holdfast_control::clock::Clock;
-use holdfast_control::control;
 use holdfast_executor::config::{self, Config, Settings};
 use holdfast_executor::executor::{Executor, Host, engine_config};
 use holdfast_executor::persist::{
@@ -371,7 +370,7 @@ async fn run<W: Future<Output = ()>>(
         executor.follow_as_configured();
     }
     let watching = watch(handle.clone());
-    let parts = control::Parts {
+    let parts = holdfast_control::Parts {
         on_listening: || (),
         config,
         executor: handle,
@@ -380,7 +379,7 @@ async fn run<W: Future<Output = ()>>(
         now_ms: Arc::new(move || clock.now().unix_ms()),
         tls: Default::default(),
     };
-    let controls = control::run(parts, control_inbox);
+    let controls = holdfast_control::run(parts, control_inbox);
     let mut serving = pin!(serve(machine, executor, inbox, clock));
     tokio::select! {
         biased;

@@ -50,6 +50,14 @@ fn lookup(bus: &Bus, name: &[u8]) -> Option<NodeView> {
     NodeId::parse(name).and_then(|id| bus.node(&id))
 }
 
+/// The arguments of a `CLUSTER SETSLOT` that names a node.
+struct SlotChange<'a> {
+    slot: u16,
+    peer: &'a Bytes,
+    /// How long to wait for replicas; `None` waits indefinitely.
+    timeout_ms: Option<u64>,
+}
+
 /// How long a `SETSLOT` waits for replicas, by the words behind it; `None` is without limit. Errors are texts.
 fn setslot_timeout(args: &[Bytes]) -> Result<Option<u64>, &'static str> {
     let stable = args
@@ -428,8 +436,6 @@ impl ClusterCtl {
         let Some(slot) = slot_of(slot) else {
             return fail(reply, "Invalid or out of range slot");
         };
-        let owner = bus.slot_owner(slot);
-        let mine = owner == Some(me.id);
         let action = text(action).to_ascii_lowercase();
         if me.witness {
             // Tools take a witness for a primary without slots, and tell every primary where a slot has gone.
@@ -442,58 +448,15 @@ impl ClusterCtl {
                 _ => fail(reply, "A witness holds no slots"),
             };
         }
+        let change = |peer| SlotChange {
+            slot,
+            peer,
+            timeout_ms,
+        };
         match (action.as_str(), rest.first()) {
-            ("migrating" | "importing", Some(peer)) => {
-                let migrating = action == "migrating";
-                if migrating && !mine {
-                    return fail(reply, format_args!("I'm not the owner of hash slot {slot}"));
-                }
-                if !migrating && mine {
-                    return fail(
-                        reply,
-                        format_args!("I'm already the owner of hash slot {slot}"),
-                    );
-                }
-                let Some(node) = lookup(bus, peer) else {
-                    return fail(
-                        reply,
-                        format_args!("I don't know about node {}", text(peer)),
-                    );
-                };
-                if node.myself {
-                    return fail(reply, "Target node is myself");
-                }
-                if node.replica {
-                    return fail(reply, "Target node is not a master");
-                }
-                if node.witness {
-                    return fail(reply, "Target node is a witness: it keeps no data");
-                }
-                if !quorum && !migrating && node.quorum {
-                    // It would take the slot for its own as soon as that node gives it to anybody.
-                    return fail(reply, format_args!("Node {} {HAS_LOG}", node.id));
-                }
-                if !migrating && bus.is_vacated(slot) && call.keys_in_slot != 0 {
-                    // Those that come would be among them.
-                    return fail(reply, format_args!("Slot {slot} {HAS_OLD_KEYS}"));
-                }
-                let peer = node.id;
-                if !quorum && !call.is_replicated {
-                    return Outcome::ReplicasFirst(timeout_ms);
-                }
-                match (quorum, migrating) {
-                    (true, true) => {
-                        let aim = (&node, Aim::Open(slot));
-                        return self.once_introduced(bus, shard, aim, call.now, reply);
-                    }
-                    (true, false) => {
-                        let request = ShardRequest::SetImporting { slot, from: peer };
-                        return self.ask(shard, request, Then::Importing(slot, peer), reply);
-                    }
-                    (false, true) => drop(bus.set_migrating(slot, &peer)),
-                    (false, false) => drop(bus.set_importing(slot, &peer)),
-                }
-                done(reply)
+            (state @ ("migrating" | "importing"), Some(peer)) => {
+                let migrating = state == "migrating";
+                self.open_slot(bus, shard, call, change(peer), migrating, reply)
             }
             ("stable", _) if quorum => self.ask(
                 shard,
@@ -506,68 +469,154 @@ impl ClusterCtl {
                 bus.set_stable(slot);
                 done(reply)
             }
-            ("node", Some(peer)) => {
-                let Some(node) = lookup(bus, peer) else {
-                    return fail(reply, format_args!("Unknown node {}", text(peer)));
-                };
-                if node.replica {
-                    return fail(reply, "Target node is not a master");
-                }
-                if node.witness {
-                    return fail(reply, "Target node is a witness: it keeps no data");
-                }
-                if mine && !node.myself && call.keys_in_slot != 0 {
-                    let why = "to a different node while I still hold keys for this hash slot.";
-                    return fail(reply, format_args!("Can't assign hashslot {slot} {why}"));
-                }
-                if quorum && node.myself && !mine {
-                    // Without a log nobody there can hand it off: a claim is enough.
-                    let Some(from) = owner.filter(|owner| !bus.has_no_log(owner)) else {
-                        let slots = [slot].into_iter().collect();
-                        return match owner {
-                            Some(_) => self.take_slots(bus, shard, slots, call.now, reply),
-                            None => self.take_free_slots(bus, shard, slots, call.now, reply),
-                        };
-                    };
-                    return self.ask(
-                        shard,
-                        ShardRequest::TakeSlot { slot, from },
-                        Then::Stable(slot),
-                        reply,
-                    );
-                }
-                if quorum && !node.myself && mine {
-                    let request = ShardRequest::GiveSlot { slot, to: node.id };
-                    return self.ask(shard, request, Then::Given(slot, node.id), reply);
-                }
-                if quorum && node.myself {
-                    return self.ask(
-                        shard,
-                        ShardRequest::SetStable(slot),
-                        Then::Stable(slot),
-                        reply,
-                    );
-                }
-                // Tools tell every primary, also those that are no part of a move.
-                if !quorum && bus.moved_elsewhere(slot, &node.id) {
-                    return done(reply);
-                }
-                // With the slot comes a new epoch.
-                let is_coming = node.myself && bus.importing().contains_key(&slot);
-                if is_coming && bus.may_have_successor(call.now) {
-                    return fail(reply, MAY_BE_REPLACED);
-                }
-                if !quorum && !call.is_replicated {
-                    return Outcome::ReplicasFirst(timeout_ms);
-                }
-                bus.assign_slot(slot, &node.id);
-                done(reply)
-            }
+            ("node", Some(peer)) => self.reassign_slot(bus, shard, call, change(peer), reply),
             _ => fail(
                 reply,
                 "Invalid CLUSTER SETSLOT action or number of arguments. Try CLUSTER HELP",
             ),
         }
+    }
+
+    /// `SETSLOT … MIGRATING`, or `SETSLOT … IMPORTING` if `migrating` is false.
+    fn open_slot(
+        &mut self,
+        bus: &mut Bus,
+        shard: &mut dyn ShardControl,
+        call: &Call<'_>,
+        change: SlotChange<'_>,
+        migrating: bool,
+        reply: &mut Vec<u8>,
+    ) -> Outcome {
+        let SlotChange {
+            slot,
+            peer,
+            timeout_ms,
+        } = change;
+        let quorum = shard.is_quorum();
+        let mine = bus.slot_owner(slot) == Some(bus.my_id());
+        if migrating && !mine {
+            return fail(reply, format_args!("I'm not the owner of hash slot {slot}"));
+        }
+        if !migrating && mine {
+            return fail(
+                reply,
+                format_args!("I'm already the owner of hash slot {slot}"),
+            );
+        }
+        let Some(node) = lookup(bus, peer) else {
+            return fail(
+                reply,
+                format_args!("I don't know about node {}", text(peer)),
+            );
+        };
+        if node.myself {
+            return fail(reply, "Target node is myself");
+        }
+        if node.replica {
+            return fail(reply, "Target node is not a master");
+        }
+        if node.witness {
+            return fail(reply, "Target node is a witness: it keeps no data");
+        }
+        if !quorum && !migrating && node.quorum {
+            // It would take the slot for its own as soon as that node gives it to anybody.
+            return fail(reply, format_args!("Node {} {HAS_LOG}", node.id));
+        }
+        if !migrating && bus.is_vacated(slot) && call.keys_in_slot != 0 {
+            // Those that come would be among them.
+            return fail(reply, format_args!("Slot {slot} {HAS_OLD_KEYS}"));
+        }
+        let peer = node.id;
+        if !quorum && !call.is_replicated {
+            return Outcome::ReplicasFirst(timeout_ms);
+        }
+        match (quorum, migrating) {
+            (true, true) => {
+                let aim = (&node, Aim::Open(slot));
+                return self.once_introduced(bus, shard, aim, call.now, reply);
+            }
+            (true, false) => {
+                let request = ShardRequest::SetImporting { slot, from: peer };
+                return self.ask(shard, request, Then::Importing(slot, peer), reply);
+            }
+            (false, true) => drop(bus.set_migrating(slot, &peer)),
+            (false, false) => drop(bus.set_importing(slot, &peer)),
+        }
+        done(reply)
+    }
+
+    /// `SETSLOT … NODE`.
+    fn reassign_slot(
+        &mut self,
+        bus: &mut Bus,
+        shard: &mut dyn ShardControl,
+        call: &Call<'_>,
+        change: SlotChange<'_>,
+        reply: &mut Vec<u8>,
+    ) -> Outcome {
+        let SlotChange {
+            slot,
+            peer,
+            timeout_ms,
+        } = change;
+        let quorum = shard.is_quorum();
+        let owner = bus.slot_owner(slot);
+        let mine = owner == Some(bus.my_id());
+        let Some(node) = lookup(bus, peer) else {
+            return fail(reply, format_args!("Unknown node {}", text(peer)));
+        };
+        if node.replica {
+            return fail(reply, "Target node is not a master");
+        }
+        if node.witness {
+            return fail(reply, "Target node is a witness: it keeps no data");
+        }
+        if mine && !node.myself && call.keys_in_slot != 0 {
+            let why = "to a different node while I still hold keys for this hash slot.";
+            return fail(reply, format_args!("Can't assign hashslot {slot} {why}"));
+        }
+        if quorum && node.myself && !mine {
+            // Without a log nobody there can hand it off: a claim is enough.
+            let Some(from) = owner.filter(|owner| !bus.has_no_log(owner)) else {
+                let slots = [slot].into_iter().collect();
+                return match owner {
+                    Some(_) => self.take_slots(bus, shard, slots, call.now, reply),
+                    None => self.take_free_slots(bus, shard, slots, call.now, reply),
+                };
+            };
+            return self.ask(
+                shard,
+                ShardRequest::TakeSlot { slot, from },
+                Then::Stable(slot),
+                reply,
+            );
+        }
+        if quorum && !node.myself && mine {
+            let request = ShardRequest::GiveSlot { slot, to: node.id };
+            return self.ask(shard, request, Then::Given(slot, node.id), reply);
+        }
+        if quorum && node.myself {
+            return self.ask(
+                shard,
+                ShardRequest::SetStable(slot),
+                Then::Stable(slot),
+                reply,
+            );
+        }
+        // Tools tell every primary, also those that are no part of a move.
+        if !quorum && bus.moved_elsewhere(slot, &node.id) {
+            return done(reply);
+        }
+        // With the slot comes a new epoch.
+        let is_coming = node.myself && bus.importing().contains_key(&slot);
+        if is_coming && bus.may_have_successor(call.now) {
+            return fail(reply, MAY_BE_REPLACED);
+        }
+        if !quorum && !call.is_replicated {
+            return Outcome::ReplicasFirst(timeout_ms);
+        }
+        bus.assign_slot(slot, &node.id);
+        done(reply)
     }
 
     pub(super) fn forget(

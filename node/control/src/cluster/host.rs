@@ -228,7 +228,7 @@ impl ClusterHost {
             .split_whitespace()
             .map(str::to_owned)
             .collect();
-        let conf_path = crate::control::nodes_conf(config);
+        let conf_path = crate::event_loop::settings::nodes_conf(config);
         let bus = bus_config(config);
         let port = listen_port(config);
         let node = BusNode::start(bus, disk, conf_path, &bind, port, id, tls).await?;

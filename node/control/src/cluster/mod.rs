@@ -12,20 +12,20 @@
 
 mod changes;
 mod command;
-mod control;
 mod debug;
 mod everywhere;
 mod host;
 mod introductions;
 mod replies;
+mod shard_requests;
 mod table;
 
 pub use changes::own_slots;
 pub use command::{Call, ClusterCtl, ClusterOptions, Completed, EndpointType, Outcome};
-pub use control::{AsyncShard, ShardControl, ShardError, ShardRequest, Token};
 #[cfg(madsim)]
 pub use holdfast_cluster_bus::plant;
 #[cfg(madsim)]
 pub(crate) use host::listen_port;
 pub use host::{ClusterHost, HostEvent, LookedUp, bus_config, cluster_options};
+pub use shard_requests::{AsyncShard, ShardControl, ShardError, ShardRequest, Token};
 pub use table::{last_known_routing, next_routing, routing_of};

@@ -1,7 +1,7 @@
 //! Links that the driver of the executor takes over once they are made.
 
 use super::{Nodes, Passing};
-use crate::control::NodeLinks;
+use crate::membership::NodeLinks;
 use holdfast_executor::passing::LinkId;
 use holdfast_executor::seam::{ExecutorHandle, ToExecutor};
 use holdfast_ids::NodeId;

@@ -8,7 +8,7 @@ mod simulated;
 #[cfg(not(madsim))]
 pub use made::{Ends, Made};
 
-use crate::control::NodeLinks;
+use crate::membership::NodeLinks;
 use holdfast_executor::config::Config;
 use holdfast_executor::passing::{LinkId, ShardView};
 use holdfast_executor::requests::{SetLogsView, SetShardView};

@@ -8,7 +8,7 @@
 //! A frame of length 0 says only that this end is there.
 
 use super::{Nodes, Passing};
-use crate::control::NodeLinks;
+use crate::membership::NodeLinks;
 use holdfast_executor::passing::{FromLinks, LinkId, ToLinks};
 use holdfast_executor::requests::SetLinks;
 use holdfast_executor::seam::{CountedBytes, ExecutorGone, ExecutorHandle, ToExecutor};

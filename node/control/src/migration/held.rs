@@ -12,8 +12,8 @@
 
 use super::directory::Directory;
 use crate::cluster::ShardError;
-use crate::control::quorum::{COMMIT_LIMIT, commit, outcome};
 use crate::durable::waiters::Waiters;
+use crate::requests::quorum::{COMMIT_LIMIT, commit, outcome};
 use bytes::Bytes;
 use holdfast_cluster_bus as bus;
 pub use holdfast_executor::core::served::claimed;

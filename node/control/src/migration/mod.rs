@@ -1,6 +1,6 @@
 //! Slot migration in the server: what drives `holdfast-slot-migration` over real logs, engines and connections.
 //!
-//! - [`control`]: the jobs of this node, as a task of the control thread; everybody talks to it by a [`control::Migration`].
+//! - [`jobs`]: the jobs of this node, as a task of the control thread; everybody talks to it by a [`jobs::Migration`].
 //! - [`exec`]: what the executor does for them; it is in `holdfast-executor`.
 //! - [`plain`]: the same without a log (`durability async`), as in Valkey.
 //! - [`link`]: the connection that carries the data of a job; `snapshot`: the pace of its keys.
@@ -10,9 +10,9 @@
 
 pub mod command;
 pub mod commands;
-pub mod control;
 pub mod directory;
 pub mod held;
+pub mod jobs;
 pub mod link;
 pub mod peer;
 pub mod plain;

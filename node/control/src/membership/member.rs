@@ -1,7 +1,7 @@
 //! This node's membership in its shard's group: starting it, joining another shard, leaving.
 
-use super::joined;
-use super::names;
+use super::id_files;
+use super::witness_records;
 use crate::durable::app::{Coming, Shard, ShardApp};
 use crate::durable::journal::{GroupCell, QuorumJournal};
 use crate::durable::news::News;
@@ -139,8 +139,8 @@ impl Context {
     /// # Errors
     /// Disk errors.
     pub async fn set_out(&self, from: ShardId, to: ShardId) -> std::io::Result<()> {
-        names::write(&*self.disk, &self.home_file(), from).await?;
-        names::write(&*self.disk, &self.entering_file(), to).await
+        id_files::write(&*self.disk, &self.home_file(), from).await?;
+        id_files::write(&*self.disk, &self.entering_file(), to).await
     }
 
     /// Notes that a change of shard is over, and that this node is in this one.
@@ -149,11 +149,11 @@ impl Context {
     /// Disk errors.
     pub async fn arrive(&self, shard: ShardId) -> std::io::Result<()> {
         let entering = self.entering_file();
-        match names::read::<ShardId>(&*self.disk, &entering).await? {
+        match id_files::read::<ShardId>(&*self.disk, &entering).await? {
             Some(target) if target == shard => {
-                names::replace(&*self.disk, &entering, &self.home_file()).await
+                id_files::replace(&*self.disk, &entering, &self.home_file()).await
             }
-            _ => names::clear(&*self.disk, &entering).await,
+            _ => id_files::clear(&*self.disk, &entering).await,
         }
     }
 
@@ -271,7 +271,7 @@ impl Context {
             )),
             spawn(watch_rounds(group.clone(), self.executor.clone())),
             spawn(watch_scripts(state.clone(), group.clone())),
-            spawn(super::alarm::watch(group.clone())),
+            spawn(super::quorum_alarm::watch(group.clone())),
         ];
         Ok(Member {
             shard: state,
@@ -361,7 +361,7 @@ impl Context {
                 return;
             }
             if (self.known_shards().await).is_ok_and(|known| !known.contains(&shard)) {
-                if (joined::lost(self).await).is_ok_and(|lost| !lost.contains(&shard)) {
+                if (witness_records::lost(self).await).is_ok_and(|lost| !lost.contains(&shard)) {
                     return;
                 }
                 if !std::mem::replace(&mut is_reported, true) {
@@ -677,7 +677,7 @@ async fn watch_leadership(state: Shard, group: Group, events: mpsc::Sender<Membe
 #[cfg(all(test, not(madsim)))]
 mod tests {
     use super::*;
-    use crate::control::links::NodeLinks;
+    use crate::membership::node_links::NodeLinks;
     use holdfast_raft_log::disk::MemDisk;
 
     /// It would answer the other members no more, and not vote, until the script ends.

@@ -1,14 +1,17 @@
 //! Another node leads this node's shard before the process ends.
 
-use super::messages::reply;
-use super::{Control, HANDOVER_LIMIT, quorum};
+use crate::event_loop::messages::reply;
+use crate::event_loop::{Control, HANDOVER_LIMIT};
+use crate::requests::quorum;
 use holdfast_executor::requests::EndHandOver;
 use holdfast_executor::seam::DeferredToken;
 use holdfast_ids::NodeId;
 use holdfast_raft_log::{ChangeError, Condition, Group};
 use std::pin::pin;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
@@ -47,11 +50,20 @@ async fn until_replica_can_serve(group: &Group) -> Result<(), (NodeId, Condition
     }
 }
 
+/// State shared by the tasks that transfer leadership.
+#[derive(Default)]
+pub(crate) struct Handover {
+    /// Held by the task that hands the shard over to a replica.
+    pub handing_over: Arc<Mutex<()>>,
+    /// The bus has heard another node claim the shard that this one has led.
+    pub is_claimed_by_successor: Arc<AtomicBool>,
+}
+
 impl Control {
     /// `FAILOVER`: another node is to lead, and this one stays.
-    pub(super) fn hand_over_for(&self, token: DeferredToken) {
+    pub(crate) fn hand_over_for(&self, token: DeferredToken) {
         let group = self.own_group().cloned();
-        let (executor, turn) = (self.executor.clone(), self.handing_over.clone());
+        let (executor, turn) = (self.executor.clone(), self.handover.handing_over.clone());
         tokio::spawn(async move {
             let handing_over = async {
                 let group = group?;
@@ -78,10 +90,10 @@ impl Control {
     ///
     /// The executor redirects clients until the other nodes know the new leader. Until then these
     /// send clients here, who would find nobody.
-    pub(super) fn hand_over_and_end(&self) {
+    pub(crate) fn hand_over_and_end(&self) {
         let group = self.own_group().cloned();
-        let (executor, turn) = (self.executor.clone(), self.handing_over.clone());
-        let is_claimed = self.is_claimed_by_successor.clone();
+        let (executor, turn) = (self.executor.clone(), self.handover.handing_over.clone());
+        let is_claimed = self.handover.is_claimed_by_successor.clone();
         tokio::spawn(async move {
             let mut handing_over =
                 pin!(async { quorum::hand_over_to_successor(&executor, &turn, &group?).await });

@@ -11,13 +11,15 @@
 //! moment comes back with its data, which may be the only other copy. The shard judges that by its
 //! own view: the node that asks may be cut off.
 
-use super::messages::reply;
-use super::quorum::{self, Completion};
-use super::requests::has_failed;
-use super::{Control, forming, min_voters};
+use super::forming;
+use super::min_voters;
 use crate::cluster::{ShardError, Token};
+use crate::event_loop::Control;
+use crate::event_loop::messages::reply;
 use crate::migration::directory::{Directory, Peer};
 use crate::migration::peer::{Credentials, call_shard};
+use crate::requests::has_failed;
+use crate::requests::quorum::{self, Completion};
 use bytes::Bytes;
 use holdfast_executor::seam::DeferredToken;
 use holdfast_ids::{NodeId, ShardId};
@@ -37,7 +39,7 @@ const NEWS_LIMIT: Duration = Duration::from_secs(1);
 const NEWS_POLL: Duration = Duration::from_millis(100);
 
 /// The node that another one asks this shard to remove.
-pub(super) fn asked(argv: &[Bytes]) -> Option<NodeId> {
+pub(crate) fn asked(argv: &[Bytes]) -> Option<NodeId> {
     let [cluster, syncslots, forget, node] = argv else {
         return None;
     };
@@ -54,7 +56,7 @@ pub(super) fn asked(argv: &[Bytes]) -> Option<NodeId> {
 
 impl Control {
     /// Has all shards remove a node that an operator wants forgotten.
-    pub(super) fn forget(&mut self, token: Token, node: NodeId) {
+    pub(crate) fn forget(&mut self, token: Token, node: NodeId) {
         let groups = self.groups_to_leave(&node);
         let others = match groups {
             Ok(_) => self.other_shards_of(&node).into_iter(),
@@ -66,7 +68,7 @@ impl Control {
         };
         // All at once: each may take seconds.
         let asked: Vec<_> = others.map(begin).collect();
-        let completed = self.completed.clone();
+        let completed = self.requests.completed.clone();
         tokio::spawn(async move {
             let mut result = remove_from(groups, node).await;
             for shard in asked {
@@ -79,7 +81,7 @@ impl Control {
 
     /// Has this node's shards alone remove a node that has failed: another one was told, and asks
     /// them all.
-    pub(super) fn forget_for_other(&mut self, token: DeferredToken, node: NodeId) {
+    pub(crate) fn forget_for_other(&mut self, token: DeferredToken, node: NodeId) {
         let bus = self.host.as_ref().map(|host| &host.node.bus);
         let view = bus.and_then(|bus| Some((bus, bus.node(&node)?)));
         let is_lost = view.is_some_and(|(bus, view)| has_failed(bus, &view));

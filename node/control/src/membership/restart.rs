@@ -3,14 +3,14 @@
 //! The start salvages the files, and the leader sends what is missing.
 
 use super::member::{Member, MemberEvent, REPAIR_DELAY};
-use super::{Control, ControlError, close_in_time};
+use crate::event_loop::{Control, ControlError, close_in_time};
 use holdfast_raft_log::{Group, Leadership, spawn};
 use tracing::error;
 
 impl Control {
     /// # Errors
     /// The node is changing its shard, so another task owns the group. The process must restart.
-    pub(super) fn restart_member(&mut self, group: &Group, why: &str) -> Result<(), ControlError> {
+    pub(crate) fn restart_member(&mut self, group: &Group, why: &str) -> Result<(), ControlError> {
         // Several tasks can report one failure.
         if group.is_stopping() || self.own_group().is_none() {
             return Ok(());
@@ -37,18 +37,18 @@ impl Control {
         Ok(())
     }
 
-    pub(super) fn on_restarted(&mut self, member: Member) {
+    pub(crate) fn on_restarted(&mut self, member: Member) {
         let group = member.group.clone();
         self.member = Some(member);
         self.shard.groups = self.groups();
         self.tune_groups();
         // Events of the new group were ignored until now.
-        self.removed = group.removed().get();
+        self.role.removed = group.removed().get();
         self.on_leadership(group.shard(), group.leadership().get());
     }
 
     /// Applies the directives that can change at run time. A new group has those of the start.
-    pub(super) fn tune_groups(&self) {
+    pub(crate) fn tune_groups(&self) {
         for group in self.groups() {
             group.set_log_bytes_max(self.config.size("raft-log-max-bytes") as u64);
             group.set_scrub_rate(self.config.size("raft-scrub-rate") as u64);

@@ -3,8 +3,8 @@
 //! The record is outside the shard's directory, so that a witness whose directory was deleted
 //! reports that it is missing from the shard instead of reporting that it is ready.
 
+use super::id_files;
 use super::member::Context;
-use super::names;
 use holdfast_ids::ShardId;
 use holdfast_raft_log::disk::OpenMode;
 use std::io;
@@ -36,7 +36,7 @@ pub async fn add(context: &Context, shard: ShardId) {
 /// Removes the record of a shard, if there is one.
 pub async fn remove(context: &Context, shard: ShardId) {
     let path = path(context, shard);
-    if let Err(error) = names::clear(&*context.disk, &path).await {
+    if let Err(error) = id_files::clear(&*context.disk, &path).await {
         warn!("Cannot remove {}: {error}", path.display());
     }
 }

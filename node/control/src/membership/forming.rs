@@ -10,8 +10,10 @@
 
 mod replacing;
 
-use super::Control;
 use crate::cluster::{ShardRequest, Token, own_slots};
+use crate::event_loop::Control;
+use crate::forwarding::Passing;
+use crate::sentinel::Sentinel;
 use holdfast_cluster_bus::{Bus, Membership, NodeView};
 use holdfast_executor::config::durable_nodes::{self, NodePlace};
 use holdfast_executor::requests::AwaitServer;
@@ -156,7 +158,7 @@ async fn addresses_of(host: &str) -> Vec<IpAddr> {
 }
 
 /// What this node does to be in its server.
-pub(super) struct Forming {
+pub(crate) struct Forming {
     places: Vec<NodePlace>,
     /// Clients are served.
     is_formed: Arc<AtomicBool>,
@@ -249,27 +251,38 @@ fn is_free(membership: Membership) -> bool {
     matches!(membership, Membership::Free(_))
 }
 
-pub(super) fn answers(node: &NodeView) -> bool {
+pub(crate) fn answers(node: &NodeView) -> bool {
     node.connected && !node.handshake && !node.failed && !node.suspect
+}
+
+/// The parts that make several nodes act as one durable server.
+#[derive(Default)]
+pub(crate) struct DurableServer {
+    /// On a node of a durable server.
+    pub forming: Option<Forming>,
+    /// On a node of a durable server: it passes clients' commands on to the primary.
+    pub passing: Option<Passing>,
+    /// Likewise, with `sentinel-port`.
+    pub sentinel: Option<Sentinel>,
 }
 
 impl Control {
     /// With each tick of the bus: the next step of forming the server, and what its other parts have
     /// to know of its nodes.
-    pub(super) fn show_server(&mut self) {
+    pub(crate) fn show_server(&mut self) {
         if self.settings.cluster || self.host.is_none() {
             return;
         }
-        if let Some(mut forming) = self.forming.take() {
+        if let Some(mut forming) = self.server.forming.take() {
             self.form(&mut forming);
-            self.forming = Some(forming);
+            self.server.forming = Some(forming);
         }
         let Some(host) = &self.host else { return };
         let group = self.server_group();
-        if let Some(passing) = &self.passing {
+        if let Some(passing) = &self.server.passing {
             passing.on_group(group);
         }
-        if let Some(sentinel) = &self.sentinel {
+        if let Some(sentinel) = &self.server.sentinel {
             sentinel.show(&host.node.bus, group);
         }
     }
@@ -400,7 +413,7 @@ impl Control {
                 let status = self.server_group().map(Group::status);
                 let members = status.iter().flat_map(|status| &status.members);
                 let voters = members.filter(|member| member.voter).count();
-                self.has_vote() && (self.has_data || voters * 2 > forming.places.len())
+                self.has_vote() && (self.committed.has_data() || voters * 2 > forming.places.len())
             }
             Standing::Member | Standing::Starting => return,
             Standing::Free | Standing::Alone | Standing::Outside | Standing::Removed => false,
@@ -436,10 +449,10 @@ impl Control {
         match is_said {
             _ if has_others => Standing::Member,
             true if !truth.slots.is_empty() => Standing::Member,
-            true if !matches!(self.leadership, Leadership::Leader(_)) => Standing::Starting,
+            true if !matches!(self.role.leadership, Leadership::Leader(_)) => Standing::Starting,
             // What is known of its data may be of the time before it had read its log.
-            true if self.truth_heard < self.truth_of_leadership => Standing::Starting,
-            true if self.has_data => Standing::Alone,
+            true if self.committed.is_stale() => Standing::Starting,
+            true if self.committed.has_data() => Standing::Alone,
             true => Standing::Free,
             false => Standing::Starting,
         }

@@ -1,15 +1,21 @@
 //! What CLUSTER commands ask of the shard, started as tasks.
 
-use super::quorum::{self, Completion};
-use super::{Control, succession};
+pub(crate) mod outcomes;
+pub mod quorum;
+
 use crate::cluster::{ShardError, ShardRequest, Token};
+use crate::event_loop::Control;
+use crate::leadership::takeover;
+use crate::membership::member::Context;
 use holdfast_cluster_bus::{Bus, NodeView};
 use holdfast_ids::NodeId;
 use holdfast_net::tls::Link;
 use holdfast_raft_log::{Group, MemberStatus, Role, spawn};
+use quorum::Completion;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::sync::mpsc;
 
 /// How long `SETSLOT … NODE` waits for both shards. Longer than one question to the other shard takes.
 const TAKE_LIMIT: Duration = Duration::from_secs(15);
@@ -23,7 +29,7 @@ const UNDER_WAY: &str = "A change of shard is under way";
 /// What a witness is doing about its shards. It joins several at once. But it leaves all of them
 /// alone: one that it joined meanwhile would go on to count on it, under a name that may be gone.
 #[derive(Default)]
-pub(super) struct WitnessChanges {
+pub(crate) struct WitnessChanges {
     joining: BTreeSet<Token>,
     leaving: Option<Token>,
 }
@@ -48,7 +54,7 @@ impl WitnessChanges {
     }
 
     /// A request has been carried out, or refused.
-    pub(super) fn end(&mut self, token: Token) {
+    pub(crate) fn end(&mut self, token: Token) {
         self.joining.remove(&token);
         self.leaving.take_if(|leaving| *leaving == token);
     }
@@ -56,8 +62,12 @@ impl WitnessChanges {
 
 /// Whether a node has failed. If too many are lost, the cluster cannot agree on that: then it is
 /// enough that this node suspects it.
-pub(super) fn has_failed(bus: &Bus, node: &NodeView) -> bool {
+pub(crate) fn has_failed(bus: &Bus, node: &NodeView) -> bool {
     node.failed || (node.suspect && !bus.reaches_majority())
+}
+
+fn refusal(why: &str) -> Result<(), ShardError> {
+    Err(ShardError::Refused(why.into()))
 }
 
 /// Whether `node` leads the shard, and was heard lately.
@@ -66,6 +76,40 @@ fn is_led_by(group: &Group, node: &NodeId) -> bool {
     let mut members = status.members.iter();
     let leader = members.find(|m| Some(m.node) == status.leader);
     leader.is_some_and(|m| m.member.name == *node)
+}
+
+/// Shard requests in progress, and the channel on which their tasks report.
+pub(crate) struct Requests {
+    pub completions: mpsc::Receiver<Completion>,
+    pub completed: mpsc::Sender<Completion>,
+    pub witness_changes: WitnessChanges,
+}
+
+impl Requests {
+    /// `capacity` bounds the completions that wait for the control loop.
+    pub fn new(capacity: usize) -> Requests {
+        let (completed, completions) = mpsc::channel(capacity);
+        Requests {
+            completions,
+            completed,
+            witness_changes: WitnessChanges::default(),
+        }
+    }
+
+    /// Runs `work` as a task, and reports its completion to the control loop.
+    fn spawn(&self, work: impl Future<Output = Completion> + Send + 'static) {
+        let completed = self.completed.clone();
+        spawn(async move {
+            let completion = work.await;
+            // The loop ends before its tasks do; then nobody waits.
+            let _ = completed.send(completion).await;
+        });
+    }
+
+    /// Completes a request with a refusal.
+    fn refuse(&self, token: Token, why: &str) {
+        self.spawn(std::future::ready(Completion::plain(token, refusal(why))));
+    }
 }
 
 impl Control {
@@ -139,7 +183,7 @@ impl Control {
     ///
     /// # Errors
     /// Why none may be asked.
-    pub(super) fn groups_to_leave(&self, node: &NodeId) -> Result<Vec<Group>, ShardError> {
+    pub(crate) fn groups_to_leave(&self, node: &NodeId) -> Result<Vec<Group>, ShardError> {
         if !self.settings.witness && self.own_group().is_none() {
             // The old log is closed, and the new one is not at hand yet: nobody would be removed.
             return Err(ShardError::Refused(UNDER_WAY.into()));
@@ -174,20 +218,14 @@ impl Control {
     }
 
     /// Starts a request; its outcome comes as a [`Completion`].
-    pub(super) fn begin(&mut self, token: Token, request: ShardRequest) {
+    pub(crate) fn begin(&mut self, token: Token, request: ShardRequest) {
         let Some(context) = self.context.clone() else {
             return;
         };
-        let completed = self.completed.clone();
         let executor = self.executor.clone();
         let waiters = self.news.waiters.clone();
-        let finish = move |completion: Completion| async move {
-            // The loop ends before its tasks do; then nobody waits.
-            let _ = completed.send(completion).await;
-        };
-        let refuse = |text: &str| Err(ShardError::Refused(text.into()));
         if let Err(why) = self.check_min_voters(&request) {
-            spawn(finish(Completion::plain(token, refuse(&why))));
+            self.requests.refuse(token, &why);
             return;
         }
         if let Some(record) = quorum::record_of(&request) {
@@ -195,166 +233,55 @@ impl Control {
                 ShardRequest::SetMigrating { to, .. } => self.targets(&[to]),
                 _ => None,
             };
-            spawn(async move {
+            self.requests.spawn(async move {
                 let committed = async {
                     if let Some(targets) = targets {
                         targets.check().await.map_err(ShardError::Refused)?;
                     }
                     quorum::commit(&executor, &waiters, record?).await
                 };
-                finish(Completion::plain(token, committed.await)).await;
+                Completion::plain(token, committed.await)
             });
             return;
         }
-        if self.settings.witness && !self.witness_changes.begin(token, &request) {
-            spawn(finish(Completion::plain(token, refuse(UNDER_WAY))));
+        if self.settings.witness && !self.requests.witness_changes.begin(token, &request) {
+            self.requests.refuse(token, UNDER_WAY);
             return;
         }
         match request {
             ShardRequest::Join { shard, primary } if self.settings.witness => {
                 let known = self.witness.get(&shard).cloned();
-                spawn(async move {
-                    let joined = quorum::join_as_witness(context, known, shard, primary, token);
-                    finish(joined.await).await;
+                self.requests.spawn(async move {
+                    quorum::join_as_witness(context, known, shard, primary, token).await
                 });
             }
             ShardRequest::LeaveAndReset { node, .. } if self.settings.witness => {
-                let (given_up, mut left): (Vec<Group>, Vec<Group>) = self
-                    .witness
-                    .values()
-                    .cloned()
-                    .partition(|group| self.is_given_up(group));
-                if let Some(group) = left.iter().find(|group| !group.status().is_led()) {
-                    let why = format!(
-                        "Shard {} does not answer, and has to let this witness go. If it is lost for good, say \
-                         CLUSTER FORGET for its nodes here first",
-                        group.shard()
-                    );
-                    spawn(finish(Completion::plain(token, refuse(&why))));
-                    return;
-                }
-                // A shard that lacks a node may need this witness, and refuse. It is asked first.
-                // Otherwise the others would have lost theirs by then, and nobody would know.
-                left.sort_by_cached_key(|group| !self.lacks_a_node(group));
-                // They serve on until each is let go.
-                self.witness.clear();
-                // What is given up goes first, also if a shard refuses then: that one may wait for
-                // the room on this witness's disk.
-                let groups = given_up.into_iter().map(|group| (group, false));
-                let groups = groups
-                    .chain(left.into_iter().map(|group| (group, true)))
-                    .collect();
-                spawn(async move {
-                    finish(quorum::witness_leaves(context, groups, node, token).await).await;
-                });
+                self.leave_as_witness(context, token, node)
             }
             ShardRequest::Join { .. } | ShardRequest::LeaveAndReset { .. } => {
-                // Its files are seen to with its answer. Those of two changes would be mixed up.
-                let is_over = !self.unanswered.iter().any(|(_, before)| before.exchanged);
-                let Some(old) = self.member.take_if(|_| is_over) else {
-                    spawn(finish(Completion::plain(token, refuse(UNDER_WAY))));
-                    return;
-                };
-                self.changing = Some(old.group.clone());
-                spawn(async move {
-                    let completion = match request {
-                        ShardRequest::Join { shard, primary } => {
-                            quorum::join_shard(context, old, shard, primary, token).await
-                        }
-                        ShardRequest::LeaveAndReset { node, shard } => {
-                            quorum::leave_and_reset(context, old, node, shard, token).await
-                        }
-                        _ => Completion {
-                            member: Some(old),
-                            ..Completion::plain(token, refuse("Not a change of shard"))
-                        },
-                    };
-                    finish(completion).await;
-                });
+                self.change_shard(context, token, request)
             }
             ShardRequest::Follow(node) => {
                 let place = self.client_place(&node);
-                spawn(async move {
+                self.requests.spawn(async move {
                     let result = match place {
-                        Some((host, port)) => succession::follow(&executor, host, port).await,
-                        None => refuse("The primary's address is not known yet"),
+                        Some((host, port)) => takeover::follow(&executor, host, port).await,
+                        None => refusal("The primary's address is not known yet"),
                     };
-                    finish(Completion::plain(token, result)).await;
+                    Completion::plain(token, result)
                 });
             }
-            ShardRequest::Succeed => {
-                let succeeding = self.succeeding.clone();
-                if succeeding.swap(true, Ordering::Relaxed) {
-                    // It would fail as soon as the first one succeeds, and let the old primary's
-                    // clients go on before that has heard who has its slots.
-                    let result = refuse("This shard is about to take its primary's place already");
-                    spawn(finish(Completion::plain(token, result)));
-                    return;
-                }
-                let bus = self.host.as_ref().map(|host| &host.node.bus);
-                let taken = bus.map_or(0, |bus| bus.next_slot_epoch());
-                let credentials = self.settings.credentials.clone();
-                let directory = self.directory.clone();
-                spawn(async move {
-                    let (executor, waiters) = (&executor, &waiters);
-                    let result =
-                        succession::succeed(executor, waiters, &credentials, &directory, taken)
-                            .await;
-                    succeeding.store(false, Ordering::Relaxed);
-                    finish(Completion::plain(token, result)).await;
-                });
-            }
+            ShardRequest::Succeed => self.succeed_primary(token),
             ShardRequest::DropSlots(slots) => {
-                spawn(async move {
+                self.requests.spawn(async move {
                     let result = quorum::drop_slots(&executor, &waiters, slots).await;
-                    finish(Completion::plain(token, result)).await;
+                    Completion::plain(token, result)
                 });
             }
             ShardRequest::RemoveMember(node) => self.forget(token, node),
-            ShardRequest::TakeLeadership { force } => {
-                let asked = self
-                    .host
-                    .as_mut()
-                    .is_some_and(|host| host.node.bus.request_failover());
-                let group = self.member.as_ref().map(|member| member.group.clone());
-                match group.filter(|_| asked || force) {
-                    Some(group) => {
-                        spawn(async move {
-                            let result = match force {
-                                true => quorum::campaign(&group).await,
-                                false => quorum::until_leading(&group).await,
-                            };
-                            finish(Completion::plain(token, result)).await;
-                        });
-                    }
-                    None => {
-                        spawn(finish(Completion::plain(
-                            token,
-                            refuse("The primary cannot be reached"),
-                        )));
-                    }
-                }
-            }
+            ShardRequest::TakeLeadership { force } => self.take_leadership(token, force),
             ShardRequest::TakeSlot { .. } | ShardRequest::GiveSlot { .. } => {
-                let migration = self.migration.clone();
-                spawn(async move {
-                    let moved = async {
-                        match (migration, request) {
-                            (Some(it), ShardRequest::TakeSlot { slot, from }) => {
-                                it.take_slot(slot, from).await
-                            }
-                            (Some(it), ShardRequest::GiveSlot { slot, .. }) => {
-                                it.give_slot(slot).await
-                            }
-                            _ => Err("Slots cannot be moved here".into()),
-                        }
-                    };
-                    let result = match tokio::time::timeout(TAKE_LIMIT, moved).await {
-                        Ok(result) => result.map_err(ShardError::Refused),
-                        Err(_) => Err(ShardError::Uncertain(NOT_TAKEN.into())),
-                    };
-                    finish(Completion::plain(token, result)).await;
-                });
+                self.move_slot(token, request)
             }
             // The log alone decides these; see above.
             ShardRequest::OwnSlots { .. }
@@ -362,5 +289,131 @@ impl Control {
             | ShardRequest::SetImporting { .. }
             | ShardRequest::SetStable(_) => {}
         }
+    }
+
+    /// Makes this witness leave all of its shards.
+    fn leave_as_witness(&mut self, context: Context, token: Token, node: NodeId) {
+        let (given_up, mut left): (Vec<Group>, Vec<Group>) = self
+            .witness
+            .values()
+            .cloned()
+            .partition(|group| self.is_given_up(group));
+        if let Some(group) = left.iter().find(|group| !group.status().is_led()) {
+            let why = format!(
+                "Shard {} does not answer, and has to let this witness go. If it is lost for good, say \
+                 CLUSTER FORGET for its nodes here first",
+                group.shard()
+            );
+            self.requests.refuse(token, &why);
+            return;
+        }
+        // A shard that lacks a node may need this witness, and refuse. It is asked first.
+        // Otherwise the others would have lost theirs by then, and nobody would know.
+        left.sort_by_cached_key(|group| !self.lacks_a_node(group));
+        // They serve on until each is let go.
+        self.witness.clear();
+        // What is given up goes first, also if a shard refuses then: that one may wait for
+        // the room on this witness's disk.
+        let groups = given_up.into_iter().map(|group| (group, false));
+        let groups = groups
+            .chain(left.into_iter().map(|group| (group, true)))
+            .collect();
+        self.requests
+            .spawn(async move { quorum::witness_leaves(context, groups, node, token).await });
+    }
+
+    /// Moves this data node to another shard, or to a new one of its own.
+    fn change_shard(&mut self, context: Context, token: Token, request: ShardRequest) {
+        // Its files are seen to with its answer. Those of two changes would be mixed up.
+        let is_over = !self.committed.defers_shard_change();
+        let Some(old) = self.member.take_if(|_| is_over) else {
+            self.requests.refuse(token, UNDER_WAY);
+            return;
+        };
+        self.changing = Some(old.group.clone());
+        self.requests.spawn(async move {
+            match request {
+                ShardRequest::Join { shard, primary } => {
+                    quorum::join_shard(context, old, shard, primary, token).await
+                }
+                ShardRequest::LeaveAndReset { node, shard } => {
+                    quorum::leave_and_reset(context, old, node, shard, token).await
+                }
+                _ => Completion {
+                    member: Some(old),
+                    ..Completion::plain(token, refusal("Not a change of shard"))
+                },
+            }
+        });
+    }
+
+    /// Makes the shard replace the primary that it follows.
+    fn succeed_primary(&self, token: Token) {
+        let (executor, waiters) = (self.executor.clone(), self.news.waiters.clone());
+        let succeeding = self.running.succeeding.clone();
+        if succeeding.swap(true, Ordering::Relaxed) {
+            // It would fail as soon as the first one succeeds, and let the old primary's
+            // clients go on before that has heard who has its slots.
+            self.requests.refuse(
+                token,
+                "This shard is about to take its primary's place already",
+            );
+            return;
+        }
+        let bus = self.host.as_ref().map(|host| &host.node.bus);
+        let taken = bus.map_or(0, |bus| bus.next_slot_epoch());
+        let credentials = self.settings.credentials.clone();
+        let directory = self.directory.clone();
+        self.requests.spawn(async move {
+            let (executor, waiters) = (&executor, &waiters);
+            let result =
+                takeover::succeed(executor, waiters, &credentials, &directory, taken).await;
+            succeeding.store(false, Ordering::Relaxed);
+            Completion::plain(token, result)
+        });
+    }
+
+    /// Makes this node the leader: by a transfer, or with `force` by an election.
+    fn take_leadership(&mut self, token: Token, force: bool) {
+        let asked = self
+            .host
+            .as_mut()
+            .is_some_and(|host| host.node.bus.request_failover());
+        let group = self.member.as_ref().map(|member| member.group.clone());
+        match group.filter(|_| asked || force) {
+            Some(group) => {
+                self.requests.spawn(async move {
+                    let result = match force {
+                        true => quorum::campaign(&group).await,
+                        false => quorum::until_leading(&group).await,
+                    };
+                    Completion::plain(token, result)
+                });
+            }
+            None => {
+                self.requests.refuse(token, "The primary cannot be reached");
+            }
+        }
+    }
+
+    /// Takes or gives a slot for `CLUSTER SETSLOT … NODE`.
+    fn move_slot(&self, token: Token, request: ShardRequest) {
+        let migration = self.migration.clone();
+        self.requests.spawn(async move {
+            let moved = async {
+                match (migration, request) {
+                    (Some(it), ShardRequest::TakeSlot { slot, from }) => {
+                        it.take_slot(slot, from).await
+                    }
+                    (Some(it), ShardRequest::GiveSlot { slot, .. }) => it.give_slot(slot).await,
+                    _ => Err("Slots cannot be moved here".into()),
+                }
+            };
+            let result = match tokio::time::timeout(TAKE_LIMIT, moved).await {
+                Ok(result) => result.map_err(ShardError::Refused),
+                Err(_) => Err(ShardError::Uncertain(NOT_TAKEN.into())),
+            };
+            Completion::plain(token, result)
+        });
     }
 }

@@ -5,7 +5,8 @@
 //! own list may be the one that is wrong.
 
 use super::Forming;
-use crate::control::{Control, quorum};
+use crate::event_loop::Control;
+use crate::requests::quorum;
 use holdfast_cluster_bus::NodeView;
 use holdfast_ids::NodeId;
 use holdfast_raft_log::MemberStatus;
@@ -49,11 +50,11 @@ impl Control {
 
     /// Transfers the leadership, unless a transfer is in progress.
     pub(super) fn yield_to_replacement(&self) {
-        let is_idle = self.handing_over.try_lock().is_ok();
+        let is_idle = self.handover.handing_over.try_lock().is_ok();
         let Some(group) = self.own_group().filter(|_| is_idle).cloned() else {
             return;
         };
-        let (executor, turn) = (self.executor.clone(), self.handing_over.clone());
+        let (executor, turn) = (self.executor.clone(), self.handover.handing_over.clone());
         tokio::spawn(async move {
             match quorum::hand_over_to_successor(&executor, &turn, &group).await {
                 Some((next, Ok(()))) => {

@@ -11,7 +11,9 @@ use holdfast_executor::requests::{
     BeginExport, EndExport, PauseSlots, ProposeSlots, ReleaseHandedOff, ResumeSlots,
 };
 use holdfast_ids::JobId;
-use holdfast_slot_migration::{Request, SlotRecord, SourceAction, SourceState, encode_command};
+use holdfast_slot_migration::{
+    Now, Request, SlotRecord, SourceAction, SourceState, encode_command,
+};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,32 +21,7 @@ impl Task {
     pub(super) async fn drive_source(&mut self, job: JobId, action: SourceAction) {
         let now = self.now();
         match action {
-            SourceAction::Propose(record) => {
-                let decides = matches!(record, SlotRecord::HandOff { .. });
-                let target = self.jobs.source_job(job);
-                let target = target.map(|it| (it.target_node(), it.target()));
-                if decides && !target.is_some_and(|(node, shard)| self.is_member(node, shard)) {
-                    let why = "The target node has no log any more, or is in another shard";
-                    return self.jobs.source(job, now, |it| it.on_refused(why, now));
-                }
-                if let SlotRecord::Forget { .. } = record {
-                    // The target has adopted: whoever waits may go there.
-                    let node = self
-                        .jobs
-                        .slots()
-                        .and_then(|s| s.handed_off().get(&job))
-                        .map(|h| h.target_node);
-                    if let Some(node) = node {
-                        let _ = self.cx.executor.run(ReleaseHandedOff(job, node)).await;
-                    }
-                }
-                let proposed = self.leading(ProposeSlots(self.leadership, record)).await;
-                if decides && proposed != Some(true) {
-                    self.jobs.source(job, now, |it| {
-                        it.on_refused("The hand-off could not be proposed", now)
-                    });
-                }
-            }
+            SourceAction::Propose(record) => self.propose_as_source(job, record, now).await,
             SourceAction::Connect(node) => {
                 let Some(peer) = self.cx.directory.get().peer(node).cloned() else {
                     self.jobs
@@ -79,37 +56,7 @@ impl Task {
                 // A link that is down says so itself.
                 let _ = running.link.out.send(bytes);
             }
-            SourceAction::BeginSnapshot => {
-                self.look_at_voters(job);
-                let (Some(running), Some(it)) = (self.running.get(&job), self.jobs.source_job(job))
-                else {
-                    return;
-                };
-                let (out, flow, slots) = (
-                    running.link.out.clone(),
-                    running.flow.clone(),
-                    it.slots().clone(),
-                );
-                let form = running.link.key_form();
-                let begin = BeginExport(job, slots, form, out, flow.clone());
-                let begun = self.cx.executor.run(begin).await;
-                match begun {
-                    Ok(Some(keys)) => {
-                        self.jobs
-                            .source(job, now, |it| it.on_snapshot_begun(keys, now));
-                        let window = self.cx.limits.window_bytes;
-                        let tx = self.tx.clone();
-                        let executor = self.cx.executor.clone();
-                        tokio::spawn(pump(job, executor, flow, window, move |step| {
-                            // The task outlives its jobs.
-                            let _ = tx.send(Input::Snapshot(job, step));
-                        }));
-                    }
-                    _ => self.jobs.source(job, now, |it| {
-                        it.on_refused("Failed to start snapshot", now)
-                    }),
-                }
-            }
+            SourceAction::BeginSnapshot => self.begin_snapshot(job, now).await,
             SourceAction::Send(message) => {
                 if let Some(running) = self.running.get(&job) {
                     let mut bytes = Vec::new();
@@ -157,6 +104,66 @@ impl Task {
                 debug_assert!(state.is_none_or(|s| s != SourceState::Deciding));
                 tracing::info!("Slot migration {job} away from here: {}", ending.as_str());
             }
+        }
+    }
+
+    /// Proposes a job's record in this shard's log.
+    async fn propose_as_source(&mut self, job: JobId, record: SlotRecord, now: Now) {
+        let decides = matches!(record, SlotRecord::HandOff { .. });
+        let target = self.jobs.source_job(job);
+        let target = target.map(|it| (it.target_node(), it.target()));
+        if decides && !target.is_some_and(|(node, shard)| self.is_member(node, shard)) {
+            let why = "The target node has no log any more, or is in another shard";
+            return self.jobs.source(job, now, |it| it.on_refused(why, now));
+        }
+        if let SlotRecord::Forget { .. } = record {
+            // The target has adopted: whoever waits may go there.
+            let node = self
+                .jobs
+                .slots()
+                .and_then(|s| s.handed_off().get(&job))
+                .map(|h| h.target_node);
+            if let Some(node) = node {
+                let _ = self.cx.executor.run(ReleaseHandedOff(job, node)).await;
+            }
+        }
+        let proposed = self.leading(ProposeSlots(self.leadership, record)).await;
+        if decides && proposed != Some(true) {
+            self.jobs.source(job, now, |it| {
+                it.on_refused("The hand-off could not be proposed", now)
+            });
+        }
+    }
+
+    /// Starts exporting a job's keys over its link.
+    async fn begin_snapshot(&mut self, job: JobId, now: Now) {
+        self.look_at_voters(job);
+        let (Some(running), Some(it)) = (self.running.get(&job), self.jobs.source_job(job)) else {
+            return;
+        };
+        let (out, flow, slots) = (
+            running.link.out.clone(),
+            running.flow.clone(),
+            it.slots().clone(),
+        );
+        let form = running.link.key_form();
+        let begin = BeginExport(job, slots, form, out, flow.clone());
+        let begun = self.cx.executor.run(begin).await;
+        match begun {
+            Ok(Some(keys)) => {
+                self.jobs
+                    .source(job, now, |it| it.on_snapshot_begun(keys, now));
+                let window = self.cx.limits.window_bytes;
+                let tx = self.tx.clone();
+                let executor = self.cx.executor.clone();
+                tokio::spawn(pump(job, executor, flow, window, move |step| {
+                    // The task outlives its jobs.
+                    let _ = tx.send(Input::Snapshot(job, step));
+                }));
+            }
+            _ => self.jobs.source(job, now, |it| {
+                it.on_refused("Failed to start snapshot", now)
+            }),
         }
     }
 

@@ -1,29 +1,36 @@
 //! How this node starts: from its files to the groups that it is in, and to what moves slots.
 
-use super::forming::Forming;
-use super::joined;
-use super::links::NodeLinks;
-use super::member::{self, Context};
-use super::quorum::{self, QuorumShard};
-use super::requests::WitnessChanges;
-use super::settings::Settings;
-use super::truth::{Spoken, Truth};
-use super::{Control, ControlError, Parts, names, watchdog};
+pub(crate) mod readiness;
+
 use crate::bus::CONF_MAX_BYTES;
 use crate::cluster::ClusterHost;
 use crate::durable::news::News;
+use crate::event_loop::committed_slots::{CommittedSlots, Spoken};
+use crate::event_loop::settings::Settings;
+use crate::event_loop::slot_ownership::PlainMoves;
+use crate::event_loop::{Control, ControlError, Parts, RunningTasks};
 use crate::forwarding::Passing;
+use crate::leadership::handover::Handover;
+use crate::leadership::role::OwnRole;
+use crate::leadership::watchdog::Watchdog;
+use crate::membership::forming::{DurableServer, Forming};
+use crate::membership::id_files;
+use crate::membership::member::{self, Context};
+use crate::membership::node_links::NodeLinks;
+use crate::membership::witness_records;
 use crate::migration;
-use crate::migration::control::{Migration, MigrationContext};
 use crate::migration::directory::{Directory, SharedDirectory};
+use crate::migration::jobs::{Migration, MigrationContext};
 use crate::migration::plain::{PlainContext, PlainMigration};
+use crate::requests::Requests;
+use crate::requests::quorum::{self, QuorumShard};
 use crate::sentinel::Sentinel;
 use holdfast_executor::config::Config;
 use holdfast_ids::{NodeId, ShardId};
 use holdfast_raft_log as raft;
+use holdfast_raft_log::RaftServer;
 use holdfast_raft_log::disk::{self, Disk};
-use holdfast_raft_log::{Leadership, RaftServer};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -43,7 +50,8 @@ fn raft_server(_config: &Config, links: NodeLinks) -> RaftServer {
 fn raft_server(config: &Config, links: NodeLinks) -> RaftServer {
     let ip = config.get("bind").parse();
     let ip = ip.unwrap_or(std::net::IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED));
-    let port = crate::cluster::listen_port(config) + super::links::SIMULATED_OFFSET;
+    let port =
+        crate::cluster::listen_port(config) + crate::membership::node_links::SIMULATED_OFFSET;
     RaftServer::simulated((ip, port).into(), Arc::new(links))
 }
 
@@ -117,11 +125,64 @@ async fn enter_cluster(disk: &dyn Disk, settings: &Settings) -> io::Result<()> {
         disk::replace(disk, to, known.into()).await?;
         info!("This node was one of a durable server, and is one of a cluster from now on");
     }
-    names::clear(disk, from).await
+    id_files::clear(disk, from).await
+}
+
+/// Refuses to start if the node's files contradict each other or its configuration.
+///
+/// `named` is the id recorded beside the logs. `had_conf`: `nodes.conf` existed before this start.
+async fn check_files(
+    context: &Context,
+    settings: &Settings,
+    known: &[ShardId],
+    named: Option<NodeId>,
+    had_conf: bool,
+) -> Result<(), ControlError> {
+    if let Some(name) = named
+        && name != context.name
+        && !was_renamed(context, known, settings.witness).await
+    {
+        return Err(ControlError::Files(format!(
+            "{}: it is of node {name}, but {} says that this is node {}",
+            settings.name_file.display(),
+            settings.nodes_conf.display(),
+            context.name
+        )));
+    }
+    if named.is_none() && had_conf {
+        return Err(ControlError::Files(format!(
+            "{} names node {}, but its log is gone from {}. A node that has lost its log may not vote again under \
+             its old name: remove {} to start as a new node, join it with CLUSTER MEET and CLUSTER REPLICATE, and \
+             CLUSTER FORGET the old one",
+            settings.nodes_conf.display(),
+            context.name,
+            settings.raft_dir.display(),
+            settings.nodes_conf.display()
+        )));
+    }
+    let cluster_file = context.disk.stat(&settings.cluster_file).await?;
+    if !settings.cluster && cluster_file.is_some_and(|file| file.len > 0) {
+        // Alone it would take writes for slots that other nodes have.
+        return Err(ControlError::Files(format!(
+            "{} says that this node is in a cluster: start it with 'cluster-enabled yes'. If \
+             it is to be alone from now on, remove that file",
+            settings.cluster_file.display()
+        )));
+    }
+    let server_file = &settings.server_file;
+    if !settings.has_bus && context.disk.stat(server_file).await?.is_some() {
+        // Alone it would wait for the others for ever.
+        return Err(ControlError::Files(format!(
+            "{} says that this node is one of a durable server: start it with 'durable-nodes'. \
+             If it has no other nodes any more, remove that file",
+            server_file.display()
+        )));
+    }
+    Ok(())
 }
 
 impl Control {
-    pub(super) async fn start(parts: Parts) -> Result<Control, ControlError> {
+    pub(crate) async fn start(parts: Parts) -> Result<Control, ControlError> {
         let Parts {
             on_listening,
             config,
@@ -136,21 +197,11 @@ impl Control {
         let mut settings = Settings::of(&config).map_err(ControlError::Config)?;
         settings.credentials.tls = tls.clone();
         let (events, members) = mpsc::channel(EVENTS_MAX);
-        let (completed, completions) = mpsc::channel(EVENTS_MAX);
-        let limit = u64::try_from(config.int("cluster-node-timeout")).unwrap_or(0);
-        let silence_limit = watchdog::Limit::new(limit);
-        let (silent, silence) = mpsc::channel(1);
-        if settings.has_bus && !settings.witness {
-            let watched = watchdog::watch(executor.clone(), silence_limit.clone(), silent);
-            tokio::spawn(watched);
-        }
+        let limit_ms = u64::try_from(config.int("cluster-node-timeout")).unwrap_or(0);
+        let is_watched = settings.has_bus && !settings.witness;
         let mut control = Control {
-            truth: Truth::new(executor.clone()),
-            truth_of_leadership: 0,
-            unanswered: Vec::new(),
-            silence,
-            silence_limit,
-            serves_nobody: false,
+            committed: CommittedSlots::new(executor.clone()),
+            watchdog: Watchdog::start(&executor, limit_ms, is_watched),
             executor: executor.clone(),
             config: config.clone(),
             host: None,
@@ -158,47 +209,26 @@ impl Control {
             shard: QuorumShard::default(),
             member: None,
             changing: None,
-            leadership: Leadership::Follower {
-                leader: None,
-                term: 0,
-            },
-            removed: false,
-            renamed: false,
-            gives_way: false,
+            role: OwnRole::new(),
             witness: BTreeMap::new(),
-            witness_changes: WitnessChanges::default(),
             news: News::default(),
             migration: None,
             directory: SharedDirectory::default(),
-            plain: None,
-            wishes: None,
-            claims: Vec::new(),
-            unpaused: Vec::new(),
-            leaving: BTreeSet::new(),
-            aside: BTreeSet::new(),
-            view_is_news: true,
+            plain: PlainMoves::new(),
             links: None,
-            forming: None,
-            has_data: false,
-            truth_heard: 0,
-            passing: None,
-            sentinel: None,
-            asks_for_line: Arc::default(),
-            settling: Arc::default(),
-            succeeding: Arc::default(),
-            handing_over: Arc::default(),
-            is_claimed_by_successor: Arc::default(),
+            server: DurableServer::default(),
+            running: RunningTasks::default(),
+            handover: Handover::default(),
             following: None,
             sockets: Arc::new(migration::sockets::Sockets::new(tls.clone())),
             members,
-            completions,
-            completed,
+            requests: Requests::new(EVENTS_MAX),
             disk: disk.clone(),
             files,
             settings,
         };
         let settings = &control.settings;
-        let named: Option<NodeId> = names::read(&*disk, &settings.name_file).await?;
+        let named: Option<NodeId> = id_files::read(&*disk, &settings.name_file).await?;
         if settings.cluster && settings.quorum {
             enter_cluster(&*disk, settings).await?;
         }
@@ -240,11 +270,11 @@ impl Control {
             if let Some(passing) = &passing {
                 passing.on_config(&config);
             }
-            control.passing = passing;
+            control.server.passing = passing;
             if !settings.cluster {
-                control.forming = Forming::new(config.get("durable-nodes"));
+                control.server.forming = Forming::new(config.get("durable-nodes"));
                 let tls = &control.settings.credentials.tls;
-                control.sentinel = Sentinel::start(&config, tls).await?;
+                control.server.sentinel = Sentinel::start(&config, tls).await?;
             }
         }
         on_listening();
@@ -263,7 +293,7 @@ impl Control {
             tune: settings.tune.clone(),
             events,
             news: control.news.clone(),
-            is_formed: control.forming.as_ref().map(Forming::is_formed),
+            is_formed: control.server.forming.as_ref().map(Forming::is_formed),
         };
         control
             .start_groups(context, named, shard, had_conf)
@@ -283,93 +313,19 @@ impl Control {
         raft::disk::remove_temporary(&*context.disk, &settings.raft_dir, None).await;
         let known = context.known_shards().await?;
         check_roles(&context, &known, settings.witness).await?;
-        if let Some(name) = named
-            && name != context.name
-            && !was_renamed(&context, &known, settings.witness).await
-        {
-            return Err(ControlError::Files(format!(
-                "{}: it is of node {name}, but {} says that this is node {}",
-                settings.name_file.display(),
-                settings.nodes_conf.display(),
-                context.name
-            )));
-        }
-        if named.is_none() && had_conf {
-            return Err(ControlError::Files(format!(
-                "{} names node {}, but its log is gone from {}. A node that has lost its log may not vote again under \
-                 its old name: remove {} to start as a new node, join it with CLUSTER MEET and CLUSTER REPLICATE, and \
-                 CLUSTER FORGET the old one",
-                settings.nodes_conf.display(),
-                context.name,
-                settings.raft_dir.display(),
-                settings.nodes_conf.display()
-            )));
-        }
-        let cluster_file = context.disk.stat(&settings.cluster_file).await?;
-        if !settings.cluster && cluster_file.is_some_and(|file| file.len > 0) {
-            // Alone it would take writes for slots that other nodes have.
-            return Err(ControlError::Files(format!(
-                "{} says that this node is in a cluster: start it with 'cluster-enabled yes'. If \
-                 it is to be alone from now on, remove that file",
-                settings.cluster_file.display()
-            )));
-        }
-        let server_file = &settings.server_file;
-        if !settings.has_bus && context.disk.stat(server_file).await?.is_some() {
-            // Alone it would wait for the others for ever.
-            return Err(ControlError::Files(format!(
-                "{} says that this node is one of a durable server: start it with 'durable-nodes'. \
-                 If it has no other nodes any more, remove that file",
-                server_file.display()
-            )));
-        }
+        check_files(&context, settings, &known, named, had_conf).await?;
         if settings.witness {
-            names::write(&*context.disk, &settings.name_file, context.name).await?;
-            let (mut failed, mut missing) = (None, Vec::new());
-            for shard in known {
-                // A directory without a log is what is left of a joining that was cut short.
-                let group = match context.start_witness(shard, false).await {
-                    Ok(group) => group,
-                    Err(error) => {
-                        // The other shards need it all the same.
-                        error!("This witness is missing from shard {shard}: {error}");
-                        missing.push(shard);
-                        failed = Some(error);
-                        continue;
-                    }
-                };
-                match group.is_initialized() {
-                    true => {
-                        joined::add(&context, shard).await;
-                        info!("Witness of shard {shard}");
-                    }
-                    false => warn!(
-                        "This witness has no log of shard {shard} yet. If none comes within a minute, say CLUSTER \
-                         REPLICATE again"
-                    ),
-                }
-                self.witness.insert(shard, group);
-            }
-            if let Some(error) = failed.filter(|_| self.witness.is_empty()) {
-                return Err(error.into());
-            }
-            missing.extend(joined::lost(&context).await?);
-            missing
-                .into_iter()
-                .for_each(|shard| context.return_to(shard));
-            self.context = Some(context);
-            self.tell_bus(Spoken::default());
-            return Ok(());
+            return self.start_witness_groups(context, known).await;
         }
         // A change to another shard was cut short.
         let entering: Option<ShardId> =
-            names::read(&*context.disk, &context.entering_file()).await?;
+            id_files::read(&*context.disk, &context.entering_file()).await?;
         let entered = match entering {
             Some(target) if known.contains(&target) => context.was_admitted(target).await?,
             _ => false,
         };
         let home = match named {
-            Some(_) => names::read(&*context.disk, &context.home_file()).await?,
+            Some(_) => id_files::read(&*context.disk, &context.home_file()).await?,
             None => None,
         };
         let home = home_of(&known, home, entering, entered);
@@ -434,14 +390,58 @@ impl Control {
         }
         context.arrive(shard).await?;
         // Last, so that a crash before this line leaves a node that may begin anew.
-        names::write(&*context.disk, &settings.name_file, context.name).await?;
+        id_files::write(&*context.disk, &settings.name_file, context.name).await?;
         self.member = Some(member);
         self.context = Some(context);
         self.start_migrations().await
     }
 
+    /// Starts a witness's group for each shard in `known`, and rejoins those whose logs are lost.
+    async fn start_witness_groups(
+        &mut self,
+        context: Context,
+        known: Vec<ShardId>,
+    ) -> Result<(), ControlError> {
+        id_files::write(&*context.disk, &self.settings.name_file, context.name).await?;
+        let (mut failed, mut missing) = (None, Vec::new());
+        for shard in known {
+            // A directory without a log is what is left of a joining that was cut short.
+            let group = match context.start_witness(shard, false).await {
+                Ok(group) => group,
+                Err(error) => {
+                    // The other shards need it all the same.
+                    error!("This witness is missing from shard {shard}: {error}");
+                    missing.push(shard);
+                    failed = Some(error);
+                    continue;
+                }
+            };
+            match group.is_initialized() {
+                true => {
+                    witness_records::add(&context, shard).await;
+                    info!("Witness of shard {shard}");
+                }
+                false => warn!(
+                    "This witness has no log of shard {shard} yet. If none comes within a minute, say CLUSTER \
+                     REPLICATE again"
+                ),
+            }
+            self.witness.insert(shard, group);
+        }
+        if let Some(error) = failed.filter(|_| self.witness.is_empty()) {
+            return Err(error.into());
+        }
+        missing.extend(witness_records::lost(&context).await?);
+        missing
+            .into_iter()
+            .for_each(|shard| context.return_to(shard));
+        self.context = Some(context);
+        self.tell_bus(Spoken::default());
+        Ok(())
+    }
+
     /// Slots move between shards of a cluster. Again after the node has taken another name.
-    pub(super) async fn start_migrations(&mut self) -> Result<(), ControlError> {
+    pub(crate) async fn start_migrations(&mut self) -> Result<(), ControlError> {
         let (Some(host), Some(context)) = (&self.host, &self.context) else {
             return Ok(());
         };
@@ -476,7 +476,7 @@ impl Control {
         };
         let (plain, wishes) = PlainMigration::start(context);
         host.plain = Some(plain.clone());
-        (self.plain, self.wishes) = (Some(plain), Some(wishes));
+        self.plain.attach(plain, wishes);
     }
 }
 
@@ -537,8 +537,8 @@ mod tests {
                 let is_over = change(&context, first, to).await.is_ok();
                 disk.crash(crash);
                 let known = context.known_shards().await.expect("a directory");
-                let home = names::read(&disk, &context.home_file()).await;
-                let entering = names::read(&disk, &context.entering_file()).await;
+                let home = id_files::read(&disk, &context.home_file()).await;
+                let entering = id_files::read(&disk, &context.entering_file()).await;
                 let entering = entering.expect("a name, if any");
                 let found = home_of(&known, home.expect("a name, if any"), entering, false);
                 // Before it has noted anything, `nodes.conf` says where it is.

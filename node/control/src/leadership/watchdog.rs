@@ -38,6 +38,32 @@ impl Limit {
     }
 }
 
+/// The control loop's side of the task that watches the executor.
+pub(crate) struct Watchdog {
+    /// The executor has not answered for so long.
+    pub silence: mpsc::Receiver<Duration>,
+    pub limit: Limit,
+    /// Without a log: the loop has to wait for the executor, so that others hear nothing of this
+    /// node.
+    pub serves_nobody: bool,
+}
+
+impl Watchdog {
+    /// Spawns [`watch`] if `is_watched`. Otherwise no silence is ever reported.
+    pub fn start(executor: &ExecutorHandle, limit_ms: u64, is_watched: bool) -> Watchdog {
+        let limit = Limit::new(limit_ms);
+        let (silent, silence) = mpsc::channel(1);
+        if is_watched {
+            tokio::spawn(watch(executor.clone(), limit.clone(), silent));
+        }
+        Watchdog {
+            silence,
+            limit,
+            serves_nobody: false,
+        }
+    }
+}
+
 /// Returns once the executor answers. If its clients wait for a disk, that has to have taken
 /// something since as well.
 ///

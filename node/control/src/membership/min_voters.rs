@@ -4,8 +4,8 @@
 //! removal is checked by the node that is asked, before any of its shards changes, and again by the
 //! shard's leader, which orders concurrent removals (`Links::min_voters`).
 
-use super::Control;
 use crate::cluster::ShardRequest;
+use crate::event_loop::Control;
 use crate::migration::commands;
 use crate::migration::directory::{Directory, Peer};
 use crate::migration::peer::{Credentials, call};
@@ -19,7 +19,7 @@ use holdfast_slot_migration::Request;
 use std::net::IpAddr;
 
 /// Every refusal names the directive.
-pub(super) const DIRECTIVE: &str = "durability-min-voters";
+pub(crate) const DIRECTIVE: &str = "durability-min-voters";
 
 fn check_target(shard: &str, voters: usize, min: usize) -> Result<(), String> {
     match voters < min {
@@ -32,7 +32,7 @@ fn check_target(shard: &str, voters: usize, min: usize) -> Result<(), String> {
 }
 
 /// The primaries that a command would move slots or keys to, which have yet to be checked.
-pub(super) struct Targets {
+pub(crate) struct Targets {
     peers: Vec<Peer>,
     min: usize,
     credentials: Credentials,
@@ -120,7 +120,7 @@ impl Control {
 
     /// What is to be checked before slots move to `nodes`. Unknown nodes are left to the command's
     /// own checks.
-    pub(super) fn targets(&self, nodes: &[NodeId]) -> Option<Targets> {
+    pub(crate) fn targets(&self, nodes: &[NodeId]) -> Option<Targets> {
         let (min, bus) = self.min_voters().filter(|_| !nodes.is_empty())?;
         let mut peers = Directory::of(bus, self.host.as_ref()?.node.now()).into_peers();
         peers.retain(|peer| nodes.contains(&peer.node) && peer.node != bus.my_id());
@@ -132,13 +132,13 @@ impl Control {
     }
 
     /// What is to be checked before `MIGRATE` or a command of slot migration runs.
-    pub(super) fn targets_of_command(&self, argv: &[Bytes]) -> Option<Targets> {
+    pub(crate) fn targets_of_command(&self, argv: &[Bytes]) -> Option<Targets> {
         let (_, bus) = self.min_voters()?;
         self.targets(&targets_of(bus, argv))
     }
 
     /// Refuses a slot migration to this node's shard if that has too few voters.
-    pub(super) fn check_establish(&self, argv: &[Bytes]) -> Result<(), String> {
+    pub(crate) fn check_establish(&self, argv: &[Bytes]) -> Result<(), String> {
         match argv.get(2) {
             Some(word) if word.eq_ignore_ascii_case(b"establish") => self.check_own_voters(),
             _ => Ok(()),
@@ -155,7 +155,7 @@ impl Control {
 
     /// Refuses a request that would bring slots to this node's shard, or take a voter from one of
     /// its shards, if too few voters would have the slots.
-    pub(super) fn check_min_voters(&self, request: &ShardRequest) -> Result<(), String> {
+    pub(crate) fn check_min_voters(&self, request: &ShardRequest) -> Result<(), String> {
         let Some((min, bus)) = self.min_voters() else {
             return Ok(());
         };

@@ -5,80 +5,60 @@
 //!
 //! The loop is in this file. Its parts:
 //!
-//! - `startup`: from the node's files to its groups and migrations.
-//! - `messages`: what the executor tells.
-//! - `requests`, `outcomes`: what CLUSTER commands ask of the shard; [`quorum`]: how it is done.
-//! - `forgetting`: what `CLUSTER FORGET` asks of all shards.
-//! - `min_voters`: which slot moves and removals `durability-min-voters` refuses.
-//! - `standing`: what this node is to its shard; [`member`]: how it comes to be in one.
-//! - `handover`: who leads it when the process has ended.
-//! - `ready`: when a node that was started has caught up.
-//! - `truth`: what the shard's log says; `slots`: whose slots are whose.
+//! - `inbox`, `messages`: messages from the executor, and their handlers.
+//! - `committed_slots`: queries the executor for the slot state that the shard's log has committed.
+//! - `slot_ownership`: keeps the slot owners on the bus and in the log consistent.
+//! - `settings`: the directives that the control thread uses.
+//!
+//! The handlers for other events are in the crate's `startup`, `membership`, `leadership` and
+//! `requests` modules.
 
-mod alarm;
-mod forgetting;
-mod forming;
-mod handover;
+pub(crate) mod committed_slots;
 mod inbox;
-mod joined;
-mod links;
-mod messages;
-mod min_voters;
-mod names;
-mod outcomes;
-mod ready;
-mod requests;
-mod restart;
-mod settings;
-mod slots;
-mod standing;
-mod startup;
-mod succession;
-mod truth;
-mod watchdog;
-
-pub mod member;
-pub mod quorum;
+pub(crate) mod messages;
+pub(crate) mod settings;
+pub(crate) mod slot_ownership;
 
 use crate::bus::{BusEvent, BusStartError};
 use crate::cluster::{AsyncShard, ClusterHost, HostEvent};
 use crate::durable::news::News;
-use crate::forwarding::Passing;
+use crate::leadership::handover::Handover;
+use crate::leadership::role::OwnRole;
+use crate::leadership::watchdog::{self, Watchdog};
+use crate::membership::forming::DurableServer;
+use crate::membership::id_files;
+use crate::membership::member::{self, Context, Member, MemberEvent};
+use crate::membership::node_links::NodeLinks;
 use crate::migration;
-use crate::migration::control::Migration;
 use crate::migration::directory::{Directory, SharedDirectory};
-use crate::migration::plain::{Claim, PlainMigration, Wish};
-use crate::sentinel::Sentinel;
+use crate::migration::jobs::Migration;
+use crate::requests::Requests;
+use crate::requests::quorum::{self, QuorumShard};
+use crate::startup::readiness;
 use crate::sync_files::SyncFiles;
-use forming::Forming;
+use committed_slots::{CommittedSlots, Spoken};
 use holdfast_cluster_bus::Bus;
 use holdfast_executor::config::Config;
 use holdfast_executor::requests::FollowSuccessor;
 use holdfast_executor::seam::{ControlInbox, ExecutorGone, ExecutorHandle, ToControl, ToExecutor};
-use holdfast_ids::{JobId, SLOTS, ShardId};
+use holdfast_ids::{SLOTS, ShardId};
 use holdfast_net::tls::Tls;
 use holdfast_raft_log as raft;
+use holdfast_raft_log::Group;
 use holdfast_raft_log::disk::Disk;
-use holdfast_raft_log::{Group, Leadership};
 use inbox::Inbox;
-pub use links::NodeLinks;
-use member::{Context, Member, MemberEvent};
-use outcomes::Outcome;
-use quorum::{Completion, QuorumShard};
-use requests::WitnessChanges;
 use settings::Settings;
-pub use settings::nodes_conf;
-use std::collections::{BTreeMap, BTreeSet};
+use slot_ownership::PlainMoves;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::mpsc;
 use tracing::{info, warn};
-use truth::{Spoken, Truth};
 
 /// How long a stopping primary tries to hand its leadership over.
-const HANDOVER_LIMIT: Duration = Duration::from_secs(2);
+pub(crate) const HANDOVER_LIMIT: Duration = Duration::from_secs(2);
 /// How long a log may take to be closed when the process ends.
 const CLOSE_LIMIT: Duration = Duration::from_secs(10);
 
@@ -142,7 +122,7 @@ pub async fn run(parts: Parts, inbox: ControlInbox) -> Result<(), ControlError> 
     let executor = parts.executor.clone();
     let mut inbox = Inbox::new(inbox);
     if parts.config.get("durability") == "quorum" {
-        ready::hold(&executor).await?;
+        readiness::hold(&executor).await?;
     }
     let control = tokio::select! {
         biased;
@@ -155,7 +135,7 @@ pub async fn run(parts: Parts, inbox: ControlInbox) -> Result<(), ControlError> 
         }
     };
     if control.settings.quorum {
-        tokio::spawn(ready::announce(control.groups(), executor.clone()));
+        tokio::spawn(readiness::announce(control.groups(), executor.clone()));
     }
     match control.serve(inbox).await {
         Err(ControlError::Executor(ExecutorGone)) => Ok(()),
@@ -168,88 +148,52 @@ pub async fn run(parts: Parts, inbox: ControlInbox) -> Result<(), ControlError> 
     }
 }
 
-struct Control {
-    /// As it is now.
-    config: Config,
-    settings: Settings,
-    executor: ExecutorHandle,
-    /// The cluster's part, unless this node stands alone.
-    host: Option<ClusterHost>,
-    /// Under `durability quorum`.
-    context: Option<Context>,
-    shard: QuorumShard,
-    member: Option<Member>,
-    /// The group of `member` while a task has that, which changes this node's shard.
-    changing: Option<Group>,
-    leadership: Leadership,
-    /// The shard has gone on without this node.
-    removed: bool,
-    /// The node may have another name. It is noted beside the logs once `nodes.conf` has it.
-    renamed: bool,
-    /// Another node serves the shard with another history, and this process is about to end.
-    gives_way: bool,
-    witness: BTreeMap<ShardId, Group>,
-    witness_changes: WitnessChanges,
-    news: News,
-    /// Slot migrations, on a data node of a cluster.
-    migration: Option<Migration>,
-    directory: SharedDirectory,
-    /// The same without a log.
-    plain: Option<PlainMigration>,
-    /// What it wants done on the bus.
-    wishes: Option<mpsc::UnboundedReceiver<Wish>>,
-    /// Slots that it has brought, to be taken on the bus.
-    claims: Vec<Claim>,
-    /// Migrations to this node whose sources have yet to be asked to let writes wait.
-    unpaused: Vec<JobId>,
-    /// Migrations from this node whose targets have asked it to let writes wait.
-    leaving: BTreeSet<JobId>,
-    /// What the shard has put aside: the names of which this node has warned.
-    aside: BTreeSet<JobId>,
-    /// It has yet to hear of the bus's newest view.
-    view_is_news: bool,
-    /// Under `durability quorum`: what the groups know of the cluster.
-    links: Option<NodeLinks>,
-    /// On a node of a durable server.
-    forming: Option<Forming>,
-    /// This node's shard has keys or functions, as the executor has said last.
-    has_data: bool,
-    /// The last answer of the executor that was true of the leadership of then.
-    truth_heard: u64,
-    /// On a node of a durable server: it passes clients' commands on to the primary.
-    passing: Option<Passing>,
-    /// Likewise, with `sentinel-port`.
-    sentinel: Option<Sentinel>,
+/// Flags that keep a second task of the same kind from starting.
+#[derive(Default)]
+pub(crate) struct RunningTasks {
     /// A task asks a node for the line of its shard.
-    asks_for_line: Arc<AtomicBool>,
+    pub asks_for_line: Arc<AtomicBool>,
     /// A task has the log follow what the bus has heard about slots.
-    settling: Arc<AtomicBool>,
+    pub settling: Arc<AtomicBool>,
     /// A task has the shard take the place of the primary that it follows.
-    succeeding: Arc<AtomicBool>,
-    /// Held by the task that hands the shard over to a replica.
-    handing_over: Arc<Mutex<()>>,
-    /// The bus has heard another node claim the shard that this one has led.
-    is_claimed_by_successor: Arc<AtomicBool>,
+    pub succeeding: Arc<AtomicBool>,
+}
+
+pub(crate) struct Control {
+    /// As it is now.
+    pub config: Config,
+    pub settings: Settings,
+    pub executor: ExecutorHandle,
+    /// The cluster's part, unless this node stands alone.
+    pub host: Option<ClusterHost>,
+    /// Under `durability quorum`.
+    pub context: Option<Context>,
+    pub shard: QuorumShard,
+    pub member: Option<Member>,
+    /// The group of `member` while a task has that, which changes this node's shard.
+    pub changing: Option<Group>,
+    pub role: OwnRole,
+    pub witness: BTreeMap<ShardId, Group>,
+    pub news: News,
+    /// Slot migrations, on a data node of a cluster.
+    pub migration: Option<Migration>,
+    pub directory: SharedDirectory,
+    pub plain: PlainMoves,
+    /// Under `durability quorum`: what the groups know of the cluster.
+    pub links: Option<NodeLinks>,
+    pub server: DurableServer,
+    pub running: RunningTasks,
+    pub handover: Handover,
     /// The link to this node's primary, under `durability async`.
-    following: Option<tokio::task::JoinHandle<()>>,
+    pub following: Option<tokio::task::JoinHandle<()>>,
     /// What `MIGRATE` keeps.
-    sockets: Arc<migration::sockets::Sockets>,
-    members: mpsc::Receiver<MemberEvent>,
-    completions: mpsc::Receiver<Completion>,
-    completed: mpsc::Sender<Completion>,
-    truth: Truth,
-    /// The first answer that is true of the present leadership.
-    truth_of_leadership: u64,
-    /// Outcomes to be answered once the bus knows what has changed with them, and by which answer it does.
-    unanswered: Vec<(u64, Outcome)>,
-    /// The executor has not answered for so long.
-    silence: mpsc::Receiver<Duration>,
-    silence_limit: watchdog::Limit,
-    /// Without a log: the loop has to wait for the executor, so that others hear nothing of this
-    /// node.
-    serves_nobody: bool,
-    disk: Arc<dyn Disk>,
-    files: Arc<dyn SyncFiles>,
+    pub sockets: Arc<migration::sockets::Sockets>,
+    pub members: mpsc::Receiver<MemberEvent>,
+    pub requests: Requests,
+    pub committed: CommittedSlots,
+    pub watchdog: Watchdog,
+    pub disk: Arc<dyn Disk>,
+    pub files: Arc<dyn SyncFiles>,
 }
 
 impl Control {
@@ -285,17 +229,17 @@ impl Control {
                     }
                 }
                 changes = self.news.next() => self.on_changes(changes),
-                completion = self.completions.recv() => {
+                completion = self.requests.completions.recv() => {
                     if let Some(completion) = completion {
                         self.on_completion(completion).await?;
                     }
                 }
-                answer = self.truth.next() => {
+                answer = self.committed.truth.next() => {
                     let (number, spoken) = answer?;
                     self.on_truth(number, spoken).await?;
                 }
-                Some(silent) = self.silence.recv() => self.on_silence(silent),
-                wish = next_wish(&mut self.wishes) => self.on_wish(wish),
+                Some(silent) = self.watchdog.silence.recv() => self.on_silence(silent),
+                wish = self.plain.next_wish() => self.on_wish(wish),
                 event = next_host_event(&mut self.host) => {
                     if matches!(event, HostEvent::Bus(BusEvent::Tick)) {
                         self.show_members();
@@ -329,19 +273,16 @@ impl Control {
 
     /// The executor has said what the shard's log says.
     async fn on_truth(&mut self, number: u64, spoken: Spoken) -> Result<(), ControlError> {
-        let (due, waiting): (Vec<_>, Vec<_>) = std::mem::take(&mut self.unanswered)
-            .into_iter()
-            .partition(|(wanted, _)| *wanted <= number);
-        self.unanswered = waiting;
-        for (_, outcome) in &due {
+        let due = self.committed.take_due(number);
+        for outcome in &due {
             self.answer(outcome);
         }
         // What it said before the leadership began may be what only an earlier leader's slots were.
         let shard = self.own_group().map(Group::shard);
         let ours = shard.is_some() && spoken.shard == shard;
-        if ours && number >= self.truth_of_leadership {
+        if ours && self.committed.is_current(number) {
             let owned = spoken.owned.len();
-            if self.forming.is_some() && owned != 0 && owned != usize::from(SLOTS) {
+            if self.server.forming.is_some() && owned != 0 && owned != usize::from(SLOTS) {
                 // It would serve all keys if it were elected.
                 return Err(ControlError::Config(
                     "The shard of this node is one of several in a cluster by now: start it with \
@@ -350,15 +291,14 @@ impl Control {
                 ));
             }
             self.warn_of_aside(&spoken.aside);
-            self.has_data = spoken.has_data;
             if let Some(links) = &self.links {
                 links.set_empty_shard(shard.filter(|_| !spoken.has_slots));
             }
-            self.truth_heard = number;
+            self.committed.accept(number, spoken.has_data);
             self.tell_bus(spoken);
             self.follow_successor();
         }
-        for (_, outcome) in due {
+        for outcome in due {
             self.conclude(outcome).await?;
         }
         Ok(())
@@ -366,10 +306,10 @@ impl Control {
 
     /// Starts what was asked for, and carries out what the bus wants.
     async fn settle(&mut self) -> Result<(), ControlError> {
-        if std::mem::take(&mut self.serves_nobody) {
+        if std::mem::take(&mut self.watchdog.serves_nobody) {
             watchdog::serves(&self.executor).await?;
             // What was said of it meanwhile is over.
-            let _ = self.silence.try_recv();
+            let _ = self.watchdog.silence.try_recv();
             if let Some(host) = &mut self.host {
                 host.node.end_wait();
             }
@@ -397,26 +337,27 @@ impl Control {
                 let now = host.node.now();
                 self.directory.set(Directory::of(&host.node.bus, now));
             }
-            self.view_is_news |= changed;
+            self.plain.view_is_news |= changed;
             is_news = changed;
             let is_claimed = host.node.bus.has_heard_leader();
-            self.is_claimed_by_successor
+            self.handover
+                .is_claimed_by_successor
                 .store(is_claimed, Ordering::Relaxed);
             // Writes that wait for a new owner may go on only behind the table that names it.
-            if let Some(plain) = &self.plain
-                && self.view_is_news
+            if let Some(plain) = &self.plain.migration
+                && self.plain.view_is_news
                 && host.is_routed()
             {
                 let me = host.node.bus.my_id();
                 plain.on_view(me, Directory::of(&host.node.bus, host.node.now()));
-                self.view_is_news = false;
+                self.plain.view_is_news = false;
             }
             successor = host.take_failover();
         }
         if let Some(replica) = successor
             && let Some(group) = self.own_group().cloned()
         {
-            let (executor, turn) = (self.executor.clone(), self.handing_over.clone());
+            let (executor, turn) = (self.executor.clone(), self.handover.handing_over.clone());
             tokio::spawn(async move {
                 match quorum::hand_over(&executor, &turn, &group, replica).await {
                     Ok(()) => info!("Handed the shard over to {replica}"),
@@ -427,12 +368,12 @@ impl Control {
         if is_news {
             self.follow_successor();
         }
-        if self.renamed
+        if self.role.renamed
             && let Some(context) = &self.context
         {
             // Behind `nodes.conf`: a crash in between leaves a node that starts.
-            names::write(&*self.disk, &self.settings.name_file, context.name).await?;
-            self.renamed = false;
+            id_files::write(&*self.disk, &self.settings.name_file, context.name).await?;
+            self.role.renamed = false;
             if !self.settings.witness {
                 self.start_migrations().await?;
             }
@@ -458,13 +399,13 @@ impl Control {
 
     /// The group of this node's shard. Also while the node is about to leave it, or to join it
     /// again: until then it may be elected, and others have to hear of that.
-    fn own_group(&self) -> Option<&Group> {
+    pub(crate) fn own_group(&self) -> Option<&Group> {
         let member = self.member.as_ref().map(|member| &member.group);
         let changing = self.changing.as_ref();
         member.or(changing.filter(|group| !group.is_stopping()))
     }
 
-    fn groups(&self) -> Vec<Group> {
+    pub(crate) fn groups(&self) -> Vec<Group> {
         let data = self.own_group().into_iter();
         data.chain(self.witness.values()).cloned().collect()
     }
@@ -502,7 +443,7 @@ impl Control {
 
 /// Waits until a log is closed, but not for ever: while its disk hangs it cannot be. What is not
 /// closed is as after a crash, and may still be written to. Returns whether it is closed.
-async fn close_in_time(closed: impl Future<Output = ()>) -> bool {
+pub(crate) async fn close_in_time(closed: impl Future<Output = ()>) -> bool {
     let is_closed = tokio::time::timeout(CLOSE_LIMIT, closed).await.is_ok();
     if !is_closed {
         warn!("The log was not closed in time. Does its disk hang?");
@@ -516,16 +457,6 @@ async fn next_host_event(host: &mut Option<ClusterHost>) -> HostEvent {
         Some(host) => host.next_event().await,
         None => std::future::pending().await,
     }
-}
-
-/// What migrations without a log want done next; never, without them.
-async fn next_wish(wishes: &mut Option<mpsc::UnboundedReceiver<Wish>>) -> Wish {
-    if let Some(wishes) = wishes
-        && let Some(wish) = wishes.recv().await
-    {
-        return wish;
-    }
-    std::future::pending().await
 }
 
 #[cfg(all(test, not(madsim)))]
@@ -580,7 +511,7 @@ mod tests {
         let config = holdfast_executor::config::from_args(&args).expect("a configuration");
         let (disk, name) = (MemDisk::new(), NodeId([9; 20]));
         for file in ["/node/raft/node", "/node/nodes.conf"] {
-            let written = names::write(&disk, Path::new(file), name).await;
+            let written = id_files::write(&disk, Path::new(file), name).await;
             written.expect("there is room");
         }
         let (executor, _told) = executor_queue(Wake::Channel);

@@ -1,11 +1,11 @@
 //! What CLUSTER commands ask of a quorum shard, carried out over its log.
 
-use super::close_in_time;
-use super::joined;
-use super::member::{Context, Member, join, until_elected};
 use crate::cluster::{ShardControl, ShardError, ShardRequest, Token};
 use crate::durable::exec::Proposed;
 use crate::durable::waiters::Waiters;
+use crate::event_loop::close_in_time;
+use crate::membership::member::{Context, Member, join, until_elected};
+use crate::membership::witness_records;
 use crate::migration::exec::{Lasts, PauseId};
 use holdfast_executor::requests::{EndShard, PauseSlots, ProposeByCommand, ResumeSlots};
 use holdfast_executor::seam::ExecutorHandle;
@@ -344,7 +344,7 @@ async fn enter(
 /// they stay: see [`raft::remove_log`].
 pub async fn remove(context: &Context, shard: ShardId) {
     // First, so that a crash in between does not look like a lost directory.
-    joined::remove(context, shard).await;
+    witness_records::remove(context, shard).await;
     let removed = raft::remove_log(&*context.disk, &context.dir(shard)).await;
     if let Err(error) = removed {
         warn!("The files of shard {shard} are not removed: {error}");
@@ -418,7 +418,7 @@ pub async fn join_as_witness(
         result = join(&group, &via, JOIN_LIMIT).await;
     }
     if result.is_ok() {
-        joined::add(&context, target).await;
+        witness_records::add(&context, target).await;
     }
     Completion {
         witness: vec![group],
@@ -610,8 +610,8 @@ pub async fn witness_leaves(
         group.stop().await;
         remove(&context, group.shard()).await;
     }
-    for shard in joined::lost(&context).await.unwrap_or_default() {
-        joined::remove(&context, shard).await;
+    for shard in witness_records::lost(&context).await.unwrap_or_default() {
+        witness_records::remove(&context, shard).await;
     }
     context.name = node;
     Completion {
@@ -773,7 +773,7 @@ async fn within(
 #[cfg(all(test, not(madsim)))]
 mod tests {
     use super::*;
-    use crate::control::links::NodeLinks;
+    use crate::membership::node_links::NodeLinks;
     use holdfast_ids::MemberId;
     use holdfast_raft_log::disk::MemDisk;
     use std::pin::pin;

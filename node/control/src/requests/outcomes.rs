@@ -2,24 +2,24 @@
 //! what has changed with them.
 
 use super::quorum::{self, Completion};
-use super::truth::Spoken;
-use super::{Control, ControlError};
 use crate::cluster::{ShardError, Token};
+use crate::event_loop::committed_slots::Spoken;
+use crate::event_loop::{Control, ControlError};
 use holdfast_ids::ShardId;
 use holdfast_raft_log::Leadership;
 
 /// An outcome whose part in this process is done.
-pub(super) struct Outcome {
+pub(crate) struct Outcome {
     token: Token,
     result: Result<(), ShardError>,
     renamed: bool,
     /// The node is in another group.
-    pub(super) exchanged: bool,
+    pub(crate) exchanged: bool,
     left: Vec<ShardId>,
 }
 
 impl Control {
-    pub(super) async fn on_completion(
+    pub(crate) async fn on_completion(
         &mut self,
         completion: Completion,
     ) -> Result<(), ControlError> {
@@ -42,7 +42,7 @@ impl Control {
                 "This node is in no shard any more, and has to start again: {why}"
             )));
         }
-        self.witness_changes.end(token);
+        self.requests.witness_changes.end(token);
         let renamed = renamed.is_some_and(|context| {
             self.context = Some(context);
             true
@@ -56,9 +56,9 @@ impl Control {
         self.replace_failed()?;
         let exchanged = member.is_some();
         if let Some(member) = member {
-            self.leadership = member.group.leadership().get();
-            self.removed = member.group.status().removed;
-            self.shard.leads = matches!(self.leadership, Leadership::Leader(_));
+            self.role.leadership = member.group.leadership().get();
+            self.role.removed = member.group.status().removed;
+            self.shard.leads = matches!(self.role.leadership, Leadership::Leader(_));
             self.member = Some(member);
             self.changing = None;
         }
@@ -73,11 +73,7 @@ impl Control {
             left,
         };
         if self.member.is_some() {
-            let number = self.truth.ask();
-            if exchanged {
-                self.truth_of_leadership = number;
-            }
-            self.unanswered.push((number, outcome));
+            self.committed.defer(outcome);
             return Ok(());
         }
         self.answer(&outcome);
@@ -88,7 +84,7 @@ impl Control {
     }
 
     /// Has the command layer draw the consequences, and answer.
-    pub(super) fn answer(&mut self, outcome: &Outcome) {
+    pub(crate) fn answer(&mut self, outcome: &Outcome) {
         if let Some(host) = &mut self.host {
             host.complete(outcome.token, outcome.result.clone());
         }
@@ -96,14 +92,14 @@ impl Control {
 
     /// Puts on the disk what an outcome has changed in this process. Nothing of it needs room
     /// there: the old log may be what fills the disk.
-    pub(super) async fn conclude(&mut self, outcome: Outcome) -> Result<(), ControlError> {
+    pub(crate) async fn conclude(&mut self, outcome: Outcome) -> Result<(), ControlError> {
         let Outcome {
             renamed,
             exchanged,
             left,
             ..
         } = outcome;
-        self.renamed |= renamed;
+        self.role.renamed |= renamed;
         let Some(context) = &self.context else {
             return Ok(());
         };

@@ -1,8 +1,8 @@
 //! What this node is to its shard: leader, follower, witness, or none of these. The bus is told.
 
-use super::member::MemberEvent;
-use super::truth::Spoken;
-use super::{Control, ControlError};
+use crate::event_loop::committed_slots::Spoken;
+use crate::event_loop::{Control, ControlError};
+use crate::membership::member::MemberEvent;
 use holdfast_cluster_bus::ShardTruth;
 use holdfast_ids::{NodeId, ShardId, ShardRole};
 use holdfast_raft_log::{Group, Leadership, Role, spawn};
@@ -13,8 +13,34 @@ use tracing::{info, warn};
 /// Whoever speaks of another line of the shard and proves nothing is asked again after this time.
 const LINE_PAUSE: Duration = Duration::from_millis(500);
 
+/// This node's role in its shard, as its Raft group last reported it.
+pub(crate) struct OwnRole {
+    pub leadership: Leadership,
+    /// The shard has gone on without this node.
+    pub removed: bool,
+    /// The node may have another name. It is noted beside the logs once `nodes.conf` has it.
+    pub renamed: bool,
+    /// Another node serves the shard with another history, and this process is about to end.
+    gives_way: bool,
+}
+
+impl OwnRole {
+    /// A follower that knows no leader yet.
+    pub fn new() -> OwnRole {
+        OwnRole {
+            leadership: Leadership::Follower {
+                leader: None,
+                term: 0,
+            },
+            removed: false,
+            renamed: false,
+            gives_way: false,
+        }
+    }
+}
+
 impl Control {
-    pub(super) async fn on_member(&mut self, event: MemberEvent) -> Result<(), ControlError> {
+    pub(crate) async fn on_member(&mut self, event: MemberEvent) -> Result<(), ControlError> {
         match event {
             MemberEvent::Failed(..) if self.settings.witness => self.replace_failed()?,
             MemberEvent::Failed(shard, why) => {
@@ -48,7 +74,7 @@ impl Control {
                 {
                     return Ok(());
                 }
-                self.removed = true;
+                self.role.removed = true;
             }
             MemberEvent::Line { ours, node, proven } => {
                 if let Some(host) = &mut self.host {
@@ -64,14 +90,14 @@ impl Control {
             }
         }
         if self.own_group().is_some() {
-            self.truth_of_leadership = self.truth.ask();
+            self.committed.ask_for_new_leadership();
         }
         Ok(())
     }
 
-    pub(super) fn on_leadership(&mut self, shard: ShardId, leadership: Leadership) {
+    pub(crate) fn on_leadership(&mut self, shard: ShardId, leadership: Leadership) {
         // Each attempt at an election has a new term, which is no news.
-        let is_known = match (&self.leadership, &leadership) {
+        let is_known = match (&self.role.leadership, &leadership) {
             (Leadership::Follower { leader: a, .. }, Leadership::Follower { leader: b, .. }) => {
                 a == b
             }
@@ -90,7 +116,7 @@ impl Control {
                 info!("Shard {shard} has no leader")
             }
         }
-        self.leadership = leadership;
+        self.role.leadership = leadership;
         self.shard.leads = matches!(leadership, Leadership::Leader(_));
         // The executor may be busy for long: that may be why another node leads.
         let role = self.role();
@@ -107,7 +133,7 @@ impl Control {
 
     /// Has this witness begin anew where its log has failed. A task may have the group, such as
     /// one that joins the shard. Then that is seen to once the task has given it back.
-    pub(super) fn replace_failed(&mut self) -> Result<(), ControlError> {
+    pub(crate) fn replace_failed(&mut self) -> Result<(), ControlError> {
         let Some(context) = &self.context else {
             return Ok(());
         };
@@ -117,13 +143,13 @@ impl Control {
 
     /// The executor stands still: whoever can serve shall have the leadership. Without a log others
     /// elect a replica of this node once it is silent.
-    pub(super) fn on_silence(&mut self, silent: Duration) {
+    pub(crate) fn on_silence(&mut self, silent: Duration) {
         if !self.settings.quorum {
             warn!(
                 "No client was served for {} ms: this node is silent on the cluster bus until one is",
                 silent.as_millis()
             );
-            self.serves_nobody = true;
+            self.watchdog.serves_nobody = true;
             return;
         }
         let Some(group) = self.own_group().cloned() else {
@@ -146,7 +172,7 @@ impl Control {
     }
 
     /// Somebody says on the bus that the shard was rebuilt without this node. The node there is to prove it.
-    pub(super) fn ask_for_line(&mut self) {
+    pub(crate) fn ask_for_line(&mut self) {
         let bus = self.host.as_ref().map(|host| &host.node.bus);
         let other = bus.and_then(|bus| bus.other_line_at().zip(bus.own_line()));
         let (Some((node, ours)), Some(member), Some(context)) =
@@ -154,11 +180,11 @@ impl Control {
         else {
             return;
         };
-        if self.asks_for_line.swap(true, Ordering::Relaxed) {
+        if self.running.asks_for_line.swap(true, Ordering::Relaxed) {
             return;
         }
         let (group, events) = (member.group.clone(), context.events.clone());
-        let busy = self.asks_for_line.clone();
+        let busy = self.running.asks_for_line.clone();
         spawn(async move {
             let proven = group.line_at(&node).await;
             let event = MemberEvent::Line { ours, node, proven };
@@ -172,7 +198,7 @@ impl Control {
     }
 
     /// The shard was rebuilt from another node, and that one goes on.
-    pub(super) fn give_way(&mut self) {
+    pub(crate) fn give_way(&mut self) {
         let bus = self.host.as_ref().map(|host| &host.node.bus);
         // The node may have joined again. The bus has yet to hear of that log.
         if let Some(bus) = bus.filter(|bus| bus.is_outlived())
@@ -196,10 +222,10 @@ impl Control {
             return;
         };
         // The node may have gone to another shard since.
-        if self.gives_way || member.group.lines().first() != Some(&line) {
+        if self.role.gives_way || member.group.lines().first() != Some(&line) {
             return;
         }
-        self.gives_way = true;
+        self.role.gives_way = true;
         let group = member.group.clone();
         let why = format!(
             "the shard was rebuilt from another node, too, and goes on with node {rival}. This node stops, lest there be \
@@ -213,9 +239,9 @@ impl Control {
 
     /// What this node is to its shard, and the primary if that is another node and known.
     fn role(&self) -> (ShardRole, Option<NodeId>) {
-        match self.leadership {
+        match self.role.leadership {
             _ if self.settings.witness => (ShardRole::Witness, None),
-            _ if self.removed => (ShardRole::Removed, None),
+            _ if self.role.removed => (ShardRole::Removed, None),
             Leadership::Leader(_) => (ShardRole::Primary, None),
             Leadership::Follower { leader, .. } => {
                 let is_witness =
@@ -226,8 +252,8 @@ impl Control {
     }
 
     /// The bus tells others whether a quorum follows this node. It does so with whatever it sends next.
-    pub(super) fn show_standing(&mut self) {
-        let followed = match (self.own_group(), self.leadership) {
+    pub(crate) fn show_standing(&mut self) {
+        let followed = match (self.own_group(), self.role.leadership) {
             (Some(group), Leadership::Leader(leadership)) => group.lease_valid(leadership),
             _ => false,
         };
@@ -238,7 +264,7 @@ impl Control {
     }
 
     /// The bus keeps the members of this node's shards, whoever else is told to forget them.
-    pub(super) fn show_members(&mut self) {
+    pub(crate) fn show_members(&mut self) {
         let mut groups = self.groups();
         groups.retain(|group| !group.removed().get());
         let members = groups.iter().flat_map(Group::member_names);
@@ -247,7 +273,7 @@ impl Control {
         }
     }
 
-    pub(super) fn tell_bus(&mut self, spoken: Spoken) {
+    pub(crate) fn tell_bus(&mut self, spoken: Spoken) {
         self.show_standing();
         self.shard.followed = spoken.followed;
         let (role, primary) = self.role();

@@ -1,12 +1,14 @@
 //! What the executor tells the control thread, carried out: commands, a new configuration, whom to
 //! follow.
 
-use super::{Control, ControlError, forgetting, settings};
+use super::settings;
+use super::{Control, ControlError};
 use crate::cluster::AsyncShard;
+use crate::membership::forget;
 use crate::migration;
-use crate::migration::control::Migration;
 use crate::migration::directory::Directory;
 use crate::migration::held::{self, HeldContext};
+use crate::migration::jobs::Migration;
 use crate::migration::peer::Credentials;
 use crate::migration::plain::PlainMigration;
 use bytes::Bytes;
@@ -15,9 +17,9 @@ use holdfast_raft_log::spawn;
 use std::sync::Arc;
 
 impl Control {
-    pub(super) fn on_message(&mut self, message: ToControl) -> Result<(), ControlError> {
+    pub(crate) fn on_message(&mut self, message: ToControl) -> Result<(), ControlError> {
         if let ToControl::Command { token, argv, .. } = &message
-            && let Some(node) = forgetting::asked(argv)
+            && let Some(node) = forget::asked(argv)
         {
             self.forget_for_other(*token, node);
             return Ok(());
@@ -67,7 +69,7 @@ impl Control {
                 self.following = link.map(|link| spawn(follow(link)));
                 if self.member.is_some() {
                     // `CLUSTER FAILOVER` asks whether the shard follows anybody.
-                    self.truth.ask();
+                    self.committed.truth.ask();
                 }
                 return Ok(());
             }
@@ -93,7 +95,7 @@ impl Control {
                 // The executor has taken it already.
                 let _ = self.config.force(name, value);
             }
-            if let Some(forming) = &mut self.forming {
+            if let Some(forming) = &mut self.server.forming {
                 forming.on_list(self.config.get("durable-nodes"));
             }
             self.tune_groups();
@@ -148,7 +150,7 @@ impl Control {
             return;
         };
         match self.settings.quorum {
-            _ if Migration::is_ours(&argv) => match (&self.migration, &self.plain) {
+            _ if Migration::is_ours(&argv) => match (&self.migration, &self.plain.migration) {
                 (Some(migration), _) => {
                     let now = host.node.now();
                     self.directory.set(Directory::of(&host.node.bus, now));
@@ -197,7 +199,7 @@ impl Control {
             }
             true => host.on_command(token, argv, client, &mut self.shard),
             false => {
-                let plain = self.plain.as_ref();
+                let plain = self.plain.migration.as_ref();
                 if let Some(plain) = plain.filter(|_| PlainMigration::is_debug(&argv)) {
                     let directory = Directory::of(&host.node.bus, host.node.now());
                     plain.command(token, argv, client.proto, directory);
@@ -217,10 +219,11 @@ impl Control {
         if let Some(links) = &self.links {
             links.on_config(&self.config);
         }
-        if let Some(passing) = &self.passing {
+        if let Some(passing) = &self.server.passing {
             passing.on_config(&self.config);
         }
-        self.silence_limit
+        self.watchdog
+            .limit
             .set(host.node.bus.config().node_timeout_ms);
         let settings = &mut self.settings;
         settings.migration_limits = settings::migration_limits(&self.config);
@@ -236,7 +239,7 @@ impl Control {
                 settings.credentials.clone(),
             );
         }
-        if let Some(plain) = &self.plain {
+        if let Some(plain) = &self.plain.migration {
             plain.configure(
                 settings.migration_limits,
                 settings.migration_log_max,
@@ -253,7 +256,7 @@ fn refuse(executor: &ExecutorHandle, token: DeferredToken, why: &str) {
 }
 
 /// Answers a command at once. The executor may be busy, and its queue full: the loop must not wait for it.
-pub(super) fn reply(executor: &ExecutorHandle, token: DeferredToken, bytes: Vec<u8>) {
+pub(crate) fn reply(executor: &ExecutorHandle, token: DeferredToken, bytes: Vec<u8>) {
     let executor = executor.clone();
     spawn(async move {
         // Without an executor there is no client either.

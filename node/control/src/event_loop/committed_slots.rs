@@ -2,11 +2,12 @@
 //! a task, so that the bus goes on meanwhile.
 
 use crate::migration::held;
+use crate::requests::outcomes::Outcome;
 use holdfast_cluster_bus::SlotClaim;
 use holdfast_executor::seam::{ExecutorGone, ExecutorHandle};
 use holdfast_ids::{JobId, NodeId, ShardId, SlotSet};
 use holdfast_slot_migration::{Aside, ShardSlots};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::mpsc;
 
 /// See the module's description.
@@ -124,5 +125,81 @@ impl Truth {
             self.start();
         }
         Ok((number, answer?))
+    }
+}
+
+/// The control loop's queries of the committed state, and what depends on their answers.
+pub(crate) struct CommittedSlots {
+    pub truth: Truth,
+    /// The first answer that is true of the present leadership.
+    first_of_leadership: u64,
+    /// The last answer of the executor that was true of the leadership of then.
+    last_heard: u64,
+    /// This node's shard has keys or functions, as the executor has said last.
+    has_data: bool,
+    /// What the shard has put aside: the names of which this node has warned.
+    pub aside: BTreeSet<JobId>,
+    /// Outcomes to be answered once the bus knows what has changed with them, and by which answer it does.
+    unanswered: Vec<(u64, Outcome)>,
+}
+
+impl CommittedSlots {
+    pub fn new(executor: ExecutorHandle) -> CommittedSlots {
+        CommittedSlots {
+            truth: Truth::new(executor),
+            first_of_leadership: 0,
+            last_heard: 0,
+            has_data: false,
+            aside: BTreeSet::new(),
+            unanswered: Vec::new(),
+        }
+    }
+
+    /// Queries the executor after a change of leadership. Earlier answers are stale from now on.
+    pub fn ask_for_new_leadership(&mut self) -> u64 {
+        self.first_of_leadership = self.truth.ask();
+        self.first_of_leadership
+    }
+
+    /// Whether answer `number` describes the current leadership.
+    pub fn is_current(&self, number: u64) -> bool {
+        number >= self.first_of_leadership
+    }
+
+    /// Records a current answer.
+    pub fn accept(&mut self, number: u64, has_data: bool) {
+        (self.last_heard, self.has_data) = (number, has_data);
+    }
+
+    /// Whether no answer has been accepted since the leadership last changed.
+    pub fn is_stale(&self) -> bool {
+        !self.is_current(self.last_heard)
+    }
+
+    /// Whether the shard had keys or functions in the last accepted answer.
+    pub fn has_data(&self) -> bool {
+        self.has_data
+    }
+
+    /// Holds an outcome back until a new answer shows its effect.
+    pub fn defer(&mut self, outcome: Outcome) {
+        let number = match outcome.exchanged {
+            true => self.ask_for_new_leadership(),
+            false => self.truth.ask(),
+        };
+        self.unanswered.push((number, outcome));
+    }
+
+    /// Whether the outcome of a change of shard is being held back.
+    pub fn defers_shard_change(&self) -> bool {
+        self.unanswered.iter().any(|(_, outcome)| outcome.exchanged)
+    }
+
+    /// Removes and returns the outcomes that waited for answer `number` or an earlier one.
+    pub fn take_due(&mut self, number: u64) -> Vec<Outcome> {
+        let due = self
+            .unanswered
+            .extract_if(.., |(wanted, _)| *wanted <= number);
+        due.map(|(_, outcome)| outcome).collect()
     }
 }

@@ -25,11 +25,11 @@
 //! - **The old primary hangs, or is cut off, before it hears who has its slots**: once the
 //!   entry is known to be committed, its clients wait for longer. What it took would be lost.
 
-use super::quorum::COMMIT_LIMIT;
 use crate::cluster::ShardError;
 use crate::durable::waiters::Waiters;
 use crate::migration::directory::SharedDirectory;
 use crate::migration::peer::{CONNECT_LIMIT, Credentials, connect, read_reply};
+use crate::requests::quorum::COMMIT_LIMIT;
 use holdfast_executor::following::{PausedPrimary, StreamStart};
 use holdfast_executor::requests::{FollowByLog, MaySucceedPrimary, SucceedPrimary};
 use holdfast_executor::seam::ExecutorHandle;

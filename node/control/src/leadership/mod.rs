@@ -1,0 +1,11 @@
+//! Which node leads this node's shard.
+//!
+//! - `role`: tracks this node's role in its Raft group, and publishes it on the bus.
+//! - `handover`: transfers leadership for `FAILOVER` and before a shutdown.
+//! - `takeover`: makes a durable shard replace a primary that has no log.
+//! - `watchdog`: detects a stalled executor or control loop.
+
+pub(crate) mod handover;
+pub(crate) mod role;
+pub(crate) mod takeover;
+pub(crate) mod watchdog;
