@@ -475,6 +475,7 @@ impl ShardSlots {
     /// Whether [`ShardSlots::apply`] would take the record now. For answering a command early;
     /// what counts is the answer at the record's place in the log.
     pub fn check(&self, record: &SlotRecord) -> Result<(), SlotError> {
+        // One exhaustive match on purpose: it is the table of preconditions, one arm per record.
         match record {
             SlotRecord::Assign { slots, taken } => {
                 let raises = |slot| self.owns(slot) && self.epoch(slot).taken < *taken;
@@ -615,6 +616,8 @@ impl ShardSlots {
 
     /// Applies one committed record. Deterministic; on an error nothing has changed.
     pub fn apply(&mut self, record: &SlotRecord) -> Result<Applied, SlotError> {
+        // One exhaustive match on purpose: it is the table of transitions, one arm per record, and
+        // is read side by side with `check`.
         self.check(record)?;
         let applied = match record {
             SlotRecord::Assign { slots, taken } => {

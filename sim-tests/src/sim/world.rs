@@ -476,6 +476,7 @@ impl World {
     /// Does to the machines what the fault says, and undoes it when its time is over. Faults of the
     /// subject's own (failovers, migrations) are not the world's; for those it returns false.
     pub async fn suffer(&self, fault: Fault) -> bool {
+        // One exhaustive match on purpose: the arms are short and independent, one per fault.
         match fault {
             Fault::Crash { node, down_us } => {
                 if self.stop(node, true) {
