@@ -450,6 +450,11 @@ fn start(
         let decoder = ModuleDecoder::new(id).ok_or_else(|| Stop::Bad(unknown()))?;
         return Ok(Err(Decoder::Module(decoder)));
     }
+    decode_packed(kind, input, limits).map(Ok)
+}
+
+/// Decodes a collection that is stored as one string: an intset, listpack, ziplist or zipmap.
+fn decode_packed(kind: u8, input: &mut Input<'_>, limits: &TypeLimits) -> Result<Decoded, Stop> {
     let bytes = input.string()?;
     let (empty, value) = match kind {
         kind::SET_INTSET => {
@@ -502,9 +507,9 @@ fn start(
             }
         }
     };
-    Ok(Ok(if empty {
+    Ok(if empty {
         Decoded::Empty
     } else {
         Decoded::Value(value)
-    }))
+    })
 }

@@ -30,10 +30,38 @@ fn box_args(call: &Call<'_>, index: usize) -> Result<(f64, f64, f64), CmdError> 
     Ok((width, height, unit_arg(call, index + 2)?))
 }
 
+/// Parses the number of vertices at `index`, and the vertices after it.
+fn polygon_args(call: &Call<'_>, index: usize) -> Result<Vec<Point>, CmdError> {
+    let left = call.argv.len() - index - 1;
+    let corners = call
+        .int_arg(index)
+        .ok()
+        .and_then(|n| i32::try_from(n).ok())
+        .ok_or(CmdError::Static("ERR invalid number of vertices"))?;
+    let corners = usize::try_from(corners)
+        .ok()
+        .filter(|n| *n >= 3 && *n <= left / 2)
+        .ok_or(CmdError::Static(
+            "ERR GEOSEARCH BYPOLYGON must have at least 3 vertices",
+        ))?;
+    (0..corners)
+        .map(|n| point_arg(call, index + 1 + 2 * n))
+        .collect()
+}
+
 fn circle(centre: Point, (radius, unit): (f64, f64)) -> Shape {
     Shape::Circle {
         centre,
         radius,
+        unit,
+    }
+}
+
+fn rectangle(centre: Point, (width, height, unit): (f64, f64, f64)) -> Shape {
+    Shape::Box {
+        centre,
+        width,
+        height,
         unit,
     }
 }
@@ -208,25 +236,36 @@ fn options<'a>(
                 && !from_member
                 && !from_point =>
             {
-                let corners = call
-                    .int_arg(i + 1)
-                    .ok()
-                    .and_then(|n| i32::try_from(n).ok())
-                    .ok_or(CmdError::Static("ERR invalid number of vertices"))?;
-                let corners = usize::try_from(corners)
-                    .ok()
-                    .filter(|n| *n >= 3 && *n <= (left - 1) / 2)
-                    .ok_or(CmdError::Static(
-                        "ERR GEOSEARCH BYPOLYGON must have at least 3 vertices",
-                    ))?;
-                let points = (0..corners).map(|n| point_arg(call, i + 2 + 2 * n));
-                polygon = Some(points.collect::<Result<Vec<_>, _>>()?);
-                i += 1 + 2 * corners;
+                let corners = polygon_args(call, i + 1)?;
+                i += 1 + 2 * corners.len();
+                polygon = Some(corners);
             }
             () => return Err(CmdError::SYNTAX),
         }
         i += 1;
     }
+    let has_centre = from_member || from_point || polygon.is_some();
+    let has_area = radius.is_some() || sides.is_some() || polygon.is_some();
+    check_options(call, &o, search, has_centre, has_area)?;
+    let centre = o.centre.unwrap_or_default();
+    if let Some(radius) = radius {
+        o.shape = Some(circle(centre, radius));
+    } else if let Some(sides) = sides {
+        o.shape = Some(rectangle(centre, sides));
+    } else if let Some(corners) = polygon {
+        o.shape = Some(Shape::Polygon(corners));
+    }
+    Ok(o)
+}
+
+/// Rejects options that conflict or are missing. `search`: the command is `GEOSEARCH` or `GEOSEARCHSTORE`.
+fn check_options(
+    call: &Call<'_>,
+    o: &Options<'_>,
+    search: bool,
+    has_centre: bool,
+    has_area: bool,
+) -> Result<(), CmdError> {
     if o.store.is_some() && (o.with_distance || o.with_hash || o.with_coordinates) {
         return Err(CmdError::Static(if search {
             "ERR GEOSEARCHSTORE is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
@@ -235,12 +274,12 @@ fn options<'a>(
         }));
     }
     let name = String::from_utf8_lossy(call.arg(0));
-    if search && !from_member && !from_point && polygon.is_none() {
+    if search && !has_centre {
         return Err(CmdError::text(format!(
             "ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}"
         )));
     }
-    if search && radius.is_none() && sides.is_none() && polygon.is_none() {
+    if search && !has_area {
         return Err(CmdError::text(format!(
             "ERR exactly one of BYRADIUS, BYBOX and BYPOLYGON can be specified for {name}"
         )));
@@ -250,20 +289,7 @@ fn options<'a>(
             "ERR the ANY argument requires COUNT argument",
         ));
     }
-    let centre = o.centre.unwrap_or_default();
-    if let Some(radius) = radius {
-        o.shape = Some(circle(centre, radius));
-    } else if let Some((width, height, unit)) = sides {
-        o.shape = Some(Shape::Box {
-            centre,
-            width,
-            height,
-            unit,
-        });
-    } else if let Some(corners) = polygon {
-        o.shape = Some(Shape::Polygon(corners));
-    }
-    Ok(o)
+    Ok(())
 }
 
 /// All places within the shape, in the order of cells and scores; with a limit, the first of them.

@@ -86,42 +86,8 @@ pub fn run<'a>(
             })
         }
         NumIncrBy | NumMultBy | NumPowBy => arithmetic(command, context, document, name, args[1]),
-        StrAppend => {
-            let found = find(document, name, string_len, "not a string", false)?;
-            let json = args[args.len() - 1];
-            if found.fitting.iter().all(Option::is_none) {
-                return found.change(context, document, |_| (None, Reply::Null));
-            }
-            let (more, _) = context.parse(json)?;
-            let Value::String(added) = more.value.root().value() else {
-                return Err(expected("string", &String::from_utf8_lossy(json)));
-            };
-            let growth = more.value.text_len().saturating_mul(found.places.len());
-            context.check_size(document.as_ref(), growth, growth)?;
-            let added = added.len() as i64;
-            found.change(context, document, |node| match string_len(node) {
-                Some(len) => (Some(Edit::Extend(more.clone())), Reply::Int(len + added)),
-                None => (None, Reply::Null),
-            })
-        }
-        Toggle => {
-            let bool = |node: Node<'_>| match node.value() {
-                Value::Bool(value) => Some(value),
-                _ => None,
-            };
-            let found = find(document, name, bool, "not a bool", false)?;
-            let many = found.many;
-            found.change(context, document, |node| match node.value() {
-                Value::Bool(value) => {
-                    let reply = match many {
-                        true => Reply::Int((!value).into()),
-                        false => text((!value).to_string()),
-                    };
-                    (Some(Edit::Set(Document::bool(!value).into())), reply)
-                }
-                _ => (None, Reply::Null),
-            })
-        }
+        StrAppend => append_string(context, document, name, args[args.len() - 1]),
+        Toggle => toggle(context, document, name),
         Clear => clear(context, document, name),
         Del => del(context, document, name),
         ArrIndex => {
@@ -146,6 +112,54 @@ pub fn run<'a>(
         }
         ArrPop | Get | Merge | Set => unreachable!("these were done before"),
     }
+}
+
+/// `JSON.STRAPPEND`.
+fn append_string<'a>(
+    context: &Context,
+    document: &mut Option<Document>,
+    name: &[u8],
+    json: &'a [u8],
+) -> Result<Outcome<'a>, Fault> {
+    let found = find(document, name, string_len, "not a string", false)?;
+    if found.fitting.iter().all(Option::is_none) {
+        return found.change(context, document, |_| (None, Reply::Null));
+    }
+    let (more, _) = context.parse(json)?;
+    let Value::String(added) = more.value.root().value() else {
+        return Err(expected("string", &String::from_utf8_lossy(json)));
+    };
+    let growth = more.value.text_len().saturating_mul(found.places.len());
+    context.check_size(document.as_ref(), growth, growth)?;
+    let added = added.len() as i64;
+    found.change(context, document, |node| match string_len(node) {
+        Some(len) => (Some(Edit::Extend(more.clone())), Reply::Int(len + added)),
+        None => (None, Reply::Null),
+    })
+}
+
+/// `JSON.TOGGLE`.
+fn toggle<'a>(
+    context: &Context,
+    document: &mut Option<Document>,
+    name: &[u8],
+) -> Result<Outcome<'a>, Fault> {
+    let bool = |node: Node<'_>| match node.value() {
+        Value::Bool(value) => Some(value),
+        _ => None,
+    };
+    let found = find(document, name, bool, "not a bool", false)?;
+    let many = found.many;
+    found.change(context, document, |node| match node.value() {
+        Value::Bool(value) => {
+            let reply = match many {
+                true => Reply::Int((!value).into()),
+                false => text((!value).to_string()),
+            };
+            (Some(Edit::Set(Document::bool(!value).into())), reply)
+        }
+        _ => (None, Reply::Null),
+    })
 }
 
 /// The commands that describe the values at a path.
