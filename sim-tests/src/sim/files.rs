@@ -4,9 +4,10 @@
 //! what a thread would write is written at once, and only a sync takes time.
 
 use crate::disk::{Inode, SimDisk};
+use holdfast_control::rdb_reader::read_at_once;
+use holdfast_control::sync_files::{Kept, Pieces, SyncFiles};
 use holdfast_executor::persist::{
-    Framing, Kept, LoadRequest, Loaded, LogIn, LogOut, Pieces, RdbIn, RdbOut, SaveRequest,
-    SyncFiles, SyncPolicy, read_at_once,
+    Framing, LoadRequest, Loaded, LogIn, LogOut, RdbIn, RdbOut, SaveRequest, SyncPolicy,
 };
 use holdfast_executor::seam::{ExecutorHandle, ToExecutor};
 use holdfast_raft_log::disk::{Disk, OpenMode};
