@@ -158,7 +158,7 @@ fn hand_out(executor: &mut Executor, peers: &mut BTreeMap<ConnId, Peer>, id: Con
     }
     let n = bytes.len();
     c.out.on_written(n);
-    c.bytes_out += n as u64;
+    c.activity.on_sent(n);
     let close = c.close == Close::AfterReplies && c.out.is_empty() && !c.awaits_primary();
     executor.core.stats.bytes_out += n as u64;
     executor.core.stats.writes += u64::from(n > 0);

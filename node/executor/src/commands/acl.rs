@@ -114,7 +114,7 @@ fn users(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 
 fn whoami(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     let c = &mut ex.core.conns[id];
-    match ex.access.users.get(c.user) {
+    match ex.access.users.get(c.auth.user()) {
         Some(user) => write::bulk(&mut c.out.buf, user.name()),
         None => write::null(&mut c.out.buf, c.proto),
     }
@@ -271,7 +271,7 @@ fn dryrun(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 
 /// Notes a refused password in the log.
 pub(super) fn log_password(ex: &mut Executor, id: ConnId, user: &[u8], command: &[u8]) {
-    let context = match ex.core.conns[id].multi {
+    let context = match ex.core.conns[id].transaction.multi() {
         Some(_) => Context::Multi,
         None => Context::TopLevel,
     };

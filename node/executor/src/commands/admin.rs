@@ -184,7 +184,7 @@ fn wait_or_answer(
     let is_lost = wanted.upto.0 == u64::MAX;
     if is_there
         || is_lost
-        || ex.core.conns[id].multi.is_some()
+        || ex.core.conns[id].transaction.is_open()
         || ex.core.is_executing_transaction()
     {
         return ex.core.out(id).extend_from_slice(&answer);

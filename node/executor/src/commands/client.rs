@@ -20,10 +20,10 @@ fn client_id(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 
 fn client_getname(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     let c = &mut ex.core.conns[id];
-    if c.name.is_empty() {
+    if c.identity.name().is_empty() {
         write::null(&mut c.out.buf, c.proto);
     } else {
-        write::bulk(&mut c.out.buf, &c.name);
+        write::bulk(&mut c.out.buf, c.identity.name());
     }
 }
 
@@ -31,7 +31,7 @@ fn client_setname(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if !valid_name(argv[2]) {
         return ex.core.reply_error(id, NAME_ERROR);
     }
-    ex.core.conns[id].name = argv[2].into();
+    ex.core.conns[id].identity.set_name(argv[2].into());
     write::ok(ex.core.out(id));
 }
 
@@ -54,9 +54,11 @@ fn client_setinfo(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         );
     }
     if option == "lib-name" {
-        ex.core.conns[id].wants_flat_search = argv[3].starts_with(b"Glide");
+        ex.core.conns[id]
+            .options
+            .set_wants_flat_search(argv[3].starts_with(b"Glide"));
     }
-    ex.core.conns[id].lib.insert(option, argv[3].into());
+    ex.core.conns[id].identity.set_lib(option, argv[3].into());
     write::ok(ex.core.out(id));
 }
 
@@ -201,14 +203,14 @@ fn switch(ex: &mut Executor, id: ConnId, word: &[u8]) -> Option<bool> {
 
 fn client_no_evict(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if let Some(on) = switch(ex, id, argv[2]) {
-        ex.core.conns[id].no_evict = on;
+        ex.core.conns[id].options.set_no_evict(on);
         write::ok(ex.core.out(id));
     }
 }
 
 fn client_no_touch(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if let Some(on) = switch(ex, id, argv[2]) {
-        ex.core.conns[id].no_touch = on;
+        ex.core.conns[id].options.set_no_touch(on);
         write::ok(ex.core.out(id));
     }
 }
@@ -218,7 +220,7 @@ fn client_import_source(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return ex.core.reply_error(id, "ERR Server is not in import mode");
     }
     if let Some(on) = switch(ex, id, argv[2]) {
-        ex.core.conns[id].import_source = on;
+        ex.core.conns[id].options.set_import_source(on);
         write::ok(ex.core.out(id));
     }
 }
@@ -254,7 +256,7 @@ fn client_durability(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         }
         _ => return ex.core.reply_error(id, "ERR syntax error"),
     };
-    ex.core.conns[id].durability = choice;
+    ex.core.conns[id].options.set_durability(choice);
     write::ok(ex.core.out(id));
 }
 
@@ -321,9 +323,12 @@ fn client_unpause(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 
 fn client_capa(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     // Capabilities that we do not know are to be ignored.
-    ex.core.conns[id].capa_redirect |= argv[2..]
+    let redirects = argv[2..]
         .iter()
         .any(|w| w.eq_ignore_ascii_case(b"redirect"));
+    if redirects {
+        ex.core.conns[id].options.enable_capa_redirect();
+    }
     write::ok(ex.core.out(id));
 }
 

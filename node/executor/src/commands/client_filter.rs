@@ -178,28 +178,28 @@ fn database(ex: &Executor, word: &[u8], holds: bool) -> Result<u16, String> {
 impl Condition {
     fn is_met(&self, ex: &Executor, c: &Connection) -> bool {
         let set_to = |have: &[u8], want: &[u8]| !have.is_empty() && have == want;
-        let lib = |which: &str| c.lib.get(which).map_or(&[][..], |v| v);
+        let lib = |which: &str| c.identity.lib(which);
         match self {
             Condition::Ids(ids) => ids.contains(&c.id),
             Condition::Kind(kind) => *kind == kind_of(c),
             // The primary is no user: it may do everything.
-            Condition::User(user) => *user == c.user && !c.is_primary,
+            Condition::User(user) => *user == c.auth.user() && !c.role.is_primary(),
             Condition::Addr(a) => address_of(c, c.info.peer).as_bytes() == &a[..],
             Condition::Laddr(a) => address_of(c, c.info.local).as_bytes() == &a[..],
             Condition::Ip(ip) => c
                 .info
                 .peer
                 .is_some_and(|p| p.ip().to_string().as_bytes() == &ip[..]),
-            Condition::Name(name) => set_to(&c.name, name),
+            Condition::Name(name) => set_to(c.identity.name(), name),
             Condition::LibName(name) => set_to(lib("lib-name"), name),
             Condition::LibVer(version) => set_to(lib("lib-ver"), version),
             Condition::Flags(wanted) => {
                 let flags = flags_of(c);
                 wanted.chars().all(|f| flags.contains(f))
             }
-            Condition::Capa(wanted) => wanted.is_empty() || c.capa_redirect,
-            Condition::MaxAge(s) => ex.core.now.unix_ms().saturating_sub(c.created_ms) / 1000 >= *s,
-            Condition::Idle(s) => ex.core.now.mono_ms().saturating_sub(c.last_seen_ms) / 1000 >= *s,
+            Condition::Capa(wanted) => wanted.is_empty() || c.options.capa_redirect(),
+            Condition::MaxAge(s) => c.identity.age_s(ex.core.now.unix_ms()) >= *s,
+            Condition::Idle(s) => c.activity.idle_ms(ex.core.now.mono_ms()) / 1000 >= *s,
             Condition::Db(db) => *db == c.db,
         }
     }

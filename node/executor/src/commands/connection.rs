@@ -1,9 +1,8 @@
 //! `PING`, `ECHO`, `AUTH`, `HELLO`, `SELECT`, `QUIT`, `RESET`, and the flags that cluster clients set.
 
 use super::rows::*;
-use crate::connection::{Close, ConnId, DurabilityChoice, ReplyMode};
+use crate::connection::{Close, ConnId, ReplyMode};
 use crate::executor::Executor;
-use holdfast_acl::UserId;
 use holdfast_resp::{Proto, parse_i64, write};
 
 fn ping(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
@@ -58,7 +57,7 @@ fn authenticate(
     match ex.access.users.authenticate(user, password) {
         Some(user) => {
             let c = &mut ex.core.conns[id];
-            (c.user, c.authenticated, c.was_authenticated) = (user, true, true);
+            c.auth.log_in(user);
             true
         }
         None => {
@@ -130,7 +129,7 @@ fn hello(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     {
         return;
     }
-    if !ex.core.conns[id].authenticated && !ex.access.needs_no_login() {
+    if !ex.core.conns[id].auth.is_authenticated() && !ex.access.needs_no_login() {
         return ex.core.reply_error(
             id,
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time",
@@ -145,7 +144,7 @@ fn hello(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let role = crate::path::leadership::role_name(ex);
     let c = &mut ex.core.conns[id];
     if let Some(name) = name {
-        c.name = name.into();
+        c.identity.set_name(name.into());
     }
     if let Some(proto) = proto {
         c.proto = proto;
@@ -211,18 +210,13 @@ fn reset(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     let c = &mut ex.core.conns[id];
     c.db = 0;
     c.proto = Proto::Resp2;
-    c.name = Box::default();
-    c.asking = false;
-    c.knows_slots = false;
-    c.no_evict = false;
-    c.no_touch = false;
-    c.import_source = false;
+    c.identity.set_name(Box::default());
+    c.options.reset();
     // A preceding `CLIENT REPLY SKIP` applies to this command too.
     if c.reply != ReplyMode::Skip {
         c.reply = ReplyMode::On;
     }
-    c.durability = DurabilityChoice::Server;
-    (c.user, c.authenticated) = (UserId::DEFAULT, authenticated);
+    c.auth.reset(authenticated);
     if may_answer {
         write::simple(&mut c.out.buf, "RESET");
     }
@@ -234,7 +228,7 @@ fn asking(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     if !ex.core.settings.cluster_enabled {
         return ex.core.reply_error(id, NO_CLUSTER);
     }
-    ex.core.conns[id].asking = true;
+    ex.core.conns[id].options.set_asking(true);
     write::ok(ex.core.out(id));
 }
 

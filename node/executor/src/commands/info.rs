@@ -379,7 +379,7 @@ fn clients(ex: &Executor, out: &mut String) {
             .core
             .conns
             .iter()
-            .filter(|c| !c.follows && !c.is_guest())
+            .filter(|c| !c.role.is_replica() && !c.is_guest())
             .count(),
         "cluster_connections" = 2 * nodes.saturating_sub(1),
         "maxclients" = ex.core.settings.maxclients,

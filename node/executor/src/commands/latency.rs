@@ -23,7 +23,7 @@ fn monitor(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
             .core
             .reply_error(id, "ERR MONITOR isn't allowed for DENY BLOCKING client");
     }
-    if !ex.core.conns[id].monitor {
+    if !ex.core.conns[id].role.is_monitor() {
         ex.core.start_monitoring(id);
         write::ok(ex.core.out(id));
     }

@@ -80,7 +80,7 @@ impl Overview {
             .map(|db| ex.core.engine.table_bytes(db))
             .sum();
         let backlog = ex.backlog_bytes();
-        let pending = ex.core.conns.iter().filter(|c| c.follows);
+        let pending = ex.core.conns.iter().filter(|c| c.role.is_replica());
         let pending = pending.map(|c| c.out.pending_bytes()).sum::<usize>() as u64;
         let ahead = ex.following.primary().map_or(0, |up| up.ahead.bytes());
         let (links, tables) = (ex.listeners.channels.link_bytes(), tables as u64);

@@ -21,15 +21,15 @@ const NOTHING_FORKED: &str = "ERR Nothing is forked here: use SCRIPT DEBUG SYNC 
 fn run_eval(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) {
     ex.core.feed_script(id, argv);
     let start = ex.core.out(id).len();
-    match ex.core.conns[id].debugging_refused {
+    match ex.core.conns[id].script_debug.is_refused() {
         true => ex.core.reply_error(id, NOTHING_FORKED),
         false => run_body(ex, id, argv, is_read_only),
     }
     let scripting = ex.core.is_scripting(id);
     let c = &mut ex.core.conns[id];
-    if c.debugging_refused || c.debugs && !scripting {
+    if c.script_debug.is_refused() || c.script_debug.is_on() && !scripting {
         // No session has begun, and the client must not take the error for its first words.
-        (c.debugging_refused, c.debugs) = (false, false);
+        c.script_debug.set(false);
         let end = b"*1\r\n+<endsession>\r\n";
         c.out.buf.splice(start..start, end.iter().copied());
         c.close_when(Close::AfterReplies);
@@ -52,7 +52,7 @@ fn run_body(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) {
 
 fn run_evalsha(ex: &mut Executor, id: ConnId, argv: &[&[u8]], is_read_only: bool) {
     ex.core.feed_script(id, argv);
-    if ex.core.conns[id].debugs {
+    if ex.core.conns[id].script_debug.is_on() {
         return ex
             .core
             .reply_error(id, "ERR Please use EVAL instead of EVALSHA for debugging");
@@ -169,17 +169,15 @@ fn script_debug(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             ex.core.reply_error(id, &text);
         }
         b"no" => {
-            let c = &mut ex.core.conns[id];
-            (c.debugs, c.debugging_refused) = (false, false);
+            ex.core.conns[id].script_debug.set(false);
             write::ok(ex.core.out(id));
         }
         b"sync" => {
-            let c = &mut ex.core.conns[id];
-            (c.debugs, c.debugging_refused) = (true, false);
+            ex.core.conns[id].script_debug.set(true);
             write::ok(ex.core.out(id));
         }
         b"yes" => {
-            ex.core.conns[id].debugging_refused = true;
+            ex.core.conns[id].script_debug.refuse();
             ex.core.reply_error(id, NOTHING_FORKED);
         }
         _ => ex.core.reply_error(id, "ERR Use SCRIPT DEBUG YES/SYNC/NO"),

@@ -6,7 +6,7 @@ use crate::executor::Executor;
 use holdfast_resp::write;
 
 fn multi(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    if ex.core.conns[id].multi.is_some() {
+    if ex.core.conns[id].transaction.is_open() {
         return ex.core.reply_error(id, "ERR MULTI calls can not be nested");
     }
     let c = &mut ex.core.conns[id];
@@ -14,7 +14,7 @@ fn multi(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
         db: c.db,
         ..Multi::default()
     };
-    (c.multi, c.had_multi) = (Some(Box::new(multi)), true);
+    c.transaction.begin(Box::new(multi));
     write::ok(ex.core.out(id));
 }
 
@@ -23,7 +23,7 @@ fn exec(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 }
 
 fn discard(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    if ex.core.conns[id].multi.is_none() {
+    if !ex.core.conns[id].transaction.is_open() {
         return ex.core.reply_error(id, "ERR DISCARD without MULTI");
     }
     ex.discard(id);
@@ -31,14 +31,14 @@ fn discard(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 }
 
 fn watch(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    if ex.core.conns[id].multi.is_some() {
+    if ex.core.conns[id].transaction.is_open() {
         return ex
             .core
             .reply_error(id, "ERR WATCH inside MULTI is not allowed");
     }
-    ex.core.conns[id].had_multi = true;
+    ex.core.conns[id].transaction.on_watch_command();
     // What is broken already cannot become whole.
-    if !ex.core.conns[id].watch_broken {
+    if !ex.core.conns[id].transaction.is_watch_broken() {
         for key in &argv[1..] {
             ex.listeners.watchers.watch(&mut ex.core, id, key);
         }

@@ -387,8 +387,8 @@ mod tests {
         // No room is kept for another one of this size.
         assert_eq!(
             t.ex.core.conns[id]
-                .large
-                .as_ref()
+                .input
+                .large()
                 .map_or(0, |l| l.capacity()),
             0
         );
@@ -436,8 +436,8 @@ mod tests {
         let id = t.connect();
         let room = |t: &Test| {
             t.ex.core.conns[id]
-                .large
-                .as_ref()
+                .input
+                .large()
                 .map_or(0, |l| l.capacity())
         };
         for _ in 0..3 {
@@ -455,7 +455,7 @@ mod tests {
             t.pass(100);
         }
         assert_eq!(room(&t), 0);
-        assert!(t.ex.core.conns[id].large.is_none());
+        assert!(t.ex.core.conns[id].input.large().is_none());
     }
 
     #[test]

@@ -1,7 +1,5 @@
 //! What a connection takes of memory, and how it gives some back.
 
-use super::large_argument::{Intake, LargeArguments};
-use super::query::{QUERY_IDLE_MS, shrink_query};
 use super::{Close, Connection};
 
 /// About what a watched key or a subscription takes beside the key or channel itself.
@@ -10,34 +8,13 @@ const NODE_BYTES: usize = 64;
 /// About what a prefix of `CLIENT TRACKING` takes beside itself.
 const PREFIX_BYTES: usize = 24;
 
-/// Gives back what is kept for large arguments and was not needed lately.
-pub fn shrink_large(large: &mut Option<Box<LargeArguments>>, idle_ms: u64) {
-    if let Some(some) = large {
-        some.shrink(idle_ms >= QUERY_IDLE_MS);
-        large.take_if(|large| large.capacity() == 0);
-    }
-}
-
 impl Connection {
-    /// Keeps bytes that cannot be executed yet.
-    pub(crate) fn keep_query(&mut self, data: &[u8]) {
-        self.intake().keep(data);
-        self.query_peak = self.query_peak.max(self.query.len());
-    }
-
-    /// Gives back what the query buffer has not needed lately.
-    pub(crate) fn shrink_query(&mut self, idle_ms: u64) {
-        let awaited = self.parser.awaited_bulk();
-        shrink_query(&mut self.query, &mut self.query_peak, awaited, idle_ms);
-        shrink_large(&mut self.large, idle_ms);
-    }
-
     /// Bytes that this client takes: its buffers, what it has queued, watches and listens to.
     pub(crate) fn memory(&self) -> usize {
         let subscriptions = self.subs.as_ref().map_or(0, |s| {
             s.channels.len() + s.patterns.len() + s.shard_channels.len()
         });
-        let multi = self.multi.as_ref().map_or(0, |m| {
+        let multi = self.transaction.multi().map_or(0, |m| {
             m.bytes + m.queue.len() * size_of::<crate::connection::choices::OwnedArgv>()
         });
         let tracking = self.tracking.as_ref().map_or(0, |t| {
@@ -59,22 +36,35 @@ impl Connection {
 
     /// Whether it is closed when clients take too much.
     pub(crate) fn is_evictable(&self) -> bool {
-        !self.no_evict && !self.follows && !self.internal && self.close != Close::Now
-    }
-}
-
-impl Connection {
-    /// What has come of it.
-    pub(crate) fn intake(&mut self) -> Intake<'_> {
-        Intake {
-            parser: &mut self.parser,
-            query: &mut self.query,
-            large: &mut self.large,
-        }
+        !self.options.no_evict()
+            && !self.role.is_replica()
+            && !self.role.is_import_link()
+            && self.close != Close::Now
     }
 
     /// Bytes that have come and wait to be executed.
     pub fn unexecuted_bytes(&self) -> usize {
-        self.query.len() + self.large.as_ref().map_or(0, |l| l.wire_bytes())
+        self.input.unexecuted_bytes()
+    }
+
+    /// Length of the query buffer, or of an I/O thread's.
+    pub(crate) fn query_len(&self) -> usize {
+        match self.out.elsewhere_query() {
+            Some((len, _)) if len > 0 => len,
+            _ => self.input.reported_len(),
+        }
+    }
+
+    /// Room in the query buffer, for large arguments, and in the buffer of an I/O thread.
+    pub(crate) fn query_free(&self) -> usize {
+        let elsewhere = self.out.elsewhere_query();
+        self.input.spare_capacity()
+            + elsewhere.map_or(0, |(len, capacity)| capacity.saturating_sub(len))
+    }
+
+    /// What the query buffer takes.
+    pub(crate) fn query_capacity(&self) -> usize {
+        let elsewhere = self.out.elsewhere_query().map_or(0, |(_, n)| n);
+        self.input.capacity() + elsewhere
     }
 }

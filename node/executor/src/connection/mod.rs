@@ -1,5 +1,7 @@
 //! One client's state: what it has sent, what it is to be sent, and what it has chosen.
 
+pub(crate) mod activity;
+pub(crate) mod auth;
 pub(crate) mod batch;
 pub(crate) mod choices;
 pub(crate) mod dirty;
@@ -7,32 +9,43 @@ pub(crate) mod flow;
 pub(crate) mod guest;
 pub(crate) mod held;
 pub(crate) mod id;
+pub(crate) mod identity;
 pub(crate) mod in_turn;
+pub(crate) mod input;
 pub(crate) mod large_argument;
 pub(crate) mod memory;
+pub(crate) mod options;
 pub(crate) mod output;
 pub(crate) mod passed;
 pub(crate) mod passing;
 pub(crate) mod query;
 pub(crate) mod replies;
+pub(crate) mod role;
 pub(crate) mod side;
 pub(crate) mod text;
 pub(crate) mod tracking;
+pub(crate) mod transaction;
 
 pub use choices::{DurabilityChoice, OwnedArgv, ReplyMode};
 pub use id::ConnId;
+pub use transaction::{Multi, Watched};
 
-use holdfast_acl::UserId;
+use activity::Activity;
+use auth::Auth;
 use holdfast_cluster_bus::Reach;
 use holdfast_engine::{Type, Wakes};
-use holdfast_resp::{Proto, RequestParser};
+use holdfast_resp::Proto;
+use identity::Identity;
 use in_turn::InTurn;
-use large_argument::told_query_len;
+use input::Input;
+use options::{Options, ScriptDebug};
 use output::Output;
+use role::Role;
 use side::Side;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
+use transaction::Transaction;
 
 /// Held replies of one connection beyond which its commands wait.
 pub const HELD_PER_CONNECTION_MAX: usize = 16 * 1024;
@@ -143,27 +156,6 @@ pub struct Blocked {
     pub is_silent: bool,
 }
 
-/// Commands between `MULTI` and `EXEC`.
-#[derive(Debug, Default)]
-pub struct Multi {
-    pub queue: Vec<OwnedArgv>,
-    /// One of them was refused: `EXEC` answers `EXECABORT`.
-    pub aborted: bool,
-    /// Bytes of the queue, for the client's limits.
-    pub bytes: usize,
-    /// The database that the next command of the queue will find selected.
-    pub db: u16,
-}
-
-/// What a key was when it was watched.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Watched {
-    Present,
-    Absent,
-    /// Perhaps in memory still, though its time had passed. Its deletion is no change.
-    Expired,
-}
-
 #[derive(Debug, Default)]
 pub struct Subscriptions {
     /// `SUBSCRIBE`
@@ -186,6 +178,8 @@ impl Subscriptions {
     }
 }
 
+/// One client. Related fields are grouped into parts that keep their own invariants. The parts are
+/// separate fields so that a command can borrow several of them at once.
 #[derive(Debug)]
 pub struct Connection {
     /// Which connection of the process.
@@ -194,16 +188,8 @@ pub struct Connection {
     pub id: u64,
     /// Where it comes from.
     pub info: AcceptInfo,
-    /// Bytes received and not yet consumed.
-    pub query: Vec<u8>,
-    /// Large arguments of the command that begins there, which lie elsewhere.
-    pub large: Option<Box<crate::connection::large_argument::LargeArguments>>,
-    /// The most bytes that were in there, or passed by it, since the last look at its size.
-    pub(crate) query_peak: usize,
-    /// What its commands take while they are executed, which are not in `query` then.
-    pub batch_bytes: usize,
-    /// Finds the next command in them.
-    pub parser: RequestParser,
+    /// Received bytes that have not been executed.
+    pub input: Input,
     /// Bytes to be sent.
     pub out: Output,
     /// What it waits for.
@@ -216,86 +202,23 @@ pub struct Connection {
     pub(crate) in_turn: Option<Box<InTurn>>,
     /// Whether it is to be closed.
     pub close: Close,
-    /// The client has closed its sending side. It is closed once it has its replies.
-    pub(crate) input_over: bool,
     pub proto: Proto,
     pub db: u16,
-    pub user: UserId,
-    /// Whether it may do more than authenticate.
-    pub authenticated: bool,
-    /// Whether it ever was.
-    pub was_authenticated: bool,
+    pub auth: Auth,
     /// `CLIENT REPLY`
     pub reply: ReplyMode,
-    /// Set by `ASKING` for the next command.
-    pub asking: bool,
-    /// `READONLY`
-    pub readonly: bool,
-    /// It has asked which node has which slots: it can be sent to them.
-    pub knows_slots: bool,
-    /// `CLIENT DURABILITY`
-    pub durability: DurabilityChoice,
-    /// `CLIENT NO-EVICT`
-    pub no_evict: bool,
-    /// `CLIENT NO-TOUCH`
-    pub no_touch: bool,
-    /// Its library reads replies of searches only as valkey-search sends them: without the maps of RESP3.
-    pub wants_flat_search: bool,
-    /// `CLIENT IMPORT-SOURCE`
-    pub import_source: bool,
-    /// `CLIENT CAPA redirect`
-    pub capa_redirect: bool,
-    /// A slot migration's link to a source: its commands are effects, not requests.
-    pub internal: bool,
-    /// A slot migration's link to a target, as it is shown.
-    pub exports: bool,
-    /// The link to this replica's primary, as it is shown.
-    pub is_primary: bool,
-    /// It is sent the effects, or is about to be.
-    pub follows: bool,
+    pub options: Options,
+    pub(crate) role: Role,
     /// What it has to do with other nodes, which execute commands for it or send them.
     pub(crate) passing: Option<Box<Side>>,
-    /// `MONITOR`
-    pub monitor: bool,
-    /// `SCRIPT DEBUG SYNC`: its next script stops at each line.
-    pub debugs: bool,
-    /// It has asked to debug in a way that there is not: its next script must not run as if it had not asked.
-    pub debugging_refused: bool,
-    /// A transaction under way.
-    pub multi: Option<Box<Multi>>,
-    /// It has begun a transaction or watched a key at some time: Valkey tells of it from then on.
-    pub had_multi: bool,
-    /// Watched keys, with what each was when it was watched.
-    pub watched: BTreeMap<(u16, Box<[u8]>), Watched>,
-    /// A watched key has changed.
-    pub watch_broken: bool,
+    pub(crate) script_debug: ScriptDebug,
+    pub transaction: Transaction,
     /// `CLIENT TRACKING`, if it is on.
     pub tracking: Option<Box<crate::connection::tracking::ClientTracking>>,
     /// Subscriptions, if it has any.
     pub subs: Option<Box<Subscriptions>>,
-    /// `CLIENT SETNAME`
-    pub name: Box<[u8]>,
-    /// `CLIENT SETINFO`
-    pub lib: BTreeMap<&'static str, Box<[u8]>>,
-    /// When it connected, by the wall clock, in milliseconds.
-    pub created_ms: u64,
-    /// When it last sent something, or took a part of a reply, by the monotonic clock in
-    /// milliseconds.
-    pub last_seen_ms: u64,
-    /// Bytes of a command and of replies that were on their way at the last look.
-    pub(crate) in_transit: usize,
-    /// What [`Connection::bytes_out`] was at the last look.
-    pub(crate) bytes_out_seen: u64,
-    /// When it was found to have got something since the look before, by the monotonic clock in
-    /// milliseconds.
-    pub(crate) answered_ms: u64,
-    /// Since when its output has been above the soft limit.
-    pub soft_limit_since_ms: Option<u64>,
-    /// The last command, as an id of the command table.
-    pub last_command: u16,
-    pub commands: u64,
-    pub bytes_in: u64,
-    pub bytes_out: u64,
+    pub(crate) identity: Identity,
+    pub activity: Activity,
     /// Position behind its last write, for `WAIT`.
     pub last_write: crate::journal::JournalPos,
     /// What it took of memory when it was last looked at, as far as it counts for `maxmemory-clients`.
@@ -310,7 +233,7 @@ impl Connection {
     /// The protocol of its reply to a data command.
     #[inline]
     pub(crate) fn proto_for(&self, spec: &holdfast_engine::CommandSpec) -> Proto {
-        match self.wants_flat_search && spec.module_category == Some("search") {
+        match self.options.wants_flat_search() && spec.module_category == Some("search") {
             true => Proto::Resp2,
             false => self.proto,
         }
@@ -321,59 +244,26 @@ impl Connection {
             conn,
             id,
             info,
-            query: Vec::new(),
-            large: None,
-            batch_bytes: 0,
-            query_peak: 0,
-            parser: RequestParser::new(),
+            input: Input::default(),
             out: Output::default(),
             state: State::Ready,
             waits_since_ms: None,
             held_back: false,
             in_turn: None,
             close: Close::Open,
-            input_over: false,
             proto: Proto::Resp2,
             db: 0,
-            user: UserId::DEFAULT,
-            authenticated: false,
-            was_authenticated: false,
+            auth: Auth::default(),
             reply: ReplyMode::On,
-            asking: false,
-            readonly: false,
-            knows_slots: false,
-            durability: DurabilityChoice::Server,
-            no_evict: false,
-            no_touch: false,
-            wants_flat_search: false,
-            import_source: false,
-            capa_redirect: false,
-            internal: false,
-            exports: false,
-            is_primary: false,
-            follows: false,
+            options: Options::default(),
+            role: Role::default(),
             passing: None,
-            monitor: false,
-            debugs: false,
-            debugging_refused: false,
-            multi: None,
-            had_multi: false,
-            watched: BTreeMap::new(),
-            watch_broken: false,
+            script_debug: ScriptDebug::default(),
+            transaction: Transaction::default(),
             tracking: None,
             subs: None,
-            name: Box::default(),
-            lib: BTreeMap::new(),
-            created_ms: unix_ms,
-            last_seen_ms: mono_ms,
-            in_transit: 0,
-            bytes_out_seen: 0,
-            answered_ms: mono_ms,
-            soft_limit_since_ms: None,
-            last_command: u16::MAX,
-            commands: 0,
-            bytes_in: 0,
-            bytes_out: 0,
+            identity: Identity::new(unix_ms),
+            activity: Activity::new(mono_ms),
             last_write: Default::default(),
             noted_bytes: 0,
             dirty: false,
@@ -393,40 +283,13 @@ impl Connection {
 
     /// The database that its next command will find selected when it is executed.
     pub fn next_db(&self) -> u16 {
-        self.multi.as_ref().map_or(self.db, |multi| multi.db)
+        self.transaction.multi().map_or(self.db, |multi| multi.db)
     }
 
     /// Whether its next command may be executed.
     #[inline]
     pub fn is_ready(&self) -> bool {
         matches!(self.state, State::Ready) && self.close == Close::Open && !self.is_full()
-    }
-
-    /// Length of the query buffer, or of an I/O thread's.
-    pub(crate) fn query_len(&self) -> usize {
-        match self.out.elsewhere_query() {
-            Some((len, _)) if len > 0 => len,
-            _ => told_query_len(&self.query, self.large.as_deref(), &self.parser),
-        }
-    }
-
-    /// Room in the query buffer, for large arguments, and in the buffer of an I/O thread.
-    pub(crate) fn query_free(&self) -> usize {
-        let elsewhere = self.out.elsewhere_query();
-        let large = self
-            .large
-            .as_ref()
-            .map_or(0, |l| l.capacity() - l.wire_bytes().min(l.capacity()));
-        self.query.capacity() - self.query.len()
-            + large
-            + elsewhere.map_or(0, |(len, capacity)| capacity.saturating_sub(len))
-    }
-
-    /// What the query buffer takes.
-    pub(crate) fn query_capacity(&self) -> usize {
-        let elsewhere = self.out.elsewhere_query().map_or(0, |(_, n)| n);
-        let large = self.large.as_ref().map_or(0, |l| l.capacity());
-        self.query.capacity() + large + self.batch_bytes + elsewhere
     }
 
     /// Bytes of the arguments of a command that waits.
@@ -505,7 +368,7 @@ impl Connections {
     pub(crate) fn script(&mut self) -> &mut Connection {
         self.script.get_or_insert_with(|| {
             let mut c = Connection::new(ConnId::SCRIPT, 0, AcceptInfo::default(), 0, 0);
-            c.authenticated = true;
+            c.auth.reset(true);
             // No driver is to look at it.
             c.dirty = true;
             Box::new(c)

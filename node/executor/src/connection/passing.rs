@@ -29,7 +29,7 @@ impl Connection {
 
     /// How many keys it watches, wherever they are.
     pub(crate) fn watched_keys(&self) -> usize {
-        self.watched.len() + self.passed().map_or(0, |it| it.watched.len())
+        self.transaction.watched().len() + self.passed().map_or(0, |it| it.watched.len())
     }
 
     /// Whether another node has a command of it that may wait for a key.

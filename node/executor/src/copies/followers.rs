@@ -62,7 +62,7 @@ impl Executor {
     /// A follower has sent a command that is answered. Its connection has no place for replies.
     #[cold]
     pub(crate) fn on_reply_to_follower(&mut self, id: ConnId, reply: &[u8]) {
-        let name = match self.core.conns.get(id).map(|c| c.last_command) {
+        let name = match self.core.conns.get(id).map(|c| c.activity.last_command()) {
             None | Some(u16::MAX) => "<unknown>".to_owned(),
             Some(n) => self.core.table.entry(n).full_name.clone(),
         };

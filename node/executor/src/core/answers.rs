@@ -3,7 +3,7 @@
 use super::Core;
 use crate::connection::output::{HeldKind, UNIT_END};
 use crate::connection::replies::Replies;
-use crate::connection::{Close, ConnId, Connection, Multi, ReplyMode, State};
+use crate::connection::{Close, ConnId, Connection, ReplyMode, State};
 use crate::journal::JournalPos;
 use crate::table::{Entry, Special};
 use crate::texts::as_redis;
@@ -14,7 +14,11 @@ use std::borrow::Cow;
 
 impl Core {
     pub(crate) fn mark_transaction_failed(&mut self, id: ConnId) {
-        if let Some(m) = self.conns.get_mut(id).and_then(|c| c.multi.as_mut()) {
+        if let Some(m) = self
+            .conns
+            .get_mut(id)
+            .and_then(|c| c.transaction.multi_mut())
+        {
             m.aborted = true;
         }
     }
@@ -173,7 +177,7 @@ impl Core {
         let now_ms = self.now.mono_ms();
         for id in self.dirty.iter() {
             if let Some(c) = self.conns.get_mut(*id)
-                && !c.follows
+                && !c.role.is_replica()
                 && c.out.hold_rest(needs, now_ms)
             {
                 self.holding.add(c);
@@ -293,7 +297,9 @@ impl Core {
         let Some(c) = self.conns.get_mut(id) else {
             return;
         };
-        let multi = c.multi.get_or_insert_with(|| Box::new(Multi::default()));
+        let Some(multi) = c.transaction.multi_mut() else {
+            return;
+        };
         if entry.spec.name == "select"
             && let Some(db) = argv.get(1).and_then(|db| holdfast_resp::parse_i64(db))
         {
@@ -320,7 +326,7 @@ impl Core {
 }
 
 pub(crate) fn limit_of(settings: &Settings, c: &Connection) -> OutputLimit {
-    if c.follows {
+    if c.role.is_replica() {
         settings.output_replica
     } else if c.is_subscriber() {
         settings.output_pubsub

@@ -18,7 +18,7 @@ impl Core {
             c.last_write = d.needs;
             self.shard.commits.note_write(d.needs);
         }
-        let kind = match c.durability {
+        let kind = match c.options.durability() {
             DurabilityChoice::Async => HeldKind::Free,
             _ if d.wrote => HeldKind::Write,
             _ if d.read => HeldKind::Read,
@@ -185,7 +185,7 @@ impl Core {
     /// written without one. So it waits for that. Returns false if nobody knows what has become of
     /// these writes, and has said so.
     pub(crate) fn may_speak_of_silent_writes(&mut self, id: ConnId) -> bool {
-        let waits = |c: &&Connection| c.durability != DurabilityChoice::Async;
+        let waits = |c: &&Connection| c.options.durability() != DurabilityChoice::Async;
         let last = self.conns.get(id).filter(waits).map(|c| c.last_write);
         let Some(last) =
             last.filter(|last| self.shard.gated && *last > self.shard.journal.durable())

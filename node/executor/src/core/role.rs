@@ -30,7 +30,7 @@ impl Core {
         let Some(c) = self.conns.get_mut(id) else {
             return;
         };
-        match (std::mem::replace(&mut c.readonly, readonly), readonly) {
+        match (c.options.replace_readonly(readonly), readonly) {
             (false, true) => self.shard.readers += 1,
             (true, false) => self.shard.readers = self.shard.readers.saturating_sub(1),
             _ => return,
@@ -90,7 +90,7 @@ impl Core {
     /// given up then. Before that it may answer in time.
     pub(crate) fn would_wait_in_vain(&self, id: ConnId, may_write: bool) -> bool {
         // Under `CLIENT DURABILITY async` it would not wait.
-        let waits = |c: &Connection| c.durability != DurabilityChoice::Async;
+        let waits = |c: &Connection| c.options.durability() != DurabilityChoice::Async;
         // A script is refused as a whole. One that has begun goes on.
         id != ConnId::SCRIPT
             && self.has_quorum_stopped(may_write)

@@ -70,7 +70,7 @@ impl Followers {
             let mut silent_s = now_s.saturating_sub(f.acked_at_s);
             if let Some(c) = core.conns.get(*id) {
                 // While it loads its file it sends empty lines.
-                silent_s = silent_s.min(now.saturating_sub(c.last_seen_ms) / 1000);
+                silent_s = silent_s.min(c.activity.idle_ms(now) / 1000);
             }
             let late = f.is_to_answer() && silent_s > timeout_s;
             // The stream is kept for it alone.

@@ -48,7 +48,7 @@ impl Followers {
         let has_begun = needs_stream && self.begin_stream(core);
         if let Some(c) = core.conns.get_mut(id) {
             c.reply = ReplyMode::Off;
-            c.follows = true;
+            c.role.mark_replica();
         }
         has_begun
     }
@@ -235,7 +235,7 @@ fn suppress_replies(core: &mut Core, id: ConnId) {
     core.current.note_push();
     if let Some(c) = core.conns.get_mut(id) {
         c.reply = ReplyMode::Off;
-        c.follows = true;
+        c.role.mark_replica();
     }
     core.mark_dirty(id);
 }

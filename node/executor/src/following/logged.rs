@@ -516,7 +516,7 @@ impl Following {
 
 /// Whether `holdfast migrate` is refused only because the shard has keys.
 pub(crate) fn is_moving_clients(core: &Core, id: ConnId, reason: &str) -> bool {
-    let moves = (core.conns.get(id)).is_some_and(|c| c.name.starts_with(MOVES_CLIENTS));
+    let moves = (core.conns.get(id)).is_some_and(|c| c.identity.name().starts_with(MOVES_CLIENTS));
     // Another shard would have keys that the server to be followed lacks.
     let slots = core.shard.journal.slots().map(|slots| slots.owned().len());
     let has_all = !core.settings.cluster_enabled || slots == Some(SLOTS.into());

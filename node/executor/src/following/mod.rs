@@ -194,7 +194,8 @@ impl Following {
         let peer = ip.map(|ip| SocketAddr::new(ip, up.port));
         let (client, begun_ms) = up.client;
         let mut c = Connection::link(client, peer, begun_ms, up.heard_ms);
-        (c.is_primary, c.db) = (true, up.stream.db);
+        c.role.mark_primary();
+        c.db = up.stream.db;
         Some(c)
     }
 

@@ -241,7 +241,7 @@ impl Waiting {
     /// Makes a client wait for keys (possibly none) or a deadline.
     pub(crate) fn wait(&mut self, core: &mut Core, id: ConnId, db: u16, mut blocked: Blocked) {
         if let Some(c) = core.conns.get_mut(id)
-            && c.input_over
+            && c.input.is_over()
         {
             // As in `on_input_over`.
             c.close_when(Close::AfterReplies);
@@ -475,7 +475,7 @@ impl Waiting {
                 Some((
                     c.conn,
                     key_slot(blocked.keys.first()?),
-                    writes || !c.readonly || is_serving,
+                    writes || !c.options.readonly() || is_serving,
                 ))
             }
             _ => None,
@@ -508,7 +508,7 @@ impl Waiting {
             let owner = routing.owner(slot).map(|owner| owner.node);
             owner == Some(routing.me)
                 || routing.importing.contains_key(&slot)
-                || c.readonly && !writes && owner.is_some() && owner == routing.primary
+                || c.options.readonly() && !writes && owner.is_some() && owner == routing.primary
         };
         let mut ended = Vec::new();
         for c in core.conns.iter() {
@@ -550,7 +550,7 @@ impl Waiting {
             .extract_if(.., |d| leads || now_ms >= d.until_ms || is_known(d.slot));
         let ready: Vec<ConnId> = ready.map(|d| d.conn).collect();
         for id in ready {
-            match core.conns.get(id).is_some_and(|c| c.input_over) {
+            match core.conns.get(id).is_some_and(|c| c.input.is_over()) {
                 // As in `on_input_over`: it would take an element for nobody.
                 true => core.close_client(id, Close::AfterReplies),
                 false => core.postponed.park(id),
@@ -578,8 +578,8 @@ impl Waiting {
             let argv: SmallVec<[&[u8]; 16]> = blocked.argv.iter().map(|a| &a[..]).collect();
             let entry = core.table.find(&argv)?;
             let has_keys = !blocked.keys.is_empty();
-            let stays = has_keys && c.readonly && !entry.spec.flags.has(Flags::WRITE);
-            (!stays).then_some((c.conn, c.capa_redirect && has_keys))
+            let stays = has_keys && c.options.readonly() && !entry.spec.flags.has(Flags::WRITE);
+            (!stays).then_some((c.conn, c.options.capa_redirect() && has_keys))
         };
         let ids: Vec<(ConnId, bool)> = core.conns.iter().filter_map(waits).collect();
         for (id, goes_on) in ids {

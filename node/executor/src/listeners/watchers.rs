@@ -57,9 +57,9 @@ impl Watchers {
                     continue;
                 };
                 // A key that is absent before and after may have been there in between.
-                match c.watched.get_mut(&key) {
+                match c.transaction.watched_mut(&key) {
                     Some(was) if absent && *was == Watched::Expired => *was = Watched::Absent,
-                    _ => c.watch_broken = true,
+                    _ => c.transaction.break_watch(),
                 }
             }
         }
@@ -76,9 +76,9 @@ impl Watchers {
                     };
                     // A key that was absent before and is now is no other. One whose time has
                     // passed may have come in its place.
-                    match c.watched.get_mut(key) {
+                    match c.transaction.watched_mut(key) {
                         Some(was) if absent && *was != Watched::Present => *was = Watched::Expired,
-                        _ => c.watch_broken = true,
+                        _ => c.transaction.break_watch(),
                     }
                 }
             }
@@ -101,7 +101,7 @@ impl Watchers {
             }
             for id in ids {
                 if let Some(c) = conns.get_mut(*id) {
-                    c.watch_broken = true;
+                    c.transaction.break_watch();
                 }
             }
         }
@@ -122,10 +122,9 @@ impl Watchers {
             return;
         };
         let key = (db, Box::from(key));
-        if c.watched.contains_key(&key) {
+        if !c.transaction.watch(&key, was) {
             return;
         }
-        c.watched.insert(key.clone(), was);
         self.add(key, id);
         core.interest.watches = true;
         core.update_tracking();
@@ -136,11 +135,11 @@ impl Watchers {
         let Some(c) = core.conns.get_mut(id) else {
             return;
         };
-        c.watch_broken = false;
-        if c.watched.is_empty() {
+        let watched = c.transaction.unwatch();
+        if watched.is_empty() {
             return;
         }
-        for key in std::mem::take(&mut c.watched).into_keys() {
+        for key in watched.into_keys() {
             self.remove(&key, id);
         }
         core.interest.watches = !self.is_empty();
@@ -154,7 +153,8 @@ pub(crate) fn watched_key_expired(core: &mut Core, id: ConnId) -> bool {
         return false;
     };
     let keys: Vec<(u16, Box<[u8]>)> = c
-        .watched
+        .transaction
+        .watched()
         .iter()
         .filter(|(_, was)| **was == Watched::Present)
         .map(|(key, _)| key.clone())

@@ -101,7 +101,7 @@ impl ExecMigrations {
         let Some(c) = core.conns.get_mut(conn) else {
             return false;
         };
-        c.internal = true;
+        c.role.mark_import_link();
         let import = Import {
             job,
             slots: slots.to_set(),
@@ -351,7 +351,10 @@ impl ExecMigrations {
             let (executed, committed) = (import.executed, import.reported);
             import.window.learn(executed, committed, now_ms);
             // The job would end if nothing were heard of it for long.
-            let seen_ms = core.conns.get(*conn).map_or(0, |c| c.last_seen_ms);
+            let seen_ms = core
+                .conns
+                .get(*conn)
+                .map_or(0, |c| c.activity.last_seen_ms());
             let is_coming = import.waits || seen_ms > import.told_ms;
             if import.waits && !import.is_ahead() {
                 // Tried again once. It may have to wait for something else now.

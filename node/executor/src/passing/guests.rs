@@ -68,11 +68,12 @@ impl Passing {
             return Ok(());
         };
         (c.db, c.proto) = (choices.db, choices.proto);
-        (c.durability, c.no_touch) = (choices.durability, choices.no_touch);
-        c.import_source = choices.import_source;
-        c.wants_flat_search = choices.wants_flat_search;
-        c.asking = choices.is_asking;
-        c.name = choices.name;
+        c.options.set_durability(choices.durability);
+        c.options.set_no_touch(choices.no_touch);
+        c.options.set_import_source(choices.import_source);
+        c.options.set_wants_flat_search(choices.wants_flat_search);
+        c.options.set_asking(choices.is_asking);
+        c.identity.set_name(choices.name);
         if choices.has_written {
             c.last_write = c.last_write.max(position);
         }
@@ -108,9 +109,9 @@ impl Passing {
         };
         let id = core.conns.insert(|id| {
             let mut c = Connection::new(id, client, info, unix_ms, mono_ms);
-            (c.authenticated, c.was_authenticated) = (true, true);
+            c.auth.log_in(UserId::DEFAULT);
             // Its own node limits what it takes.
-            c.no_evict = true;
+            c.options.set_no_evict(true);
             c.passing = Some(Box::new(Side::Guest(Guest {
                 link,
                 session,
@@ -155,9 +156,9 @@ impl Passing {
         }
         guest.unread += sent;
         c.out.on_written(sent);
-        c.bytes_out += sent as u64;
+        c.activity.on_sent(sent);
         // Replies may have been replaced by short errors since the guest had to stop.
-        let may_go_on = sent > 0 && !c.query.is_empty() && c.out.pending_bytes() < WINDOW_BYTES;
+        let may_go_on = sent > 0 && !c.input.is_empty() && c.out.pending_bytes() < WINDOW_BYTES;
         // Not because its client sends nothing more: its own node may have more commands of it.
         let is_closed = c.close == Close::Now || c.close == Close::AfterReplies && c.out.is_empty();
         let mut is_over = false;
@@ -201,7 +202,7 @@ fn admit_guest(core: &mut Core, access: &Access, id: ConnId) {
         found.filter(|(_, rules)| rules.is_enabled() && (!is_free || rules.needs_no_password()));
     let user = user.map(|(user, _)| user);
     guest.has_unknown_user = user.is_none();
-    c.user = user.unwrap_or(UserId::DEFAULT);
+    c.auth.act_as(user.unwrap_or(UserId::DEFAULT));
 }
 
 /// So many bytes have reached the client of a guest.

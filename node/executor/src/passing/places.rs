@@ -88,7 +88,7 @@ pub(crate) fn may_be_delayed(entry: &Entry, argv: &[&[u8]], is_last: bool) -> bo
 pub(crate) fn ends_watches(c: &Connection, entry: &Entry) -> bool {
     match entry.spec.name {
         "reset" => true,
-        "exec" | "discard" => c.multi.is_some(),
+        "exec" | "discard" => c.transaction.is_open(),
         _ => false,
     }
 }
@@ -101,14 +101,24 @@ pub(crate) fn is_queued(entry: &Entry) -> bool {
 /// Whether this node of a cluster passes on what clients of clusters would be sent elsewhere with: not for a client that has shown
 /// that it is one.
 pub(crate) fn passes_for(core: &Core, c: &Connection) -> bool {
-    core.settings.passes_on && !c.readonly && !c.asking && !c.knows_slots && !c.is_guest()
+    core.settings.passes_on
+        && !c.options.readonly()
+        && !c.options.asking()
+        && !c.options.knows_slots()
+        && !c.is_guest()
 }
 
 /// The slot that a client watches keys in. All its commands have to be about that one, since one node has to judge the transaction.
 pub(crate) fn watched_slot(core: &Core, id: ConnId) -> Option<u16> {
     let c = core.conns.get(id).filter(|c| passes_for(core, c))?;
-    let is_over = c.watch_broken || c.multi.as_ref().is_some_and(|multi| multi.aborted);
-    let here = || c.watched.keys().next().map(|(_, key)| key_slot(key));
+    let is_over = c.transaction.is_doomed();
+    let here = || {
+        c.transaction
+            .watched()
+            .keys()
+            .next()
+            .map(|(_, key)| key_slot(key))
+    };
     let elsewhere = || c.passed().and_then(Passed::watched_slot);
     here().or_else(elsewhere).filter(|_| !is_over)
 }
@@ -116,7 +126,7 @@ pub(crate) fn watched_slot(core: &Core, id: ConnId) -> Option<u16> {
 /// Where a client finds the primary that can be sent there (`CLIENT CAPA redirect`).
 pub(crate) fn redirection_of(core: &Core, id: ConnId) -> Option<(String, u16)> {
     let c = core.conns.get(id)?;
-    let may_go = c.capa_redirect && !c.awaits_primary();
+    let may_go = c.options.capa_redirect() && !c.awaits_primary();
     let primary = may_go.then(|| primary_of_clients(core))??;
     let (host, port) = primary.place_for(c.info.reach());
     Some((host.to_owned(), port))
@@ -135,11 +145,13 @@ pub(crate) fn goes_to_primary(
     if entry.special != Special::Exec {
         return must_go(core, scripts, id, entry, argv);
     }
-    let Some(multi) = c.multi.as_deref() else {
+    let Some(multi) = c.transaction.multi() else {
         return false;
     };
     let watches = matches!(c.passing.as_deref(), Some(Side::Client(it)) if it.watches());
-    !multi.aborted && !c.watch_broken && (watches || any_must_go(core, scripts, id, multi))
+    !multi.aborted
+        && !c.transaction.is_watch_broken()
+        && (watches || any_must_go(core, scripts, id, multi))
 }
 
 fn any_must_go(core: &Core, scripts: &Scripts, id: ConnId, multi: &Multi) -> bool {
@@ -163,7 +175,7 @@ pub(crate) fn must_go(
         let reads = matches!(entry.run, Run::Data(_)) || entry.runs_scripts;
         has_data && reads && !may_write(entry, scripts.flags_of(core, entry, argv))
     };
-    let is_reader = core.conns.get(id).is_some_and(|c| c.readonly);
+    let is_reader = core.conns.get(id).is_some_and(|c| c.options.readonly());
     // `SCRIPT KILL` and the like are meant for the script that runs here, if there is one.
     let controls_script = || {
         let is_control = entry.spec.flags.has(Flags::ALLOW_BUSY);

@@ -100,7 +100,9 @@ impl Passing {
             .passed()
             .filter(|it| it.session.is_some_and(|it| it.to != to));
         if let Some(passed) = passed {
-            c.watch_broken |= passed.has_watched();
+            if passed.has_watched() {
+                c.transaction.break_watch();
+            }
             self.leave_primary(core, id);
         }
     }
@@ -288,7 +290,9 @@ impl Passing {
         };
         let was_full = passed.is_full();
         // Whoever has been told that a key is watched hears from EXEC that it has changed.
-        c.watch_broken |= passed.has_watched();
+        if passed.has_watched() {
+            c.transaction.break_watch();
+        }
         if end.begun == u64::MAX {
             let sent = passed.queue.iter_mut().take(passed.sent);
             sent.for_each(|command| command.losses = command.losses.saturating_add(1));
@@ -317,7 +321,7 @@ impl Passing {
         };
         // Libraries know what a lost connection means: nobody can say what has become of the last commands. Workers end with an error
         // that they do not know. Whoever has chosen a durability knows it, but no command takes an element for somebody who is told so.
-        let knows = c.durability == DurabilityChoice::Quorum;
+        let knows = c.options.durability() == DurabilityChoice::Quorum;
         let closes = |command: &Command| command.is_once && (command.blocks || !knows);
         if is_cut || passed.queue.iter().take(lost).any(closes) {
             // The connection is still there at the end of the turn, when waiting commands are sent.

@@ -45,11 +45,11 @@ impl Chosen {
             asks,
             db: c.db,
             proto: c.proto,
-            durability: c.durability,
-            no_touch: c.no_touch,
-            wants_flat_search: c.wants_flat_search,
-            import_source: c.import_source,
-            user: c.user,
+            durability: c.options.durability(),
+            no_touch: c.options.no_touch(),
+            wants_flat_search: c.options.wants_flat_search(),
+            import_source: c.options.import_source(),
+            user: c.auth.user(),
         }
     }
 }
@@ -73,7 +73,7 @@ impl Passing {
         // To say something twice would be as bad as to write it.
         let mut says = entry.spec.flags.has(Flags::PUBSUB);
         let queue = match is_exec {
-            true => core.conns.get_mut(id).and_then(|c| c.multi.take()),
+            true => core.conns.get_mut(id).and_then(|c| c.transaction.take()),
             false => None,
         };
 
@@ -88,7 +88,7 @@ impl Passing {
         let Some(c) = core.conns.get_mut(id) else {
             return;
         };
-        c.commands += 1;
+        c.activity.count_commands(1);
         let since_ms = c.waits_since_ms.unwrap_or(now_ms);
         let is_silent = c.reply != ReplyMode::On;
         let is_tracking = c.tracking.is_some();
@@ -176,7 +176,7 @@ impl Passing {
         };
         let asks = c.passed().is_some_and(|passed| passed.asked.is_some());
         let (chosen, peer) = (Chosen::of(c, asks), c.info.peer);
-        let (name, input_over) = (&c.name, c.input_over);
+        let (name, input_over) = (c.identity.name(), c.input.is_over());
         let Some(Side::Client(passed)) = c.passing.as_deref_mut() else {
             return;
         };
@@ -221,7 +221,7 @@ impl Passing {
                 is_asking: asks,
                 waited_ms: first.map_or(0, |it| now_ms.saturating_sub(it.since_ms)),
                 user: user.map(|user| user.name().into()).unwrap_or_default(),
-                name: name.clone(),
+                name: name.into(),
                 peer: peer
                     .map(|peer| peer.to_string().into_bytes().into())
                     .unwrap_or_default(),

@@ -219,7 +219,7 @@ impl Executor {
             None => b.on_timeout.clone(),
         };
         let leads = self.core.leads();
-        let durability = self.core.conns.get(id).map(|c| c.durability);
+        let durability = self.core.conns.get(id).map(|c| c.options.durability());
         if self.core.shard.gated
             && leads
             && waits_for_key

@@ -3,7 +3,6 @@
 use crate::connection::{Close, ConnId, Connection, State};
 use crate::core::answers::limit_of;
 use crate::executor::Executor;
-use holdfast_config::OutputLimit;
 
 impl Executor {
     /// Notes what the clients take that were looked at in this turn, and closes the largest ones if it is too much.
@@ -42,19 +41,18 @@ impl Executor {
         for c in some {
             // A long command takes a slow network minutes, and so does a long reply. An I/O thread
             // says nothing of either before it is whole.
-            let unsent = if c.follows { 0 } else { c.out.pending_bytes() };
+            let unsent = if c.role.is_replica() {
+                0
+            } else {
+                c.out.pending_bytes()
+            };
             let in_transit = c.query_len() + unsent;
-            if std::mem::replace(&mut c.in_transit, in_transit) != in_transit {
-                c.last_seen_ms = now;
-            }
-            if std::mem::replace(&mut c.bytes_out_seen, c.bytes_out) != c.bytes_out {
-                c.answered_ms = now;
-            }
-            let idle_ms = now.saturating_sub(c.last_seen_ms);
-            c.shrink_query(idle_ms);
+            c.activity.sample(in_transit, now);
+            let idle_ms = c.activity.idle_ms(now);
+            c.input.shrink(idle_ms);
             let is_silent = idle_ms >= SILENT_MS;
             if is_silent {
-                c.parser.give_back();
+                c.input.parser().give_back();
             }
             let told =
                 c.out
@@ -66,24 +64,24 @@ impl Executor {
                 c.out
                     .shrink(now, self.core.switches.reply_peak_ms, is_silent);
             }
-            let limit = if c.follows {
+            let limit = if c.role.is_replica() {
                 replica
             } else if c.is_subscriber() {
                 pubsub
             } else {
                 normal
             };
-            let bytes = match c.follows && self.followers.is_fed(c.conn) {
+            let bytes = match c.role.is_replica() && self.followers.is_fed(c.conn) {
                 true => 0,
                 false => counted_bytes(c),
             };
-            if over_soft_limit(bytes, limit, &mut c.soft_limit_since_ms, now) {
+            if c.activity.is_over_soft_limit(bytes, limit, now) {
                 doomed.push((c.conn, true));
             } else if timeout_ms > 0
                 && !c.is_subscriber()
-                && !c.follows
+                && !c.role.is_replica()
                 // Another node, which says something once a second.
-                && !c.internal
+                && !c.role.is_import_link()
                 && matches!(c.state, State::Ready)
                 // It waits for a commit.
                 && c.out.held_len() == 0
@@ -91,7 +89,7 @@ impl Executor {
                 // Its own node looks at that.
                 && !c.is_guest()
                 // As in Valkey, an answer counts as much as a command. It may have come late.
-                && now.saturating_sub(c.last_seen_ms.max(c.answered_ms)) > timeout_ms
+                && c.activity.inactive_ms(now) > timeout_ms
             {
                 doomed.push((c.conn, false));
             }
@@ -118,12 +116,12 @@ impl Executor {
         let limit = limit_of(&self.core.settings, c);
         // Unauthenticated clients are not worth much memory.
         let pending = c.out.pending_bytes();
-        let unauthenticated = !c.was_authenticated
+        let unauthenticated = !c.auth.was_authenticated()
             && (pending > UNAUTHENTICATED_OUTPUT_BYTES_MAX
                 || self.core.switches.unauthenticated_get_nothing && pending > 0);
         let over = limit.hard_bytes > 0
             && counted_bytes(c) > limit.hard_bytes
-            && !(c.follows && self.followers.is_fed(id));
+            && !(c.role.is_replica() && self.followers.is_fed(id));
         if !over && !unauthenticated {
             return false;
         }
@@ -145,18 +143,8 @@ const UNAUTHENTICATED_OUTPUT_BYTES_MAX: usize = 1024;
 
 /// What counts for a client's limit.
 fn counted_bytes(c: &Connection) -> usize {
-    match c.follows {
+    match c.role.is_replica() {
         true => c.out.pending_bytes(),
         false => c.out.listed_bytes(),
     }
-}
-
-fn over_soft_limit(bytes: usize, limit: OutputLimit, since: &mut Option<u64>, now: u64) -> bool {
-    if limit.soft_bytes == 0 || bytes <= limit.soft_bytes {
-        *since = None;
-        return false;
-    }
-    let start = *since.get_or_insert(now);
-    // Whole seconds, as Valkey counts them: never early.
-    now.saturating_sub(start) / 1000 > limit.soft_seconds
 }

@@ -23,15 +23,15 @@ impl Executor {
         let (Some(c), Some(keys)) = (self.core.conns.get(id), spec.keys.first()) else {
             return;
         };
-        let permitted = self.access.users.permitted_keys(c.user, keys.flags);
+        let permitted = self.access.users.permitted_keys(c.auth.user(), keys.flags);
         self.core.engine.show_only(permitted);
         let finding = &mut self.core.engine.finding;
         finding.deletable = self
             .access
             .users
-            .permitted_keys(c.user, Key::RM.and(Key::DELETE));
+            .permitted_keys(c.auth.user(), Key::RM.and(Key::DELETE));
         finding.clock = self.core.clock;
-        let user = self.access.users.get(c.user);
+        let user = self.access.users.get(c.auth.user());
         let name = user.map_or(&[][..], |user| user.name());
         name.clone_into(&mut finding.user);
     }
@@ -46,7 +46,11 @@ impl Executor {
         let mut is_early = |entry: &Entry, argv: &[&[u8]]| {
             finds_keys(entry.spec) && engine.derived_holds_back((entry.spec, argv), db, unix_ms)
         };
-        let waits = match c.multi.as_ref().filter(|_| entry.special == Special::Exec) {
+        let waits = match c
+            .transaction
+            .multi()
+            .filter(|_| entry.special == Special::Exec)
+        {
             Some(multi) => multi.queue.iter().any(|argv| {
                 let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
                 self.core

@@ -49,7 +49,7 @@ impl Executor {
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
-        if c.internal {
+        if c.role.is_import_link() {
             let waits = self.log.awaits_base(&self.core) && !self.log.base_has_failed();
             // Another node is about to lead: what is executed now would not be logged.
             let waits = waits || self.migrate.is_paused_for(PauseId::HandOver);
@@ -68,7 +68,7 @@ impl Executor {
         if c.reply == ReplyMode::SkipNext {
             c.reply = ReplyMode::Skip;
         }
-        let was_asking = c.asking;
+        let was_asking = c.options.asking();
         self.core.current.begin(id, start);
         match entry {
             Some(entry) => self.checked(id, entry, argv),
@@ -149,8 +149,8 @@ impl Executor {
         let start = start.min(c.out.buf.len());
         let has_much = c.out.buf.len() > REPLIES_UNWATCHED;
         // It holds for a whole transaction.
-        if was_asking && c.multi.is_none() {
-            c.asking = false;
+        if was_asking && !c.transaction.is_open() {
+            c.options.set_asking(false);
         }
         let is_passing = c.passing.is_some();
         if let Some(whole) = &mut c.in_turn {
@@ -168,7 +168,7 @@ impl Executor {
                     }
                 }
                 ReplyMode::Off if self.core.current.has_pushed() => {}
-                ReplyMode::Off if c.follows && c.out.bytes_since(start) > 0 => {
+                ReplyMode::Off if c.role.is_replica() && c.out.bytes_since(start) > 0 => {
                     let reply = c.out.buf.split_off(start);
                     c.out.truncate(start);
                     self.on_reply_to_follower(id, &reply);
@@ -244,16 +244,17 @@ impl Executor {
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
-        c.last_command = entry.id;
+        c.activity.set_last_command(entry.id);
         let flags = entry.spec.flags;
-        let is_fed = c.monitor || c.reply == ReplyMode::Off && c.follows;
+        let is_fed = c.role.is_monitor() || c.reply == ReplyMode::Off && c.role.is_replica();
         if is_fed && flags.has_any(ABOUT_KEYS) {
             return self.reject(id, entry, FOLLOWER);
         }
         // Unauthenticated clients learn nothing, not even which commands there are.
-        let in_multi = c.multi.is_some();
+        let in_multi = c.transaction.is_open();
         let is_passing = self.core.shard.is_server || c.passing.is_some();
-        if !c.authenticated && !flags.has(Flags::NO_AUTH) && !self.access.needs_no_login() {
+        if !c.auth.is_authenticated() && !flags.has(Flags::NO_AUTH) && !self.access.needs_no_login()
+        {
             return self.reject(id, entry, NO_AUTH);
         }
         if !entry.subs.is_empty() && argv.len() > 1 {
@@ -384,7 +385,7 @@ impl Executor {
         {
             return true;
         }
-        let queue = self.core.conns.get(id).and_then(|c| c.multi.as_ref());
+        let queue = self.core.conns.get(id).and_then(|c| c.transaction.multi());
         entry.special == Special::Exec
             && queue.is_some_and(|m| {
                 m.queue.iter().any(|argv| {
@@ -404,7 +405,7 @@ impl Executor {
         argv: &[&[u8]],
         flag: Flags,
     ) -> bool {
-        let queue = self.core.conns.get(id).and_then(|c| c.multi.as_ref());
+        let queue = self.core.conns.get(id).and_then(|c| c.transaction.multi());
         let queue = queue.filter(|_| entry.special == Special::Exec);
         self.scripts.flags_of(&self.core, entry, argv).has(flag)
             && queue.is_none_or(|m| {
@@ -464,7 +465,7 @@ impl Executor {
             return Mode::Replica;
         };
         let db = c.db;
-        if c.import_source {
+        if c.options.import_source() {
             return Mode::Import;
         }
         let spec = &command.resolve(argv).spec;
@@ -570,7 +571,7 @@ impl Executor {
             blobs: (id != ConnId::SCRIPT).then_some(&mut c.out.blobs),
             fx: &mut self.core.fx,
         };
-        self.core.engine.set_no_touch(c.no_touch);
+        self.core.engine.set_no_touch(c.options.no_touch());
         match self.core.engine.execute(command, &mut call) {
             Outcome::Done => {
                 if self.persist.is_flushall(command) {
@@ -652,7 +653,11 @@ impl Executor {
             return self.core.close_client(id, Close::Now);
         }
         self.core.mark_transaction_failed(id);
-        if self.core.conns.get(id).is_some_and(|c| !c.authenticated)
+        if self
+            .core
+            .conns
+            .get(id)
+            .is_some_and(|c| !c.auth.is_authenticated())
             && !self.access.needs_no_login()
         {
             return self.core.reply_error(id, NO_AUTH);
@@ -685,7 +690,8 @@ impl Executor {
             .and_then(|e| e.parent)
             .map(|p| self.core.table.entry(p));
         let is_client_command = parent.is_some_and(|p| p.spec.name == "client");
-        let is_over = |c: &Connection| c.multi.is_none() && !matches!(c.state, State::Blocked(_));
+        let is_over =
+            |c: &Connection| !c.transaction.is_open() && !matches!(c.state, State::Blocked(_));
         if !is_client_command && self.core.conns.get(id).is_some_and(is_over) {
             end_caching_choice(&mut self.core, id);
         }

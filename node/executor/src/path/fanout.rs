@@ -48,7 +48,8 @@ impl Executor {
         }
         let reads = !entry.spec.flags.has(Flags::WRITE);
         let client = self.core.conns.get(self.core.client_behind(id));
-        let is_served = is_primary(&self.core) || reads && client.is_some_and(|c| c.readonly);
+        let is_served =
+            is_primary(&self.core) || reads && client.is_some_and(|c| c.options.readonly());
         !is_served || !self.fan_outs.layout.has_all(&self.core)
     }
 
@@ -58,19 +59,19 @@ impl Executor {
             return;
         };
         let c = &self.core.conns[id];
-        let user = self.access.users.get(c.user);
+        let user = self.access.users.get(c.auth.user());
         let choices = Choices {
             db: c.db,
             proto: c.proto_for(&command.spec),
-            durability: c.durability,
-            no_touch: c.no_touch,
+            durability: c.options.durability(),
+            no_touch: c.options.no_touch(),
             is_free: user.is_some_and(|user| user.needs_no_password()),
             user: user.map(|user| user.name().into()).unwrap_or_default(),
-            name: c.name.clone(),
+            name: c.identity.name().into(),
             peer: (c.info.peer.map(|it| it.to_string().into_bytes().into())).unwrap_or_default(),
             ..Choices::default()
         };
-        let reads_replicas = c.readonly;
+        let reads_replicas = c.options.readonly();
         let token = self.core.await_answer(id);
         let (fan_out, waiter) = ((spread.begin)(command, argv), Some((id, token.seq)));
         (self.fan_outs).begin(fan_out, waiter, choices, reads_replicas);

@@ -2,18 +2,17 @@
 
 use crate::connection::batch::Batch;
 use crate::connection::large_argument::LargeArgument;
-use crate::connection::query::QUERY_KEEP_BYTES;
 use crate::connection::{AcceptInfo, Close, ConnId, Connection, State};
 use crate::executor::Executor;
 use crate::sessions::ahead::{
     AHEAD_MAX, Ahead, Begun, GROUP_MAX, GROUP_READS_MAX, Group, Keys, Read, STEPS, Share, before,
 };
 use crate::sessions::describe::client_for_log;
+use holdfast_acl::UserId;
 use holdfast_engine::Prefetch;
 use holdfast_resp::{Limits, Parse, RequestParser, write};
 use smallvec::SmallVec;
 use std::ops::Range;
-use std::sync::Arc;
 
 impl Executor {
     /// Takes a new connection.
@@ -37,8 +36,9 @@ impl Executor {
         let now = self.core.now;
         Ok(self.core.conns.insert(|id| {
             let mut c = Connection::new(id, client, info, now.unix_ms(), now.mono_ms());
-            c.authenticated = authenticated;
-            c.was_authenticated = authenticated;
+            if authenticated {
+                c.auth.log_in(UserId::DEFAULT);
+            }
             c
         }))
     }
@@ -52,9 +52,9 @@ impl Executor {
             self.core.now.unix_ms(),
             self.core.now.mono_ms(),
         );
-        c.exports = true;
+        c.role.mark_export_link();
         if let Some(entry) = self.core.table.find(&[&b"cluster"[..], b"syncslots"]) {
-            c.last_command = entry.id;
+            c.activity.set_last_command(entry.id);
         }
         Box::new(c)
     }
@@ -91,11 +91,11 @@ impl Executor {
         let Some(c) = self.core.conns.get_mut(id) else {
             return true;
         };
-        c.input_over = true;
+        c.input.end();
         let gives_up = match c.state {
             State::Blocked(_) => true,
             // The link of a slot migration has no client who could try again.
-            State::Parked(_) => writes_wait && !c.internal,
+            State::Parked(_) => writes_wait && !c.role.is_import_link(),
             _ => false,
         };
         if gives_up {
@@ -114,7 +114,7 @@ impl Executor {
             // What is left of its bytes, although it may be executed, is no whole command. But
             // nobody has looked at it yet if the client goes on with the next turn.
             let has_only_part = || self.may_execute(id) && !self.core.postponed.is_unblocked(id);
-            let done = c.input_over && (c.query.is_empty() && c.is_ready() || has_only_part());
+            let done = c.input.is_over() && (c.input.is_empty() && c.is_ready() || has_only_part());
             let is_answered = c.out.is_empty() && !c.awaits_primary();
             (done || c.close == Close::AfterReplies) && is_answered
         })
@@ -201,20 +201,19 @@ impl Executor {
             return Begun { read, parsed: None };
         };
         let len = read.to - read.from;
-        c.last_seen_ms = self.core.now.mono_ms();
-        c.bytes_in += len as u64;
+        c.activity.on_received(len, self.core.now.mono_ms());
         c.out.make_room();
         self.core.stats.bytes_in += len as u64;
         self.core.stats.reads += 1;
-        if !c.query.is_empty() || !c.is_ready() {
+        if !c.input.is_empty() || !c.is_ready() {
             return Begun { read, parsed: None };
         }
         let limits = Limits {
             bulk_bytes_max: self.core.settings.bulk_bytes_max,
-            authenticated: c.authenticated,
+            authenticated: c.auth.is_authenticated(),
         };
         let data = &buffer[read.from..read.to];
-        let parsed = Some(ahead.parse(&mut c.parser, (data, 0), &[], &limits, self.core.table));
+        let parsed = Some(ahead.parse(c.input.parser(), (data, 0), &[], &limits, self.core.table));
         Begun { read, parsed }
     }
 
@@ -282,17 +281,15 @@ impl Executor {
             return;
         };
         if let Some(parsed) = parsed {
-            if c.query.capacity() > 0 {
-                c.query_peak = c.query_peak.max(data.len());
-            }
+            c.input.on_direct_read(data.len());
             let used = self.process(id, data, &[], ahead, Some(parsed));
             if used < data.len()
                 && let Some(c) = self.core.conns.get_mut(id)
             {
-                c.keep_query(&data[used..]);
+                c.input.keep(&data[used..]);
             }
         } else {
-            c.keep_query(data);
+            c.input.keep(data);
             self.resume(id);
             self.core.mark_dirty(id);
         }
@@ -306,27 +303,30 @@ impl Executor {
             return;
         };
         // Unauthenticated clients' limits are the parser's.
-        if batch.commands.is_empty() || !c.query.is_empty() || !c.is_ready() || !c.authenticated {
+        if batch.commands.is_empty()
+            || !c.input.is_empty()
+            || !c.is_ready()
+            || !c.auth.is_authenticated()
+        {
             return self.on_bytes(id, &batch.all_bytes());
         }
         let large: usize = batch.large.iter().map(LargeArgument::wire_bytes).sum();
         let bytes = batch.bytes.len() + large;
-        c.last_seen_ms = mono_ms;
-        c.bytes_in += bytes as u64;
+        c.activity.on_received(bytes, mono_ms);
         self.core.stats.bytes_in += bytes as u64;
         self.core.stats.reads += 1;
-        c.batch_bytes = batch.bytes.capacity() + large;
+        c.input.begin_batch(batch.bytes.capacity() + large);
         c.out.use_room(&mut batch.replies);
         let used = self.process_found(id, batch);
         if let Some(c) = self.core.conns.get_mut(id) {
-            c.batch_bytes = 0;
+            c.input.end_batch();
         }
         if used < batch.bytes.len()
             && let Some(c) = self.core.conns.get_mut(id)
         {
             match used {
-                0 => c.query.extend_from_slice(&batch.all_bytes()),
-                _ => c.query.extend_from_slice(&batch.bytes[used..]),
+                0 => c.input.append(&batch.all_bytes()),
+                _ => c.input.append(&batch.bytes[used..]),
             }
             self.resume(id);
             self.check_query_limit(id);
@@ -442,44 +442,22 @@ impl Executor {
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
-        if !c.is_ready() || c.query.is_empty() {
+        if !c.is_ready() || c.input.is_empty() {
             return;
         }
-        let query = std::mem::take(&mut c.query);
-        let large = c.large.as_mut().map(|large| large.take_whole());
-        let large = large.unwrap_or_default();
-        let large_bytes: usize = large.iter().map(|a| a.bytes.capacity()).sum();
-        c.batch_bytes = query.capacity() + large_bytes;
-        let used = self.process(id, &query, &large, &mut Ahead::default(), None);
+        let taken = c.input.take();
+        let used = self.process(id, &taken.query, &taken.large, &mut Ahead::default(), None);
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
-        if c.input_over {
+        if c.input.is_over() {
             // It may be over without a further reply.
             self.core.mark_dirty(id);
         }
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
-        c.batch_bytes = 0;
-        // Commands do not touch their own connection's query buffer.
-        c.query = query;
-        if let Some(kept) = &mut c.large {
-            if used == 0 {
-                kept.put_back(large);
-            } else if let Some(last) = large.into_iter().next_back() {
-                kept.make_spare(last.wire_bytes(), Arc::into_inner(last.bytes));
-            }
-        }
-        if used == c.query.len() {
-            if c.query.capacity() > QUERY_KEEP_BYTES {
-                c.query = Vec::new();
-            } else {
-                c.query.clear();
-            }
-        } else if used > 0 {
-            c.query.drain(..used);
-        }
+        c.input.put_back(taken, used);
     }
 
     /// Goes on with everybody whose commands had to wait because the queue to the control thread was full.
@@ -488,7 +466,7 @@ impl Executor {
             .core
             .conns
             .iter()
-            .filter(|c| c.is_ready() && !c.query.is_empty())
+            .filter(|c| c.is_ready() && !c.input.is_empty())
             .map(|c| c.conn)
             .collect();
         for id in ids {
@@ -500,7 +478,7 @@ impl Executor {
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
-        let queued = c.multi.as_ref().map_or(0, |m| m.bytes);
+        let queued = c.transaction.queued_bytes();
         let waiting = c.unexecuted_bytes();
         if waiting + queued > self.core.settings.query_buffer_bytes_max {
             tracing::warn!(
@@ -532,7 +510,7 @@ impl Executor {
         let Some(c) = self.core.conns.get_mut(id) else {
             return data.len();
         };
-        let mut parser = std::mem::take(&mut c.parser);
+        let mut parser = std::mem::take(c.input.parser());
         let mut at = 0;
         'connection: while self.may_execute(id) {
             let Some(c) = self.core.conns.get_mut(id) else {
@@ -543,7 +521,7 @@ impl Executor {
                 None => {
                     let limits = Limits {
                         bulk_bytes_max: self.core.settings.bulk_bytes_max,
-                        authenticated: c.authenticated,
+                        authenticated: c.auth.is_authenticated(),
                     };
                     let db = Some(c.db);
                     ahead.drop_rest();
@@ -620,7 +598,7 @@ impl Executor {
             parser.restart();
         }
         if let Some(c) = self.core.conns.get_mut(id) {
-            c.parser = parser;
+            *c.input.parser() = parser;
             if c.close != Close::Open {
                 at = data.len();
             }
@@ -650,7 +628,7 @@ impl Executor {
     /// [`Executor::on_argument`] then.
     pub fn argument_room(&mut self, id: ConnId) -> Option<&mut Vec<u8>> {
         let c = self.core.conns.get_mut(id).filter(|c| c.is_ready())?;
-        c.intake().room()
+        c.input.intake().room()
     }
 
     /// So many bytes have come of a large argument.
@@ -659,11 +637,10 @@ impl Executor {
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
-        c.last_seen_ms = mono_ms;
-        c.bytes_in += n as u64;
+        c.activity.on_received(n, mono_ms);
         self.core.stats.bytes_in += n as u64;
         self.core.stats.reads += 1;
-        if c.intake().end_if_whole() {
+        if c.input.intake().end_if_whole() {
             self.resume(id);
         }
         self.core.mark_dirty(id);

@@ -22,7 +22,7 @@ impl Executor {
 
     /// Whether a command, or one in the transaction that it ends, runs a script.
     fn runs_scripts(&self, id: ConnId, entry: &Entry) -> bool {
-        let queue = self.core.conns.get(id).and_then(|c| c.multi.as_ref());
+        let queue = self.core.conns.get(id).and_then(|c| c.transaction.multi());
         let is_script = |argv: &OwnedArgv| {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
             self.core
@@ -62,7 +62,7 @@ impl Executor {
             let state = std::mem::replace(&mut c.state, State::Ready);
             match state {
                 State::Logging(held) if c.close == Close::Open => {
-                    c.asking = held.asking;
+                    c.options.set_asking(held.asking);
                     if held.is_silent {
                         c.reply = ReplyMode::SkipNext;
                     }
@@ -85,7 +85,7 @@ impl Executor {
         self.core.engine.offer(argv.iter().filter_map(shared));
         // Others want the effects as they are: targets of slots, and followers.
         if !self.migrate.migrates() && !self.followers.is_active() {
-            let queue = self.core.conns.get(id).and_then(|c| c.multi.as_ref());
+            let queue = self.core.conns.get(id).and_then(|c| c.transaction.multi());
             let logged = |(word, from)| LoggedArgument::new(word, from);
             let bytes_min = self.large_writes.refer_bytes_min();
             self.core.fx.set_logged(match queue {
@@ -127,7 +127,7 @@ impl Executor {
             };
             match std::mem::replace(&mut c.state, State::Ready) {
                 State::Logging(held) => {
-                    c.asking = held.asking;
+                    c.options.set_asking(held.asking);
                     if held.is_silent {
                         c.reply = ReplyMode::SkipNext;
                     }

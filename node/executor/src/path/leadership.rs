@@ -63,7 +63,9 @@ impl Executor {
                 b"-UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)\r\n",
             );
             for c in self.core.conns.iter_mut() {
-                c.watch_broken |= !c.watched.is_empty();
+                if !c.transaction.watched().is_empty() {
+                    c.transaction.break_watch();
+                }
                 if let Some(whole) = &mut c.in_turn {
                     whole.lose_leadership();
                 }
@@ -272,7 +274,7 @@ impl Executor {
         };
         c.state = State::Parked(argv);
         self.core.postponed.park(id);
-        if c.input_over && writes_wait && !c.internal {
+        if c.input.is_over() && writes_wait && !c.role.is_import_link() {
             // As in `on_input_over`, which may have come while this was being tried again.
             c.close_when(Close::AfterReplies);
             self.core.mark_dirty(id);
@@ -313,7 +315,8 @@ impl Executor {
                 return;
             };
             let c = self.core.conns.get(id);
-            if c.is_some_and(|c| c.held_back && !c.input_over) && self.core.holds_writes_back() {
+            if c.is_some_and(|c| c.held_back && !c.input.is_over()) && self.core.holds_writes_back()
+            {
                 // Its words may be long, and need not be copied once more.
                 self.core.postponed.park(id);
                 continue;

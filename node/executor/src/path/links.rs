@@ -254,13 +254,12 @@ impl Executor {
         let Some(c) = self.core.conns.get_mut(id) else {
             return Ok(());
         };
-        c.multi = Some(Box::new(Multi {
+        c.transaction.begin(Box::new(Multi {
             queue,
             bytes: last,
             db: c.db,
             ..Multi::default()
         }));
-        c.had_multi = true;
         self.on_bytes(id, &rest[last..]);
         Ok(())
     }

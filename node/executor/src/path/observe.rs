@@ -59,7 +59,7 @@ impl Executor {
         if matches!(c.state, State::Scripting) {
             return self.scripts.measure_later(&self.core, entry, argv, took_ns);
         }
-        c.commands += 1;
+        c.activity.count_commands(1);
         let reply_bytes = c.out.bytes_since(reply_start);
         let cost = Cost {
             took_ns,

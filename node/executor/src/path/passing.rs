@@ -66,7 +66,7 @@ impl Executor {
             return self.here_or_everywhere(id, entry, argv);
         }
         let is_exec = entry.special == Special::Exec;
-        let may_go = c.multi.is_none() || is_exec;
+        let may_go = !c.transaction.is_open() || is_exec;
         let is_queued = !may_go && is_queued(entry);
         if may_go && goes_to_primary(&self.core, &self.scripts, id, entry, argv) {
             match (
@@ -124,8 +124,8 @@ impl Executor {
             let client = parse_i64(word);
             (self.core.conns.iter()).any(|c| Some(c.id as i64) == client)
         };
-        let is_local =
-            self.core.conns[id].multi.is_some() || entry.spec.name == "unblock" && is_own(argv[2]);
+        let is_local = self.core.conns[id].transaction.is_open()
+            || entry.spec.name == "unblock" && is_own(argv[2]);
         // Peers must not execute what this node is about to refuse or delay.
         let is_held = self.scripts.is_paused()
             || self.is_paused(id, entry, argv)
@@ -152,7 +152,7 @@ impl Executor {
             && ["slots", "shards"].contains(&entry.spec.name)
             && let Some(c) = self.core.conns.get_mut(id)
         {
-            c.knows_slots = true;
+            c.options.set_knows_slots(true);
         }
         let Some(c) = self.core.conns.get(id) else {
             return Step::Here;
@@ -163,7 +163,7 @@ impl Executor {
         }
         let is_exec = entry.special == Special::Exec;
         // The transaction ends here, and its client is to hear why.
-        let is_over = is_exec && (c.watch_broken || c.multi.as_ref().is_none_or(|it| it.aborted));
+        let is_over = is_exec && (!c.transaction.is_open() || c.transaction.is_doomed());
         // Messages of a shard reach its own nodes only.
         let may_go = passes
             && !is_over
@@ -178,7 +178,7 @@ impl Executor {
             }
             _ => None,
         };
-        if c.multi.is_some() && !is_exec && slot.is_some() {
+        if c.transaction.is_open() && !is_exec && slot.is_some() {
             return Step::Queue;
         }
         let awaits = passed.is_some_and(Passed::awaits_answers);
@@ -193,7 +193,7 @@ impl Executor {
             }
             return Step::Here;
         };
-        if is_exec && !c.watched.is_empty() {
+        if is_exec && !c.transaction.watched().is_empty() {
             // This node watches the keys, and does not hear what becomes of them where the transaction would be executed.
             let proto = c.proto;
             write::null_array(self.core.out(id), proto);
@@ -233,7 +233,9 @@ impl Executor {
             passed.forget_write();
         }
         // The slot of the watched keys has come here, and nobody can say whether they have changed.
-        c.watch_broken |= entry.special == Special::Exec && passed.watches();
+        if entry.special == Special::Exec && passed.watches() {
+            c.transaction.break_watch();
+        }
         if ends_watches {
             self.passing.end_watches(&mut self.core, id);
         }
@@ -255,7 +257,7 @@ impl Executor {
         let c = self.core.conns.get_mut(id)?;
         // An invalidation could overtake the reply while that waits for this node's part.
         let may_split = is_server && c.tracking.is_none();
-        let multi = c.multi.take()?;
+        let multi = c.transaction.take()?;
         let is_forwarded = |argv: &OwnedArgv| {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
             (table.find(&argv)).is_some_and(|entry| may_go_along(table, entry, is_server))
@@ -274,7 +276,7 @@ impl Executor {
                 )),
             }
         });
-        self.core.conns.get_mut(id)?.multi = Some(multi);
+        self.core.conns.get_mut(id)?.transaction.begin(multi);
         refusal.map(Cow::from)
     }
 
@@ -322,7 +324,11 @@ impl Executor {
     fn pass_on(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]], slot: Option<u16>) {
         let mut read = Vec::new();
         if entry.special == Special::Exec
-            && let Some(multi) = self.core.conns.get_mut(id).and_then(|c| c.multi.take())
+            && let Some(multi) = self
+                .core
+                .conns
+                .get_mut(id)
+                .and_then(|c| c.transaction.take())
         {
             for argv in &multi.queue {
                 let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
@@ -331,7 +337,7 @@ impl Executor {
                     self.note_passed_script(entry, &argv);
                 }
             }
-            self.core.conns[id].multi = Some(multi);
+            self.core.conns[id].transaction.begin(multi);
         }
         self.note_passed_read(id, entry, argv, slot, &mut read);
         self.note_passed_script(entry, argv);

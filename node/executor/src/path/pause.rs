@@ -54,7 +54,7 @@ impl Executor {
         let Some(pause) = self.core.pause() else {
             return false;
         };
-        let follows = self.core.conns.get(id).is_some_and(|c| c.follows);
+        let follows = self.core.conns.get(id).is_some_and(|c| c.role.is_replica());
         let writes = Flags::WRITE.and(Flags::MAY_REPLICATE);
         !follows && (pause.all || self.has_flags(id, entry, argv, writes))
     }

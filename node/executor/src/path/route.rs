@@ -83,7 +83,11 @@ impl Executor {
             && self.core.shard.routing.is_none()
             && !entry.spec.flags.has_any(changes)
             && entry.special != Special::Exec
-            && self.core.conns.get(id).is_some_and(|c| !c.capa_redirect)
+            && self
+                .core
+                .conns
+                .get(id)
+                .is_some_and(|c| !c.options.capa_redirect())
             && (self.core.settings.serves_stale_data || self.is_linked())
     }
 
@@ -97,7 +101,7 @@ impl Executor {
     ) -> Option<Elsewhere<'static>> {
         let up = self.following.primary()?;
         let c = self.core.conns.get(id)?;
-        if c.capa_redirect && (wanted.write || wanted.data && !c.readonly) {
+        if c.options.capa_redirect() && (wanted.write || wanted.data && !c.options.readonly()) {
             return Some(match self.following.hands_over() {
                 // The next primary is a replica still, and would send the client back.
                 true => Elsewhere::Soon,
@@ -293,7 +297,11 @@ impl Executor {
             }
             // A node of a durable server treats all data as those of one slot.
             let has_slot = wanted.keys.slot.is_some() || self.core.shard.is_server;
-            let is_reader = self.core.conns.get(id).is_some_and(|c| c.readonly);
+            let is_reader = self
+                .core
+                .conns
+                .get(id)
+                .is_some_and(|c| c.options.readonly());
             served_as_replica |= self.core.shard.is_server && is_reader;
             let is_unled = routing.is_some()
                 && self.core.shard.leadership.leader().is_none()
@@ -355,17 +363,17 @@ impl Executor {
         let Some(c) = self.core.conns.get(id) else {
             return Err(Elsewhere::Soon);
         };
-        let asking = c.asking || entry.spec.flags.has(Flags::ASKING);
+        let asking = c.options.asking() || entry.spec.flags.has(Flags::ASKING);
         let is_guest =
             (self.core.conns.get(self.core.client_behind(id))).is_some_and(|it| it.is_guest());
         let query = Query {
             slot: Some(slot),
             crossslot: wanted.keys.crossslot,
             write: wanted.write,
-            readonly: c.readonly,
+            readonly: c.options.readonly(),
             asking,
             // Another node has asked there for its client.
-            asked_there: c.asking && is_guest,
+            asked_there: c.options.asking() && is_guest,
             shard_pubsub: wanted.keys.channels,
             migrate: entry.spec.name == "migrate",
             standing: self.core.standing_to(slot),
@@ -493,7 +501,7 @@ impl Executor {
         let mut wanted = Wanted::default();
         wanted.add(entry, self.scripts.flags_of(&self.core, entry, argv), argv);
         if entry.special == Special::Exec {
-            let queue = self.core.conns.get(id).and_then(|c| c.multi.as_ref());
+            let queue = self.core.conns.get(id).and_then(|c| c.transaction.multi());
             for owned in queue.into_iter().flat_map(|m| &m.queue) {
                 let queued: SmallVec<[&[u8]; 16]> = owned.iter().map(|a| &a[..]).collect();
                 if let Some(entry) = self.core.table.find(&queued) {
@@ -534,7 +542,10 @@ impl Executor {
     }
 
     fn is_in_transaction(&self, id: ConnId) -> bool {
-        self.core.conns.get(id).is_some_and(|c| c.multi.is_some())
+        self.core
+            .conns
+            .get(id)
+            .is_some_and(|c| c.transaction.is_open())
     }
 
     /// Which keys of a command, or of the transaction that it ends, are there. Those of a command that is only queued are
@@ -578,7 +589,7 @@ impl Executor {
             return named;
         }
         let mut db = c.db;
-        for owned in c.multi.iter().flat_map(|m| &m.queue) {
+        for owned in c.transaction.multi().into_iter().flat_map(|m| &m.queue) {
             let queued: SmallVec<[&[u8]; 16]> = owned.iter().map(|a| &a[..]).collect();
             if let Some(e) = self.core.table.find(&queued) {
                 if e.spec.name == "select"

@@ -64,7 +64,7 @@ impl Executor {
         prepare_caller(&mut self.core, id);
         let (keys, args) = argv[3..].split_at(keys);
         let mut interpreter = self.scripts.take(kind, &mut self.core.rng);
-        if self.core.conns[id].debugs && kind == Kind::Script && run.may_pause {
+        if self.core.conns[id].script_debug.is_on() && kind == Kind::Script && run.may_pause {
             tracing::info!("Holdfast synchronous debugging eval session started");
             interpreter.debug(argv[1]);
         }
@@ -163,7 +163,7 @@ impl Executor {
             interpreter,
             run,
             replayed: None,
-            was_asking: c.asking,
+            was_asking: c.options.asking(),
             fx,
             begun: c.out.take_since(self.core.current.reply_start()),
             current: self.core.current.set_aside(id),

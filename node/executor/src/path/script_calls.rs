@@ -144,7 +144,7 @@ impl Server for Access<'_> {
         let Some(c) = self.ex.core.conns.get_mut(self.run.caller) else {
             return gone;
         };
-        if c.close != Close::Open || c.input_over || self.run.is_caller_gone {
+        if c.close != Close::Open || c.input.is_over() || self.run.is_caller_gone {
             return gone;
         }
         let limits = Limits {
@@ -152,20 +152,20 @@ impl Server for Access<'_> {
             authenticated: true,
         };
         let mut parser = RequestParser::new();
-        match parser.parse(&c.query, &limits) {
+        match parser.parse(c.input.bytes(), &limits) {
             Ok(Parse::Command { consumed }) => {
-                let words = (0..parser.argc()).map(|i| parser.span(&c.query, i).to_vec());
+                let words = (0..parser.argc()).map(|i| parser.span(c.input.bytes(), i).to_vec());
                 let words = words.collect();
-                c.query.drain(..consumed);
+                c.input.consume(consumed);
                 Some(words)
             }
             Ok(Parse::Empty { consumed }) => {
-                c.query.drain(..consumed);
-                self.run.awaits = Some(c.query.len());
+                c.input.consume(consumed);
+                self.run.awaits = Some(c.input.bytes().len());
                 None
             }
             Ok(Parse::Incomplete { .. }) => {
-                self.run.awaits = Some(c.query.len());
+                self.run.awaits = Some(c.input.bytes().len());
                 None
             }
             Err(_) => gone,

@@ -17,7 +17,7 @@ impl Executor {
     /// Removes the commands for this node from a client's transaction, if there are any.
     pub(super) fn split_transaction(&mut self, id: ConnId) -> Option<Box<Split>> {
         let (table, is_server) = (self.core.table, self.core.shard.is_server);
-        let multi = self.core.conns.get_mut(id)?.multi.as_mut()?;
+        let multi = self.core.conns.get_mut(id)?.transaction.multi_mut()?;
         let is_local = |argv: &[Box<[u8]>]| {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
             (table.find(&argv)).is_some_and(|entry| !may_go_along(table, entry, is_server))

@@ -27,8 +27,8 @@ impl Executor {
     /// whose its keys are: the client is to hear why the transaction ends.
     pub(crate) fn forget_doomed(&mut self, id: ConnId) {
         if let Some(c) = self.core.conns.get_mut(id)
-            && let Some(multi) = &mut c.multi
-            && (multi.aborted || c.watch_broken)
+            && c.transaction.is_doomed()
+            && let Some(multi) = c.transaction.multi_mut()
         {
             // The memory of its words goes.
             self.core.fx.set_logged(Vec::new());
@@ -41,11 +41,11 @@ impl Executor {
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
-        let Some(mut multi) = c.multi.take() else {
+        let Some(mut multi) = c.transaction.take() else {
             return self.core.reply_error(id, "ERR EXEC without MULTI");
         };
         let proto = c.proto;
-        let broken = c.watch_broken || watched_key_expired(&mut self.core, id);
+        let broken = c.transaction.is_watch_broken() || watched_key_expired(&mut self.core, id);
         self.listeners.watchers.unwatch(&mut self.core, id);
         if multi.aborted || broken {
             // The memory of its words goes.
@@ -224,7 +224,7 @@ impl Executor {
         // The memory of its words goes.
         self.core.fx.set_logged(Vec::new());
         if let Some(c) = self.core.conns.get_mut(id) {
-            c.multi = None;
+            c.transaction.take();
         }
         self.listeners.watchers.unwatch(&mut self.core, id);
         self.passing.end_watches(&mut self.core, id);

@@ -115,7 +115,7 @@ impl Executor {
             c.state = State::Ready;
         }
         if bytes.first() == Some(&b'-') {
-            self.core.stats.fail(c.last_command, bytes);
+            self.core.stats.fail(c.activity.last_command(), bytes);
         }
         if let Some(whole) = &mut c.in_turn {
             whole.add_answer(bytes);

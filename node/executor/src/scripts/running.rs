@@ -58,16 +58,16 @@ impl Scripts {
         mut interpreter: Interpreter,
         kind: Kind,
     ) {
-        let calls = std::mem::take(&mut core.conns.script().commands);
+        let calls = core.conns.script().activity.take_commands();
         if let Some(c) = core.conns.get_mut(id) {
-            c.commands += calls;
+            c.activity.count_commands(calls);
         }
         if let Some(lines) = interpreter.end_debugging()
             && let Some(c) = core.conns.get_mut(id)
         {
             tracing::info!("Holdfast synchronous debugging eval session ended");
             write_lines(&lines, &mut c.out.buf);
-            c.debugs = false;
+            c.script_debug.set(false);
             c.close_when(Close::AfterReplies);
         }
         let mut nowhere = Vec::new();
@@ -123,7 +123,9 @@ impl Scripts {
         let script = core.conns.get(ConnId::SCRIPT);
         let caller = core.conns.get(paused.run.caller);
         let is_silent = |c: &Connection| {
-            paused.run.awaits == Some(c.query.len()) && !c.input_over && c.close == Close::Open
+            paused.run.awaits == Some(c.input.bytes().len())
+                && !c.input.is_over()
+                && c.close == Close::Open
         };
         script.is_some_and(|c| matches!(c.state, State::Deferred(_)))
             || !paused.run.is_caller_gone && caller.is_some_and(is_silent)
@@ -288,15 +290,13 @@ pub(crate) fn prepare_caller(core: &mut Core, id: ConnId) {
     let Some(c) = core.conns.get(id) else {
         return;
     };
-    let (db, user, asking, readonly) = (c.db, c.user, c.asking, c.readonly);
-    let (no_touch, import_source, durability) = (c.no_touch, c.import_source, c.durability);
+    let (db, user, options) = (c.db, c.auth.user(), c.options);
     let (client, last_write) = (c.id, c.last_write);
     core.conns.script_caller = Some(id);
     let script = core.conns.script();
-    (script.db, script.user, script.id) = (db, user, client);
-    (script.asking, script.readonly) = (asking, readonly);
-    (script.no_touch, script.import_source) = (no_touch, import_source);
-    (script.durability, script.last_write) = (durability, last_write);
+    (script.db, script.id, script.last_write) = (db, client, last_write);
+    script.auth.act_as(user);
+    script.options.inherit(options);
     (script.state, script.close) = (State::Ready, Close::Open);
     // An answer that nobody has waited for any more.
     script.out.buf.clear();

@@ -82,7 +82,7 @@ impl Access {
         context: Context,
     ) -> Option<Forbidden> {
         let c = core.conns.get(id)?;
-        let user = c.user;
+        let user = c.auth.user();
         let request = request(core, entry, argv, c.next_db());
         let Err(refusal) = self.users.check(user, &request) else {
             let text = self.forbids_patterns(user, entry, &request)?;
@@ -161,7 +161,7 @@ impl Access {
         match (names.iter().find_map(user), names.first()) {
             (Some(user), _) => {
                 if let Some(c) = core.conns.get_mut(id) {
-                    (c.user, c.authenticated, c.was_authenticated) = (user, true, true);
+                    c.auth.log_in(user);
                 }
             }
             (None, Some(name)) => {
@@ -183,7 +183,7 @@ impl Access {
     ) -> bool {
         core.conns.get(id).is_some_and(|c| {
             let request = request(core, entry, argv, c.db);
-            self.users.check(c.user, &request).is_ok()
+            self.users.check(c.auth.user(), &request).is_ok()
         })
     }
 
@@ -227,9 +227,9 @@ impl Access {
         consequences: &Consequences,
     ) {
         let must_go = |c: &Connection| {
-            consequences.gone.contains(&c.user)
+            consequences.gone.contains(&c.auth.user())
                 || consequences.narrowed.iter().any(|reach| {
-                    let Some(subs) = c.subs.as_ref().filter(|_| reach.user == c.user) else {
+                    let Some(subs) = c.subs.as_ref().filter(|_| reach.user == c.auth.user()) else {
                         return false;
                     };
                     let plain = subs.channels.iter().chain(&subs.shard_channels);
@@ -250,9 +250,9 @@ impl Access {
             .collect();
         for id in closing {
             if let Some(c) = core.conns.get_mut(id)
-                && consequences.gone.contains(&c.user)
+                && consequences.gone.contains(&c.auth.user())
             {
-                (c.user, c.authenticated) = (UserId::DEFAULT, false);
+                c.auth.reset(false);
             }
             let when = match me == Some(id) {
                 true => Close::AfterReplies,

@@ -74,7 +74,7 @@ impl ClientMemory {
             if let Some(c) = core.conns.get_mut(id) {
                 // It is room that is wanted now, not at the end of the turn.
                 c.out.abandon();
-                (c.query, c.large) = (Vec::new(), None);
+                c.input.discard();
             }
             self.note(core, id);
         }
@@ -111,7 +111,10 @@ pub(crate) fn describe_client_memory(core: &Core) -> String {
 /// Bytes that the buffers of followers take, or those of all other clients. The replies of the
 /// client under way do not count. Otherwise two commands of one transaction would not agree.
 pub(crate) fn buffers_of(core: &Core, followers: bool) -> u64 {
-    let some = core.conns.iter().filter(|c| c.follows == followers);
+    let some = core
+        .conns
+        .iter()
+        .filter(|c| c.role.is_replica() == followers);
     let bytes = some.map(|c| match core.current.client() == Some(c.conn) {
         true => c.memory() - c.out.room(),
         false => c.memory(),

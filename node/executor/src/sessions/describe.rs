@@ -12,19 +12,19 @@ use std::net::SocketAddr;
 /// The letters of a client's state.
 pub(crate) fn flags_of(c: &Connection) -> String {
     let mut flags = String::new();
-    if c.follows {
+    if c.role.is_replica() {
         flags.push('S');
     }
-    if c.monitor {
+    if c.role.is_monitor() {
         flags.push('O');
     }
-    if c.is_primary {
+    if c.role.is_primary() {
         flags.push('M');
     }
     if c.is_subscriber() {
         flags.push('P');
     }
-    if c.multi.is_some() {
+    if c.transaction.is_open() {
         flags.push('x');
     }
     if matches!(
@@ -43,7 +43,7 @@ pub(crate) fn flags_of(c: &Connection) -> String {
             flags.push('B');
         }
     }
-    if c.watch_broken {
+    if c.transaction.is_watch_broken() {
         flags.push('d');
     }
     match c.close {
@@ -54,22 +54,22 @@ pub(crate) fn flags_of(c: &Connection) -> String {
     if c.info.unix_path.is_some() {
         flags.push('U');
     }
-    if c.readonly {
+    if c.options.readonly() {
         flags.push('r');
     }
-    if c.no_evict {
+    if c.options.no_evict() {
         flags.push('e');
     }
-    if c.no_touch {
+    if c.options.no_touch() {
         flags.push('T');
     }
-    if c.import_source {
+    if c.options.import_source() {
         flags.push('I');
     }
-    if c.internal {
+    if c.role.is_import_link() {
         flags.push('i');
     }
-    if c.exports {
+    if c.role.is_export_link() {
         flags.push('E');
     }
     if flags.is_empty() {
@@ -133,18 +133,18 @@ pub(crate) fn describe(
     });
     let address = |a| address_of(c, a);
     let text = |b: &[u8]| String::from_utf8_lossy(b).into_owned();
-    let lib = |k: &str| c.lib.get(k).map(|v| text(v)).unwrap_or_default();
-    let cmd = match c.last_command {
+    let lib = |k: &str| text(c.identity.lib(k));
+    let cmd = match c.activity.last_command() {
         u16::MAX => "NULL".to_string(),
         n => core.table.entry(n).full_name.clone(),
     };
-    let user = users.get(c.user).filter(|_| !c.is_primary);
+    let user = users.get(c.auth.user()).filter(|_| !c.role.is_primary());
     let user = user.map_or_else(|| "(superuser)".into(), |user| text(user.name()));
     let shown = |name: String| match hides {
         true => "*redacted*".into(),
         false => name,
     };
-    let multi_mem = c.multi.as_ref().map_or(0, |m| m.bytes);
+    let multi_mem = c.transaction.queued_bytes();
     let mut s = String::with_capacity(400);
     // Writing to a string does not fail.
     let _ = write!(
@@ -154,16 +154,12 @@ pub(crate) fn describe(
         address(c.info.peer),
         address(c.info.local),
         c.info.fd,
-        shown(text(&c.name)),
-        core.now.unix_ms().saturating_sub(c.created_ms) / 1000,
-        core.now.mono_ms().saturating_sub(c.last_seen_ms) / 1000,
-        if c.capa_redirect { "r" } else { "" },
+        shown(text(c.identity.name())),
+        c.identity.age_s(core.now.unix_ms()),
+        c.activity.idle_ms(core.now.mono_ms()) / 1000,
+        if c.options.capa_redirect() { "r" } else { "" },
         c.db,
-        match &c.multi {
-            Some(m) => m.queue.len() as i64,
-            None if c.had_multi => 0,
-            None => -1,
-        },
+        c.transaction.reported_len(),
         c.watched_keys(),
         c.query_len(),
         c.query_free(),
@@ -176,17 +172,17 @@ pub(crate) fn describe(
         if c.proto == Proto::Resp3 { 3 } else { 2 },
         lib("lib-name"),
         lib("lib-ver"),
-        c.bytes_in,
-        c.bytes_out,
-        c.commands,
+        c.activity.bytes_in(),
+        c.activity.bytes_out(),
+        c.activity.commands(),
     );
     s
 }
 
 pub(crate) fn kind_of(c: &Connection) -> &'static str {
-    if c.is_primary {
+    if c.role.is_primary() {
         "primary"
-    } else if c.follows {
+    } else if c.role.is_replica() {
         "replica"
     } else if c.is_subscriber() {
         "pubsub"

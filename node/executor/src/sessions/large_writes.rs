@@ -186,7 +186,7 @@ impl LargeWrites {
         let Some(c) = core.conns.get(id) else {
             return false;
         };
-        let bytes = match &c.multi {
+        let bytes = match c.transaction.multi() {
             Some(multi) if entry.special == Special::Exec => multi.bytes,
             _ => argv.iter().map(|arg| arg.len()).sum(),
         };
@@ -214,13 +214,13 @@ impl LargeWrites {
         let held = Held {
             commands: [argv.iter().map(own).collect()],
             is_exec,
-            asking: c.asking,
+            asking: c.options.asking(),
             is_silent: c.reply == ReplyMode::Skip,
         };
         let Some(c) = core.conns.get_mut(id) else {
             return false;
         };
-        let len = match &c.multi {
+        let len = match c.transaction.multi() {
             Some(multi) if is_exec => text_len(&multi.queue[..]),
             _ => text_len(&held.commands[..]),
         };
@@ -253,7 +253,7 @@ impl LargeWrites {
                 && let State::Logging(held) = &c.state
             {
                 let place = &mut write.place;
-                match &c.multi {
+                match c.transaction.multi() {
                     Some(multi) if held.is_exec => {
                         place.read(&multi.queue[..], part_bytes, &mut part);
                     }

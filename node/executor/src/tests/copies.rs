@@ -152,7 +152,7 @@ impl World {
         let i = self.words.rng.index(CLIENTS);
         let id = self.clients[i];
         let c = &self.t.ex.core.conns[id];
-        let (is_ready, in_multi) = (c.is_ready(), c.multi.is_some());
+        let (is_ready, in_multi) = (c.is_ready(), c.transaction.is_open());
         if !is_ready {
             // Some wait for ever.
             if self.words.rng.below(10) == 0 {

@@ -793,7 +793,7 @@ impl World {
         if client.is_leaving || c.close != Close::Open {
             return;
         }
-        if !c.is_ready() || !c.query.is_empty() {
+        if !c.is_ready() || !c.input.is_empty() {
             // Some wait for ever.
             if self.below(20) == 0 {
                 self.hang_up(i);
@@ -801,7 +801,7 @@ impl World {
             return;
         }
         // Registers of other databases have other marks.
-        let (in_multi, is_first_db) = (c.multi.is_some(), c.next_db() == 0);
+        let (in_multi, is_first_db) = (c.transaction.is_open(), c.next_db() == 0);
         if !self.t.ex.takes_input() {
             return;
         }

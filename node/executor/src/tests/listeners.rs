@@ -145,7 +145,7 @@ fn watches_break_and_caches_are_told_whatever_has_changed_a_key() {
         t.ex.listeners.watchers.watch(&mut t.ex.core, watches, b"k");
         t.send(caches, "HELLO 3\nCLIENT TRACKING ON BCAST PREFIX k\n");
         assert!(t.read(caches).ends_with("+OK\n"), "{name}");
-        let is_broken = |t: &Test, id: ConnId| t.ex.core.conns[id].watch_broken;
+        let is_broken = |t: &Test, id: ConnId| t.ex.core.conns[id].transaction.is_watch_broken();
         assert!(!is_broken(&t, watches), "{name}");
         cause(&mut t);
         assert!(is_broken(&t, watches), "{name}");
@@ -163,7 +163,7 @@ fn listeners_are_told_after_each_command_of_a_transaction() {
         .watchers
         .watch(&mut t.ex.core, watches, b"other");
     t.send(writes, "MULTI\nSET k 2\nSET l 2\nEXEC\n");
-    assert!(!t.ex.core.conns[watches].watch_broken);
+    assert!(!t.ex.core.conns[watches].transaction.is_watch_broken());
     t.send(writes, "MULTI\nSET k 2\nDEL other\nEXEC\n");
-    assert!(t.ex.core.conns[watches].watch_broken);
+    assert!(t.ex.core.conns[watches].transaction.is_watch_broken());
 }

@@ -606,7 +606,7 @@ fn watches_break_when_a_slot_goes_to_another_shard() {
     t.ex.listeners.watchers.watch(&mut t.ex.core, staying, b"b");
     t.ex.pause_slots(PauseId::Job(job), &slots);
     commit_together(&mut t, [SlotRecord::HandOff { job }]);
-    let are_broken = [leaving, staying].map(|id| t.ex.core.conns[id].watch_broken);
+    let are_broken = [leaving, staying].map(|id| t.ex.core.conns[id].transaction.is_watch_broken());
     assert_eq!(are_broken, [true, false]);
 }
 
@@ -882,7 +882,7 @@ fn asking_is_about_the_next_command() {
     let client = t.connect();
     t.send(client, "ASKING\nGET b\n");
     assert_eq!(t.read(client), "+OK\n", "it waits for the lease");
-    assert!(!t.ex.core.conns[client].asking);
+    assert!(!t.ex.core.conns[client].options.asking());
 }
 
 /// What it has would be gone.

@@ -257,7 +257,7 @@ impl Test {
         let c = &mut self.ex.core.conns[id];
         let bytes = c.out.ready().collect::<Vec<_>>().concat();
         c.out.on_written(bytes.len());
-        c.bytes_out += bytes.len() as u64;
+        c.activity.on_sent(bytes.len());
         String::from_utf8_lossy(&bytes).replace("\r\n", "\n")
     }
 

@@ -78,7 +78,10 @@ fn watches_break_when_a_slot_begins_to_come() {
     t.ex.listeners.watchers.watch(&mut t.ex.core, b, b"bar");
     let slots = SlotRanges::single(key_slot(b"foo"));
     assert_eq!(t.ex.begin_plain_import(link, JOB, SOURCE, &slots), Ok(()));
-    assert!(t.ex.core.conns[a].watch_broken && !t.ex.core.conns[b].watch_broken);
+    assert!(
+        t.ex.core.conns[a].transaction.is_watch_broken()
+            && !t.ex.core.conns[b].transaction.is_watch_broken()
+    );
 }
 
 /// Tests stop a job half-way.

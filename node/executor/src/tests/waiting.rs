@@ -307,7 +307,7 @@ fn who_hangs_up_during_a_pause_has_given_up() {
 fn who_has_hung_up_waits_for_no_copies() {
     let mut t = Test::new(false);
     let id = t.connect();
-    t.ex.core.conns[id].input_over = true;
+    t.ex.core.conns[id].input.end();
     t.send(id, "SET k v\nWAIT 1 0\n");
     (0..3).for_each(|_| t.pass(1));
     assert!(t.ex.next_deadline_ms() > t.now.mono_ms() + 2);

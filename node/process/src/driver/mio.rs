@@ -762,7 +762,7 @@ impl MioDriver {
                 Ok((n, full)) => {
                     self.executor.core.stats.writes += 1;
                     c.out.on_written(n);
-                    c.bytes_out += n as u64;
+                    c.activity.on_sent(n);
                     self.executor.core.stats.bytes_out += n as u64;
                     written += n;
                     if full {

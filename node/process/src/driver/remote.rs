@@ -175,7 +175,7 @@ impl Remotes {
         let mut raw = true;
         if let Some(c) = executor.core.conns.get_mut(conn) {
             c.out.write_elsewhere(flow.clone());
-            raw = !(c.authenticated && c.query.is_empty());
+            raw = !(c.auth.is_authenticated() && c.input.is_empty());
         }
         flow.set_handshaking(stream.is_handshaking());
         let index = conn.index as usize;
@@ -344,7 +344,7 @@ impl Remotes {
             remote.flow.wait_for_room();
             c.out.in_flight() < IN_FLIGHT_MAX
         };
-        let raw = !(c.authenticated && c.query.is_empty());
+        let raw = !(c.auth.is_authenticated() && c.input.is_empty());
         let mut own = false;
         let mut batch = None;
         if remote.batch.is_some() {
@@ -363,7 +363,7 @@ impl Remotes {
         if ready && room {
             let vessel = vessel.get_or_insert_default();
             written = c.out.hand_over(&mut vessel.replies);
-            c.bytes_out += written as u64;
+            c.activity.on_sent(written);
         }
         let mut close = Close::Open;
         if executor.is_over(conn) {

@@ -149,7 +149,7 @@ impl Core {
                 value: took_us,
                 argv: timed.argv,
                 peer: client.map(|c| c.info.peer_name()).unwrap_or_default(),
-                name: client.map(|c| c.name.clone()).unwrap_or_default(),
+                name: client.map(|c| c.identity.name().into()).unwrap_or_default(),
             };
             self.observer.log.push(LogKind::Slow, limits, entry);
         }

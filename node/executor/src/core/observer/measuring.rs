@@ -48,7 +48,7 @@ impl Core {
         reply_start: usize,
     ) -> Option<Cost> {
         let c = self.conns.get_mut(id)?;
-        c.commands += 1;
+        c.activity.count_commands(1);
         let reply_bytes = c.out.bytes_since(reply_start);
         self.observer.group.push(entry.id);
         let large = reply_bytes.max(self.observer.request_bytes) >= SMALL_BYTES;
@@ -130,7 +130,7 @@ impl Core {
     ) {
         let took_ns = cost.took_ns;
         if let Some(c) = self.conns.get_mut(id) {
-            c.commands += 1;
+            c.activity.count_commands(1);
         }
         let tracking = self.observer.settings.tracking;
         self.stats.executed(entry.id, took_ns, tracking);
@@ -195,7 +195,7 @@ impl Core {
                     value,
                     argv: shortened(argv, &secret_arguments(entry, argv)),
                     peer: c.map(|c| c.info.peer_name()).unwrap_or_default(),
-                    name: c.map(|c| c.name.clone()).unwrap_or_default(),
+                    name: c.map(|c| c.identity.name().into()).unwrap_or_default(),
                 };
                 self.observer.log.push(kind, limits, entry);
             }

@@ -426,10 +426,10 @@ mod tests {
         t.send(a, "CONFIG SET slowlog-log-slower-than 0\n");
         t.ex.on_bytes(b, &wire(&["BLPOP l 0"]));
         assert_eq!(figures(&t, "blpop"), (0, 0));
-        assert_eq!(t.ex.core.conns[b].commands, 0);
+        assert_eq!(t.ex.core.conns[b].activity.commands(), 0);
         t.send(a, "LPUSH l x\n");
         assert_eq!(figures(&t, "blpop"), (1, 200));
-        assert_eq!(t.ex.core.conns[b].commands, 1);
+        assert_eq!(t.ex.core.conns[b].activity.commands(), 1);
         let log: Vec<&[u8]> =
             t.ex.core
                 .observer

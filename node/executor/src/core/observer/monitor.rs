@@ -48,9 +48,9 @@ impl Core {
     /// Shows a client every command from now on.
     pub(crate) fn start_monitoring(&mut self, id: ConnId) {
         if let Some(c) = self.conns.get_mut(id)
-            && !c.monitor
+            && !c.role.is_monitor()
         {
-            c.monitor = true;
+            c.role.set_monitor(true);
             self.observer.monitors.push(id);
             self.observer.update();
         }
@@ -59,9 +59,9 @@ impl Core {
     /// Shows a client no commands any more.
     pub(crate) fn stop_monitoring(&mut self, id: ConnId) {
         if let Some(c) = self.conns.get_mut(id)
-            && c.monitor
+            && c.role.is_monitor()
         {
-            c.monitor = false;
+            c.role.set_monitor(false);
             self.observer.monitors.retain(|m| *m != id);
             self.observer.update();
         }

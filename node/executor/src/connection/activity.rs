@@ -1,0 +1,128 @@
+//! A connection's traffic counters and the timers that are derived from them.
+
+use holdfast_config::OutputLimit;
+
+/// Counters for `CLIENT LIST`, and the state of the idle timeout and the soft output limit. All
+/// times are milliseconds of the monotonic clock.
+#[derive(Debug)]
+pub struct Activity {
+    /// When it last sent something, or took a part of a reply, by the monotonic clock in
+    /// milliseconds.
+    last_seen_ms: u64,
+    /// Bytes of a command and of replies that were on their way at the last look.
+    in_transit: usize,
+    /// The value of `bytes_out` at the last [`Activity::sample`].
+    bytes_out_seen: u64,
+    /// When it was found to have got something since the look before, by the monotonic clock in
+    /// milliseconds.
+    answered_ms: u64,
+    /// Since when its output has been above the soft limit.
+    soft_limit_since_ms: Option<u64>,
+    /// The last command, as an id of the command table.
+    last_command: u16,
+    commands: u64,
+    bytes_in: u64,
+    bytes_out: u64,
+}
+
+impl Activity {
+    pub(super) fn new(now_ms: u64) -> Activity {
+        Activity {
+            last_seen_ms: now_ms,
+            in_transit: 0,
+            bytes_out_seen: 0,
+            answered_ms: now_ms,
+            soft_limit_since_ms: None,
+            last_command: u16::MAX,
+            commands: 0,
+            bytes_in: 0,
+            bytes_out: 0,
+        }
+    }
+
+    /// Records bytes read from the client.
+    #[inline]
+    pub(crate) fn on_received(&mut self, len: usize, now_ms: u64) {
+        self.last_seen_ms = now_ms;
+        self.bytes_in += len as u64;
+    }
+
+    /// Records bytes written to the client.
+    #[inline]
+    pub fn on_sent(&mut self, len: usize) {
+        self.bytes_out += len as u64;
+    }
+
+    #[inline]
+    pub(crate) fn set_last_command(&mut self, id: u16) {
+        self.last_command = id;
+    }
+
+    #[inline]
+    pub(crate) fn count_commands(&mut self, count: u64) {
+        self.commands += count;
+    }
+
+    /// Returns the command count and resets it, to charge a script's commands to its caller.
+    pub(crate) fn take_commands(&mut self) -> u64 {
+        std::mem::take(&mut self.commands)
+    }
+
+    /// Updates the timers, given the bytes of partial commands and unsent replies. Any change since
+    /// the previous call counts as activity.
+    pub(crate) fn sample(&mut self, in_transit: usize, now_ms: u64) {
+        if std::mem::replace(&mut self.in_transit, in_transit) != in_transit {
+            self.last_seen_ms = now_ms;
+        }
+        if std::mem::replace(&mut self.bytes_out_seen, self.bytes_out) != self.bytes_out {
+            self.answered_ms = now_ms;
+        }
+    }
+
+    /// Whether the output, now `bytes` long, has exceeded the soft limit for too long.
+    pub(crate) fn is_over_soft_limit(
+        &mut self,
+        bytes: usize,
+        limit: OutputLimit,
+        now_ms: u64,
+    ) -> bool {
+        if limit.soft_bytes == 0 || bytes <= limit.soft_bytes {
+            self.soft_limit_since_ms = None;
+            return false;
+        }
+        let start = *self.soft_limit_since_ms.get_or_insert(now_ms);
+        // Whole seconds, as Valkey counts them: never early.
+        now_ms.saturating_sub(start) / 1000 > limit.soft_seconds
+    }
+
+    pub(crate) fn last_seen_ms(&self) -> u64 {
+        self.last_seen_ms
+    }
+
+    /// Time since the client last sent data or read a part of a reply.
+    pub(crate) fn idle_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.last_seen_ms)
+    }
+
+    /// Like [`Activity::idle_ms`], but a reply that was sent also counts as activity.
+    pub(crate) fn inactive_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.last_seen_ms.max(self.answered_ms))
+    }
+
+    /// The last command's id in the command table, or `u16::MAX` before the first command.
+    pub(crate) fn last_command(&self) -> u16 {
+        self.last_command
+    }
+
+    pub(crate) fn commands(&self) -> u64 {
+        self.commands
+    }
+
+    pub(crate) fn bytes_in(&self) -> u64 {
+        self.bytes_in
+    }
+
+    pub(crate) fn bytes_out(&self) -> u64 {
+        self.bytes_out
+    }
+}

@@ -1,0 +1,56 @@
+//! The user that a connection acts as.
+
+use holdfast_acl::UserId;
+
+/// A connection's authentication state. It starts unauthenticated, as the default user.
+#[derive(Debug)]
+pub struct Auth {
+    user: UserId,
+    /// Whether it may do more than authenticate.
+    authenticated: bool,
+    /// Whether it ever was.
+    was_authenticated: bool,
+}
+
+impl Default for Auth {
+    fn default() -> Auth {
+        Auth {
+            user: UserId::DEFAULT,
+            authenticated: false,
+            was_authenticated: false,
+        }
+    }
+}
+
+impl Auth {
+    /// The user whose permissions apply.
+    #[inline]
+    pub fn user(&self) -> UserId {
+        self.user
+    }
+
+    #[inline]
+    pub fn is_authenticated(&self) -> bool {
+        self.authenticated
+    }
+
+    /// Whether the client has ever logged in. Until then its output is tightly limited.
+    pub(crate) fn was_authenticated(&self) -> bool {
+        self.was_authenticated
+    }
+
+    pub(crate) fn log_in(&mut self, user: UserId) {
+        (self.user, self.authenticated, self.was_authenticated) = (user, true, true);
+    }
+
+    /// Returns to the default user, and stays authenticated only if `authenticated` is set.
+    pub(crate) fn reset(&mut self, authenticated: bool) {
+        (self.user, self.authenticated) = (UserId::DEFAULT, authenticated);
+    }
+
+    /// Changes the user of a connection that executes commands on behalf of another client: the
+    /// script connection, or a forwarded client.
+    pub(crate) fn act_as(&mut self, user: UserId) {
+        self.user = user;
+    }
+}

@@ -1,0 +1,47 @@
+//! How a client identifies itself in `CLIENT LIST` and in logs.
+
+use std::collections::BTreeMap;
+
+/// A client's name, library and age.
+#[derive(Debug)]
+pub(crate) struct Identity {
+    /// `CLIENT SETNAME`
+    name: Box<[u8]>,
+    /// `CLIENT SETINFO`
+    lib: BTreeMap<&'static str, Box<[u8]>>,
+    /// When it connected, by the wall clock, in milliseconds.
+    created_ms: u64,
+}
+
+impl Identity {
+    pub fn new(unix_ms: u64) -> Identity {
+        Identity {
+            name: Box::default(),
+            lib: BTreeMap::new(),
+            created_ms: unix_ms,
+        }
+    }
+
+    /// The name, which is empty if the client has set none.
+    pub fn name(&self) -> &[u8] {
+        &self.name
+    }
+
+    pub fn set_name(&mut self, name: Box<[u8]>) {
+        self.name = name;
+    }
+
+    /// The value of `lib-name` or `lib-ver`, which is empty if the client has set none.
+    pub fn lib(&self, attribute: &str) -> &[u8] {
+        self.lib.get(attribute).map_or(&[], |value| value)
+    }
+
+    pub fn set_lib(&mut self, attribute: &'static str, value: Box<[u8]>) {
+        self.lib.insert(attribute, value);
+    }
+
+    /// Whole seconds since the client connected.
+    pub fn age_s(&self, unix_ms: u64) -> u64 {
+        unix_ms.saturating_sub(self.created_ms) / 1000
+    }
+}

@@ -1,0 +1,160 @@
+//! The flags that a client sets for its own connection.
+
+use super::choices::DurabilityChoice;
+
+/// Per-connection options. [`Options::reset`] defines which of them `RESET` clears, and
+/// [`Options::inherit`] which of them apply to the client's scripts.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Options {
+    /// Set by `ASKING` for the next command.
+    asking: bool,
+    /// `READONLY`
+    readonly: bool,
+    /// It has asked which node has which slots: it can be sent to them.
+    knows_slots: bool,
+    /// `CLIENT DURABILITY`
+    durability: DurabilityChoice,
+    /// `CLIENT NO-EVICT`
+    no_evict: bool,
+    /// `CLIENT NO-TOUCH`
+    no_touch: bool,
+    /// Its library reads replies of searches only as valkey-search sends them: without the maps of RESP3.
+    wants_flat_search: bool,
+    /// `CLIENT IMPORT-SOURCE`
+    import_source: bool,
+    /// `CLIENT CAPA redirect`
+    capa_redirect: bool,
+}
+
+impl Options {
+    /// Applies `RESET`. The capabilities of the client's library are kept. `READONLY` is cleared
+    /// separately, by `Core::set_readonly`.
+    pub(crate) fn reset(&mut self) {
+        *self = Options {
+            readonly: self.readonly,
+            wants_flat_search: self.wants_flat_search,
+            capa_redirect: self.capa_redirect,
+            ..Options::default()
+        };
+    }
+
+    /// Copies the options that apply to a script's commands from the client that runs it.
+    pub(crate) fn inherit(&mut self, caller: Options) {
+        (self.asking, self.readonly) = (caller.asking, caller.readonly);
+        (self.no_touch, self.import_source) = (caller.no_touch, caller.import_source);
+        self.durability = caller.durability;
+    }
+
+    /// Sets `READONLY` and returns its previous value. Use `Core::set_readonly`, which also counts
+    /// the node's readers.
+    pub(crate) fn replace_readonly(&mut self, readonly: bool) -> bool {
+        std::mem::replace(&mut self.readonly, readonly)
+    }
+
+    /// Records `CLIENT CAPA redirect`, which cannot be withdrawn.
+    pub(crate) fn enable_capa_redirect(&mut self) {
+        self.capa_redirect = true;
+    }
+
+    #[inline]
+    pub(crate) fn readonly(&self) -> bool {
+        self.readonly
+    }
+
+    #[inline]
+    pub(crate) fn capa_redirect(&self) -> bool {
+        self.capa_redirect
+    }
+
+    #[inline]
+    pub(crate) fn asking(&self) -> bool {
+        self.asking
+    }
+
+    pub(crate) fn set_asking(&mut self, asking: bool) {
+        self.asking = asking;
+    }
+
+    #[inline]
+    pub(crate) fn knows_slots(&self) -> bool {
+        self.knows_slots
+    }
+
+    pub(crate) fn set_knows_slots(&mut self, knows_slots: bool) {
+        self.knows_slots = knows_slots;
+    }
+
+    #[inline]
+    pub(crate) fn durability(&self) -> DurabilityChoice {
+        self.durability
+    }
+
+    pub(crate) fn set_durability(&mut self, durability: DurabilityChoice) {
+        self.durability = durability;
+    }
+
+    #[inline]
+    pub(crate) fn no_evict(&self) -> bool {
+        self.no_evict
+    }
+
+    pub(crate) fn set_no_evict(&mut self, no_evict: bool) {
+        self.no_evict = no_evict;
+    }
+
+    #[inline]
+    pub(crate) fn no_touch(&self) -> bool {
+        self.no_touch
+    }
+
+    pub(crate) fn set_no_touch(&mut self, no_touch: bool) {
+        self.no_touch = no_touch;
+    }
+
+    #[inline]
+    pub(crate) fn wants_flat_search(&self) -> bool {
+        self.wants_flat_search
+    }
+
+    pub(crate) fn set_wants_flat_search(&mut self, wants_flat_search: bool) {
+        self.wants_flat_search = wants_flat_search;
+    }
+
+    #[inline]
+    pub(crate) fn import_source(&self) -> bool {
+        self.import_source
+    }
+
+    pub(crate) fn set_import_source(&mut self, import_source: bool) {
+        self.import_source = import_source;
+    }
+}
+
+/// The state of `SCRIPT DEBUG`.
+#[derive(Debug, Default)]
+pub(crate) struct ScriptDebug {
+    /// `SCRIPT DEBUG SYNC`: its next script stops at each line.
+    is_on: bool,
+    /// It has asked to debug in a way that there is not: its next script must not run as if it had not asked.
+    is_refused: bool,
+}
+
+impl ScriptDebug {
+    pub fn is_on(&self) -> bool {
+        self.is_on
+    }
+
+    pub fn is_refused(&self) -> bool {
+        self.is_refused
+    }
+
+    /// Turns debugging on or off, and clears an earlier refusal.
+    pub fn set(&mut self, is_on: bool) {
+        (self.is_on, self.is_refused) = (is_on, false);
+    }
+
+    /// Records a request for the unsupported forked mode.
+    pub fn refuse(&mut self) {
+        self.is_refused = true;
+    }
+}

@@ -1,0 +1,64 @@
+//! Connections that are not ordinary clients: replication links, migration links and monitors.
+
+/// The special purposes of a connection. Only `MONITOR` can be undone: a link stays a link until
+/// it is closed.
+#[derive(Debug, Default)]
+pub(crate) struct Role {
+    /// A slot migration's link to a source: its commands are effects, not requests.
+    is_import_link: bool,
+    /// A slot migration's link to a target, as it is shown.
+    is_export_link: bool,
+    /// The link to this replica's primary, as it is shown.
+    is_primary: bool,
+    /// It is sent the effects, or is about to be.
+    is_replica: bool,
+    /// `MONITOR`
+    is_monitor: bool,
+}
+
+impl Role {
+    #[inline]
+    pub fn is_import_link(&self) -> bool {
+        self.is_import_link
+    }
+
+    #[inline]
+    pub fn is_export_link(&self) -> bool {
+        self.is_export_link
+    }
+
+    #[inline]
+    pub fn is_primary(&self) -> bool {
+        self.is_primary
+    }
+
+    #[inline]
+    pub fn is_replica(&self) -> bool {
+        self.is_replica
+    }
+
+    #[inline]
+    pub fn is_monitor(&self) -> bool {
+        self.is_monitor
+    }
+
+    pub fn mark_import_link(&mut self) {
+        self.is_import_link = true;
+    }
+
+    pub fn mark_export_link(&mut self) {
+        self.is_export_link = true;
+    }
+
+    pub fn mark_primary(&mut self) {
+        self.is_primary = true;
+    }
+
+    pub fn mark_replica(&mut self) {
+        self.is_replica = true;
+    }
+
+    pub fn set_monitor(&mut self, is_monitor: bool) {
+        self.is_monitor = is_monitor;
+    }
+}

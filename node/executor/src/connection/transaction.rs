@@ -1,0 +1,129 @@
+//! A connection's `MULTI` queue and watched keys.
+
+use super::choices::OwnedArgv;
+use std::collections::BTreeMap;
+
+/// A database and a key in it.
+type Key = (u16, Box<[u8]>);
+
+/// Commands between `MULTI` and `EXEC`.
+#[derive(Debug, Default)]
+pub struct Multi {
+    pub queue: Vec<OwnedArgv>,
+    /// One of them was refused: `EXEC` answers `EXECABORT`.
+    pub aborted: bool,
+    /// Bytes of the queue, for the client's limits.
+    pub bytes: usize,
+    /// The database that the next command of the queue will find selected.
+    pub db: u16,
+}
+
+/// What a key was when it was watched.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Watched {
+    Present,
+    Absent,
+    /// Perhaps in memory still, though its time had passed. Its deletion is no change.
+    Expired,
+}
+
+/// The state of `MULTI` and `WATCH`.
+///
+/// A broken watch stays broken until [`Transaction::unwatch`]. The reverse index from keys to
+/// connections is in `listeners/watchers.rs`, the only module that adds and removes watched keys.
+#[derive(Debug, Default)]
+pub struct Transaction {
+    /// A transaction under way.
+    multi: Option<Box<Multi>>,
+    /// It has begun a transaction or watched a key at some time: Valkey tells of it from then on.
+    had_multi: bool,
+    /// Watched keys, with what each was when it was watched.
+    watched: BTreeMap<Key, Watched>,
+    /// A watched key has changed.
+    watch_broken: bool,
+}
+
+impl Transaction {
+    /// Whether the client is between `MULTI` and `EXEC`.
+    #[inline]
+    pub fn is_open(&self) -> bool {
+        self.multi.is_some()
+    }
+
+    /// The queued commands, if a transaction is open.
+    #[inline]
+    pub fn multi(&self) -> Option<&Multi> {
+        self.multi.as_deref()
+    }
+
+    pub(crate) fn multi_mut(&mut self) -> Option<&mut Multi> {
+        self.multi.as_deref_mut()
+    }
+
+    /// Opens a transaction, or reopens one that [`Transaction::take`] has returned.
+    pub(crate) fn begin(&mut self, multi: Box<Multi>) {
+        (self.multi, self.had_multi) = (Some(multi), true);
+    }
+
+    /// Closes the transaction and returns its queue. Watches are not affected.
+    pub(crate) fn take(&mut self) -> Option<Box<Multi>> {
+        self.multi.take()
+    }
+
+    /// Whether `EXEC` will fail, because a queued command was rejected or a watched key changed.
+    pub(crate) fn is_doomed(&self) -> bool {
+        self.watch_broken || self.multi().is_some_and(|multi| multi.aborted)
+    }
+
+    /// Bytes of the queued commands.
+    #[inline]
+    pub(crate) fn queued_bytes(&self) -> usize {
+        self.multi().map_or(0, |multi| multi.bytes)
+    }
+
+    /// The `multi` field of `CLIENT LIST`: -1 until the first `MULTI` or `WATCH`.
+    pub(crate) fn reported_len(&self) -> i64 {
+        match self.multi() {
+            Some(multi) => multi.queue.len() as i64,
+            None if self.had_multi => 0,
+            None => -1,
+        }
+    }
+
+    /// Records a `WATCH` command, even one that adds no key.
+    pub(crate) fn on_watch_command(&mut self) {
+        self.had_multi = true;
+    }
+
+    pub(crate) fn watched(&self) -> &BTreeMap<Key, Watched> {
+        &self.watched
+    }
+
+    pub(crate) fn watched_mut(&mut self, key: &Key) -> Option<&mut Watched> {
+        self.watched.get_mut(key)
+    }
+
+    /// Watches a key. Returns `false`, and keeps the earlier state, if it is watched already.
+    pub(crate) fn watch(&mut self, key: &Key, was: Watched) -> bool {
+        let is_new = !self.watched.contains_key(key);
+        if is_new {
+            self.watched.insert(key.clone(), was);
+        }
+        is_new
+    }
+
+    pub(crate) fn is_watch_broken(&self) -> bool {
+        self.watch_broken
+    }
+
+    /// Makes the next `EXEC` fail.
+    pub(crate) fn break_watch(&mut self) {
+        self.watch_broken = true;
+    }
+
+    /// Clears all watches, and returns the keys that were watched.
+    pub(crate) fn unwatch(&mut self) -> BTreeMap<Key, Watched> {
+        self.watch_broken = false;
+        std::mem::take(&mut self.watched)
+    }
+}
