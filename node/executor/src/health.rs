@@ -46,7 +46,7 @@ impl Executor {
             let failed = self.core.shard.health.failed_logs.iter();
             let worst = conditions.chain(failed.map(|_| Condition::DiskError)).max();
             worst.unwrap_or(Condition::Joining)
-        } else if self.core.settings.quorum {
+        } else if self.core.settings.mode.is_durable() {
             self.member_condition()
         } else {
             self.condition_without_log()
@@ -137,7 +137,7 @@ impl Executor {
     /// lost its disk, and a rolling restart must wait for it.
     fn is_unassigned(&self) -> bool {
         let routing = self.core.shard.routing.as_deref();
-        self.core.settings.cluster_enabled && routing.is_none_or(|it| !it.has_slots(&it.me))
+        self.core.settings.mode.is_cluster() && routing.is_none_or(|it| !it.has_slots(&it.me))
     }
 
     /// The status of this node's shard, also on the witness of a durable server.
@@ -182,7 +182,7 @@ impl Executor {
     pub(crate) fn full_disks_error(&self) -> Option<String> {
         let shard = self.shard_status()?;
         let cause = status::full_disks(&shard, |node| self.address_of(node))?;
-        let code = match self.core.shard.is_server {
+        let code = match self.core.settings.mode.is_durable_server() {
             true => "LOADING",
             false => "CLUSTERDOWN",
         };
@@ -212,14 +212,14 @@ impl Executor {
     /// `Executor::reject` replaces [`NO_PRIMARY`] by the current explanation.
     pub(crate) fn refuses_ping(&mut self, is_health_check: bool) -> Option<&'static str> {
         let (shard, settings) = (&self.core.shard, &self.core.settings);
-        if shard.is_server && !self.passing.knows_primary() {
+        if settings.mode.is_durable_server() && !self.passing.knows_primary() {
             return Some(NO_PRIMARY);
         }
         if shard.catches_up {
             return Some(CATCHES_UP);
         }
         let refusal = shard.journal.refusal(false);
-        if !is_health_check || !settings.quorum || settings.cluster_enabled {
+        if !is_health_check || !settings.mode.is_durable() || settings.mode.is_cluster() {
             return refusal.filter(|text| *text == LOADING);
         }
         let now_ms = self.core.now.mono_ms();

@@ -58,7 +58,7 @@ impl Executor {
             log: AppendOnly::default(),
             followers,
             following: Following::default(),
-            passing: Passing::new(core.shard.is_server),
+            passing: Passing::new(core.settings.mode.is_durable_server()),
             scripts: Scripts::default(),
             io_threads: None,
             upkeep: Upkeep::new(now.mono_ms()),
@@ -80,7 +80,7 @@ impl Executor {
             executor.access.load_users(&executor.core)?;
         }
         // A witness has no data, and says so.
-        if executor.core.settings.quorum && !executor.core.config.yes("witness") {
+        if executor.core.settings.mode.is_durable() && !executor.core.config.yes("witness") {
             executor.set_journal(Box::new(UnopenedLog));
             executor.persist.note_start(now.unix_us / 1_000_000);
         }

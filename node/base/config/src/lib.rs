@@ -7,6 +7,7 @@
 mod checks;
 mod conflicts;
 pub mod durable_nodes;
+mod mode;
 mod plain_text;
 mod read;
 mod rewrite;
@@ -17,6 +18,7 @@ mod title;
 mod values;
 
 pub use checks::is_plain;
+pub use mode::NodeMode;
 pub use plain_text::plain_text;
 pub use read::{Commands, ConfigError, NO_MODULES};
 pub use set::SetError;

@@ -1,6 +1,6 @@
 //! What the data path needs of the configuration, parsed once.
 
-use super::Config;
+use super::{Config, NodeMode};
 use holdfast_engine::{BloomConfig, CuckooConfig, EventClass, SeriesConfig};
 
 /// Limits on a client's pending output. Zero means none.
@@ -104,12 +104,10 @@ pub struct Settings {
     pub tls_accepts_per_turn_max: usize,
     /// `databases`, or `cluster-databases` when clustered.
     pub databases: u16,
-    /// `cluster-enabled`: clients see slots.
-    pub cluster_enabled: bool,
+    /// How this node is deployed.
+    pub mode: NodeMode,
     /// [`Config::passes_on`]
     pub passes_on: bool,
-    /// [`Config::has_bus`]
-    pub has_bus: bool,
     /// `cluster-node-timeout`
     pub node_timeout_ms: u64,
     /// `appendfsync always`
@@ -122,8 +120,6 @@ pub struct Settings {
     pub serves_stale_data: bool,
     /// `extended-redis-compatibility`: errors name Redis.
     pub names_redis: bool,
-    /// `durability quorum`: the node is one of a durable shard, maybe its witness.
-    pub quorum: bool,
     /// `durability-reads quorum`: reads wait for a round of confirmations, not for a lease.
     pub reads_ask_quorum: bool,
     /// `durability-timeout`
@@ -271,8 +267,8 @@ impl Settings {
             }
         };
         let replica = limit(1);
-        let cluster_enabled = c.yes("cluster-enabled");
-        let databases = if cluster_enabled {
+        let mode = NodeMode::of(c);
+        let databases = if mode.is_cluster() {
             "cluster-databases"
         } else {
             "databases"
@@ -297,16 +293,14 @@ impl Settings {
             accepts_per_turn_max: c.size("max-new-connections-per-cycle").max(1),
             tls_accepts_per_turn_max: c.size("max-new-tls-connections-per-cycle").max(1),
             databases: u16::try_from(c.int(databases)).unwrap_or(u16::MAX).max(1),
-            cluster_enabled,
+            mode,
             passes_on: c.passes_on(),
-            has_bus: c.has_bus(),
             node_timeout_ms: c.size("cluster-node-timeout") as u64,
             syncs_always: c.get("appendfsync") == "always",
             log_notes_time: c.yes("aof-timestamp-enabled"),
             replica_read_only: c.yes("replica-read-only"),
             serves_stale_data: c.yes("replica-serve-stale-data"),
             names_redis: c.yes("extended-redis-compatibility"),
-            quorum: c.get("durability") == "quorum",
             reads_ask_quorum: c.get("durability-reads") == "quorum",
             durability_timeout_ms: c.size("durability-timeout") as u64,
             write_bytes_max: c.size("durability-max-write-size"),

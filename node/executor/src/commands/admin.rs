@@ -26,7 +26,7 @@ fn shutdown(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             _ => return ex.core.reply_error(id, "ERR syntax error"),
         }
     }
-    if options.failover && !ex.core.settings.cluster_enabled {
+    if options.failover && !ex.core.settings.mode.is_cluster() {
         let text = "ERR SHUTDOWN FAILOVER is only supported in cluster mode.";
         return ex.core.reply_error(id, text);
     }

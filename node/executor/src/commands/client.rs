@@ -247,7 +247,7 @@ fn client_reply(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 fn client_durability(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let choice = match argv[2].to_ascii_lowercase().as_slice() {
         b"async" => DurabilityChoice::Async,
-        b"quorum" if ex.core.settings.quorum => DurabilityChoice::Quorum,
+        b"quorum" if ex.core.settings.mode.is_durable() => DurabilityChoice::Quorum,
         b"quorum" => {
             return ex.core.reply_error(
                 id,

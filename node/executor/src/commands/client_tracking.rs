@@ -60,7 +60,7 @@ fn is_deaf(ex: &Executor) -> bool {
         .shard
         .routing
         .as_deref()
-        .filter(|_| ex.core.shard.is_server);
+        .filter(|_| ex.core.settings.mode.is_durable_server());
     routing.is_some_and(|routing| routing.role == ShardRole::Witness)
 }
 

@@ -11,11 +11,11 @@ use holdfast_raft_log::planted::planted;
 use holdfast_resp::{parse_i64, write};
 
 fn enabled(ex: &mut Executor, id: ConnId) -> bool {
-    if !ex.core.settings.cluster_enabled {
+    if !ex.core.settings.mode.is_cluster() {
         ex.core
             .reply_error(id, "ERR This instance has cluster support disabled");
     }
-    ex.core.settings.cluster_enabled
+    ex.core.settings.mode.is_cluster()
 }
 
 /// A subcommand of nodes among themselves, or of our own, whose arguments the control thread reads: for who may administer.
@@ -46,7 +46,7 @@ fn cluster(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let forgets = argv
         .get(1)
         .is_some_and(|it| it.eq_ignore_ascii_case(b"forget"));
-    if !(forgets && ex.core.settings.has_bus || enabled(ex, id)) {
+    if !(forgets && ex.core.settings.mode.has_bus() || enabled(ex, id)) {
         return;
     }
     // A script waits for what tells of the cluster. Changes may need the executor, which waits for the script.
@@ -96,7 +96,7 @@ fn cluster_countkeysinslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
     let db = ex.core.conns[id].db;
     // Without a log, slots that come in are counted, as in Valkey.
-    let count = match ex.core.settings.quorum {
+    let count = match ex.core.settings.mode.is_durable() {
         // `valkey-cli --cluster fix` has a half-moved slot end where most of its keys are counted.
         // If that is here, it adds the slot, without regard to the keys that have yet to come. If
         // none are, it goes on with the move.

@@ -30,7 +30,9 @@ fn config_get(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         match name.as_str() {
             "dir" => *value = ex.core.config.dir().to_string_lossy().into_owned(),
             // The cluster says that, and no file may.
-            "replicaof" | "slaveof" if ex.core.settings.has_bus => *value = primary_place(ex),
+            "replicaof" | "slaveof" if ex.core.settings.mode.has_bus() => {
+                *value = primary_place(ex)
+            }
             _ => {}
         }
     }
@@ -191,7 +193,7 @@ fn config_resetstat(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     ex.core.observer.reset_slots();
     ex.core.shard.commits.reset();
     ex.followers.reset_stats();
-    if ex.core.settings.has_bus {
+    if ex.core.settings.mode.has_bus() {
         ex.core.control.send(ToControl::ResetStats);
     }
     write::ok(ex.core.out(id));

@@ -135,7 +135,7 @@ fn hello(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time",
         );
     }
-    let cluster = ex.core.settings.cluster_enabled;
+    let cluster = ex.core.settings.mode.is_cluster();
     let zone = ex.core.config.get("availability-zone").to_string();
     let (server, version) = match ex.core.config.yes("extended-redis-compatibility") {
         true => ("redis", crate::COMPATIBLE_REDIS_VERSION),
@@ -225,7 +225,7 @@ fn reset(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
 const NO_CLUSTER: &str = "ERR This instance has cluster support disabled";
 
 fn asking(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    if !ex.core.settings.cluster_enabled {
+    if !ex.core.settings.mode.is_cluster() {
         return ex.core.reply_error(id, NO_CLUSTER);
     }
     ex.core.conns[id].options.set_asking(true);

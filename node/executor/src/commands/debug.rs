@@ -200,8 +200,8 @@ fn of_cluster(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
             | b"disable-cluster-random-ping"
             | b"disable-cluster-reconnection",
             _,
-        ] if !ex.core.settings.cluster_enabled => write::ok(ex.core.out(id)),
-        [b"clusterlink", b"kill", _, _] if !ex.core.settings.cluster_enabled => {
+        ] if !ex.core.settings.mode.is_cluster() => write::ok(ex.core.out(id)),
+        [b"clusterlink", b"kill", _, _] if !ex.core.settings.mode.is_cluster() => {
             ex.core.reply_error(
                 id,
                 "ERR Debug option only available for cluster mode enabled setup!",
@@ -221,7 +221,7 @@ fn of_cluster(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
             false => ex.core.defer(id, argv),
         },
         [b"slotmigration", b"prevent-pause" | b"prevent-failover", _] => {
-            match ex.core.settings.cluster_enabled && !ex.core.is_executing_transaction() {
+            match ex.core.settings.mode.is_cluster() && !ex.core.is_executing_transaction() {
                 true => ex.core.defer(id, argv),
                 false => write::ok(ex.core.out(id)),
             }

@@ -22,7 +22,7 @@ pub(super) fn primary_endpoint(ex: &Executor) -> Option<(String, u16)> {
     let routing = ex.core.shard.routing.as_ref()?;
     let primary = match routing.primary? {
         // A witness follows nobody. In a cluster it names itself, so that clients leave it alone.
-        me if me == routing.me && !ex.core.settings.cluster_enabled => routing.owner(0)?,
+        me if me == routing.me && !ex.core.settings.mode.is_cluster() => routing.owner(0)?,
         primary => routing.endpoint(&primary)?,
     };
     Some(primary.place())
@@ -184,7 +184,7 @@ fn info(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let (text, gap) = parts(ex, &wanted);
     // A transaction cannot wait for another thread.
     if let Some(at) = gap
-        && ex.core.settings.cluster_enabled
+        && ex.core.settings.mode.is_cluster()
         && !ex.core.is_executing_transaction()
     {
         let (before, behind) = text.split_at(at);
@@ -232,7 +232,7 @@ fn server(ex: &Executor, out: &mut String) {
         "redis_git_dirty" = 0,
         "redis_build_id" = 0,
     );
-    let mode = match ex.core.settings.cluster_enabled {
+    let mode = match ex.core.settings.mode.is_cluster() {
         true => "cluster",
         false => "standalone",
     };
@@ -603,7 +603,7 @@ fn durability(ex: &Executor, out: &mut String) {
     };
     lines!(
         out,
-        "durability_mode" = if ex.core.settings.quorum {
+        "durability_mode" = if ex.core.settings.mode.is_durable() {
             "quorum"
         } else {
             "async"
@@ -638,7 +638,7 @@ fn durability(ex: &Executor, out: &mut String) {
     if let Some(slots) = ex.core.shard.served.owned() {
         lines!(out, "durability_slots" = slots.len(),);
     }
-    if ex.core.settings.quorum {
+    if ex.core.settings.mode.is_durable() {
         witness_logs(ex, out);
         damage(ex, out);
     }
@@ -695,7 +695,7 @@ fn witness_logs(ex: &Executor, out: &mut String) {
 /// Whom a Sentinel prefers when a primary is lost. It never chooses a 0: a durable shard would
 /// refuse to take over, and the Sentinel would wait for it in vain.
 fn priority(ex: &Executor) -> &str {
-    match ex.core.settings.quorum {
+    match ex.core.settings.mode.is_durable() {
         true => "0",
         false => ex.core.config.get("replica-priority"),
     }
@@ -737,7 +737,8 @@ fn upstream(ex: &Executor, up: &Upstream, out: &mut String) {
     lines!(
         out,
         "slave_priority" = priority(ex),
-        "slave_read_only" = u8::from(ex.core.settings.replica_read_only || ex.core.settings.quorum),
+        "slave_read_only" =
+            u8::from(ex.core.settings.replica_read_only || ex.core.settings.mode.is_durable()),
         "replica_announced" = u8::from(ex.core.config.yes("replica-announced")),
     );
 }
@@ -822,7 +823,7 @@ fn replication(ex: &Executor, out: &mut String) {
 fn cluster(ex: &Executor, out: &mut String) {
     lines!(
         out,
-        "cluster_enabled" = u8::from(ex.core.settings.cluster_enabled),
+        "cluster_enabled" = u8::from(ex.core.settings.mode.is_cluster()),
     );
 }
 

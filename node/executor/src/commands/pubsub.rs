@@ -98,7 +98,10 @@ fn publish_any(ex: &mut Executor, id: ConnId, argv: &[&[u8]], sharded: bool) {
         ex.listeners
             .channels
             .publish(&mut ex.core, &mut ex.passing, argv[1], argv[2], sharded);
-    if !ex.core.settings.cluster_enabled && !ex.core.settings.quorum && !ex.core.follows() {
+    if !ex.core.settings.mode.is_cluster()
+        && !ex.core.settings.mode.is_durable()
+        && !ex.core.follows()
+    {
         let db = ex.core.conns[id].db;
         ex.core.fx.propagate_message(db, argv);
     }
@@ -177,7 +180,7 @@ fn pubsub_shardnumsub(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn pubsub_numpat(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
-    let n = match ex.core.shard.is_server {
+    let n = match ex.core.settings.mode.is_durable_server() {
         true => subscribed(ex, Kind::Pattern, |_| true).len(),
         false => ex.listeners.channels.of(Kind::Pattern).len(),
     };

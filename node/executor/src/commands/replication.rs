@@ -5,6 +5,7 @@ use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::following::logged::kept_without_slots;
 use crate::sessions::describe::client_for_log;
+use holdfast_config::NodeMode;
 use holdfast_ids::NodeId;
 use holdfast_resp::{parse_i64, write};
 
@@ -42,14 +43,14 @@ fn sync(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             "NOMASTERLINK Can't SYNC while not connected with my master",
         );
     }
-    if ex.core.settings.quorum && ex.following.has_primary() && !has_file {
+    if ex.core.settings.mode.is_durable() && ex.following.has_primary() && !has_file {
         // It may be the one that is followed. What that sends would come back to it, be sent again,
         // and be logged here each time.
         return ex
             .core
             .reply_error(id, "NOMASTERLINK This shard follows a primary itself");
     }
-    let has_stream = match ex.core.settings.quorum {
+    let has_stream = match ex.core.settings.mode.is_durable() {
         true => ex.core.leads(),
         false => ex.core.shard.leadership.term().is_none(),
     };
@@ -98,7 +99,7 @@ fn take_over(ex: &mut Executor, id: ConnId, stream: &[u8], next: i64) -> bool {
     tracing::info!("Failover request received for replid {name}.");
     let refusal = if !ex.core.follows() {
         "ERR PSYNC FAILOVER can't be sent to a master."
-    } else if ex.core.settings.cluster_enabled {
+    } else if ex.core.settings.mode.is_cluster() {
         // The cluster says whom this node follows. It would go on calling it a replica.
         "ERR PSYNC FAILOVER not allowed in cluster mode. Use CLUSTER FAILOVER command instead."
     } else if !name.eq_ignore_ascii_case(ex.followers.id()) {
@@ -130,16 +131,16 @@ fn hand_server_over(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn failover(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    if ex.core.settings.cluster_enabled {
+    if ex.core.settings.mode.is_cluster() {
         return ex.core.reply_error(
             id,
             "ERR FAILOVER not allowed in cluster mode. Use CLUSTER FAILOVER command instead.",
         );
     }
-    if ex.core.shard.is_server {
+    if ex.core.settings.mode.is_durable_server() {
         return hand_server_over(ex, id, argv);
     }
-    if ex.core.settings.quorum {
+    if ex.core.settings.mode.is_durable() {
         // The shard would give its data up, and follow its own follower.
         return ex.core.reply_error(
             id,
@@ -251,7 +252,7 @@ fn replconf(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
                 b"eof" => f.takes_eof_mark = true,
                 b"psync2" => f.takes_new_id = true,
                 // What is behind the file may not be committed when the replica asks for it.
-                b"dual-channel" if ex.core.settings.quorum => {}
+                b"dual-channel" if ex.core.settings.mode.is_durable() => {}
                 b"dual-channel" if !ex.core.config.yes("dual-channel-replication-enabled") => {}
                 b"dual-channel" if !ex.core.config.yes("repl-diskless-sync") => {
                     tracing::info!("Dual channel capability ignored: repl-diskless-sync disabled");
@@ -340,7 +341,7 @@ fn replconf(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 fn replicaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    if ex.core.settings.cluster_enabled && !ex.core.settings.quorum {
+    if ex.core.settings.mode == NodeMode::Cluster {
         return ex
             .core
             .reply_error(id, "ERR REPLICAOF not allowed in cluster mode.");
@@ -354,10 +355,10 @@ fn replicaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let says = |words: [&[u8]; 2]| {
         argv[1].eq_ignore_ascii_case(words[0]) && argv[2].eq_ignore_ascii_case(words[1])
     };
-    let is_forced = ex.core.settings.quorum && says([b"no-one", b"force"]);
+    let is_forced = ex.core.settings.mode.is_durable() && says([b"no-one", b"force"]);
     let ends = is_forced || says([b"no", b"one"]);
     let host = String::from_utf8_lossy(argv[1]).into_owned();
-    if ex.core.settings.quorum
+    if ex.core.settings.mode.is_durable()
         && let Some(text) = ex.kept_from_following((!ends).then_some(host.as_str()))
         && !ex.gives_keys_up(id, text)
     {

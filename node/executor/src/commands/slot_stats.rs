@@ -43,7 +43,7 @@ impl SlotStats {
 }
 
 pub(super) fn slot_stats(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
-    if !ex.core.settings.cluster_enabled {
+    if !ex.core.settings.mode.is_cluster() {
         return ex
             .core
             .reply_error(id, "ERR This instance has cluster support disabled");

@@ -31,7 +31,7 @@ impl Executor {
 
     /// [`Executor::feed_on`] where the append-only file is to have something else in its place.
     pub(crate) fn feed_on_as(&mut self, bytes: &[u8], logged: &[u8]) {
-        if !bytes.is_empty() && !self.core.settings.quorum {
+        if !bytes.is_empty() && !self.core.settings.mode.is_durable() {
             self.pour(Piece {
                 file: logged,
                 ..Piece::new(bytes)
@@ -66,7 +66,7 @@ impl Executor {
 
     /// [`Sink::on_break`]
     pub(crate) fn break_stream(&mut self) {
-        if self.core.settings.quorum {
+        if self.core.settings.mode.is_durable() {
             self.each_sink(|sink, around| sink.on_break(around));
         }
     }

@@ -178,7 +178,7 @@ impl Databases {
     pub(crate) fn of(settings: &Settings) -> Databases {
         Databases {
             count: settings.databases,
-            directive: match settings.cluster_enabled {
+            directive: match settings.mode.is_cluster() {
                 true => "cluster-databases",
                 false => "databases",
             },

@@ -19,7 +19,7 @@ impl Core {
         self.fx.set_track_touched(self.shard.gated);
         self.fx.set_track_ready(ready);
 
-        let heard = match self.shard.is_server {
+        let heard = match self.settings.mode.is_durable_server() {
             // The primary tells the subscribers of all nodes. Others see less of what it executes:
             // they are told to delete a key, and not that it has expired.
             true => self.leads() && (here || interest.remote_subscribers),

@@ -150,7 +150,7 @@ impl Core {
         }
         let ticks = host.ticks();
         let shard = Shard::new(&settings);
-        let next_client_id = match shard.is_server {
+        let next_client_id = match settings.mode.is_durable_server() {
             true => first_client_id(&run_id),
             false => 1,
         };

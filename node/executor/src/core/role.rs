@@ -5,6 +5,7 @@ use super::leadership::SILENCE_MS_MIN;
 use crate::connection::{ConnId, Connection, DurabilityChoice};
 use crate::routing::Standing;
 use crate::texts::Unserved;
+use holdfast_config::NodeMode;
 use holdfast_ids::NodeId;
 
 impl Core {
@@ -47,8 +48,7 @@ impl Core {
 
     /// Whether this is a durable server without other nodes that has yet to lead its shard.
     pub(crate) fn is_about_to_lead(&self) -> bool {
-        let is_alone = self.settings.quorum && !self.settings.has_bus;
-        is_alone && self.follows_log()
+        self.settings.mode == NodeMode::DurableStandalone && self.follows_log()
     }
 
     /// Whether something that was executed here has yet to be committed.
@@ -136,7 +136,7 @@ impl Core {
 
     /// What clients are told whose commands were not executed, in words that they know.
     pub(crate) fn unserved(&self) -> &'static Unserved {
-        match self.shard.is_server {
+        match self.settings.mode.is_durable_server() {
             true => &Unserved::IN_SERVER,
             false => &Unserved::IN_CLUSTER,
         }
@@ -144,6 +144,6 @@ impl Core {
 
     /// Whether this node hands most commands on.
     pub(crate) fn passes_on(&self) -> bool {
-        self.shard.is_server && !self.leads()
+        self.settings.mode.is_durable_server() && !self.leads()
     }
 }

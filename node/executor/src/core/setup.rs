@@ -7,7 +7,7 @@ use holdfast_engine::{EngineConfig, Eviction, SEARCH_DIRECTIVES};
 /// How the engine is set up by the configuration.
 pub fn engine_config(c: &Config, settings: &Settings, hash_seed: [u64; 2]) -> EngineConfig {
     EngineConfig {
-        cluster: settings.cluster_enabled,
+        cluster: settings.mode.is_cluster(),
         databases: settings.databases,
         hash_seed,
         shares_cursors: !c.get("hash-seed").is_empty(),

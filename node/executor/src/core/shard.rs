@@ -17,6 +17,9 @@ pub struct Shard {
     /// What replies depend on, while they are gated.
     pub gate: Gate,
     /// Replies wait for the shard's log: on every data node of a durable shard, and nowhere else.
+    ///
+    /// This caches [`Journal::gates_replies`] to keep a virtual call off the command path. It is a
+    /// property of the installed journal, not of the node's mode: a witness has no such journal.
     pub(crate) gated: bool,
     /// What this node is to its shard, and who leads that.
     pub leadership: Leadership,
@@ -31,23 +34,21 @@ pub struct Shard {
     pub(crate) health: HealthState,
     /// Clients that have said `READONLY`.
     pub(crate) readers: usize,
-    /// This is a node of a durable server, which clients do not see as a cluster.
-    pub(crate) is_server: bool,
 }
 
 impl Shard {
     pub(crate) fn new(settings: &Settings) -> Shard {
         // Under `durability quorum` nothing is served before the shard's log has spoken.
-        let leadership = Leadership::new(settings.quorum);
+        let leadership = Leadership::new(settings.mode.is_durable());
         // Nor by one of several nodes before the bus has told who owns what.
         let routing = settings
-            .has_bus
+            .mode
+            .has_bus()
             .then(|| Arc::new(Routing::empty(NodeId([0; 20]))));
         Shard {
             journal: Box::new(AsyncJournal::default()),
             gate: Gate::default(),
             gated: false,
-            is_server: settings.has_bus && !settings.cluster_enabled,
             leadership,
             routing,
             served: Served::default(),

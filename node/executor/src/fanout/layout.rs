@@ -36,7 +36,7 @@ impl Layout {
 
     /// The slots of this node's shard: by its log, if it has one.
     pub fn owned<'a>(&'a mut self, core: &'a Core) -> Option<&'a SlotSet> {
-        match core.settings.quorum {
+        match core.settings.mode.is_durable() {
             true => core.shard.served.owned(),
             false => self.listed(core.shard.routing.as_ref()?),
         }
@@ -82,7 +82,7 @@ impl Layout {
 /// Whether this node of a cluster executes its shard's writes.
 pub(crate) fn is_primary(core: &Core) -> bool {
     let is_listed = |routing: &Arc<Routing>| routing.role == ShardRole::Primary;
-    match core.settings.quorum {
+    match core.settings.mode.is_durable() {
         true => core.leads(),
         false => !core.follows() && core.shard.routing.as_ref().is_some_and(is_listed),
     }

@@ -22,7 +22,7 @@ impl Followers {
     /// On the primary of a durable shard: counts its replicas that are near. To ask the log with
     /// each write would take too long.
     pub(crate) fn count_near_members(&mut self, core: &Core) {
-        if !core.settings.quorum || core.settings.replicas_min == 0 {
+        if !core.settings.mode.is_durable() || core.settings.replicas_min == 0 {
             return;
         }
         let limit = Duration::from_secs(core.settings.replica_lag_max_s);
@@ -83,7 +83,7 @@ impl Followers {
         }
         for (id, behind) in doomed {
             // Only a durable shard limits what a snapshot holds for somebody who reads slowly.
-            if behind && core.settings.quorum && self.limit_to_file(id) {
+            if behind && core.settings.mode.is_durable() && self.limit_to_file(id) {
                 continue;
             }
             if behind {

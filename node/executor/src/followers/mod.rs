@@ -414,7 +414,8 @@ impl Followers {
         let end = core.shard.journal.position().0;
         let has_all = |f: &Follower| f.stage == Stage::Online && f.acked >= end;
         let mut replicas = self.iter().filter(|(_, f)| f.is_replica());
-        core.settings.quorum || self.expected.is_empty() && replicas.all(|(_, f)| has_all(f))
+        core.settings.mode.is_durable()
+            || self.expected.is_empty() && replicas.all(|(_, f)| has_all(f))
     }
 
     /// Whether one of those that get the stream has it up to there, or there are none.
@@ -433,7 +434,7 @@ impl Followers {
     /// How many followers are near enough to count for `min-replicas-to-write`. In a durable shard
     /// its data nodes count.
     pub(crate) fn good_followers(&self, core: &Core) -> usize {
-        if core.settings.quorum {
+        if core.settings.mode.is_durable() {
             return self.near_members;
         }
         let now_s = core.now.unix_us / 1_000_000;
@@ -466,7 +467,7 @@ impl Sink for Followers {
         if piece.stream.is_empty() || !self.is_active() {
             return;
         }
-        match around.settings.quorum {
+        match around.settings.mode.is_durable() {
             true => {
                 let effects = (piece.end, piece.stream.to_vec());
                 self.uncommitted.push_back(effects);

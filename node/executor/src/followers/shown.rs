@@ -44,7 +44,7 @@ pub(crate) fn replicas(core: &Core, followers: &Followers) -> Vec<Listed> {
             _ => 0,
         },
         channel: f.channel(),
-        is_outside: core.settings.quorum,
+        is_outside: core.settings.mode.is_durable(),
     });
     let members = core
         .shard

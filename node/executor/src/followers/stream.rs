@@ -106,7 +106,7 @@ impl Followers {
     pub(crate) fn shown_offset(&self, core: &Core, following: &Following) -> u64 {
         let up = following.primary();
         let is_its = self.is_active() && up.is_some_and(|up| !up.is_unrelated());
-        match core.settings.quorum || is_its {
+        match core.settings.mode.is_durable() || is_its {
             true => following.stream_offset(core),
             false => 0,
         }

@@ -44,7 +44,7 @@ impl Followers {
             tracing::info!("Current BGSAVE has socket target. Waiting for next BGSAVE for SYNC");
         }
         // A backup of a durable shard needs no stream.
-        let needs_stream = !core.settings.quorum || !self.handshake(id).rdb_only;
+        let needs_stream = !core.settings.mode.is_durable() || !self.handshake(id).rdb_only;
         let has_begun = needs_stream && self.begin_stream(core);
         if let Some(c) = core.conns.get_mut(id) {
             c.reply = ReplyMode::Off;

@@ -58,7 +58,7 @@ impl Followers {
         core: &mut Core,
         persist: &mut Persistence,
     ) -> Option<(TransferPlan, SaveRequest)> {
-        let is_durable = core.settings.quorum;
+        let is_durable = core.settings.mode.is_durable();
         let mut databases = (0..=u16::MAX).take(core.engine.databases_len());
         let has_expiring_fields = databases.any(|db| core.engine.expiring_hashes_len(db) > 0);
         let kind = |f: &super::Follower| {

@@ -4,6 +4,7 @@ use super::Following;
 use crate::core::control::ToControl;
 use crate::core::{Core, Pause};
 use bytes::Bytes;
+use holdfast_config::NodeMode;
 use holdfast_ids::{NodeId, SLOTS, SlotSet};
 use holdfast_resp::parse_i64;
 use std::sync::Arc;
@@ -119,7 +120,7 @@ pub(crate) fn open_slots_text(core: &Core) -> Option<String> {
         .shard
         .routing
         .as_deref()
-        .filter(|_| !core.settings.quorum)?;
+        .filter(|_| !core.settings.mode.is_durable())?;
     let mut text = String::new();
     for (slot, from) in &routing.importing {
         text += &format!("{slot}<{from},");
@@ -133,7 +134,7 @@ pub(crate) fn open_slots_text(core: &Core) -> Option<String> {
 /// The same, read. What the file does not name is not open at the primary, whatever this node
 /// has heard before. A Valkey keeps such slots open.
 pub(crate) fn take_open_slots(core: &mut Core, text: &[u8]) {
-    if !core.settings.cluster_enabled || core.settings.quorum {
+    if core.settings.mode != NodeMode::Cluster {
         return;
     }
     let (mut migrating, mut importing) = (Vec::new(), Vec::new());

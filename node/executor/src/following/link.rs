@@ -171,7 +171,7 @@ impl Following {
         self.set_link_timeout(core);
         let client = (core.new_client_id(), core.now.unix_ms());
         let now_ms = core.now.mono_ms();
-        let file = match core.settings.quorum {
+        let file = match core.settings.mode.is_durable() {
             // A backup may have the other name.
             true => logged_file(core),
             false => core.config.path(core.config.get("dbfilename")),
@@ -181,7 +181,7 @@ impl Following {
         let known = own_stream.is_some();
         let next = core.shard.journal.position().0 as i64 + 1;
 
-        let is_logged = core.settings.quorum;
+        let is_logged = core.settings.mode.is_durable();
         // To the primary of a durable shard this node is an unrelated server.
         let routing = core.shard.routing.as_deref().filter(|_| !is_logged);
         let up = self.upstream.as_deref_mut().filter(|up| up.link == link)?;

@@ -201,7 +201,7 @@ impl Following {
             return Some("ERR Slots are on their way to this shard or away from it");
         }
         // Outside of a cluster there are no slots, and clients use all keys.
-        let is_used = !slots.owned().is_empty() || !core.settings.cluster_enabled;
+        let is_used = !slots.owned().is_empty() || !core.settings.mode.is_cluster();
         (is_used && !core.is_known_empty()).then_some(IN_USE)
     }
 
@@ -210,7 +210,10 @@ impl Following {
     /// Clients would not find what the shard lacks of its primary's data. Next, an operator has the
     /// old primary follow the shard: that would lose it there, too.
     pub(crate) fn kept_from_leading(&self, core: &Core) -> Option<&'static str> {
-        let up = self.upstream.as_deref().filter(|_| core.settings.quorum)?;
+        let up = self
+            .upstream
+            .as_deref()
+            .filter(|_| core.settings.mode.is_durable())?;
         match up.reached {
             Reached::Nothing | Reached::Part => Some(NOT_COPIED),
             // The data are of another history, or the primary has yet to say whether they are.
@@ -238,7 +241,7 @@ impl Following {
     /// Where the server is that the shard follows, if this node leads the shard.
     pub(crate) fn followed(&self, core: &Core) -> Option<(String, u16)> {
         let up = self.upstream.as_deref();
-        up.filter(|_| core.settings.quorum)
+        up.filter(|_| core.settings.mode.is_durable())
             .map(|up| (up.host.clone(), up.port))
     }
 
@@ -371,14 +374,14 @@ impl Following {
     pub(crate) fn log_progress(&self, core: &mut Core) {
         let up = self.upstream.as_deref();
         let is_news = up.is_some_and(|up| up.reached.offset() != up.journaled);
-        if core.settings.quorum && is_news && core.fx.is_empty() {
+        if core.settings.mode.is_durable() && is_news && core.fx.is_empty() {
             core.fx.propagate_bare(&[b"PING"]);
         }
     }
 
     /// How far this node has its primary's stream. Under `durability quorum`: how far that is committed.
     pub(crate) fn stream_offset(&self, core: &Core) -> u64 {
-        if !core.settings.quorum {
+        if !core.settings.mode.is_durable() {
             return core.shard.journal.position().0;
         }
         if planted("copied_before_commit") {
@@ -396,7 +399,7 @@ impl Following {
     /// How far it has executed that stream.
     pub(crate) fn executed_offset(&self, core: &Core) -> u64 {
         match self.upstream.as_deref() {
-            Some(up) if core.settings.quorum => up.reached.offset(),
+            Some(up) if core.settings.mode.is_durable() => up.reached.offset(),
             _ => core.shard.journal.position().0,
         }
     }
@@ -519,7 +522,7 @@ pub(crate) fn is_moving_clients(core: &Core, id: ConnId, reason: &str) -> bool {
     let moves = (core.conns.get(id)).is_some_and(|c| c.identity.name().starts_with(MOVES_CLIENTS));
     // Another shard would have keys that the server to be followed lacks.
     let slots = core.shard.journal.slots().map(|slots| slots.owned().len());
-    let has_all = !core.settings.cluster_enabled || slots == Some(SLOTS.into());
+    let has_all = !core.settings.mode.is_cluster() || slots == Some(SLOTS.into());
     reason == IN_USE && moves && has_all
 }
 
@@ -528,7 +531,7 @@ pub(crate) fn is_moving_clients(core: &Core, id: ConnId, reason: &str) -> bool {
 /// gets their slots.
 pub(crate) fn kept_without_slots(core: &Core) -> Option<&'static str> {
     let has_none = |slots: &ShardSlots| slots.owned().is_empty();
-    let lacks = core.settings.cluster_enabled && core.shard.journal.slots().is_some_and(has_none);
+    let lacks = core.settings.mode.is_cluster() && core.shard.journal.slots().is_some_and(has_none);
     lacks.then_some(NO_SLOTS)
 }
 
@@ -536,7 +539,7 @@ pub(crate) fn kept_without_slots(core: &Core) -> Option<&'static str> {
 /// primary of its cluster. If that is lost, an operator gives the shard its slots afterwards.
 fn has_keys_of_others(core: &Core) -> bool {
     let slots = core.shard.journal.slots();
-    let slots = slots.filter(|it| core.settings.cluster_enabled && !it.owned().is_empty());
+    let slots = slots.filter(|it| core.settings.mode.is_cluster() && !it.owned().is_empty());
     slots.is_some_and(|slots| {
         let mut others = (0..SLOTS).filter(|slot| !slots.owns(*slot));
         others.any(|slot| core.engine.slot_count(slot) > 0)

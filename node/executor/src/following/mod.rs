@@ -36,6 +36,7 @@ use crate::journal::JournalPos;
 use crate::routing::Routing;
 use cluster::Takeover;
 use handover::Handover;
+use holdfast_config::NodeMode;
 use holdfast_ids::{ShardRole, SlotSet};
 use holdfast_shard::origin::Reached;
 use logged::LongKey;
@@ -174,7 +175,7 @@ impl Following {
             .shard
             .routing
             .as_deref()
-            .filter(|_| !core.settings.quorum);
+            .filter(|_| !core.settings.mode.is_durable());
         // The first table says nothing.
         let may_follow = |it: &Routing| it.version == 0 || it.role == ShardRole::Replica;
         self.is_copy(core) || routing.is_some_and(may_follow)
@@ -237,7 +238,7 @@ impl Following {
 
     /// What `CONFIG GET replicaof` says, and `CONFIG REWRITE` writes.
     pub(crate) fn show_upstream(&self, core: &mut Core) {
-        if core.settings.cluster_enabled && !core.settings.quorum {
+        if core.settings.mode == NodeMode::Cluster {
             // There the cluster says whom to follow.
             return;
         }
@@ -272,7 +273,7 @@ impl Following {
     /// its place, and nothing comes behind that.
     pub(crate) fn is_stream_still(&self, core: &Core) -> bool {
         self.is_taken_over()
-            || core.settings.quorum && core.shard.served.is_paused()
+            || core.settings.mode.is_durable() && core.shard.served.is_paused()
             || core.ending() != Ending::Running
     }
 }

@@ -498,7 +498,12 @@ impl Waiting {
 
     /// Under `durability async`: ends the waiting of clients for keys that another node of the cluster serves now, or nobody.
     pub(crate) fn redirect(&mut self, core: &mut Core) {
-        let Some(routing) = core.shard.routing.clone().filter(|_| !core.settings.quorum) else {
+        let Some(routing) = core
+            .shard
+            .routing
+            .clone()
+            .filter(|_| !core.settings.mode.is_durable())
+        else {
             return;
         };
         let is_served = |c: &Connection, argv: &[Box<[u8]>], slot| {

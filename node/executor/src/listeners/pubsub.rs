@@ -174,7 +174,7 @@ impl Channels {
     ) -> usize {
         let behind = self.behind_unit(core).unwrap_or(FREE);
         let receivers = self.deliver(core, channel, message, sharded, behind);
-        if core.settings.has_bus {
+        if core.settings.mode.has_bus() {
             self.tell_nodes(core, passing, channel, message, sharded, behind.0);
         }
         receivers
@@ -404,7 +404,7 @@ impl Channels {
             .shard
             .routing
             .as_ref()
-            .filter(|_| !core.shard.is_server)
+            .filter(|_| !core.settings.mode.is_durable_server())
         else {
             return;
         };

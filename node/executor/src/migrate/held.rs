@@ -99,7 +99,7 @@ pub(crate) fn foreign_slots(core: &Core, following: &Following) -> SlotSet {
     // is in a slot.
     let is_copy = following.has_primary() || core.shard.journal.origin().is_some();
     let slots = core.shard.journal.slots();
-    let slots = slots.filter(|_| core.settings.cluster_enabled && !is_copy);
+    let slots = slots.filter(|_| core.settings.mode.is_cluster() && !is_copy);
     let foreign = slots.map(|slots| slots.foreign()).unwrap_or_default();
     let has_keys = |slot: &u16| core.engine.slot_count(*slot) > 0;
     foreign.iter().filter(has_keys).collect()

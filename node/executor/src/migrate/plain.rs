@@ -7,6 +7,7 @@
 
 use super::exec::{ExecEvent, ExecMigrations};
 use crate::core::Core;
+use holdfast_config::NodeMode;
 use holdfast_ids::{JobId, SlotRanges};
 use holdfast_slot_migration::ImportNotice;
 use std::collections::BTreeMap;
@@ -120,7 +121,7 @@ impl ExecMigrations {
     /// A `CLUSTER SYNCSLOTS` of this node's primary, or of a file.
     pub(crate) fn on_import_notice(&mut self, core: &mut Core, argv: &[&[u8]]) {
         // Where a log decides, it also says which slots are hidden.
-        if !core.settings.cluster_enabled || core.settings.quorum {
+        if core.settings.mode != NodeMode::Cluster {
             return;
         }
         let Some(notice) = argv.get(2..).and_then(ImportNotice::parse) else {
@@ -141,7 +142,7 @@ impl ExecMigrations {
         let (Some(job), Ok(slots)) = (JobId::parse(job), SlotRanges::new(ranges)) else {
             return;
         };
-        if !core.settings.cluster_enabled || core.settings.quorum {
+        if core.settings.mode != NodeMode::Cluster {
             return;
         }
         self.hide_import(core, job, slots.clone());
@@ -184,5 +185,7 @@ impl ExecMigrations {
 
 /// Whether this node, as a primary without a log, may give slots away and take some.
 pub(crate) fn moves_plainly(core: &Core) -> bool {
-    core.shard.routing.is_some() && !core.settings.quorum && core.shard.leadership.stands_alone()
+    core.shard.routing.is_some()
+        && !core.settings.mode.is_durable()
+        && core.shard.leadership.stands_alone()
 }

@@ -401,7 +401,7 @@ impl Passing {
         let Some(routing) = core.shard.routing.clone() else {
             return Vec::new();
         };
-        let is_server = core.shard.is_server;
+        let is_server = core.settings.mode.is_durable_server();
         let mut ended = Vec::new();
         for (to, line) in &mut self.lines {
             let Some(node) = to else { continue };

@@ -374,7 +374,7 @@ impl Passing {
         migrate: &ExecMigrations,
         passed: &Passed,
     ) -> Option<Endpoint> {
-        if core.shard.is_server {
+        if core.settings.mode.is_durable_server() {
             return None;
         }
         let node = next_stop(core, migrate, passed)??;
@@ -390,7 +390,7 @@ impl Passing {
         let refusal = awaited.as_deref().unwrap_or(NO_PRIMARY);
         // While a node loads its data for long it finds no primary. Not each command is to wait for that.
         let since_start_ms = now_ms.saturating_sub(core.started().mono_ms());
-        let is_starting = core.shard.is_server && !self.knows_primary();
+        let is_starting = core.settings.mode.is_durable_server() && !self.knows_primary();
         let limit_ms = match is_starting && since_start_ms >= limit_ms {
             true => 0,
             false => limit_ms,

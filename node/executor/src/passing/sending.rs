@@ -101,7 +101,7 @@ impl Passing {
         };
         let before = passed.bytes.len();
         // A durable server has the scripts that clients load at the primary. Each node of a cluster has its own.
-        let scripts = (!core.shard.is_server).then_some(&scripts.cache);
+        let scripts = (!core.settings.mode.is_durable_server()).then_some(&scripts.cache);
         for argv in queue.iter().flat_map(|multi| &multi.queue) {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
             write_command(&mut passed.bytes, &argv, scripts);

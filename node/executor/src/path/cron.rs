@@ -84,7 +84,7 @@ impl Executor {
             matches!(c.state, State::Ready) && c.out.is_empty() && !c.awaits_primary()
         };
         self.upkeep.is_done()
-            && self.core.settings.quorum
+            && self.core.settings.mode.is_durable()
             && self.core.ending == Ending::Running
             && self.shutdown.is_none()
             && self.core.shard.journal.in_flight() == 0
@@ -287,7 +287,7 @@ impl Executor {
                 .journal
                 .show_readers(self.core.shard.readers > 0);
         }
-        if self.core.settings.quorum && !self.core.settings.cluster_enabled {
+        if self.core.settings.mode.is_durable() && !self.core.settings.mode.is_cluster() {
             self.explain_outage();
         }
         if self.passing.is_active() {

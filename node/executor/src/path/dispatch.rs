@@ -252,7 +252,7 @@ impl Executor {
         }
         // Unauthenticated clients learn nothing, not even which commands there are.
         let in_multi = c.transaction.is_open();
-        let is_passing = self.core.shard.is_server || c.passing.is_some();
+        let is_passing = self.core.settings.mode.is_durable_server() || c.passing.is_some();
         if !c.auth.is_authenticated() && !flags.has(Flags::NO_AUTH) && !self.access.needs_no_login()
         {
             return self.reject(id, entry, NO_AUTH);
@@ -430,10 +430,10 @@ impl Executor {
         let start = self.core.conns.get(id).map_or(0, |c| c.out.buf.len());
         match entry.run {
             Run::Data(command) => match entry.spec.group {
-                Group::Module if self.core.settings.cluster_enabled => {
+                Group::Module if self.core.settings.mode.is_cluster() => {
                     self.run_in_cluster(id, entry, command, argv, may_block);
                 }
-                Group::Server if self.core.settings.cluster_enabled && is_flush(entry) => {
+                Group::Server if self.core.settings.mode.is_cluster() && is_flush(entry) => {
                     self.flush_in_cluster(id, entry, command, argv);
                 }
                 _ => self.run_data_here(id, entry, command, argv, may_block),

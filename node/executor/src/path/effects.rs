@@ -93,11 +93,11 @@ impl Executor {
         if self.core.fx.is_empty() || self.core.fx.is_in_unit() {
             return;
         }
-        if cfg!(debug_assertions) && self.core.settings.quorum {
+        if cfg!(debug_assertions) && self.core.settings.mode.is_durable() {
             // The other members would stop there.
             assert_eq!(Engine::check_effects(&self.core.fx.outline()), Ok(()));
         }
-        if self.core.settings.quorum && self.following.has_primary() {
+        if self.core.settings.mode.is_durable() && self.following.has_primary() {
             self.following.note_origin(&mut self.core);
         }
         let mut fx = std::mem::take(&mut self.core.fx);

@@ -23,7 +23,7 @@ impl Executor {
         may_wait: bool,
     ) -> bool {
         entry.spec.group == Group::Module
-            && self.core.settings.cluster_enabled
+            && self.core.settings.mode.is_cluster()
             && self.concerns_all(id, entry, argv)
             && self.needs_others(id, entry, may_wait)
     }

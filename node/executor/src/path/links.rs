@@ -23,7 +23,7 @@ impl Executor {
 
     /// The end of a turn: hands over what guests are told, and what clients of this node have sent.
     pub(crate) fn send_over_links(&mut self) {
-        if self.core.shard.is_server {
+        if self.core.settings.mode.is_durable_server() {
             self.share_state();
         }
         self.passing.wake_held_up(&mut self.core);
@@ -86,7 +86,7 @@ impl Executor {
         match news {
             FromLinks::Open { link } => {
                 let settings = &self.core.settings;
-                let takes_clients = !settings.cluster_enabled || settings.passes_on;
+                let takes_clients = !settings.mode.is_cluster() || settings.passes_on;
                 self.passing.open(link, takes_clients);
             }
             FromLinks::Bytes { link, bytes } => self.on_link_bytes(link, bytes),
@@ -195,7 +195,7 @@ impl Executor {
                     );
                 }
                 // A node of a cluster has its own scripts, subscribers and clients.
-                _ if !self.core.shard.is_server => {}
+                _ if !self.core.settings.mode.is_durable_server() => {}
                 (Some(Kind::ShareScripts), _) => self.passing.on_share_scripts(link),
                 (Some(Kind::Script), _) => on_script(&mut self.scripts, link, rest)?,
                 (Some(Kind::Watch), _) => self.passing.on_watch(link, frames::number(rest) == 1),

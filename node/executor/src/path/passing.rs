@@ -48,7 +48,7 @@ impl Executor {
                 }
                 return Step::Here;
             }
-            _ if !self.core.shard.is_server => return Step::Here,
+            _ if !self.core.settings.mode.is_durable_server() => return Step::Here,
             Some(Side::Client(passed)) => Some(passed),
             None => None,
         };
@@ -253,7 +253,7 @@ impl Executor {
         if entry.special != Special::Exec {
             return None;
         }
-        let (table, is_server) = (self.core.table, self.core.shard.is_server);
+        let (table, is_server) = (self.core.table, self.core.settings.mode.is_durable_server());
         let c = self.core.conns.get_mut(id)?;
         // An invalidation could overtake the reply while that waits for this node's part.
         let may_split = is_server && c.tracking.is_none();
@@ -315,7 +315,7 @@ impl Executor {
     }
 
     fn note_passed_script(&mut self, entry: &Entry, argv: &[&[u8]]) {
-        if entry.spec.group == Group::Scripting && self.core.shard.is_server {
+        if entry.spec.group == Group::Scripting && self.core.settings.mode.is_durable_server() {
             (self.passing).keep_forwarded_script(&mut self.scripts.cache, entry, argv);
         }
     }

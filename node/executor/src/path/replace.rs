@@ -27,7 +27,7 @@ impl Executor {
             self.core.engine.set_reaper(reaper);
         }
         if let Some(routing) = &self.core.shard.routing
-            && self.core.settings.cluster_enabled
+            && self.core.settings.mode.is_cluster()
         {
             self.core.engine.set_slot_run_ends(routing.run_ends());
         }

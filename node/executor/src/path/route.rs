@@ -109,7 +109,9 @@ impl Executor {
             });
         }
         // A durable shard has one history.
-        if wanted.write && (self.core.settings.replica_read_only || self.core.settings.quorum) {
+        if wanted.write
+            && (self.core.settings.replica_read_only || self.core.settings.mode.is_durable())
+        {
             return Some(Elsewhere::Refused(READ_ONLY));
         }
         if wanted.data && up.is_partial() {
@@ -139,7 +141,8 @@ impl Executor {
         let routing = self.core.shard.routing.clone();
         let placed = self.place(routing.as_deref(), id, entry, argv);
         // A durable server has passed it on before.
-        if !self.core.shard.is_server && (self.core.settings.passes_on || self.passing.is_active())
+        if !self.core.settings.mode.is_durable_server()
+            && (self.core.settings.passes_on || self.passing.is_active())
         {
             let place = placed
                 .as_ref()
@@ -248,7 +251,7 @@ impl Executor {
             return Err(Elsewhere::Refused(text));
         }
         // A durable server is a cluster of one shard that clients do not see.
-        let has_slots = routing.is_some() && !self.core.shard.is_server;
+        let has_slots = routing.is_some() && !self.core.settings.mode.is_durable_server();
         let slot = wanted.keys.slot.filter(|_| has_slots);
         let may_change_all = wanted.flushes || wanted.may_write && slot.is_none();
         if may_change_all && self.core.shard.served.is_paused() {
@@ -296,13 +299,14 @@ impl Executor {
                 return Err(Elsewhere::Refused(LOADING));
             }
             // A node of a durable server treats all data as those of one slot.
-            let has_slot = wanted.keys.slot.is_some() || self.core.shard.is_server;
+            let has_slot =
+                wanted.keys.slot.is_some() || self.core.settings.mode.is_durable_server();
             let is_reader = self
                 .core
                 .conns
                 .get(id)
                 .is_some_and(|c| c.options.readonly());
-            served_as_replica |= self.core.shard.is_server && is_reader;
+            served_as_replica |= self.core.settings.mode.is_durable_server() && is_reader;
             let is_unled = routing.is_some()
                 && self.core.shard.leadership.leader().is_none()
                 && self

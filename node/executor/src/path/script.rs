@@ -48,7 +48,7 @@ impl Executor {
             crosses_slots: flags.is_none() || has(ALLOW_CROSS_SLOT),
             // That of the keys which the command names.
             slot: match &self.core.shard.routing {
-                Some(_) if keys > 0 && !self.core.shard.is_server => {
+                Some(_) if keys > 0 && !self.core.settings.mode.is_durable_server() => {
                     argv.get(3).map(|key| key_slot(key))
                 }
                 _ => None,
@@ -94,7 +94,7 @@ impl Executor {
         let Some(flags) = flags else {
             return self.is_stale().then_some(MASTER_DOWN);
         };
-        if flags & NO_CLUSTER != 0 && self.core.settings.cluster_enabled {
+        if flags & NO_CLUSTER != 0 && self.core.settings.mode.is_cluster() {
             return Some("ERR Can not run script on cluster, 'no-cluster' flag is set.");
         }
         if flags & ALLOW_STALE == 0 && self.is_stale() {

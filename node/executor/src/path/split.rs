@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 impl Executor {
     /// Removes the commands for this node from a client's transaction, if there are any.
     pub(super) fn split_transaction(&mut self, id: ConnId) -> Option<Box<Split>> {
-        let (table, is_server) = (self.core.table, self.core.shard.is_server);
+        let (table, is_server) = (self.core.table, self.core.settings.mode.is_durable_server());
         let multi = self.core.conns.get_mut(id)?.transaction.multi_mut()?;
         let is_local = |argv: &[Box<[u8]>]| {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();

@@ -76,7 +76,7 @@ impl Executor {
             asks.iter().any(|name| argv[0].eq_ignore_ascii_case(name))
         };
         let asks_cluster =
-            self.core.settings.cluster_enabled && multi.queue.iter().any(asks_cluster);
+            self.core.settings.mode.is_cluster() && multi.queue.iter().any(asks_cluster);
         if asks_cluster && multi.queue.iter().all(in_turn) {
             return self.exec_in_turn(id, multi.queue.into());
         }
@@ -172,7 +172,7 @@ impl Executor {
     /// How many commands at the beginning of a transaction can be sent together. With a log each of
     /// them has to be committed before the next one.
     fn count_slot_changes(&mut self, id: ConnId, queue: &VecDeque<OwnedArgv>) -> usize {
-        if self.core.settings.quorum {
+        if self.core.settings.mode.is_durable() {
             return 0;
         }
         let is_change = |argv: &&OwnedArgv| {

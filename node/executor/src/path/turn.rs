@@ -30,7 +30,7 @@ impl Executor {
             ToExecutor::Routing(table) => {
                 let before = self.core.shard.routing.clone();
                 let is_same = before.as_ref().is_some_and(|it| it.shares_runs(&table));
-                if self.core.settings.cluster_enabled && !is_same {
+                if self.core.settings.mode.is_cluster() && !is_same {
                     self.core.engine.set_slot_run_ends(table.run_ends());
                 }
                 if let Some(before) = before.filter(|it| !it.shares_owners(&table)) {
@@ -43,7 +43,7 @@ impl Executor {
                 let role = role_name(self);
                 self.core.shard.routing = Some(table);
                 own_slots(&mut self.core);
-                if self.core.settings.cluster_enabled {
+                if self.core.settings.mode.is_cluster() {
                     self.fan_outs.on_routing(&self.core, &mut self.passing);
                 }
                 if role_name(self) != role {

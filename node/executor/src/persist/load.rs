@@ -410,7 +410,7 @@ impl Persistence {
             Loaded::Aux(name, body) if name == SCRIPT_FIELD.as_bytes() => {
                 // Only the stream behind the file calls them. Clients bring theirs anew, as
                 // with Valkey. The cluster may say later whom this node follows.
-                if core.follows() || core.settings.cluster_enabled {
+                if core.follows() || core.settings.mode.is_cluster() {
                     return Step::Script(body);
                 }
             }

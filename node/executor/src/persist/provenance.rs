@@ -25,7 +25,7 @@ pub(crate) fn write_provenance(core: &Core, writer: &mut RdbWriter) {
 }
 
 fn owned_slots(core: &Core) -> Option<SlotSet> {
-    if !core.settings.cluster_enabled {
+    if !core.settings.mode.is_cluster() {
         return None;
     }
     if let Some(slots) = core.shard.journal.slots() {

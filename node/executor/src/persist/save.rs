@@ -301,12 +301,14 @@ impl Persistence {
         let slots = match core.shard.journal.slots() {
             _ if keys == Keys::None => SlotFilter::Only(Default::default()),
             // Keys that are on their way to this shard, or were put aside, are not its own.
-            Some(slots) if core.settings.cluster_enabled && keys == Keys::Left => {
+            Some(slots) if core.settings.mode.is_cluster() && keys == Keys::Left => {
                 let hidden = slots.hidden();
                 let is_shown = |slot: &u16| !hidden.contains(*slot);
                 SlotFilter::Only((0..SLOTS).filter(is_shown).collect())
             }
-            Some(slots) if core.settings.cluster_enabled => SlotFilter::Only(slots.owned().clone()),
+            Some(slots) if core.settings.mode.is_cluster() => {
+                SlotFilter::Only(slots.owned().clone())
+            }
             _ => SlotFilter::All,
         };
         let mut sink = RdbSink::of(writer);

@@ -282,7 +282,8 @@ impl Access {
         let mut requests = vec![request(core, psync, &argv, 0)];
         // Without a log `+psync` only reads, but a node that is let in can delete documents.
         let writing: [&[u8]; 3] = [b"CLUSTER", b"SYNCSLOTS", b"ACK"];
-        let syncslots = (core.own_table.find(&writing)).filter(|_| !core.settings.quorum);
+        let syncslots =
+            (core.own_table.find(&writing)).filter(|_| !core.settings.mode.is_durable());
         requests.extend(syncslots.map(|entry| request(core, entry, &writing, 0)));
         let may =
             |user: &&User| user.is_enabled() && requests.iter().all(|it| user.check(it).is_ok());

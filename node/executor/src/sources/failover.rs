@@ -144,12 +144,17 @@ impl Executor {
     /// Whether all copies can be told of a `CLUSTER FLUSHSLOT` by that command, as in Valkey. A
     /// shard's log and the targets of migrations take commands for keys only.
     pub(crate) fn copies_know_flushslot(&self) -> bool {
-        self.followers.know_flushslot() && !self.core.settings.quorum && !self.migrate.migrates()
+        self.followers.know_flushslot()
+            && !self.core.settings.mode.is_durable()
+            && !self.migrate.migrates()
     }
 
     /// This primary is about to end: tells its replicas which of them is to take over at once.
     pub(crate) fn leave_slots_to_replica(&mut self) {
-        if self.core.shard.routing.is_none() || self.core.settings.quorum || self.core.follows() {
+        if self.core.shard.routing.is_none()
+            || self.core.settings.mode.is_durable()
+            || self.core.follows()
+        {
             return;
         }
         if self.migrate.awaits_claim(&self.core) {

@@ -195,7 +195,7 @@ impl Executor {
     /// This node leads its shard from now on, or does no longer. The leader follows whom the log says, from where
     /// the committed data end. One that was removed speaks for no shard, and follows nobody.
     pub(crate) fn follow_as_logged(&mut self) {
-        if !self.core.settings.quorum {
+        if !self.core.settings.mode.is_durable() {
             return;
         }
         let leads = self.core.shard.journal.serving().is_some();
@@ -229,7 +229,7 @@ impl Executor {
         StreamAt {
             offset,
             executed: self.following.executed_offset(&self.core),
-            synced: match self.core.settings.quorum {
+            synced: match self.core.settings.mode.is_durable() {
                 // What is committed is on the disks of a majority.
                 true => Some(offset),
                 false => self.log.synced().map(|synced| synced.0),
@@ -237,7 +237,7 @@ impl Executor {
             is_asked_for,
             is_held: self.scripts.is_paused()
                 || self.is_paused_by_clients()
-                || match self.core.settings.quorum {
+                || match self.core.settings.mode.is_durable() {
                     true => !has_room_in_log(&self.core),
                     false => self.log.holds_stream(&self.core),
                 },

@@ -4,6 +4,7 @@ use crate::core::files::RdbIn;
 use crate::executor::Executor;
 use crate::following::{FileCount, LinkPlan, Stage, StreamStart, Upstream};
 use crate::persist::load::{Purpose, SyncEnd, SyncLoad, load_request};
+use holdfast_config::NodeMode;
 use holdfast_ids::ShardRole;
 use holdfast_resp::write;
 use std::path::Path;
@@ -15,7 +16,7 @@ const UNBLOCKED: &[u8] =
 impl Executor {
     /// `REPLICAOF host port`: this node gives up its data for those of the primary, as soon as it has reached that.
     pub(crate) fn replica_of(&mut self, host: String, port: u16) {
-        if self.core.settings.quorum {
+        if self.core.settings.mode.is_durable() {
             return self.follow_by_log(host, port, true);
         }
 
@@ -41,7 +42,7 @@ impl Executor {
 
     /// `REPLICAOF NO ONE`: the data stay, and this node takes writes. Returns whether it was a replica.
     pub(crate) fn replica_of_nobody(&mut self) -> bool {
-        if self.core.settings.quorum {
+        if self.core.settings.mode.is_durable() {
             return self.lead_by_log();
         }
         if !self.following.has_primary() {
@@ -75,7 +76,7 @@ impl Executor {
     }
 
     pub(super) fn unblock_for_replica(&mut self) {
-        if self.core.settings.cluster_enabled && !self.core.settings.quorum {
+        if self.core.settings.mode == NodeMode::Cluster {
             // Who waits for a key is sent to its primary with the next routing table.
             return self
                 .listeners
@@ -188,7 +189,8 @@ impl Executor {
     /// The primary goes on where this node is. `id`: the stream's name, if it has another one now.
     pub fn continue_stream(&mut self, link: u64, id: Option<String>) -> bool {
         let is_wanted = self.following.link(link).is_some();
-        if is_wanted && !self.core.settings.quorum && !self.has_what_was_asked_for(link) {
+        if is_wanted && !self.core.settings.mode.is_durable() && !self.has_what_was_asked_for(link)
+        {
             tracing::info!("The data were replaced since the primary was asked. Asking it again");
             // Without the stage the link takes nothing, and asks anew.
             return self.following.note_link(&self.core, link, Stage::Connect);
@@ -198,7 +200,7 @@ impl Executor {
         }
         self.following.note_continued(link);
         self.on_handed_over();
-        if self.core.settings.quorum {
+        if self.core.settings.mode.is_durable() {
             self.following.go_on_logged(id);
             return true;
         }
@@ -245,7 +247,7 @@ impl Executor {
     /// nothing now. Nothing else is saved there until the file is loaded: it would be taken for the
     /// primary's. Returns whether the file is still wanted.
     pub fn make_way_for_sync(&mut self, link: u64) -> bool {
-        let is_own_name = !self.core.settings.quorum;
+        let is_own_name = !self.core.settings.mode.is_durable();
         if !self.following.note_named(link, is_own_name) {
             return false;
         }

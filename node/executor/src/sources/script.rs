@@ -245,7 +245,7 @@ impl Executor {
     /// What the stream's next command, or its next transaction, writes is gathered for the
     /// append-only file. A shard's log has it anyhow.
     pub(super) fn begin_effects(&mut self) {
-        if !self.core.settings.quorum {
+        if !self.core.settings.mode.is_durable() {
             self.core.fx.reset_stream();
             self.core.fx.set_enabled(self.log.wants_effects());
         }
@@ -253,7 +253,7 @@ impl Executor {
 
     /// That has been executed, and came in these bytes. `db`: what the stream has selected now.
     pub(super) fn feed_effects_on(&mut self, bytes: &[u8], db: u16) {
-        if self.core.settings.quorum {
+        if self.core.settings.mode.is_durable() {
             return;
         }
         let mut effects = self.core.fx.for_file().into_owned();
@@ -307,7 +307,7 @@ impl Server for Replay<'_> {
         match entry.run {
             Run::Data(command) => {
                 // As for any other command of the stream.
-                let own_words = match ex.core.settings.quorum {
+                let own_words = match ex.core.settings.mode.is_durable() {
                     true => table.own_words(entry.id, argv),
                     false => None,
                 };

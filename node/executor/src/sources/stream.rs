@@ -115,7 +115,7 @@ impl Executor {
         self.core.stats.streamed_in += bytes.len() as u64;
         let waits = self.scripts.is_paused()
             || self.is_paused_by_clients()
-            || self.core.settings.quorum && !has_room_in_log(&self.core);
+            || self.core.settings.mode.is_durable() && !has_room_in_log(&self.core);
         let result = stream.execute(bytes, |stream, data| match waits {
             true => Ok(0),
             false => self.execute_stream(stream, data),
@@ -337,7 +337,7 @@ impl Executor {
     /// One piece may have commands for minutes, or make more than the log takes in flight.
     /// Leadership would end before the log has it, and the next leader would get the same piece.
     fn has_to_yield(&self, stream: &mut Incoming, pass: &Pass<'_>) -> bool {
-        if !self.core.settings.quorum || stream.is_file || pass.done >= pass.data.len() {
+        if !self.core.settings.mode.is_durable() || stream.is_file || pass.done >= pass.data.len() {
             return false;
         }
         let took_ns = stream.begun_ns.saturating_sub(pass.since_ns);
@@ -348,7 +348,7 @@ impl Executor {
     /// Why a durable shard does not execute the next command: it lacks the database, or has a member
     /// that does not know the type of the value. The link is tried again until that one is upgraded.
     fn not_for_shard(&self, stream: &Incoming, argv: &[&[u8]]) -> Option<String> {
-        if !self.core.settings.quorum {
+        if !self.core.settings.mode.is_durable() {
             return None;
         }
         let entry = self.core.table.find_logged(argv)?;
@@ -422,7 +422,7 @@ impl Executor {
     pub(super) fn end_streamed(&mut self, bytes: usize, db: u16) {
         self.following.note_streamed(bytes, db);
         self.note_background_writes();
-        if self.core.settings.quorum && self.core.fx.len() > MIB {
+        if self.core.settings.mode.is_durable() && self.core.fx.len() > MIB {
             // What many commands have written does not become one huge entry.
             self.flush_effects();
         }
@@ -443,7 +443,7 @@ impl Executor {
         match entry.run {
             Run::Data(command) => {
                 stream.reply.clear();
-                let own_words = match self.core.settings.quorum {
+                let own_words = match self.core.settings.mode.is_durable() {
                     true => self.core.table.own_words(entry.id, argv),
                     false => None,
                 };
@@ -475,23 +475,23 @@ impl Executor {
             Run::Server(_) if is(name, "ping") => {}
             Run::Server(_) if &*entry.full_name == "cluster|setslot" => {
                 // What a file says of slots is old. The slots of a durable shard are its log's matter.
-                if !stream.is_file && !self.core.settings.quorum {
+                if !stream.is_file && !self.core.settings.mode.is_durable() {
                     hand_to_cluster(&mut self.core, argv);
                 }
             }
             Run::Server(_) if &*entry.full_name == "cluster|failover" => {
-                if !stream.is_file && !self.core.settings.quorum {
+                if !stream.is_file && !self.core.settings.mode.is_durable() {
                     stream.will = owned(argv);
                 }
             }
             Run::Server(_) if &*entry.full_name == "cluster|syncslots" => {
-                if !self.core.settings.quorum {
+                if !self.core.settings.mode.is_durable() {
                     self.migrate.on_import_notice(&mut self.core, argv);
                 }
             }
             Run::Server(_)
                 if &*entry.full_name == "cluster|flushslot"
-                    && !self.core.settings.cluster_enabled =>
+                    && !self.core.settings.mode.is_cluster() =>
             {
                 if let Err(error) = self.flush_slot_like_primary(argv) {
                     self.complain(argv, error);

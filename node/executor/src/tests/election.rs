@@ -6,6 +6,7 @@ use crate::durable::exec::own_slots;
 use crate::durable::journal::QuorumJournal;
 use crate::routing::{Endpoint, Routing};
 use crate::seam::ToExecutor;
+use holdfast_config::NodeMode;
 use holdfast_ids::{MemberId, NodeId, ShardId, ShardRole, SlotRanges, SlotSet};
 use holdfast_raft_log as raft;
 use holdfast_rdb::DumpCodec;
@@ -227,7 +228,7 @@ fn other_nodes_are_told_of_messages_that_nothing_can_disprove() {
     let mut t = Test::new(true);
     let (control, mut inbox) = control_queue();
     t.ex.core.control = control;
-    t.ex.core.settings.has_bus = true;
+    t.ex.core.settings.mode = NodeMode::Cluster;
     t.ex.core.shard.routing = Some(table(1));
     let client = t.connect();
     let mut published = || {
@@ -263,7 +264,7 @@ fn a_message_waits_for_the_end_of_its_script_however_long_that_takes() {
     let mut t = Test::new(true);
     let (control, mut inbox) = control_queue();
     t.ex.core.control = control;
-    t.ex.core.settings.has_bus = true;
+    t.ex.core.settings.mode = NodeMode::Cluster;
     t.ex.core.shard.routing = Some(table(1));
     t.slice_scripts();
     let (subscriber, client) = (t.connect(), t.connect());
@@ -665,7 +666,7 @@ fn a_read_while_clients_pause_writes_deletes_what_has_expired() {
 #[test]
 fn keys_of_a_slot_are_shown_once_they_are_committed() {
     let mut t = Test::new(true);
-    t.ex.core.settings.cluster_enabled = true;
+    t.ex.core.settings.mode = NodeMode::Cluster;
     t.ex.core.shard.routing = Some(table(1));
     let (a, b) = (t.connect(), t.connect());
     t.send(a, "SET x 1\n");
@@ -682,7 +683,7 @@ fn keys_of_a_slot_are_shown_once_they_are_committed() {
 #[test]
 fn a_leader_without_a_lease_does_not_say_that_it_has_emptied_an_empty_slot() {
     let mut t = Test::new(true);
-    t.ex.core.settings.cluster_enabled = true;
+    t.ex.core.settings.mode = NodeMode::Cluster;
     t.ex.core.shard.routing = Some(table(1));
     let client = t.connect();
     t.lease.store(false, Ordering::Relaxed);

@@ -7,6 +7,7 @@ use crate::following::StreamFacts;
 use crate::journal::{JournalPos, ReplicaView};
 use crate::routing::{NO_QUORUM, NO_QUORUM_READ};
 use crate::seam::ToExecutor;
+use holdfast_config::NodeMode;
 use holdfast_engine::ApplyState;
 use holdfast_ids::{MemberId, NodeId, SLOTS, ShardId, ShardRole};
 use holdfast_raft_log::{Committed, Leadership as LogLeadership, LeadershipId, Moment};
@@ -116,7 +117,7 @@ fn effects_gather_behind_an_entry_under_way() {
 #[test]
 fn a_node_at_rest_sleeps_until_a_key_expires() {
     let mut t = Test::new(true);
-    t.ex.core.settings.quorum = true;
+    t.ex.core.settings.mode = NodeMode::DurableStandalone;
     let client = t.connect();
     let sleeps_ms = |t: &Test| t.ex.next_deadline_ms() - t.now.mono_ms();
     t.pass(100);
@@ -849,7 +850,7 @@ fn an_expired_key_found_by_a_read_is_a_write() {
 #[test]
 fn a_connection_may_choose_not_to_wait() {
     let mut t = Test::new(true);
-    t.ex.core.settings.quorum = true;
+    t.ex.core.settings.mode = NodeMode::DurableStandalone;
     let a = t.connect();
     t.send(a, "CLIENT DURABILITY async\nSET k v\nGET k\n");
     assert_eq!(t.read(a), "+OK\n+OK\n$1\nv\n");

@@ -4,6 +4,7 @@ use super::{Test, logged};
 use crate::connection::ConnId;
 use crate::journal::AsyncJournal;
 use crate::seam::ToExecutor;
+use holdfast_config::NodeMode;
 use holdfast_engine::catalog::Kind;
 use holdfast_ids::ShardRole;
 use holdfast_raft_log as durable;
@@ -522,7 +523,7 @@ fn a_script_of_a_replica_ends_when_the_node_is_elected() {
     for leads in [true, false] {
         let mut t = logged::leader(Level::NEWEST);
         // Others can lead instead.
-        t.ex.core.settings.has_bus = true;
+        t.ex.core.settings.mode = NodeMode::DurableServer;
         t.slice_scripts();
         if !leads {
             let (leader, term) = (None, 2);

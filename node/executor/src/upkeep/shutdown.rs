@@ -149,7 +149,7 @@ pub(crate) fn may_leave_slots(core: &Core, options: ShutdownOptions) -> bool {
         .shard
         .routing
         .as_deref()
-        .filter(|_| !core.settings.quorum);
+        .filter(|_| !core.settings.mode.is_durable());
     let serves = routing.is_some_and(|it| !core.follows() && !it.slots_of(&it.me).is_empty());
     if !options.safe || !serves {
         return true;

@@ -180,7 +180,7 @@ impl MioDriver {
         driver.set_io_threads();
         driver.listen(false)?;
         // One of several nodes, as a witness, has its bus.
-        if driver.listeners.is_empty() && !driver.executor.core.settings.has_bus {
+        if driver.listeners.is_empty() && !driver.executor.core.settings.mode.has_bus() {
             let text = "Configured to not listen anywhere, exiting.";
             return Err(io::Error::other(text));
         }

@@ -156,9 +156,9 @@ fn head(ex: &Executor) -> Notes {
         info: info_text(ex, &sections),
         role: holdfast_executor::commands::role_name(ex),
         cluster: (ex.core.shard.routing.as_ref())
-            .filter(|_| ex.core.settings.cluster_enabled)
+            .filter(|_| ex.core.settings.mode.is_cluster())
             .map(|it| (it.is_well, it.slots_assigned())),
-        dir: match ex.core.settings.quorum {
+        dir: match ex.core.settings.mode.is_durable() {
             true => ex.core.config.raft_dir(),
             false => ex.core.config.dir(),
         },
