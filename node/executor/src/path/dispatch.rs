@@ -1,27 +1,19 @@
 //! One command of a client: found, checked, routed, executed, its reply held if it depends on something.
 
-use super::checks::{Caller, is_fixed_while_loading};
 use crate::connection::{Close, ConnId, Connection, ReplyMode, State};
 use crate::core::observer::bytes_on_wire;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::migrate::exec::PauseId;
 use crate::migrate::stream::is_flush;
-use crate::passing::places::Step;
-use crate::passing::relay::wait_for_answers;
 use crate::sessions::invalidation::end_caching_choice;
 use crate::table::{Entry, Run, Special};
-use crate::texts::{LOADING, NO_PRIMARY, NOT_LOGGED};
+use crate::texts::{LOADING, NO_PRIMARY};
 use holdfast_engine::{Call, Command, Flags, Group, Mode, Outcome};
 use holdfast_resp::Proto;
 use smallvec::SmallVec;
 
-const NO_AUTH: &str = "NOAUTH Authentication required.";
-
-/// To a client that gets the stream, or is shown every command.
-const FOLLOWER: &str = "ERR Replica can't interact with the keyspace";
-/// What it may not send.
-const ABOUT_KEYS: Flags = Flags::READONLY.and(Flags::WRITE).and(Flags::MAY_REPLICATE);
+pub(super) const NO_AUTH: &str = "NOAUTH Authentication required.";
 
 /// How the engine answers when a reply would be longer than it makes any.
 const REPLY_TOO_LONG: &[u8] = b"-ERR reply exceeds the output buffer limit";
@@ -232,142 +224,6 @@ impl Executor {
             self.core.fx.clear_touched();
             self.serve_ready();
         }
-    }
-
-    fn checked(&mut self, id: ConnId, entry: &'static Entry, argv: &[&[u8]]) {
-        if self.core.settings.certificates_name_users {
-            self.access.log_in_by_certificate(&mut self.core, id);
-        }
-        if entry.special == Special::Exec {
-            self.forget_doomed(id);
-        }
-        let Some(c) = self.core.conns.get_mut(id) else {
-            return;
-        };
-        c.activity.set_last_command(entry.id);
-        let flags = entry.spec.flags;
-        let is_fed = c.role.is_monitor() || c.reply == ReplyMode::Off && c.role.is_replica();
-        if is_fed && flags.has_any(ABOUT_KEYS) {
-            return self.reject(id, entry, FOLLOWER);
-        }
-        // Unauthenticated clients learn nothing, not even which commands there are.
-        let in_multi = c.transaction.is_open();
-        let is_passing = self.core.settings.mode.is_durable_server() || c.passing.is_some();
-        if !c.auth.is_authenticated() && !flags.has(Flags::NO_AUTH) && !self.access.needs_no_login()
-        {
-            return self.reject(id, entry, NO_AUTH);
-        }
-        if !entry.subs.is_empty() && argv.len() > 1 {
-            self.core.mark_transaction_failed(id);
-            self.core.stats.reject(entry.id);
-            return unknown_subcommand(self, id, argv);
-        }
-        let caller = match in_multi {
-            true => Caller::Transaction,
-            false => Caller::Client,
-        };
-        if let Err(refusal) = self.permits(caller, id, entry, argv) {
-            return self.reject(id, entry, &refusal.for_client());
-        }
-        let step = match is_passing {
-            true => self.pass(id, entry, argv),
-            false => Step::Here,
-        };
-        if step == Step::Done {
-            return;
-        }
-        if self.scripts.is_paused() && !self.scripts.lets_pass(&self.core, entry) {
-            if self
-                .persist
-                .load_forbids(flags.has(Flags::LOADING), |flag| flags.has(flag))
-            {
-                // The script may be one of the file. In Valkey, too, the load is named first.
-                return match self.persist.is_loading_briefly(&self.core) {
-                    true => self.core.wait_for_load(id, argv),
-                    false => self.reject(id, entry, LOADING),
-                };
-            }
-            return match self.scripts.busy_text() {
-                Some(text) => self.reject(id, entry, text),
-                None => self.park(id, argv.iter().map(|a| Box::from(*a)).collect()),
-            };
-        }
-        let flags = self.scripts.flags_of(&self.core, entry, argv);
-        let fans_out = !in_multi && self.fans_out(id, entry, argv, true);
-        if fans_out && self.core.conns[id].awaits_primary() {
-            return wait_for_answers(&mut self.core, id, argv);
-        }
-        if step == Step::Here && !fans_out && self.check_route(id, entry, argv).is_err() {
-            return;
-        }
-        // Clients before keys: what they are owed may be what memory is full of.
-        if self.core.settings.client_bytes_max > 0
-            && self.client_memory.is_evicted(&mut self.core, id)
-        {
-            return;
-        }
-        if self.core.settings.memory_bytes_max > 0 && !self.scripts.is_paused() {
-            let has_room = self.ahead_of_reply(id, Executor::make_room);
-            self.memory.note_full(!has_room);
-        }
-        if self.listeners.caching.is_active() && self.listeners.caching.tracks_too_much(&self.core)
-        {
-            self.ahead_of_reply(id, |ex| ex.listeners.caching.bound(&mut ex.core));
-        }
-        // Who asks whether a server is well is to hear that it cannot save.
-        let asks = self.persist.restricts() && entry.spec.name == "ping";
-        let has = |flag| asks && flag == Flags::WRITE || self.has_flags(id, entry, argv, flag);
-        // What a transaction has queued may need the data.
-        let while_loading = flags.has(Flags::LOADING)
-            && (!self.persist.restricts() || self.have_all_flag(id, entry, argv, Flags::LOADING));
-        if self.persist.restricts()
-            && self.persist.is_loading_briefly(&self.core)
-            && (self.persist.load_forbids(while_loading, has)
-                || is_fixed_while_loading(entry, argv))
-        {
-            return self.core.wait_for_load(id, argv);
-        }
-        if let Some(text) = self.cannot_take(while_loading, has) {
-            return self.reject(id, entry, text);
-        }
-        if let Some(text) = self.core.refuses_subscriber(id, entry) {
-            return self.reject(id, entry, &text);
-        }
-        let is_paused = self.core.pause.is_some() && self.is_paused(id, entry, argv);
-        if is_paused || self.waits_for_base(id, entry, argv) {
-            if !is_paused && self.log.base_has_failed() {
-                return self.reject(id, entry, NOT_LOGGED);
-            }
-            return self.park(id, argv.iter().map(|a| Box::from(*a)).collect());
-        }
-        if in_multi && matches!(entry.special, Special::None | Special::Subscriber) {
-            self.core.queue(id, entry, argv);
-            return;
-        }
-        if fans_out {
-            return self.run(id, entry, argv, true);
-        }
-        if self.core.engine.has_snapshots() && self.waits_for_snapshot(id, entry, argv) {
-            return;
-        }
-        if self.core.engine.derives() && self.waits_for_derived(id, entry, argv) {
-            return;
-        }
-        if self.core.shard.gated && self.logs_first(id, entry, argv) {
-            return;
-        }
-        self.run(id, entry, argv, !in_multi);
-    }
-
-    /// Does something before the command under way: what its client is told of it comes before the reply.
-    fn ahead_of_reply<T>(&mut self, id: ConnId, f: impl FnOnce(&mut Executor) -> T) -> T {
-        let client = self.core.current.set_client(None);
-        let result = f(self);
-        self.core.current.set_client(client);
-        if let Some(c) = self.core.conns.get(id) {
-            self.core.current.set_reply_start(c.out.buf.len());
-        }
-        result
     }
 
     /// Whether a command, or one in the transaction that it ends, has any of these flags.

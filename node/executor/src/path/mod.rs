@@ -23,5 +23,6 @@ mod route;
 mod script;
 mod script_calls;
 mod split;
+mod stages;
 mod transactions;
 mod turn;
