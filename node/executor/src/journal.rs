@@ -8,6 +8,7 @@ use holdfast_raft_log::Moment;
 pub use holdfast_shard::JournalPos;
 use holdfast_shard::entry::Level;
 use holdfast_shard::origin::Origin;
+use holdfast_shard::state::{Metadata, ShardState};
 use holdfast_shard::unit::Span;
 use holdfast_slot_migration::{ShardSlots, SlotRecord};
 use std::time::Duration;
@@ -124,14 +125,15 @@ pub trait Journal: Send {
         true
     }
 
-    /// Whom the shard follows by its log (`REPLICAOF`), and how far that is committed.
-    fn origin(&self) -> Option<&Origin> {
+    /// The shard's committed state other than keys and slots. `None` without a shard log.
+    fn shard_state(&self) -> Option<&ShardState> {
         None
     }
 
-    /// The effects that are appended next lead to this place of that server's stream, or end the
-    /// following. So may the slot record that is proposed next.
-    fn note_origin(&mut self, _: Option<Origin>) {}
+    /// The metadata of the next entry with effects or a slot record. `None` without a shard log.
+    fn next_metadata(&mut self) -> Option<&mut Metadata> {
+        None
+    }
 
     /// Begins a unit, whose content is logged before it takes effect. `None` if there is no need for that, or no way.
     fn begin_unit(&mut self) -> Option<u64> {
@@ -215,6 +217,21 @@ pub trait Journal: Send {
     #[cfg(test)]
     fn of_test(&mut self) -> Option<&mut dyn std::any::Any> {
         None
+    }
+}
+
+impl dyn Journal {
+    /// Whom the shard follows by its log (`REPLICAOF`), and how far that is committed.
+    pub(crate) fn origin(&self) -> Option<&Origin> {
+        self.shard_state()?.origin.as_ref()
+    }
+
+    /// The effects that are appended next lead to this place of that server's stream, or end the
+    /// following. So may the slot record that is proposed next.
+    pub(crate) fn note_origin(&mut self, origin: Option<Origin>) {
+        if let Some(metadata) = self.next_metadata() {
+            metadata.origin = Some(origin);
+        }
     }
 }
 

@@ -10,7 +10,7 @@
 //! is raised once every member knows the new level (`QuorumJournal::members_know`).
 //! Whoever rebuilds a shard raises it, too: the shard has one member then.
 
-use super::origin::Origin;
+use super::state::Metadata;
 use super::unit::Piece;
 use crate::records::{BadRecord, from_proto, to_proto};
 use bytes::Bytes;
@@ -49,7 +49,7 @@ impl Level {
     pub const FUNCTIONS: Level = Level(3);
     /// The log says where its shard was rebuilt ([`SlotRecord::Rebuilt`]).
     pub const REBUILT: Level = Level(4);
-    /// The log says whom its shard follows ([`Entry::origin`]).
+    /// The log says whom its shard follows ([`Metadata::origin`]).
     pub const ORIGINS: Level = Level(4);
     /// Many keys that come from another shard may be one effect
     /// ([`KEYS_EFFECT`](holdfast_engine::KEYS_EFFECT)).
@@ -76,9 +76,7 @@ pub struct Entry {
     /// Position of the effect stream in front of it.
     pub start: u64,
     pub body: Body,
-    /// Whom the shard follows from here on: a server outside of it, or nobody. `None`: as before. Only
-    /// beside effects or a slot record, with which it takes effect.
-    pub origin: Option<Option<Origin>>,
+    pub metadata: Metadata,
 }
 
 /// What an entry says.
@@ -158,16 +156,13 @@ impl Entry {
         Entry {
             start,
             body,
-            origin: None,
+            metadata: Metadata::default(),
         }
     }
 
     /// The level to which it belongs.
     fn level(&self) -> Level {
-        match self.origin {
-            Some(_) => self.body.level().max(Level::ORIGINS),
-            None => self.body.level(),
-        }
+        self.body.level().max(self.metadata.level())
     }
 
     /// The entry as bytes, in a form that members of this level read.
@@ -193,13 +188,14 @@ impl Entry {
             Body::Abort(unit) => journal_entry::Body::Abort(*unit),
             Body::Raise(level) => journal_entry::Body::Raise(level.0),
         };
-        let entry = pb::JournalEntry {
+        let mut entry = pb::JournalEntry {
             start_pos: self.start,
             // As the first versions wrote it, so that they read it.
             level: if needs == Level::FIRST { 0 } else { needs.0 },
             body: Some(body),
-            origin: (self.origin.as_ref()).map(|origin| Origin::to_proto(origin.as_ref())),
+            ..Default::default()
         };
+        self.metadata.encode(&mut entry);
         Ok(entry.encode_to_vec().into())
     }
 
@@ -208,12 +204,13 @@ impl Entry {
     /// # Errors
     /// The bytes are none, or are of a level that this version does not know.
     pub fn decode(bytes: Bytes, knows: Level) -> Result<Entry, EntryError> {
-        let entry =
+        let mut entry =
             pb::JournalEntry::decode(bytes).map_err(|e| EntryError::Encoding(e.to_string()))?;
         let needs = Level(entry.level);
         if needs > knows {
             return Err(EntryError::TooNew { needs, knows });
         }
+        let metadata = Metadata::decode(&mut entry);
         let body = match entry.body {
             Some(journal_entry::Body::Effects(effects)) => Body::Effects(effects),
             Some(journal_entry::Body::Slots(record)) => Body::Record(from_proto(&record)?),
@@ -231,7 +228,7 @@ impl Entry {
         Ok(Entry {
             start: entry.start_pos,
             body,
-            origin: entry.origin.map(Origin::from_proto),
+            metadata,
         })
     }
 }
@@ -264,7 +261,7 @@ fn piece_from_proto(piece: pb::Piece) -> Piece {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::origin::Reached;
+    use crate::origin::{Origin, Reached};
     use holdfast_ids::JobId;
 
     fn all_kinds() -> Vec<Body> {
@@ -298,7 +295,7 @@ mod tests {
         for body in all_kinds() {
             for origin in [None, Some(None), Some(Some(followed.clone()))] {
                 let entry = Entry {
-                    origin,
+                    metadata: Metadata { origin },
                     ..Entry::new(1 << 40, body.clone())
                 };
                 let bytes = entry.encode(Level::NEWEST).unwrap();
@@ -340,7 +337,7 @@ mod tests {
     #[test]
     fn an_older_version_reads_no_entry_that_says_whom_the_shard_follows() {
         let entry = Entry {
-            origin: Some(None),
+            metadata: Metadata { origin: Some(None) },
             ..Entry::new(5, Body::Effects(Bytes::from_static(b"abc")))
         };
         let level = Level::FUNCTIONS;

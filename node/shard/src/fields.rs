@@ -15,9 +15,6 @@ pub const AUX_CONTAINS: &str = "holdfast-contains";
 /// Auxiliary field: slots whose keys are in the file and must go, since they went while it was being written.
 pub const AUX_EMPTIED: &str = "holdfast-emptied-slots";
 
-/// Auxiliary field: whom the shard follows, in hexadecimal ([`Origin::encode`](super::origin::Origin::encode)).
-pub const AUX_ORIGIN: &str = "holdfast-origin";
-
 /// Slots as text: `0-5 7-7`.
 pub fn ranges_to_text(slots: &SlotRanges) -> String {
     let ranges = slots.ranges().iter();

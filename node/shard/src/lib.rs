@@ -5,6 +5,7 @@
 //! - [`apply`]: a committed entry, and what it does to engine and slots.
 //! - [`unit`]: effects that are too long for one entry.
 //! - [`fields`]: what a snapshot says beside keys.
+//! - [`state`]: replicated state other than keys and slots, and the metadata of entries.
 //! - [`origin`]: whom the shard follows.
 //!
 //! Each entry selects its database itself, so any entry can be applied without those before it.
@@ -18,6 +19,7 @@ mod records;
 pub mod replica;
 #[cfg(test)]
 mod replica_tests;
+pub mod state;
 pub mod unit;
 
 pub use position::JournalPos;

@@ -25,7 +25,7 @@
 //! Effects that are too long for one entry are logged as a unit: see [`super::unit`].
 
 use super::entry::{Body, Entry, EntryError, Level};
-use super::origin::Origin;
+use super::state::{Metadata, ShardState};
 use super::unit::{self, OpenUnits, Piece};
 use crate::JournalPos;
 use bytes::Bytes;
@@ -104,10 +104,10 @@ pub struct Replica {
     next_record: u64,
     leadership: Leadership,
     slots: ShardSlots,
-    /// Whom the shard follows, and how far it is committed to be.
-    origin: Option<Origin>,
-    /// What the next entry with effects, or with a slot record, is to say of that.
-    next_origin: Option<Option<Origin>>,
+    /// The committed state other than keys and slots.
+    state: ShardState,
+    /// Metadata for the next entry with effects or a slot record.
+    next_metadata: Metadata,
     /// The format level in force.
     level: Level,
     /// The newest one that this node reads.
@@ -218,8 +218,8 @@ impl Replica {
                 term: 0,
             },
             slots,
-            origin: None,
-            next_origin: None,
+            state: ShardState::default(),
+            next_metadata: Metadata::default(),
             level: Level::FIRST,
             knows: Level::NEWEST,
             units: OpenUnits::default(),
@@ -238,9 +238,9 @@ impl Replica {
         self
     }
 
-    /// The same replica of a shard that follows this server.
-    pub fn following(mut self, origin: Option<Origin>) -> Replica {
-        self.origin = origin;
+    /// Sets the state that was loaded from a snapshot.
+    pub fn with_state(mut self, state: ShardState) -> Replica {
+        self.state = state;
         self
     }
 
@@ -342,15 +342,15 @@ impl Replica {
         &self.slots
     }
 
-    /// Whom the shard follows, as committed.
-    pub fn origin(&self) -> Option<&Origin> {
-        self.origin.as_ref()
+    /// The committed state other than keys and slots.
+    pub fn state(&self) -> &ShardState {
+        &self.state
     }
 
-    /// The next effects that are proposed lead to this place of that server's stream, or end the
-    /// following. So may the next slot record.
-    pub fn note_origin(&mut self, origin: Option<Origin>) {
-        self.next_origin = Some(origin);
+    /// The metadata that the next proposal of effects or of a slot record will carry. It is
+    /// discarded if the leadership changes first.
+    pub fn next_metadata(&mut self) -> &mut Metadata {
+        &mut self.next_metadata
     }
 
     /// Proposals without an outcome.
@@ -412,7 +412,7 @@ impl Replica {
         if self.leadership != leadership {
             // Those that are in the log are ended by the first entries of the leadership: `stale_units`.
             self.my_units.clear();
-            self.next_origin = None;
+            self.next_metadata = Metadata::default();
         }
         self.leadership = leadership;
         if matches!(leadership, Leadership::Leader(_)) && self.serving().is_none() {
@@ -571,12 +571,16 @@ impl Replica {
             Body::Raise(level) => *level,
             _ => self.level,
         };
-        let origin = match kind {
-            PendingKind::Effects | PendingKind::Record(_) => self.next_origin.take(),
-            PendingKind::Part(_) | PendingKind::Abort | PendingKind::Raise(_) => None,
+        let metadata = match kind {
+            PendingKind::Effects | PendingKind::Record(_) => {
+                std::mem::take(&mut self.next_metadata)
+            }
+            PendingKind::Part(_) | PendingKind::Abort | PendingKind::Raise(_) => {
+                Metadata::default()
+            }
         };
         let entry = Entry {
-            origin,
+            metadata,
             ..Entry::new(start.0, body)
         };
         // Units, and following, are begun where their level is in force, and it never falls.
@@ -682,7 +686,7 @@ impl Replica {
         let Entry {
             start,
             body,
-            origin,
+            metadata,
         } = Entry::decode(payload.clone(), self.knows)
             .map_err(|error| Broken::Entry { index, error })?;
         self.check_contained(matches!(body, Body::Part { .. }));
@@ -715,9 +719,7 @@ impl Replica {
             _ => None,
         };
         let before = self.last.replace(entry.id());
-        if let Some(origin) = origin {
-            self.origin = origin;
-        }
+        self.state.apply(metadata);
         if let Some(mine) = mine {
             self.settled += 1;
             self.pending_bytes -= mine.bytes as u64;

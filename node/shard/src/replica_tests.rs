@@ -3,6 +3,7 @@
 use super::entry::{Body, Entry, EntryError, Level};
 use super::origin::{Origin, Reached};
 use super::replica::*;
+use super::state::ShardState;
 use super::unit::Piece;
 use crate::JournalPos;
 use bytes::Bytes;
@@ -528,23 +529,25 @@ fn the_place_in_a_primarys_stream_is_committed_with_the_effects() {
     };
     let mut leader = leader(Level::NEWEST);
     let mut propose = |offset, effects: &'static [u8]| {
-        leader.note_origin(Some(at(offset)));
+        leader.next_metadata().origin = Some(Some(at(offset)));
         let proposal = leader.propose_effects(Bytes::from_static(effects));
         proposal.expect("as the leader").payload
     };
     let (first, second) = (propose(10, b"abc"), propose(20, b"de"));
-    assert_eq!(leader.origin(), None);
+    assert_eq!(leader.state().origin.as_ref(), None);
     let mut follower = follower(Level::NEWEST);
     for replica in [&mut leader, &mut follower] {
         let step = replica.on_committed(&entry(1, 1, ME, Some(first.clone())));
         assert!(step.is_ok(), "{step:?}");
-        assert_eq!(replica.origin(), Some(&at(10)));
+        assert_eq!(replica.state().origin.as_ref(), Some(&at(10)));
     }
-    let restored = replica().following(Some(at(10)));
-    assert_eq!(restored.origin(), Some(&at(10)));
+    let restored = replica().with_state(ShardState {
+        origin: Some(at(10)),
+    });
+    assert_eq!(restored.state().origin.as_ref(), Some(&at(10)));
     // What says nothing of it changes nothing.
     let own = leader.propose_effects(Bytes::from_static(b"f"));
-    leader.note_origin(None);
+    leader.next_metadata().origin = Some(None);
     let last = leader.propose_effects(Bytes::from_static(b"g"));
     let [own, last] = [own, last].map(|proposal| proposal.expect("as the leader").payload);
     for (index, payload, origin) in [
@@ -555,7 +558,7 @@ fn the_place_in_a_primarys_stream_is_committed_with_the_effects() {
         for replica in [&mut leader, &mut follower] {
             let step = replica.on_committed(&entry(index, 1, ME, Some(payload.clone())));
             assert!(step.is_ok(), "{step:?}");
-            assert_eq!(replica.origin(), origin.as_ref());
+            assert_eq!(replica.state().origin.as_ref(), origin.as_ref());
         }
     }
 }
@@ -570,10 +573,14 @@ fn a_shard_takes_its_primarys_slots_and_stops_following_with_one_entry() {
         reached: Reached::Nothing,
         is_unrelated: false,
     };
-    let following = |replica: Replica| replica.following(Some(followed.clone()));
+    let following = |replica: Replica| {
+        replica.with_state(ShardState {
+            origin: Some(followed.clone()),
+        })
+    };
     let mut leader = following(leader(Level::NEWEST));
     let mut follower = following(follower(Level::NEWEST));
-    leader.note_origin(None);
+    leader.next_metadata().origin = Some(None);
     let record = SlotRecord::Assign {
         slots: SlotRanges::single(7),
         taken: 9,
@@ -586,7 +593,7 @@ fn a_shard_takes_its_primarys_slots_and_stops_following_with_one_entry() {
             matches!(&step, Ok(Step::Record { outcome: Ok(_), .. })),
             "{step:?}"
         );
-        assert_eq!(replica.origin(), None);
+        assert_eq!(replica.state().origin.as_ref(), None);
         assert!(replica.slots().owns(7));
     }
 }

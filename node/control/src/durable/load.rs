@@ -9,11 +9,10 @@ use holdfast_rdb::{Event, RdbReader};
 use holdfast_shard::apply::hide_staged;
 use holdfast_shard::entry::{EntryError, Level};
 use holdfast_shard::fields::{
-    AUX_CONTAINS, AUX_EMPTIED, AUX_LEVEL, AUX_ORIGIN, AUX_POSITION, AUX_SLOTS, from_hex,
-    ranges_from_text,
+    AUX_CONTAINS, AUX_EMPTIED, AUX_LEVEL, AUX_POSITION, AUX_SLOTS, from_hex, ranges_from_text,
 };
-use holdfast_shard::origin::Origin;
 use holdfast_shard::replica::Replica;
+use holdfast_shard::state::ShardState;
 use holdfast_slot_migration::ShardSlots;
 use std::io;
 use std::path::Path;
@@ -67,7 +66,8 @@ pub async fn load(
     let mut position = None;
     let mut slots = None;
     let (mut level, mut contains) = (Level::FIRST, None);
-    let (mut emptied, mut origin) = (None, None);
+    let mut emptied = None;
+    let mut state = ShardState::default();
     let mut db = 0;
     while !reader.is_finished() {
         let chunk = file.read_at(offset, CHUNK).await?;
@@ -128,12 +128,6 @@ pub async fn load(
                         .ok_or_else(|| corrupt(info, reader.offset(), "emptied slots"))?;
                     emptied = Some(slots);
                 }
-                Event::Aux { name, value } if name == AUX_ORIGIN.as_bytes() => {
-                    origin = from_hex(&value).and_then(|bytes| Origin::decode(&bytes));
-                    if origin.is_none() {
-                        return Err(corrupt(info, reader.offset(), "whom the shard follows"));
-                    }
-                }
                 Event::Aux { name, value } if name == AUX_LEVEL.as_bytes() => {
                     let needs = number(&value)
                         .and_then(|n| u32::try_from(n).ok())
@@ -153,6 +147,9 @@ pub async fn load(
                         .map_err(|e| corrupt(info, reader.offset(), &e.to_string()))?;
                     slots = Some(decoded);
                 }
+                Event::Aux { name, value } => state
+                    .load_field(&name, &value)
+                    .map_err(|what| corrupt(info, reader.offset(), what))?,
                 _ => {}
             }
         }
@@ -173,7 +170,7 @@ pub async fn load(
     let mut replica = Replica::restored(me, slots, JournalPos(position), Some(info.last))
         .at_level(level)
         .knowing(knows)
-        .following(origin);
+        .with_state(state);
     if let Some(index) = contains {
         replica = replica.containing(index);
     }

@@ -15,8 +15,9 @@ use holdfast_raft_log::{
     Condition, GroupStatus, Leadership, LeadershipId, Moment, ProposeError, Role,
 };
 use holdfast_shard::entry::Level;
-use holdfast_shard::origin::{Origin, Reached};
+use holdfast_shard::origin::Reached;
 use holdfast_shard::replica::{Proposal, RecordId, Replica};
+use holdfast_shard::state::{Metadata, ShardState};
 use holdfast_shard::unit::{Piece, Span};
 use holdfast_slot_migration::{ShardSlots, SlotRecord};
 use std::fmt::{Display, Write};
@@ -324,12 +325,12 @@ impl Journal for QuorumJournal {
         replica.level() >= Level::MODULES || replica.next_level() >= Level::MODULES
     }
 
-    fn origin(&self) -> Option<&Origin> {
-        self.replica.origin()
+    fn shard_state(&self) -> Option<&ShardState> {
+        Some(self.replica.state())
     }
 
-    fn note_origin(&mut self, origin: Option<Origin>) {
-        self.replica.note_origin(origin);
+    fn next_metadata(&mut self) -> Option<&mut Metadata> {
+        Some(self.replica.next_metadata())
     }
 
     fn begin_unit(&mut self) -> Option<u64> {
@@ -559,7 +560,9 @@ impl Journal for QuorumJournal {
         if !self.readable() {
             return Some(REBUILDING);
         }
-        if (self.replica.origin()).is_some_and(|origin| origin.reached == Reached::Part) {
+        if (self.replica.state().origin.as_ref())
+            .is_some_and(|origin| origin.reached == Reached::Part)
+        {
             return Some(LOADING);
         }
         let (_, parts) = self.replica.pending_bytes();

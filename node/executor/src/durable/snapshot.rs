@@ -13,10 +13,9 @@ use holdfast_shard::apply;
 use holdfast_shard::apply::AppliedRecord;
 use holdfast_shard::entry::Level;
 use holdfast_shard::fields::{
-    AUX_CONTAINS, AUX_EMPTIED, AUX_LEVEL, AUX_ORIGIN, AUX_POSITION, AUX_SLOTS, ranges_to_text,
-    to_hex,
+    AUX_CONTAINS, AUX_EMPTIED, AUX_LEVEL, AUX_POSITION, AUX_SLOTS, ranges_to_text, to_hex,
 };
-use holdfast_shard::origin::Origin;
+use holdfast_shard::state::ShardState;
 
 /// Keys that one step of a snapshot passes at most.
 const SNAPSHOT_STEP_KEYS: usize = 256;
@@ -72,7 +71,7 @@ struct Settled {
     contains: EntryId,
     slots: Vec<u8>,
     level: Level,
-    origin: Option<Origin>,
+    state: ShardState,
 }
 
 /// What a step of a snapshot gave.
@@ -204,7 +203,7 @@ impl Snapshots {
                 contains,
                 slots: replica.slots().encode(),
                 level: replica.level(),
-                origin: replica.origin().cloned(),
+                state: replica.state().clone(),
             });
         }
     }
@@ -298,9 +297,8 @@ impl Snapshots {
         sink.writer.aux(AUX_EMPTIED, emptied.as_bytes());
         sink.writer
             .aux(AUX_LEVEL, settled.level.to_string().as_bytes());
-        if let Some(origin) = &settled.origin {
-            sink.writer
-                .aux(AUX_ORIGIN, to_hex(&origin.encode()).as_bytes());
+        for (name, value) in settled.state.snapshot_fields() {
+            sink.writer.aux(name, value.as_bytes());
         }
         if settled.contains != settled.covers {
             let index = settled.contains.index.to_string();

@@ -17,6 +17,7 @@ use holdfast_rdb::DumpCodec;
 use holdfast_shard::entry::{Body, Entry, Level};
 use holdfast_shard::origin::{Origin, Reached};
 use holdfast_shard::replica::Replica;
+use holdfast_shard::state::ShardState;
 use holdfast_slot_migration::{ShardSlots, SlotRecord};
 use std::sync::Arc;
 
@@ -62,7 +63,12 @@ fn next_leader(origin: Origin) -> Test {
     let mut t = Test::with(false, &[("durability", "quorum")]);
     let shard = ShardSlots::new(ShardId([9; 20]));
     let replica = Replica::new(MemberId([1; 20]), shard).at_level(Level::NEWEST);
-    let journal = QuorumJournal::new(replica.following(Some(origin)), Default::default());
+    let journal = QuorumJournal::new(
+        replica.with_state(ShardState {
+            origin: Some(origin),
+        }),
+        Default::default(),
+    );
     t.ex.set_journal(Box::new(journal));
     let (term, first_index) = (2, 0);
     t.ex.take_leadership(Leadership::Leader(LeadershipId { term, first_index }));
@@ -611,7 +617,7 @@ fn a_shard_follows_once_its_log_says_so() {
     for (origin, follows) in [(None, false), (Some(origin), true)] {
         let shard = ShardSlots::new(ShardId([9; 20]));
         let replica = Replica::restored(MemberId([1; 20]), shard, upto, None);
-        let replica = replica.following(origin);
+        let replica = replica.with_state(ShardState { origin });
         let journal = QuorumJournal::new(replica, Default::default());
         t.ex.set_journal(Box::new(journal));
         assert_eq!(t.ex.is_logged_to_follow("primary", 6379, upto), follows);

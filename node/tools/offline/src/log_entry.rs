@@ -6,7 +6,6 @@ use holdfast_raft_log::disk::Disk;
 use holdfast_raft_log::{Committed, Skipped};
 use holdfast_resp::{Limits, Parse, RequestParser};
 use holdfast_shard::entry::{Body, Entry, Level};
-use holdfast_shard::origin::Origin;
 use holdfast_shard::unit::{Piece, len_of};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -169,7 +168,7 @@ fn describe(entry: &Committed) -> String {
     let Entry {
         start,
         body,
-        origin,
+        metadata,
     } = match Entry::decode(payload.clone(), Level::NEWEST) {
         Ok(entry) => entry,
         Err(error) => {
@@ -201,17 +200,7 @@ fn describe(entry: &Committed) -> String {
         Body::Abort(unit) => format!("Unit {unit} is over without effect.\n"),
         Body::Raise(level) => format!("Format level {level} is in force from here on.\n"),
     };
-    out += &match origin {
-        None => String::new(),
-        Some(None) => "From here on the shard follows nobody.\n".into(),
-        Some(Some(Origin {
-            host,
-            port,
-            reached,
-            ..
-        })) => format!("From here on the shard follows {host}:{port}: {reached:?}\n"),
-    };
-    out
+    out + &metadata.to_string()
 }
 
 fn short(bytes: &[u8]) -> String {

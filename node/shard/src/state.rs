@@ -1,0 +1,165 @@
+//! Replicated shard state that is neither a key nor a slot, and the metadata of log entries.
+//!
+//! ```text
+//!   leader        Replica::next_metadata ──► the next entry with effects or a slot record
+//!   every member  entry committed ──► ShardState::apply
+//!   snapshot      ShardState::snapshot_fields ──► auxiliary fields ──► ShardState::load_field
+//! ```
+//!
+//! Metadata commits or is lost together with its entry. Neither type enters the effect stream or
+//! the catalog, so Valkey replicas and backups never see it.
+//!
+//! The replica, the journal, snapshots and `holdfast log-entry` handle both types as a whole. To add
+//! a kind of metadata, add a field to `JournalEntry` in `proto/proto/journal.proto` and to
+//! [`Metadata`], with a new [`Level`]. If it changes lasting state, also add a field to
+//! [`ShardState`]. The methods below destructure the structs, so the compiler points to most of the
+//! code that must change. The leader may set a field only while its level is in force: otherwise
+//! the entry cannot be encoded, and the proposal fails.
+
+use crate::entry::Level;
+use crate::fields::{from_hex, to_hex};
+use crate::origin::Origin;
+use holdfast_proto::journal as pb;
+use std::fmt;
+
+/// Auxiliary field: whom the shard follows, in hexadecimal ([`Origin::encode`](super::origin::Origin::encode)).
+const AUX_ORIGIN: &str = "holdfast-origin";
+
+/// What a log entry carries in addition to its body. An absent field takes no bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Metadata {
+    /// Whom the shard follows from here on: a server outside of it, or nobody. `None`: as before. Only
+    /// beside effects or a slot record, with which it takes effect.
+    pub origin: Option<Option<Origin>>,
+}
+
+impl Metadata {
+    /// The format level that a reader needs for the fields that are present.
+    pub(crate) fn level(&self) -> Level {
+        let Metadata { origin } = self;
+        origin.as_ref().map_or(Level::FIRST, |_| Level::ORIGINS)
+    }
+
+    /// Writes the fields into an entry's message.
+    pub(crate) fn encode(&self, entry: &mut pb::JournalEntry) {
+        let Metadata { origin } = self;
+        entry.origin = origin.as_ref().map(|it| Origin::to_proto(it.as_ref()));
+    }
+
+    /// Takes the fields out of an entry's message.
+    pub(crate) fn decode(entry: &mut pb::JournalEntry) -> Metadata {
+        Metadata {
+            origin: entry.origin.take().map(Origin::from_proto),
+        }
+    }
+}
+
+/// One line for each field that is present, for operators.
+impl fmt::Display for Metadata {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Metadata { origin } = self;
+        match origin {
+            None => Ok(()),
+            Some(None) => writeln!(f, "From here on the shard follows nobody."),
+            Some(Some(Origin {
+                host,
+                port,
+                reached,
+                ..
+            })) => {
+                writeln!(
+                    f,
+                    "From here on the shard follows {host}:{port}: {reached:?}"
+                )
+            }
+        }
+    }
+}
+
+/// The result of applying the [`Metadata`] of all committed entries. It is the same on every member.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ShardState {
+    /// Whom the shard follows, and how far it is committed to be.
+    pub origin: Option<Origin>,
+}
+
+impl ShardState {
+    /// Applies the metadata of a committed entry.
+    pub(crate) fn apply(&mut self, metadata: Metadata) {
+        let Metadata { origin } = metadata;
+        if let Some(origin) = origin {
+            self.origin = origin;
+        }
+    }
+
+    /// The names and values of the auxiliary fields that store this state in a snapshot. Default
+    /// values are omitted.
+    pub fn snapshot_fields(&self) -> Vec<(&'static str, String)> {
+        let ShardState { origin } = self;
+        let origin = origin.as_ref().map(|it| (AUX_ORIGIN, to_hex(&it.encode())));
+        origin.into_iter().collect()
+    }
+
+    /// Restores one of [`ShardState::snapshot_fields`]. Other auxiliary fields are ignored.
+    ///
+    /// # Errors
+    /// The value is corrupt. The error names the state that it should hold.
+    pub fn load_field(&mut self, name: &[u8], value: &[u8]) -> Result<(), &'static str> {
+        let ShardState { origin } = self;
+        if name == AUX_ORIGIN.as_bytes() {
+            let decoded = from_hex(value).and_then(|bytes| Origin::decode(&bytes));
+            *origin = Some(decoded.ok_or("whom the shard follows")?);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::entry::{Body, Entry};
+    use crate::origin::Reached;
+    use bytes::Bytes;
+
+    fn origin() -> Origin {
+        Origin {
+            host: "h".into(),
+            port: 7,
+            reached: Reached::Nothing,
+            is_unrelated: false,
+        }
+    }
+
+    #[test]
+    fn the_entry_encoding_is_stable() {
+        for (origin, expected) in [
+            (Some(origin()), "0805120361626320044a050a01681007"),
+            (None, "0805120361626320044a00"),
+        ] {
+            let mut entry = Entry::new(5, Body::Effects(Bytes::from_static(b"abc")));
+            entry.metadata.origin = Some(origin);
+            assert_eq!(to_hex(&entry.encode(Level::NEWEST).unwrap()), expected);
+        }
+    }
+
+    #[test]
+    fn the_snapshot_encoding_is_stable() {
+        assert_eq!(ShardState::default().snapshot_fields(), []);
+        let mut state = ShardState::default();
+        state.load_field(b"holdfast-origin", b"0a01681007").unwrap();
+        assert_eq!(state.origin, Some(origin()));
+        let expected = ("holdfast-origin", "0a01681007".to_owned());
+        assert_eq!(state.snapshot_fields(), [expected]);
+    }
+
+    #[test]
+    fn corrupt_fields_fail_and_unknown_fields_are_ignored() {
+        let mut state = ShardState::default();
+        for value in ["", "xy", "ffff"] {
+            let loaded = state.load_field(b"holdfast-origin", value.as_bytes());
+            assert!(loaded.is_err(), "{value:?}");
+        }
+        assert_eq!(state.load_field(b"ctime", b"xy"), Ok(()));
+        assert_eq!(state, ShardState::default());
+    }
+}
