@@ -80,7 +80,8 @@ pub struct Executor {
     pub(crate) passing: Passing,
     /// The RDB file: what is being saved or loaded.
     pub persist: Persistence,
-    pub(crate) log: AppendOnly,
+    /// The append-only file.
+    pub(crate) aof: AppendOnly,
     /// Who is sent the effects.
     pub followers: Followers,
     /// Whose data these are, and who is about to take this node's place.

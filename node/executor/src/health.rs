@@ -77,7 +77,7 @@ impl Executor {
             Condition::Stopping
         } else if journal.quorum().is_some_and(QuorumJournal::is_banished) {
             Condition::Removed
-        } else if self.log.last_write_failed().is_some() || self.persist_refuses_writes() {
+        } else if self.aof.last_write_failed().is_some() || self.persist_refuses_writes() {
             Condition::DiskError
         } else if journal.quorum().is_some_and(QuorumJournal::awaits_server) {
             Condition::Joining

@@ -55,7 +55,7 @@ impl Executor {
                 persist
             },
             snapshot: Default::default(),
-            log: AppendOnly::default(),
+            aof: AppendOnly::default(),
             followers,
             following: Following::default(),
             passing: Passing::new(core.settings.mode.is_durable_server()),

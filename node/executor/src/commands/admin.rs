@@ -160,7 +160,7 @@ fn waitaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if ex.following.is_copy(&ex.core) {
         return ex.core.reply_error(id, "ERR WAITAOF cannot be used with replica instances. Please also note that writes to replicas are just local and are not propagated.");
     }
-    if local > 0 && !ex.core.shard.gated && ex.log.synced().is_none() {
+    if local > 0 && !ex.core.shard.gated && ex.aof.synced().is_none() {
         return ex.core.reply_error(id, NOT_LOGGED);
     }
     let wanted = CopiesWanted {

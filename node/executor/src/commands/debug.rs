@@ -253,7 +253,7 @@ fn of_dataset(ex: &mut Executor, id: ConnId, argv: &[&[u8]], words: &[&[u8]]) {
         },
         [b"aof-flush-sleep", us] => {
             let us = holdfast_resp::parse_i64(us).unwrap_or(0).max(0) as u64;
-            ex.log.delay_log(Duration::from_micros(us));
+            ex.aof.delay_log(Duration::from_micros(us));
             write::ok(ex.core.out(id));
         }
         [b"populate", count, rest @ ..] if rest.len() <= 2 => {
@@ -576,7 +576,7 @@ fn reload(ex: &mut Executor, id: ConnId, options: &[&[u8]]) {
     if !ex.persist.is_enabled() {
         return ex.core.reply_error(id, super::persistence::KEPT_BY_LOG);
     }
-    ex.persist.cancel_background_save(&mut ex.core, &mut ex.log);
+    ex.persist.cancel_background_save(&mut ex.core, &mut ex.aof);
     if save && ex.save_now().is_err() {
         return ex.core.reply_error(id, "ERR");
     }

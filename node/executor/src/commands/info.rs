@@ -496,7 +496,7 @@ fn memory(ex: &Executor, out: &mut String) {
         "mem_cluster_links" = m.links,
         "mem_cluster_slot_import" = 0,
         "mem_cluster_slot_export" = 0,
-        "mem_aof_buffer" = ex.log.bytes_for_log(&ex.core),
+        "mem_aof_buffer" = ex.aof.bytes_for_log(&ex.core),
         "mem_durability_log" = m.log,
         "mem_allocator" = "libc",
         "mem_overhead_db_hashtable_rehashing" = 0,
@@ -518,7 +518,7 @@ fn persistence(ex: &Executor, out: &mut String) {
     });
     let seconds = |s: Option<u64>| s.map_or(-1, |s| s as i64);
     let word = |ok: bool| if ok { "ok" } else { "err" };
-    let log = &ex.log;
+    let log = &ex.aof;
     // A durable node reads its shard's log. Clients look here before they send anything.
     let refusal = ex.core.shard.journal.refusal(false);
     let reads_log = refusal.is_some_and(|text| text.starts_with("LOADING "));
@@ -571,7 +571,7 @@ fn persistence(ex: &Executor, out: &mut String) {
             "aof_current_size" = log.bytes(),
             "aof_base_size" = log.base_bytes(),
             "aof_pending_rewrite" = u8::from(log.is_scheduled()),
-            "aof_buffer_length" = ex.log.bytes_for_log(&ex.core),
+            "aof_buffer_length" = ex.aof.bytes_for_log(&ex.core),
             "aof_pending_bio_fsync" = 0,
             "aof_delayed_fsync" = 0,
         );

@@ -52,7 +52,7 @@ fn bgsave(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if ex.persist.is_saving() {
         ex.core
             .reply_error(id, "ERR Background save already in progress");
-    } else if ex.core.is_executing_transaction() || may_wait && ex.log.rewriting().is_some() {
+    } else if ex.core.is_executing_transaction() || may_wait && ex.aof.rewriting().is_some() {
         ex.persist.schedule();
         tracing::info!(
             "Background saving scheduled {}",
@@ -72,7 +72,7 @@ fn bgsave(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 fn cancel(ex: &mut Executor, id: ConnId) {
     if ex.persist.is_saving() {
         tracing::info!("Background saving will be aborted due to user request");
-        ex.persist.cancel_background_save(&mut ex.core, &mut ex.log);
+        ex.persist.cancel_background_save(&mut ex.core, &mut ex.aof);
         write::simple(ex.core.out(id), "Background saving cancelled");
     } else if ex.persist.unschedule() {
         tracing::info!("Scheduled background saving will be cancelled due to user request");
@@ -89,16 +89,16 @@ fn bgrewriteaof(ex: &mut Executor, id: ConnId, _: &[&[u8]]) {
     if !ex.persist.is_enabled() {
         return ex.core.reply_error(id, KEPT_BY_LOG);
     }
-    if ex.log.rewriting().is_some() {
+    if ex.aof.rewriting().is_some() {
         ex.core.reply_error(
             id,
             "ERR Background append only file rewriting already in progress",
         );
-    } else if ex.persist.is_saving() || ex.core.is_executing_transaction() || !ex.log.settles_soon()
+    } else if ex.persist.is_saving() || ex.core.is_executing_transaction() || !ex.aof.settles_soon()
     {
-        ex.log.schedule();
+        ex.aof.schedule();
         // It is asked for, and does not wait for what has failed before.
-        ex.log.forget_failures();
+        ex.aof.forget_failures();
         tracing::info!("Background append only file rewriting scheduled.");
         write::simple(
             ex.core.out(id),

@@ -13,7 +13,7 @@ impl Executor {
     /// Has effects encoded while anybody wants them: also slots that are on their way. A replica's followers are
     /// sent what it was sent itself. Only its append-only file gets what clients write there.
     pub(crate) fn encode_effects(&mut self) {
-        let is_logged = self.log.wants_effects();
+        let is_logged = self.aof.wants_effects();
         let wanted = match self.core.follows() {
             true => is_logged && !self.core.settings.replica_read_only,
             false => is_logged || self.followers.is_active() || self.migrate.migrates(),
@@ -87,7 +87,7 @@ impl Executor {
         let sinks: [&mut dyn Sink; 4] = [
             &mut self.core.shard.journal,
             &mut self.migrate,
-            &mut self.log,
+            &mut self.aof,
             &mut self.followers,
         ];
         for sink in sinks {

@@ -31,7 +31,7 @@ impl Executor {
         if self.followers.transfer().is_none()
             && self
                 .followers
-                .is_transfer_due(&self.core, &self.log, &self.following)
+                .is_transfer_due(&self.core, &self.aof, &self.following)
         {
             self.begin_transfer();
         }

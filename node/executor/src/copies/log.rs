@@ -19,7 +19,7 @@ impl Executor {
     /// They cannot be.
     pub(crate) fn open_log(&mut self) -> Result<(), String> {
         let file = self.core.config.get("appendfilename").to_owned();
-        let mut manifest = self.log.first_manifest(&self.core)?;
+        let mut manifest = self.aof.first_manifest(&self.core)?;
         if manifest.is_empty() {
             let is_rdb = self.core.config.yes("aof-use-rdb-preamble");
             let name = manifest.new_base(&file, is_rdb);
@@ -28,16 +28,16 @@ impl Executor {
             let name = String::from_utf8_lossy(&name).into_owned();
             tracing::info!("Creating AOF base file {name} on server start");
         }
-        let (out, bytes) = self.log.open_last(&self.core, &self.persist, manifest)?;
+        let (out, bytes) = self.aof.open_last(&self.core, &self.persist, manifest)?;
         self.begin_logging(out);
-        self.log.note_opened(&self.core, bytes);
+        self.aof.note_opened(&self.core, bytes);
         Ok(())
     }
 
     /// What is executed from now on goes there.
     pub(crate) fn begin_logging(&mut self, out: Box<dyn LogOut>) {
         self.flush_effects();
-        self.log.attach(&self.core, out);
+        self.aof.attach(&self.core, out);
         self.encode_effects();
         self.select_in_log();
     }
@@ -55,7 +55,7 @@ impl Executor {
 
     /// How much the disk has while clients wait for it to take more. `None`: nobody waits for it.
     pub fn awaits_disk(&self) -> Option<u64> {
-        let synced = self.log.sync_progress(&self.core);
+        let synced = self.aof.sync_progress(&self.core);
         match self.waits_for_disk() {
             true => Some(synced.unwrap_or(0) + self.drafts_taken()),
             false => synced,
@@ -69,7 +69,7 @@ impl Executor {
     pub(crate) fn begin_rewrite(&mut self) -> Result<(), ()> {
         let began = self.try_rewrite();
         if let Err(e) = &began
-            && self.log.fail_to_begin(&mut self.core, &mut self.persist, e)
+            && self.aof.fail_to_begin(&mut self.core, &mut self.persist, e)
         {
             self.encode_effects();
         }
@@ -78,7 +78,7 @@ impl Executor {
 
     fn try_rewrite(&mut self) -> io::Result<()> {
         self.flush_effects();
-        match self.log.begin_incr(&self.core, &self.persist)? {
+        match self.aof.begin_incr(&self.core, &self.persist)? {
             Incr::None => {}
             Incr::Switched => self.select_in_log(),
             Incr::First(out) => self.begin_logging(out),
@@ -89,7 +89,7 @@ impl Executor {
         let request = base_request(&self.core, &mut self.persist, file.clone(), is_rdb);
         let saving = self.begin_snapshot(request, RdbVersion::V80, Keys::Own);
         let saving = saving.map_err(io::Error::other)?;
-        self.log
+        self.aof
             .begin_rewrite(&self.core, &self.persist, saving, file, is_rdb);
         Ok(())
     }
@@ -110,11 +110,11 @@ impl Executor {
         let is_rdb = self.core.config.yes("aof-use-rdb-preamble");
         let dir = log_dir(&self.core);
         self.core.host.make_dir(&dir).map_err(|e| e.to_string())?;
-        let mut manifest = self.log.manifest().clone();
+        let mut manifest = self.aof.manifest().clone();
         let name = manifest.new_base(&file, is_rdb);
         let path = log_path(&self.core, &name);
         self.save_base_now(path, is_rdb)?;
-        self.log.put_last_base(&self.core, manifest, &name)
+        self.aof.put_last_base(&self.core, manifest, &name)
     }
 
     /// Takes over directives that have been changed. If a first base cannot be begun now, that is tried again later.
@@ -122,18 +122,18 @@ impl Executor {
         if changed.contains(&"appendonly") {
             match self.core.config.has_append_only_file() {
                 true => self.start_log(),
-                false if self.log.state() == LogState::Off => {}
+                false if self.aof.state() == LogState::Off => {}
                 false => self.stop_log(),
             }
         }
         if changed.contains(&"appendfsync") || changed.contains(&"no-appendfsync-on-rewrite") {
-            self.log.set_sync_policy(&self.core, &self.persist);
+            self.aof.set_sync_policy(&self.core, &self.persist);
             self.release_held();
             // Writes may have waited for a base.
             self.core.retry_parked_later();
         }
         if changed.contains(&"aof-disable-auto-gc") {
-            self.log.drop_old_logs(&self.core);
+            self.aof.drop_old_logs(&self.core);
         }
         if changed.contains(&"replica-read-only") {
             self.encode_effects();
@@ -147,15 +147,15 @@ impl Executor {
     /// for it (`AppendOnly::awaits_base`), and are refused once it could not be written. They do
     /// not wait where `CONFIG SET` has begun the first file: nothing was promised there before.
     pub(crate) fn resume_log(&mut self) {
-        if self.log.note_rest(&self.core) {
+        if self.aof.note_rest(&self.core) {
             self.start_log();
         }
     }
 
     /// Logs effects from now on, beginning with the data as they are.
     fn start_log(&mut self) {
-        if self.log.await_base(&mut self.core, &self.persist) && self.begin_rewrite().is_err() {
-            self.log.schedule();
+        if self.aof.await_base(&mut self.core, &self.persist) && self.begin_rewrite().is_err() {
+            self.aof.schedule();
         }
     }
 
@@ -165,16 +165,16 @@ impl Executor {
     /// # Errors
     /// It cannot, and a base has to be written.
     pub(crate) fn start_log_with_file(&mut self, from: &Path) -> io::Result<()> {
-        let (out, base) = self.log.adopt_base(&self.core, &self.persist, from)?;
+        let (out, base) = self.aof.adopt_base(&self.core, &self.persist, from)?;
         self.begin_logging(out);
-        self.log.note_adopted(&self.core, &base);
+        self.aof.note_adopted(&self.core, &base);
         Ok(())
     }
 
     /// Effects are not logged any more. The files stay as they are.
     pub(crate) fn stop_log(&mut self) {
         self.flush_effects();
-        self.log.stop(&mut self.core, &mut self.persist);
+        self.aof.stop(&mut self.core, &mut self.persist);
         self.encode_effects();
         self.release_held();
         self.core.retry_parked_later();
@@ -185,8 +185,8 @@ impl Executor {
 
     /// What is due some times a second.
     pub(crate) fn log_cron(&mut self) {
-        self.log.look_at_log(&self.core, &mut self.persist);
-        if self.log.is_rewrite_due(&self.core, &self.persist) {
+        self.aof.look_at_log(&self.core, &mut self.persist);
+        if self.aof.is_rewrite_due(&self.core, &self.persist) {
             // A failure has been noted.
             let _ = self.begin_rewrite();
         }
@@ -194,7 +194,7 @@ impl Executor {
 
     /// The process ends: everything is on the disk when this returns.
     pub(crate) fn close_log(&mut self) {
-        if self.log.state() != LogState::Off {
+        if self.aof.state() != LogState::Off {
             tracing::info!("Calling fsync() on the AOF file.");
             self.stop_log();
         }
@@ -203,8 +203,8 @@ impl Executor {
     /// A follower's or this node's own word on what of the stream is on its disk.
     pub(crate) fn logged_copies(&self, upto: JournalPos) -> (i64, i64) {
         // Without a base nothing is, also if nobody has counted what the client has written.
-        let is_on = self.log.state() == LogState::On;
-        let own = is_on && self.log.synced().is_some_and(|synced| synced >= upto);
+        let is_on = self.aof.state() == LogState::On;
+        let own = is_on && self.aof.synced().is_some_and(|synced| synced >= upto);
 
         (i64::from(own), self.followers.count_synced(upto) as i64)
     }

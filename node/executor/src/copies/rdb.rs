@@ -45,7 +45,7 @@ impl Executor {
         let us = self.core.now.mono_us;
         let saving = self.persist.saving().map(|s| s.is_due(us));
         let transfer = self.followers.transfer().map(|t| t.is_due(us));
-        let rewrite = self.log.rewriting().map(|s| s.is_due(us));
+        let rewrite = self.aof.rewriting().map(|s| s.is_due(us));
         let transfer = transfer.max(rewrite);
         match (saving, transfer) {
             (None, None) => None,
@@ -58,7 +58,7 @@ impl Executor {
     pub fn note_own_work(&mut self, took_us: u64, cpu_us: u64) {
         self.core.stats.note_step(took_us, cpu_us);
         self.persist.learn(cpu_us);
-        self.log.learn(cpu_us);
+        self.aof.learn(cpu_us);
         self.followers.learn(cpu_us);
     }
 
@@ -69,9 +69,9 @@ impl Executor {
         }
         self.end_wait_for_load();
         if self.persist.is_saving() {
-            self.persist.save_turn(&mut self.core, &mut self.log);
+            self.persist.save_turn(&mut self.core, &mut self.aof);
         }
-        if self.log.rewrite_turn(&mut self.core, &mut self.persist) {
+        if self.aof.rewrite_turn(&mut self.core, &mut self.persist) {
             self.encode_effects();
         }
     }
@@ -134,7 +134,7 @@ impl Executor {
         if !without_keys {
             write_provenance(&self.core, &mut writer);
         }
-        if let Some(end) = self.log.log_end().filter(|_| !for_followers) {
+        if let Some(end) = self.aof.log_end().filter(|_| !for_followers) {
             writer.aux(LOG_END_FIELD, &end);
         }
         if self.followers.is_active() {
@@ -171,7 +171,7 @@ impl Executor {
 
     /// How much the disk has taken of the files that are being written.
     pub(super) fn drafts_taken(&self) -> u64 {
-        let savings = [self.persist.saving(), self.log.rewriting()];
+        let savings = [self.persist.saving(), self.aof.rewriting()];
         let savings = savings.into_iter().flatten();
         let taken: u64 = savings.map(|saving| saving.taken()).sum();
         taken + self.snapshot.taken()
@@ -190,7 +190,7 @@ impl Executor {
             Some(saving) => self.run_save(saving),
             None => Err("no save".into()),
         });
-        self.persist.note_save(&self.core, &mut self.log, &result);
+        self.persist.note_save(&self.core, &mut self.aof, &result);
         result.map(drop)
     }
 
@@ -203,7 +203,7 @@ impl Executor {
         while saving.awaits_keys() {
             let keys = if delay == 0 { 1024 } else { 1 };
             let given = saving.step_now(&mut self.core.engine, keys);
-            if let Some(rewriting) = self.log.rewriting_mut() {
+            if let Some(rewriting) = self.aof.rewriting_mut() {
                 rewriting.catch_up(&mut self.core.engine);
             }
             if is_full(&self.core.engine) {
@@ -234,7 +234,7 @@ impl Executor {
     /// faster than these are taken.
     fn give_up_slower_snapshots(&mut self, why: &'static str) {
         self.persist
-            .give_up_unfinished_save(&mut self.core, &mut self.log, why);
+            .give_up_unfinished_save(&mut self.core, &mut self.aof, why);
         self.give_up_sent(why);
     }
 
@@ -247,13 +247,13 @@ impl Executor {
         let temporary = self.persist.temporary_rdb(&self.core);
         let begun = self.begin_save(temporary);
         self.persist
-            .note_save_begun(&self.core, &mut self.log, begun)
+            .note_save_begun(&self.core, &mut self.aof, begun)
     }
 
     /// The memory is replaced by another state: what was being written of it is given up.
     pub(crate) fn give_up_snapshots(&mut self) {
         self.persist
-            .give_up_replaced_save(&mut self.core, &mut self.log);
+            .give_up_replaced_save(&mut self.core, &mut self.aof);
         self.followers.give_up_transfer(&mut self.core);
     }
 
@@ -262,7 +262,7 @@ impl Executor {
         let lacks_data = self.followers.lacks_data(&self.core);
         if self
             .persist
-            .is_save_due(&self.core, &self.log, &self.following, lacks_data)
+            .is_save_due(&self.core, &self.aof, &self.following, lacks_data)
         {
             // A failure has been noted.
             let _ = self.begin_background_save();
@@ -277,7 +277,7 @@ impl Executor {
         }
         self.followers.end_transfer_of_flushed(&mut self.core);
         self.persist
-            .cancel_background_save(&mut self.core, &mut self.log);
+            .cancel_background_save(&mut self.core, &mut self.aof);
         if self.persist.has_points() {
             // A failure has been logged; then a save in the background has to do it.
             let has_failed = self.save_now().is_err();

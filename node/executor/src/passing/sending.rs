@@ -15,6 +15,7 @@ use crate::scripts::{Cache, Scripts, sha_of};
 use crate::sessions::access::Access;
 use crate::table::{Entry, Special};
 use holdfast_engine::Flags;
+use holdfast_ids::NodeId;
 use holdfast_resp::write;
 use smallvec::SmallVec;
 
@@ -37,6 +38,40 @@ fn write_command(out: &mut Vec<u8>, argv: &[&[u8]], scripts: Option<&Cache>) {
         }
         None => write::command(out, argv),
     }
+}
+
+/// Writes the frames for the first `upto` commands of a client's queue, except those already sent.
+fn write_commands(
+    out: &mut Vec<u8>,
+    passed: &mut Passed,
+    upto: usize,
+    (to, session): (Option<NodeId>, Session),
+    durability: DurabilityChoice,
+    last_write: &mut JournalPos,
+) {
+    let mut from = passed.start + passed.sent_bytes;
+    let mut at = from;
+    for command in passed.queue.range(passed.sent..upto) {
+        if command.writes {
+            let is_async = durability == DurabilityChoice::Async;
+            passed.async_write_at = is_async.then_some(to);
+            // `CLIENT REPLY ON` has yet to tell of a loss among writes without replies.
+            if *last_write == LOST && !command.is_silent {
+                *last_write = JournalPos(0);
+            }
+        }
+        if command.is_exec {
+            frames::put_stream(out, Kind::Commands, session, &passed.bytes[from..at]);
+            let rest = &passed.bytes[at..at + command.len];
+            frames::put(out, Kind::Transaction, session, |out| {
+                out.extend_from_slice(rest)
+            });
+            from = at + command.len;
+        }
+        at += command.len;
+    }
+    frames::put_stream(out, Kind::Commands, session, &passed.bytes[from..at]);
+    (passed.sent, passed.sent_bytes) = (upto, at - passed.start);
 }
 
 impl Chosen {
@@ -239,29 +274,14 @@ impl Passing {
                 chosen,
             });
         }
-        let mut from = passed.start + passed.sent_bytes;
-        let mut at = from;
-        for command in passed.queue.range(passed.sent..upto) {
-            if command.writes {
-                let is_async = chosen.durability == DurabilityChoice::Async;
-                passed.async_write_at = is_async.then_some(to);
-                // `CLIENT REPLY ON` has yet to tell of a loss among writes without replies.
-                if c.last_write == LOST && !command.is_silent {
-                    c.last_write = JournalPos(0);
-                }
-            }
-            if command.is_exec {
-                frames::put_stream(out, Kind::Commands, session, &passed.bytes[from..at]);
-                let rest = &passed.bytes[at..at + command.len];
-                frames::put(out, Kind::Transaction, session, |out| {
-                    out.extend_from_slice(rest)
-                });
-                from = at + command.len;
-            }
-            at += command.len;
-        }
-        frames::put_stream(out, Kind::Commands, session, &passed.bytes[from..at]);
-        (passed.sent, passed.sent_bytes) = (upto, at - passed.start);
+        write_commands(
+            out,
+            passed,
+            upto,
+            (to, session),
+            chosen.durability,
+            &mut c.last_write,
+        );
         if is_idle {
             passed.sent_since_ms = now_ms;
         }

@@ -123,7 +123,7 @@ impl Executor {
         };
         let writes = command.spec.flags.has(Flags::WRITE);
         if self.core.pause.is_some() && self.is_paused(id, entry, &argv)
-            || writes && (self.log.awaits_base(&self.core) || self.core.are_leaving(&blocked.keys))
+            || writes && (self.aof.awaits_base(&self.core) || self.core.are_leaving(&blocked.keys))
         {
             // What has come during a pause is taken when it is over.
             if let Some(argv) = self.listeners.waiting.take_command(&mut self.core, id) {

@@ -146,7 +146,7 @@ impl Executor {
         if self.persist.restricts()
             && let Some(text) =
                 self.persist
-                    .persistence_forbids(&self.core, &self.log, while_loading, &has)
+                    .persistence_forbids(&self.core, &self.aof, while_loading, &has)
         {
             return Some(text);
         }

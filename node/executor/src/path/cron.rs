@@ -36,7 +36,7 @@ impl Executor {
                 _ => self.gathering.due_ms(self.gather_ms()),
             });
         }
-        if self.log.gathers() {
+        if self.aof.gathers() {
             at = at.min(self.core.now.mono_ms());
         }
         if let Some(due) = self.persistence_deadline_ms() {
@@ -117,7 +117,7 @@ impl Executor {
             || self.defrag.effort() > 0
             || self.deriving.is_busy()
             || self.persist.saving().is_some()
-            || self.log.rewriting().is_some()
+            || self.aof.rewriting().is_some()
             || self.persist.loading().is_some()
             || self.followers.transfer().is_some()
             || self.snapshot.is_running()
@@ -211,8 +211,8 @@ impl Executor {
             .is_shard_snapshot_behind(&mut self.core, &self.following);
         let is_behind =
             self.persist
-                .is_saving_behind(&mut self.core, &mut self.log, &self.following)
-                || self.log.is_log_behind(&self.core)
+                .is_saving_behind(&mut self.core, &mut self.aof, &self.following)
+                || self.aof.is_log_behind(&self.core)
                 || is_shard_behind;
         self.upkeep.set_disk_behind(is_behind);
         if !self.gathers_effects() {
@@ -258,7 +258,7 @@ impl Executor {
         if self.upkeep.is_due(now) {
             self.upkeep.plan_next(now, self.core.settings.hz);
             self.core.stats.sample(now);
-            self.log.look_at_log(&self.core, &mut self.persist);
+            self.aof.look_at_log(&self.core, &mut self.persist);
             if self.core.shard.gated {
                 self.expire_held();
             }

@@ -42,7 +42,7 @@ impl Executor {
             return;
         };
         if c.role.is_import_link() {
-            let waits = self.log.awaits_base(&self.core) && !self.log.base_has_failed();
+            let waits = self.aof.awaits_base(&self.core) && !self.aof.base_has_failed();
             // Another node is about to lead: what is executed now would not be logged.
             let waits = waits || self.migrate.is_paused_for(PauseId::HandOver);
             let waits = waits || self.migrate.holds_import(&self.core, id);
@@ -199,7 +199,7 @@ impl Executor {
     /// executed up to now, as in Valkey.
     #[inline]
     pub(crate) fn note_position(&mut self, id: ConnId) {
-        if !self.followers.is_active() && !self.log.wants_effects() {
+        if !self.followers.is_active() && !self.aof.wants_effects() {
             return;
         }
         let written = match self.core.follows() {

@@ -36,13 +36,13 @@ impl Executor {
             return;
         }
         let before = self.core.holding.len();
-        self.log.hold_unsynced(&mut self.core);
+        self.aof.hold_unsynced(&mut self.core);
         let waiting = self.core.holding.len();
         self.release_held();
         let answered = waiting.saturating_sub(self.core.holding.len());
         // One client alone waits for nobody.
         let more_comes = waiting > before.max(1) || answered > 1;
-        self.log
+        self.aof
             .commit_log(&self.core, more_comes && !self.scripts.is_paused());
     }
 
@@ -101,7 +101,7 @@ impl Executor {
             self.following.note_origin(&mut self.core);
         }
         let mut fx = std::mem::take(&mut self.core.fx);
-        let file = match self.log.wants_effects() {
+        let file = match self.aof.wants_effects() {
             true => fx.for_file(),
             false => Cow::default(),
         };

@@ -192,7 +192,7 @@ impl Executor {
 
     /// Writes what is to be on the disk. Whether that has succeeded, or does not matter.
     fn close_files(&mut self, options: ShutdownOptions) -> bool {
-        if self.log.state() == LogState::Waiting && self.log.rewriting().is_some() {
+        if self.aof.state() == LogState::Waiting && self.aof.rewriting().is_some() {
             // The next start would look for a file that is not there yet.
             if !options.force {
                 tracing::warn!("Writing initial AOF, can't exit.");
@@ -202,7 +202,7 @@ impl Executor {
         }
         if self.persist.is_enabled() {
             self.persist
-                .cancel_background_save(&mut self.core, &mut self.log);
+                .cancel_background_save(&mut self.core, &mut self.aof);
             let has_points = self.persist.has_points();
             let wanted = options
                 .save
@@ -216,8 +216,8 @@ impl Executor {
                 }
             }
         }
-        if self.log.state() == LogState::Waiting
-            && self.log.rewriting().is_none()
+        if self.aof.state() == LogState::Waiting
+            && self.aof.rewriting().is_none()
             && let Err(e) = self.write_first_base()
         {
             tracing::warn!("Error writing the initial AOF: {e}");
@@ -319,7 +319,7 @@ mod tests {
         t.ex.persist.enable();
         assert!(!t.ex.close_files(ShutdownOptions::default()), "no disk");
         t.ex.persist
-            .begin_loading(&t.ex.core, &t.ex.log, None, Purpose::Start);
+            .begin_loading(&t.ex.core, &t.ex.aof, None, Purpose::Start);
         assert!(t.ex.close_files(ShutdownOptions::default()));
     }
 

@@ -37,7 +37,7 @@ impl Executor {
     pub(crate) fn bytes_for_others(&self) -> u64 {
         let snapshots = self.core.engine.snapshot_file_bytes() as u64;
         self.bytes_for_replicas()
-            + self.log.bytes_for_log(&self.core)
+            + self.aof.bytes_for_log(&self.core)
             + bytes_for_quorum(&self.core)
             + snapshots
     }

@@ -57,7 +57,7 @@ impl Executor {
 
     /// Links of replicas do not count. Some are so slow that the commands would wait for minutes.
     fn has_room_for_huge_values(&self) -> bool {
-        let savings = [self.persist.saving(), self.log.rewriting()];
+        let savings = [self.persist.saving(), self.aof.rewriting()];
         let savings = savings.into_iter().flatten().map(Saving::waiting_bytes);
         let shard = self.snapshot.waiting_bytes();
         let mut waiting = savings.chain(shard);

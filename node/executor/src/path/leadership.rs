@@ -168,7 +168,7 @@ impl Executor {
         let durable = match self.core.shard.gated {
             true => self.core.shard.journal.durable(),
             false => self
-                .log
+                .aof
                 .released_by_log(&self.core)
                 .unwrap_or(JournalPos(u64::MAX)),
         };

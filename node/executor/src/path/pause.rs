@@ -63,7 +63,7 @@ impl Executor {
     pub(crate) fn writes_wait(&self) -> bool {
         self.core.pause().is_some()
             || self.core.shard.served.is_paused()
-            || self.log.awaits_base(&self.core)
+            || self.aof.awaits_base(&self.core)
             || self.core.shard.commits.holds_back()
     }
 
@@ -71,7 +71,7 @@ impl Executor {
     /// [`Executor::resume_log`].
     #[inline]
     pub(crate) fn waits_for_base(&self, id: ConnId, entry: &Entry, argv: &[&[u8]]) -> bool {
-        self.log.awaits_base(&self.core)
+        self.aof.awaits_base(&self.core)
             // On a replica a script that may write does not.
             && !self.refuses_writes_as_copy()
             // Messages are in no file. A Sentinel sends some, and hears of nothing behind them

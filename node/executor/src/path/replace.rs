@@ -45,7 +45,7 @@ impl Executor {
         self.core.observer.configure(&self.core.settings.observed);
         self.scripts
             .allow_insecure(self.core.config.yes("lua-enable-insecure-api"));
-        self.persist.update_restrictions(&self.core, &self.log);
+        self.persist.update_restrictions(&self.core, &self.aof);
         self.followers.count_near_members(&self.core);
         self.following.set_link_timeout(&self.core);
         *self.core.engine.config_mut() = self.core.engine_config();

@@ -277,7 +277,7 @@ impl Executor {
         if !is_paused && !self.waits_for_base(id, entry, argv) {
             return Continue(());
         }
-        match !is_paused && self.log.base_has_failed() {
+        match !is_paused && self.aof.base_has_failed() {
             true => self.end_rejected(attempt, NOT_LOGGED),
             false => self.end_parked(attempt),
         }

@@ -32,13 +32,13 @@ impl Executor {
             true if !has_data => 0,
             // If the primary is lost, whoever has the most takes its place. Other replicas may have
             // less than this one has in memory.
-            true if self.log.awaits_base(&self.core) => self.following.stream_offset(&self.core),
-            true => self.log.kept_offset(&self.core, &self.following),
+            true if self.aof.awaits_base(&self.core) => self.following.stream_offset(&self.core),
+            true => self.aof.kept_offset(&self.core, &self.following),
             // It reads nothing for anybody.
             false if self.core.is_cut_off() => 0,
             false => self.core.shard.journal.told_offset(),
         };
-        let can_take_over = self.following.is_linked() && !self.log.awaits_base(&self.core);
+        let can_take_over = self.following.is_linked() && !self.aof.awaits_base(&self.core);
         let is_loading = self.persist.is_loading_kept_file();
         facts.show(offset, has_data, can_take_over, is_loading);
     }

@@ -45,7 +45,7 @@ impl Executor {
         let result = if self.following.makes_way() {
             // Whoever takes over was told where the stream ends.
             Err("A failover is under way".into())
-        } else if self.log.awaits_base(&self.core) {
+        } else if self.aof.awaits_base(&self.core) {
             Err("The append-only file cannot be written".into())
         } else if self.make_room() {
             let told = self.told_of_keys();
@@ -69,7 +69,7 @@ impl Executor {
             return Some(KeyForm::Chunks);
         }
         let has_log = self.core.shard.journal.slots().is_some();
-        let is_read = has_log || is_followed || self.log.wants_effects();
+        let is_read = has_log || is_followed || self.aof.wants_effects();
         is_read.then_some(KeyForm::Single)
     }
 

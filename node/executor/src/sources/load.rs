@@ -26,21 +26,21 @@ impl Executor {
         self.persist.note_start(self.core.now.unix_us / 1_000_000);
         if self.core.config.has_append_only_file() {
             // Its data are newer than those of an RDB file, even if there are none.
-            return match self.log.begin_first_load(&self.core, &mut self.persist)? {
+            return match self.aof.begin_first_load(&self.core, &mut self.persist)? {
                 true => Ok(()),
                 false => self.open_log(),
             };
         }
-        self.log.look_for_manifest(&self.core)?;
+        self.aof.look_for_manifest(&self.core)?;
         let request = load_request(&self.core);
         match self.core.host.open_rdb(request) {
             Ok(input) => {
                 self.persist
-                    .begin_loading(&self.core, &self.log, Some(input), Purpose::Start);
+                    .begin_loading(&self.core, &self.aof, Some(input), Purpose::Start);
                 Ok(())
             }
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-                self.log.warn_of_unread_log(&self.core);
+                self.aof.warn_of_unread_log(&self.core);
                 Ok(())
             }
             Err(e) => Err(format!(
@@ -51,7 +51,7 @@ impl Executor {
 
     /// Gives up a primary's file that is being loaded, if there is one.
     pub(super) fn give_up_sync(&mut self) {
-        let Some(mut load) = self.persist.take_sync_load(&self.core, &self.log) else {
+        let Some(mut load) = self.persist.take_sync_load(&self.core, &self.aof) else {
             return;
         };
         if load.replaces() {
@@ -127,7 +127,7 @@ impl Executor {
     /// Takes some of what has been read. Returns whether it was right once that was all.
     fn load_some(&mut self) -> Option<bool> {
         for _ in 0..BATCHES_A_TURN {
-            match self.persist.read_step(&mut self.core, &mut self.log) {
+            match self.persist.read_step(&mut self.core, &mut self.aof) {
                 Step::More => {}
                 Step::Waits => return None,
                 Step::Ended(well) => return Some(well),
@@ -164,7 +164,7 @@ impl Executor {
         };
         let (purpose, lost, started_us) = loading.end();
         if let Purpose::Sync(load) = purpose {
-            self.persist.update_restrictions(&self.core, &self.log);
+            self.persist.update_restrictions(&self.core, &self.aof);
             return self.end_sync(*load, well);
         }
         if let Purpose::Log(load) = &purpose
@@ -173,7 +173,7 @@ impl Executor {
             return self.end_reload(asked, well);
         }
         if !well {
-            self.log.drop_first_base(&self.core);
+            self.aof.drop_first_base(&self.core);
             self.persist
                 .fail("Fatal error loading the DB, check server logs. Exiting.");
             self.core.set_ending(Ending::Done);
@@ -189,11 +189,11 @@ impl Executor {
                 .fail("Fatal error opening the append-only file. Exiting.");
             return self.core.set_ending(Ending::Done);
         }
-        self.log.on_first_base_loaded();
+        self.aof.on_first_base_loaded();
         let us = self.core.now.mono_us.saturating_sub(started_us);
         tracing::info!("DB loaded from disk: {:.3} seconds", us as f64 / 1e6);
         self.core.host.on_ready(&self.core.config);
-        self.persist.update_restrictions(&self.core, &self.log);
+        self.persist.update_restrictions(&self.core, &self.aof);
         self.go_on_with_history();
         self.lose_slots(lost);
     }
@@ -244,7 +244,7 @@ impl Executor {
 
     /// Executes a piece of a file of commands.
     fn load_commands(&mut self, load: &mut LogLoad) -> Result<(), Failure> {
-        if let Some(piece) = self.log.next_commands(&mut self.core, load)?
+        if let Some(piece) = self.aof.next_commands(&mut self.core, load)?
             && let Some(stream) = load.commands()
             && let Err(e) = self.execute_file(stream, &piece)
         {
@@ -257,14 +257,14 @@ impl Executor {
     /// succeeded. `None`: the client waits, and will be told.
     pub(crate) fn reload_log(&mut self, id: ConnId) -> Option<bool> {
         let is_own = self.core.is_alone() && !self.followers.is_active();
-        if !is_own || self.log.state() != LogState::On || self.core.is_executing_transaction() {
+        if !is_own || self.aof.state() != LogState::On || self.core.is_executing_transaction() {
             // Nobody may see a part of it.
             return Some(self.load_log_now().is_ok());
         }
         // What is in the files is not to be logged once more.
         self.stop_log();
         self.empty_data();
-        let begun = self.log.begin_log_load(&self.core, &mut self.persist, true);
+        let begun = self.aof.begin_log_load(&self.core, &mut self.persist, true);
         let begun = begun.inspect_err(|e| tracing::error!("{e}"));
         if begun == Ok(true) {
             let asked = self.core.await_answer(id);
@@ -278,7 +278,7 @@ impl Executor {
     }
 
     fn end_reload(&mut self, asked: DeferredToken, well: bool) {
-        self.persist.update_restrictions(&self.core, &self.log);
+        self.persist.update_restrictions(&self.core, &self.aof);
         self.go_on_logging();
         let mut bytes = Vec::new();
         match well {
@@ -307,7 +307,7 @@ impl Executor {
     /// What is wrong with them, which has been logged.
     pub(crate) fn load_log_now(&mut self) -> Result<(), ()> {
         self.flush_effects();
-        self.log.drain();
+        self.aof.drain();
         // What is in the files is not to be logged once more.
         self.core.fx.set_enabled(false);
         let loaded = self.load_files_now();
@@ -318,7 +318,7 @@ impl Executor {
     fn load_files_now(&mut self) -> Result<(), ()> {
         self.empty_data();
         let began = self
-            .log
+            .aof
             .begin_log_load(&self.core, &mut self.persist, false);
         let began = began.map_err(|e| tracing::error!("{e}"))?;
         while began && self.persist.is_loading() {
@@ -326,12 +326,12 @@ impl Executor {
                 None => {}
                 Some(true) => break,
                 Some(false) => {
-                    self.persist.drop_loading(&self.core, &self.log);
+                    self.persist.drop_loading(&self.core, &self.aof);
                     return Err(());
                 }
             }
         }
-        self.persist.drop_loading(&self.core, &self.log);
+        self.persist.drop_loading(&self.core, &self.aof);
         Ok(())
     }
 }

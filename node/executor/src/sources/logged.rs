@@ -225,21 +225,21 @@ impl Executor {
 
     /// The same for the link.
     pub(super) fn place_in_stream(&mut self, is_asked_for: bool) -> StreamAt {
-        let offset = self.log.kept_offset(&self.core, &self.following);
+        let offset = self.aof.kept_offset(&self.core, &self.following);
         StreamAt {
             offset,
             executed: self.following.executed_offset(&self.core),
             synced: match self.core.settings.mode.is_durable() {
                 // What is committed is on the disks of a majority.
                 true => Some(offset),
-                false => self.log.synced().map(|synced| synced.0),
+                false => self.aof.synced().map(|synced| synced.0),
             },
             is_asked_for,
             is_held: self.scripts.is_paused()
                 || self.is_paused_by_clients()
                 || match self.core.settings.mode.is_durable() {
                     true => !has_room_in_log(&self.core),
-                    false => self.log.holds_stream(&self.core),
+                    false => self.aof.holds_stream(&self.core),
                 },
         }
     }

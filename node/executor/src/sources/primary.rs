@@ -253,7 +253,7 @@ impl Executor {
         }
         if is_own_name {
             self.persist
-                .cancel_background_save(&mut self.core, &mut self.log);
+                .cancel_background_save(&mut self.core, &mut self.aof);
             self.persist.note_next_file();
         }
         true
@@ -267,7 +267,7 @@ impl Executor {
         // That of an earlier connection, which has been lost since.
         self.give_up_sync();
         self.persist
-            .cancel_background_save(&mut self.core, &mut self.log);
+            .cancel_background_save(&mut self.core, &mut self.aof);
         // They have to begin anew as well.
         self.followers.drop_followers(&mut self.core);
         if load.beside {
@@ -279,7 +279,7 @@ impl Executor {
         self.stop_log();
         self.persist.begin_loading(
             &self.core,
-            &self.log,
+            &self.aof,
             Some(input),
             Purpose::Sync(Box::new(load)),
         );
@@ -309,7 +309,7 @@ impl Executor {
             // though nothing may change any more.
             self.core.fx.add_dirty(1);
         } else {
-            self.log.note_saved(&self.core, &self.persist);
+            self.aof.note_saved(&self.core, &self.persist);
             if self.following.primary().is_some_and(Upstream::is_redis) {
                 // A start may refuse the version of that file (`rdb-version-check`).
                 self.persist.schedule();

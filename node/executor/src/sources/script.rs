@@ -247,7 +247,7 @@ impl Executor {
     pub(super) fn begin_effects(&mut self) {
         if !self.core.settings.mode.is_durable() {
             self.core.fx.reset_stream();
-            self.core.fx.set_enabled(self.log.wants_effects());
+            self.core.fx.set_enabled(self.aof.wants_effects());
         }
     }
 

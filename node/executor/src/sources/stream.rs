@@ -162,7 +162,7 @@ impl Executor {
             fetched: 0,
             since_ns: stream.begun_ns,
             asks_for_file,
-            is_logged: !stream.is_file && self.log.wants_effects(),
+            is_logged: !stream.is_file && self.aof.wants_effects(),
             logs_own: !stream.is_file
                 && self.core.follows()
                 && self.core.shard.journal.wants_effects(),

@@ -3,6 +3,7 @@
 mod bases;
 mod disk;
 mod power;
+mod syncs;
 mod unsaved;
 
 use super::Test;
@@ -239,7 +240,7 @@ fn nothing_is_reloaded_while_a_file_is_loaded() {
     let (mut t, files, _) = node(&[("enable-debug-command", "yes")]);
     t.ex.persist.enable();
     t.ex.persist
-        .begin_loading(&t.ex.core, &t.ex.log, None, Purpose::Start);
+        .begin_loading(&t.ex.core, &t.ex.aof, None, Purpose::Start);
     let id = t.connect();
     t.send(id, "DEBUG RELOAD\nDEBUG LOADAOF\n");
     let loading = "-LOADING Valkey is loading the dataset in memory\n";
@@ -324,11 +325,11 @@ fn a_base_goes_that_no_manifest_can_name() {
     assert_eq!(t.ex.begin_persistence(), Ok(()));
     let id = t.connect();
     t.send(id, "BGREWRITEAOF\n");
-    assert!(t.ex.log.rewriting().is_some());
+    assert!(t.ex.aof.rewriting().is_some());
     files.is_full.store(true, Ordering::Relaxed);
     files.completes.store(true, Ordering::Relaxed);
     t.pass(1);
-    assert!(t.ex.log.rewriting().is_none());
+    assert!(t.ex.aof.rewriting().is_none());
     let has_base = |n: u8| {
         let base = dir.join(format!("appendonly.aof.{n}.base.rdb"));
         files.get(&base).is_ok()
@@ -363,7 +364,7 @@ fn the_files_stay_where_the_next_start_looks_for_them() {
     t.send(id, "BGREWRITEAOF\n");
     files.completes.store(true, Ordering::Relaxed);
     (0..10).for_each(|_| t.pass(1000));
-    assert!(t.ex.log.rewriting().is_none());
+    assert!(t.ex.aof.rewriting().is_none());
     let manifest = files.get(&dir.join("appendonly.aof.manifest"));
     let manifest = String::from_utf8(manifest.expect("a manifest")).expect("text");
     assert!(manifest.contains("appendonly.aof.2.base.rdb"), "{manifest}");
@@ -384,7 +385,7 @@ fn a_rewrite_is_not_followed_by_another_one_at_once() {
     t.send(id, "SET k v\n");
     files.completes.store(true, Ordering::Relaxed);
     (0..10).for_each(|_| t.pass(1000));
-    assert_eq!(t.ex.log.rewrites(), 1);
+    assert_eq!(t.ex.aof.rewrites(), 1);
 }
 
 /// The next start looks for the data there, and nowhere else.
@@ -394,7 +395,7 @@ fn a_first_base_that_was_put_off_is_written_at_the_end() {
     t.ex.persist.enable();
     let id = t.connect();
     t.send(id, "SET k v\nBGSAVE\nCONFIG SET appendonly yes\n");
-    assert!(t.ex.persist.is_saving() && t.ex.log.rewriting().is_none());
+    assert!(t.ex.persist.is_saving() && t.ex.aof.rewriting().is_none());
     t.ex.begin_shutdown(ShutdownOptions::default(), None);
     assert_eq!(t.ex.core.ending(), Ending::Done);
     let manifest = files.get(&dir.join("appendonly.aof.manifest"));
@@ -435,14 +436,14 @@ fn a_first_base_that_has_failed_is_put_off() {
     let id = t.connect();
     t.send(id, "CONFIG SET appendonly yes\n");
     t.pass(3000);
-    assert!(t.ex.log.rewriting().is_some());
+    assert!(t.ex.aof.rewriting().is_some());
     files.is_stuck.store(true, Ordering::Relaxed);
     t.pass(0);
     files.is_stuck.store(false, Ordering::Relaxed);
     t.pass(2900);
-    assert!(t.ex.log.rewriting().is_none());
+    assert!(t.ex.aof.rewriting().is_none());
     t.pass(100);
-    assert!(t.ex.log.rewriting().is_some());
+    assert!(t.ex.aof.rewriting().is_some());
 }
 
 /// Each one leaves a file that the manifest names, and may fail again a moment later.
@@ -460,7 +461,7 @@ fn rewrites_that_cannot_begin_leave_few_files() {
         files.is_stuck.store(true, Ordering::Relaxed);
         // `BGREWRITEAOF` has come during a save.
         if is_asked_for {
-            t.ex.log.schedule();
+            t.ex.aof.schedule();
         }
         t.send(id, "SET k v\n");
         (0..100).for_each(|_| t.pass(100));
@@ -483,7 +484,7 @@ fn rewrites_for_which_there_is_no_room_are_put_off() {
     t.send(id, "SET k v\n");
     files.is_full.store(true, Ordering::Relaxed);
     (0..100).for_each(|_| t.pass(100));
-    assert_eq!(t.ex.log.failures(), 3);
+    assert_eq!(t.ex.aof.failures(), 3);
 }
 
 /// Everybody would wait until the disk has all that was logged before.
@@ -496,20 +497,20 @@ fn a_rewrite_begins_when_little_is_left_to_be_synced() {
         given: 0,
         disk: disk.clone(),
     }));
-    t.ex.log.set_state(LogState::On);
+    t.ex.aof.set_state(LogState::On);
     let id = t.connect();
     t.send(id, "SET k v\n");
     // It has grown.
     t.pass(1000);
-    assert!(t.ex.log.rewriting().is_none());
+    assert!(t.ex.aof.rewriting().is_none());
     t.send(id, "BGREWRITEAOF\n");
     let scheduled = "+OK\n+Background append only file rewriting scheduled\n";
     assert_eq!(t.read(id), scheduled);
     t.pass(1000);
-    assert!(t.ex.log.rewriting().is_none());
+    assert!(t.ex.aof.rewriting().is_none());
     disk.synced.store(u64::MAX, Ordering::Relaxed);
     t.pass(1000);
-    assert!(t.ex.log.rewriting().is_some());
+    assert!(t.ex.aof.rewriting().is_some());
 }
 
 /// The disk has enough to do.
@@ -794,248 +795,4 @@ fn files_and_replicas_get_what_a_script_writes_for_them() {
     assert_eq!(t.read(replica), "");
     let has_it = |file: &Vec<u8>| text(file).contains("\ne\n");
     assert!(files.lock().values().any(has_it));
-}
-
-/// Each time something more is logged before the thread says what it has begun to sync.
-#[test]
-fn what_is_on_the_disk_is_known_however_much_comes() {
-    let (mut t, disk) = node_on_slow_disk();
-    for given in 1..=10 {
-        append(&mut t, b"x", 100 * given);
-        disk.syncing.store(given - 1, Ordering::Relaxed);
-        disk.finish();
-    }
-    assert_eq!(t.ex.log.synced(), Some(JournalPos(900)));
-}
-
-/// A client with so many replies that wait for the disk that its next command has to wait as well.
-fn client_with_many_replies(t: &mut Test) -> ConnId {
-    let id = t.connect();
-    let c = &mut t.ex.core.conns[id];
-    for at in 0..HELD_PER_CONNECTION_MAX {
-        c.out.buf.push(b'.');
-        c.out.hold(at, JournalPos(1), HeldKind::Write, 0, 0);
-    }
-    t.ex.core.holding.add(c);
-    id
-}
-
-#[test]
-fn a_client_that_goes_on_is_not_answered_before_the_disk_has_its_write() {
-    let (mut t, disk) = node_on_slow_disk();
-    let id = client_with_many_replies(&mut t);
-    t.send(id, "SET k v\n");
-    assert_eq!(t.read(id), "");
-    disk.synced.store(1, Ordering::Relaxed);
-    t.pass(0);
-    assert_eq!(t.read(id), ".".repeat(HELD_PER_CONNECTION_MAX));
-    assert_eq!(t.ex.next_deadline_ms(), t.now.mono_ms());
-    t.pass(0);
-    assert_eq!(t.read(id), "");
-    disk.finish();
-    t.pass(0);
-    assert_eq!(t.read(id), "+OK\n");
-}
-
-/// A part of what has been said since would leave with the sync of an earlier write.
-#[test]
-fn a_message_behind_a_reply_does_not_let_it_leave_before_its_sync() {
-    let (mut t, disk) = node_on_slow_disk();
-    let id = t.connect();
-    t.send(id, "HELLO 3\nCLIENT TRACKING ON BCAST\n");
-    t.read(id);
-    t.send(id, "SET k 1\n");
-    t.send(id, "SET k 2\n");
-    for _ in 0..2 {
-        assert_eq!(t.read(id), "");
-        disk.finish();
-        t.pass(0);
-        assert_eq!(t.read(id), "+OK\n>2\n$10\ninvalidate\n*1\n$1\nk\n");
-    }
-}
-
-/// Whoever pipes commands into a connection closes his side behind the last one.
-#[test]
-fn a_client_that_sends_nothing_more_goes_on_all_the_same() {
-    let (mut t, disk) = node_on_slow_disk();
-    let id = client_with_many_replies(&mut t);
-    t.send(id, "SET k v\n");
-    assert!(!t.ex.on_input_over(id));
-    disk.synced.store(1, Ordering::Relaxed);
-    t.pass(0);
-    assert_eq!(t.read(id), ".".repeat(HELD_PER_CONNECTION_MAX));
-    assert!(
-        !t.ex.is_over(id),
-        "its command is executed in the next turn"
-    );
-    t.pass(0);
-    disk.finish();
-    t.pass(0);
-    assert_eq!(t.read(id), "+OK\n");
-    assert!(t.ex.is_over(id));
-}
-
-/// Otherwise they would take turns for good: some write while the others wait for a sync.
-#[test]
-fn clients_that_one_sync_has_answered_share_the_next_one() {
-    let (mut t, disk) = node_on_slow_disk();
-    let [a, b, c] = [(); 3].map(|()| t.connect());
-    t.send(a, "SET k 1\n");
-    let first = disk.syncing();
-    assert!(first > 0, "one alone waits for nobody");
-    t.send(b, "SET k 2\n");
-    t.send(c, "SET k 3\n");
-    assert_eq!(disk.syncing(), first, "the disk is busy");
-    disk.finish();
-    t.pass(0);
-    assert_eq!(t.read(a), "+OK\n");
-    let second = disk.syncing();
-    assert!(second > first);
-    t.send(a, "SET k 4\n");
-    disk.finish();
-    t.pass(0);
-    assert_eq!((t.read(b), t.read(c)), ("+OK\n".into(), "+OK\n".into()));
-    assert_eq!(t.ex.next_deadline_ms(), t.now.mono_ms());
-    t.send(b, "SET k 5\n");
-    assert_eq!(disk.syncing(), second, "others may write, too");
-    t.pass(0);
-    assert_eq!(disk.syncing() - second, second - first);
-    disk.finish();
-    t.pass(0);
-    assert_eq!((t.read(a), t.read(b)), ("+OK\n".into(), "+OK\n".into()));
-}
-
-/// There is always one more that writes.
-#[test]
-fn a_sync_waits_for_further_clients_only_for_a_moment() {
-    let (mut t, disk) = node_on_slow_disk();
-    let [a, b] = [(); 2].map(|()| t.connect());
-    t.ex.on_bytes(a, b"SET k v\r\n");
-    t.send(b, "SET k v\n");
-    let turns = (1..10).find(|_| {
-        assert_eq!(disk.syncing(), 0);
-        t.now.mono_us += 500;
-        let id = t.connect();
-        t.send(id, "SET k v\n");
-        disk.syncing() > 0
-    });
-    assert_eq!(turns, Some(4));
-}
-
-/// Nothing else limits what waits for the disk.
-#[test]
-fn a_replica_takes_no_more_than_its_disk() {
-    let (mut t, files, _) = node(&[("appendonly", "yes"), ("appendfsync", "always")]);
-    t.ex.replica_of("primary".into(), 6379);
-    assert_eq!(t.ex.begin_persistence(), Ok(()));
-    let link = t.ex.following.last_link();
-    t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
-    files.is_stuck.store(true, Ordering::Relaxed);
-    let at = t.ex.apply_stream(link, long_write().as_bytes());
-    assert!(at.is_some_and(|at| at.is_held));
-    files.is_stuck.store(false, Ordering::Relaxed);
-    assert!(t.ex.stream_at(link).is_some_and(|at| !at.is_held));
-}
-
-/// More than may wait for a disk.
-fn long_write() -> String {
-    let value = "v".repeat(65 << 20);
-    let len = value.len();
-    format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${len}\r\n{value}\r\n")
-}
-
-/// What a full disk does not take stays in memory.
-#[test]
-fn a_replica_takes_no_more_than_its_disk_has_room_for() {
-    let (mut t, ..) = node(&[]);
-    t.ex.replica_of("primary".into(), 6379);
-    let link = t.ex.following.last_link();
-    t.ex.following.note_link(&t.ex.core, link, Stage::Connected);
-    let disk = Arc::<Disk>::default();
-    t.ex.begin_logging(Box::new(Behind {
-        given: 0,
-        disk: disk.clone(),
-    }));
-    t.ex.log.set_state(LogState::On);
-    let at = t.ex.apply_stream(link, long_write().as_bytes());
-    assert!(at.is_some_and(|at| at.is_held));
-    disk.synced.store(u64::MAX, Ordering::Relaxed);
-    assert!(t.ex.stream_at(link).is_some_and(|at| !at.is_held));
-}
-
-/// The deletion of each key that goes would wait there as well.
-#[test]
-fn no_key_is_evicted_for_what_waits_for_a_full_disk() {
-    let (mut t, files, _) = node(&[]);
-    t.ex.begin_logging(Box::new(Behind {
-        given: 0,
-        disk: Arc::default(),
-    }));
-    t.ex.log.set_state(LogState::On);
-    let id = t.connect();
-    t.send(id, "SET k v\n");
-    t.ex.pour(Piece::of_file(&vec![b'x'; 8 << 20]));
-    files.used_memory.store(8 << 20, Ordering::Relaxed);
-    t.send(
-        id,
-        "CONFIG SET maxmemory-policy allkeys-random maxmemory 1mb\n",
-    );
-    t.send(id, "SET more v\nDBSIZE\n");
-    assert_eq!(t.read(id), "+OK\n+OK\n+OK\n:2\n");
-}
-
-/// It would take the place of the primary's file, and be loaded as if it were that.
-#[test]
-fn nothing_is_saved_until_a_primarys_file_is_loaded() {
-    let (mut t, ..) = node(&[("save", "1 1")]);
-    t.ex.persist.enable();
-    let id = t.connect();
-    t.send(id, "SET k v\n");
-    t.ex.replica_of("primary".into(), 6379);
-    let link = t.ex.following.last_link();
-    t.pass(5000);
-    assert!(t.ex.persist.is_saving());
-    assert!(!t.ex.make_way_for_sync(link + 1), "it is another link's");
-    assert!(t.ex.make_way_for_sync(link));
-    t.pass(5000);
-    assert!(!t.ex.persist.is_saving());
-    t.send(id, "BGSAVE\nSAVE\n");
-    let loading = "-LOADING Valkey is loading the dataset in memory\n";
-    assert_eq!(t.read(id), format!("+OK\n{loading}{loading}"));
-    // The file cannot be loaded.
-    t.ex.following.on_link_down(&mut t.ex.core, link);
-    t.pass(5000);
-    assert!(t.ex.persist.is_saving());
-}
-
-/// The system would keep for half a minute what the operator wants on the disk each second.
-#[test]
-fn a_running_node_syncs_as_it_is_told() {
-    let (mut t, files, _) = node(&[("appendonly", "yes")]);
-    assert_eq!(t.ex.begin_persistence(), Ok(()));
-    let id = t.connect();
-    for (policy, rests) in [("no", true), ("everysec", false), ("always", false)] {
-        t.send(id, &format!("CONFIG SET appendfsync {policy}\n"));
-        assert_eq!(t.read(id), "+OK\n");
-        assert_eq!(files.rests.load(Ordering::Relaxed), rests, "{policy}");
-    }
-}
-
-/// With the power goes what only the system's memory has.
-#[test]
-fn a_write_counts_as_logged_once_it_is_synced() {
-    let (mut t, ..) = node(&[("appendfsync", "everysec")]);
-    let disk = Arc::<Disk>::default();
-    t.ex.begin_logging(Box::new(Behind {
-        given: 0,
-        disk: disk.clone(),
-    }));
-    t.ex.log.set_state(LogState::On);
-    let client = t.connect();
-    t.send(client, "SET k v\nWAITAOF 1 0 0\n");
-    t.pass(10);
-    assert_eq!(t.read(client), "+OK\n");
-    disk.synced.store(u64::MAX, Ordering::Relaxed);
-    t.pass(10);
-    assert_eq!(t.read(client), "*2\n:1\n:0\n");
 }

@@ -126,7 +126,7 @@ const CAUSES: [Cause; 10] = [
             let file = [Loaded::Accepted, Loaded::Keys(keys), Loaded::End];
             t.ex.persist.begin_loading(
                 &t.ex.core,
-                &t.ex.log,
+                &t.ex.aof,
                 Some(Box::new(File(file.into()))),
                 Purpose::Start,
             );

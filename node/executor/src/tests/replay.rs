@@ -206,7 +206,7 @@ fn scripts_of_a_file_are_kept_for_the_stream_behind_it() {
         let script = Loaded::Aux(SCRIPT_FIELD.into(), COUNT.into());
         let file = File([Loaded::Accepted, script, Loaded::End].into());
         t.ex.persist
-            .begin_loading(&t.ex.core, &t.ex.log, Some(Box::new(file)), Purpose::Start);
+            .begin_loading(&t.ex.core, &t.ex.aof, Some(Box::new(file)), Purpose::Start);
         while t.ex.is_loading() {
             t.pass(1);
         }
@@ -330,7 +330,7 @@ fn the_append_only_file_has_the_database_that_the_stream_had_selected_before() {
     ];
     t.ex.persist.begin_loading(
         &t.ex.core,
-        &t.ex.log,
+        &t.ex.aof,
         Some(Box::new(File(file.into()))),
         Purpose::Start,
     );

@@ -61,7 +61,7 @@ pub(crate) fn start_with(t: &mut Test, keys: LoadBatch) -> String {
     ];
     t.ex.persist.begin_loading(
         &t.ex.core,
-        &t.ex.log,
+        &t.ex.aof,
         Some(Box::new(File(file.into()))),
         Purpose::Start,
     );

@@ -325,7 +325,7 @@ fn no_other_snapshot_gathers_keys_while_all_are_saved_at_once() {
         let id = t.connect();
         t.send(id, command);
         t.pass(5000);
-        let (transfer, rewriting) = (t.ex.followers.transfer(), t.ex.log.rewriting());
+        let (transfer, rewriting) = (t.ex.followers.transfer(), t.ex.aof.rewriting());
         assert!(transfer.is_some() || rewriting.is_some());
         // As at the end of the process.
         assert!(t.ex.save_now().is_ok());

@@ -39,6 +39,9 @@ pub struct DeniedStats {
 }
 
 /// Counters of the process, since its start or `CONFIG RESETSTAT`.
+///
+/// This struct is large on purpose: it is a flat list of independent counters, with no invariants
+/// between them that smaller structs could protect.
 #[derive(Debug, Default)]
 pub struct Stats {
     pub commands: u64,

@@ -128,13 +128,13 @@ fn a_first_base_does_not_wait_for_saves_that_fail() {
     t.ex.persist.enable();
     let id = t.connect();
     t.send(id, "SET k v\nBGSAVE\nCONFIG SET appendonly yes\n");
-    assert!(t.ex.persist.is_saving() && t.ex.log.rewriting().is_none());
+    assert!(t.ex.persist.is_saving() && t.ex.aof.rewriting().is_none());
     files.is_stuck.store(true, Ordering::Relaxed);
     t.pass(6000);
     assert!(!t.ex.persist.is_saving());
     files.is_stuck.store(false, Ordering::Relaxed);
     t.pass(1000);
-    assert!(t.ex.log.rewriting().is_some());
+    assert!(t.ex.aof.rewriting().is_some());
 }
 
 /// Otherwise a crash would leave this node the slots without their keys.
@@ -183,6 +183,6 @@ fn nobody_waits_for_a_first_base() {
     t.ex.persist.enable();
     let id = t.connect();
     t.send(id, "CONFIG SET appendonly yes\nSET k v\n");
-    assert_eq!(t.ex.log.state(), LogState::Waiting);
+    assert_eq!(t.ex.aof.state(), LogState::Waiting);
     assert_eq!(t.read(id), "+OK\n+OK\n");
 }

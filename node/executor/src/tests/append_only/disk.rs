@@ -366,7 +366,7 @@ pub(crate) fn node_on_slow_disk() -> (Test, Arc<Disk>) {
         given: 0,
         disk: disk.clone(),
     }));
-    t.ex.log.set_state(LogState::On);
+    t.ex.aof.set_state(LogState::On);
     (t, disk)
 }
 
