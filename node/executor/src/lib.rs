@@ -4,8 +4,24 @@
 //! ([`executor`]). What it needs of the machine it asks its [`Host`](executor::Host) for. What it and the control
 //! thread say to each other is in [`seam`]; what "acknowledged" means is in [`journal`] and [`gate`].
 //!
-//! Imports run one way: [`core`], then the parts, then `path`, then [`commands`]. Only the last two see
-//! the whole executor.
+//! # Layers
+//!
+//! [`core`] is at the bottom. The parts (`listeners`, `persist`, `followers` and so on) own their
+//! state, take the core as an argument, and never see the whole executor. Above them, these layers
+//! add methods to [`Executor`](executor::Executor). Each calls only itself and the layers before it:
+//!
+//! 1. `copies`: sends effects to the journal, files and replicas. Never executes a client's command.
+//! 2. [`health`]: derives the node's condition.
+//! 3. `path`: checks and executes clients' commands, and parks and resumes clients.
+//! 4. `moves`: exports slots and keys, and pauses writes to them.
+//! 5. `sources`: applies data that others wrote, and changes the node's role.
+//! 6. `ending`: shuts down.
+//! 7. [`commands`]: implements the server commands.
+//! 8. `turn`: handles messages, links to other nodes, and timers.
+//!
+//! The one way up is the command table, through which `path` and `sources` call the function of a
+//! command. A lower layer that needs later work from a higher one returns a result or records it in
+//! `Core::postponed`. `tests/layers.rs` checks the order.
 
 pub mod commands;
 pub mod config;
@@ -13,6 +29,7 @@ mod connection;
 mod copies;
 pub mod core;
 pub mod durable;
+mod ending;
 pub mod executor;
 mod fanout;
 pub mod followers;
@@ -22,6 +39,7 @@ pub mod health;
 pub mod journal;
 mod listeners;
 pub mod migrate;
+mod moves;
 pub mod passing;
 mod path;
 pub mod persist;
@@ -38,6 +56,7 @@ mod table;
 mod tests;
 pub mod texts;
 pub mod ticks;
+mod turn;
 mod upkeep;
 
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -1,7 +1,12 @@
 //! The stream of effects on its way to all sinks.
 
+use crate::connection::ConnId;
 use crate::executor::Executor;
+use crate::journal::JournalPos;
 use crate::sinks::{Around, Piece, Sink};
+use holdfast_engine::Engine;
+use holdfast_shard::unit::Span;
+use std::borrow::Cow;
 
 impl Executor {
     pub(crate) fn end_stream(&mut self) {
@@ -93,5 +98,80 @@ impl Executor {
         for sink in sinks {
             tell(sink, &mut around);
         }
+    }
+
+    /// Ends the piece of the stream that the effects so far are. It becomes one entry of the journal.
+    pub fn flush_effects(&mut self) {
+        if !self.log_own_effects() && !self.core.fx.is_empty() {
+            self.pour_effects(None);
+        }
+    }
+
+    /// [`Executor::flush_effects`] where a unit of the shard's log has a part of them already.
+    pub(crate) fn pour_effects(&mut self, unit: Option<(u64, &[Span])>) {
+        // A unit is handed over as a whole.
+        if self.core.fx.is_empty() || self.core.fx.is_in_unit() {
+            return;
+        }
+        if cfg!(debug_assertions) && self.core.settings.mode.is_durable() {
+            // The other members would stop there.
+            assert_eq!(Engine::check_effects(&self.core.fx.outline()), Ok(()));
+        }
+        if self.core.settings.mode.is_durable() && self.following.has_primary() {
+            self.following.note_origin(&mut self.core);
+        }
+        let mut fx = std::mem::take(&mut self.core.fx);
+        let file = match self.aof.wants_effects() {
+            true => fx.for_file(),
+            false => Cow::default(),
+        };
+        self.pour(Piece {
+            file: &file,
+            unit,
+            ..Piece::new(fx.bytes())
+        });
+        drop(file);
+        fx.clear_turn();
+        self.core.fx = fx;
+        let waiting = self.core.holding.len();
+        self.gathering.on_entry(waiting, self.core.now.mono_ms());
+        if self.core.shard.gated {
+            // Each entry of a shard's log can be applied by itself.
+            self.core.fx.reset_stream();
+        }
+    }
+
+    /// The effects of the turn so far become an entry, so that what follows comes behind them.
+    pub fn flush_turn(&mut self) {
+        self.flush_effects();
+    }
+
+    /// Releases whatever may leave. The lease is asked at most once, after all commands of the turn have executed.
+    ///
+    /// Where the quorum's answers take longer than a lease, there is never one. The quorum goes on
+    /// to follow this node, so nobody takes its place. Reads are confirmed by its next answer then.
+    ///
+    /// Returns the clients that the caller must resume, or `None` if no reply was held.
+    pub(crate) fn release_replies(&mut self) -> Option<Vec<ConnId>> {
+        self.listeners
+            .channels
+            .release_published(&mut self.core, &mut self.passing);
+        if self.core.holding.len() == 0 {
+            return None;
+        }
+        let durable = match self.core.shard.gated {
+            true => self.core.shard.journal.durable(),
+            false => self
+                .aof
+                .released_by_log(&self.core)
+                .unwrap_or(JournalPos(u64::MAX)),
+        };
+        let by_lease = !self.core.settings.reads_ask_quorum;
+        let (conns, journal) = (&mut self.core.conns, &mut *self.core.shard.journal);
+        let resumable =
+            self.core
+                .holding
+                .release(conns, journal, durable, by_lease, &mut self.core.dirty);
+        Some(resumable)
     }
 }

@@ -128,7 +128,7 @@ impl Executor {
         }
         if changed.contains(&"appendfsync") || changed.contains(&"no-appendfsync-on-rewrite") {
             self.aof.set_sync_policy(&self.core, &self.persist);
-            self.release_held();
+            self.release_synced();
             // Writes may have waited for a base.
             self.core.retry_parked_later();
         }
@@ -176,7 +176,7 @@ impl Executor {
         self.flush_effects();
         self.aof.stop(&mut self.core, &mut self.persist);
         self.encode_effects();
-        self.release_held();
+        self.release_synced();
         self.core.retry_parked_later();
         self.listeners
             .waiting
@@ -207,5 +207,21 @@ impl Executor {
         let own = is_on && self.aof.synced().is_some_and(|synced| synced >= upto);
 
         (i64::from(own), self.followers.count_synced(upto) as i64)
+    }
+
+    /// Whether clients wait for a disk that is far behind.
+    ///
+    /// Not while a script is set aside. No snapshot goes on then, so the disk would stay behind for
+    /// as long as the script runs, and nobody could say `SCRIPT KILL`.
+    pub(crate) fn waits_for_disk(&self) -> bool {
+        self.upkeep.is_disk_behind() && !self.scripts.is_paused()
+    }
+
+    /// Releases the replies that no longer wait for the append-only file. Their clients resume at
+    /// the end of the turn.
+    fn release_synced(&mut self) {
+        if let Some(resumable) = self.release_replies() {
+            self.core.postponed.unblock_all(resumable);
+        }
     }
 }

@@ -1,13 +1,11 @@
-//! Keeps copies of the data in step: files, followers, and the targets of slots.
+//! Keeps copies of the data in step: the journal, files and replicas.
 //!
 //! The parts have the state and the rules ([`crate::persist`], [`crate::followers`],
-//! [`crate::migrate`], [`crate::durable`]). Here is only what needs several of them, or lets
-//! clients go on.
+//! [`crate::migrate`], [`crate::durable`]). This module has the operations that need several of
+//! them. It never executes a client's command.
 
 mod effects;
 mod followers;
-mod keys;
 mod log;
 mod questions;
 mod rdb;
-mod slots;

@@ -1,5 +1,6 @@
 //! What other threads ask about files, the primary, the shard and slots.
 
+use crate::core::Ending;
 use crate::core::control::DeferredToken;
 use crate::durable::journal::{GroupCell, QuorumJournal};
 use crate::executor::Executor;
@@ -80,5 +81,15 @@ impl Executor {
     /// Why the process ended by itself, if it was an error.
     pub fn fatal(&self) -> Option<&'static str> {
         self.persist.fatal()
+    }
+
+    /// Whether this node lacks its primary, and is not to answer from data that may be old.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.following.has_primary() && !self.core.settings.serves_stale_data && !self.is_linked()
+    }
+
+    /// Whether the process is about to end.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.shutdown.is_some() || self.core.ending != Ending::Running
     }
 }

@@ -62,20 +62,6 @@ impl Executor {
         self.followers.learn(cpu_us);
     }
 
-    /// The part of a turn's end that is persistence's.
-    pub(crate) fn persistence_turn(&mut self) {
-        if self.persist.is_loading() {
-            self.load_step();
-        }
-        self.end_wait_for_load();
-        if self.persist.is_saving() {
-            self.persist.save_turn(&mut self.core, &mut self.aof);
-        }
-        if self.aof.rewrite_turn(&mut self.core, &mut self.persist) {
-            self.encode_effects();
-        }
-    }
-
     /// `temporary`: the file's name until it is whole.
     fn begin_save(&mut self, temporary: PathBuf) -> Result<(), String> {
         if self.following.awaits_file() {
@@ -285,6 +271,13 @@ impl Executor {
             if has_failed {
                 self.persist.schedule();
             }
+        }
+    }
+
+    /// Gives up the snapshots of all jobs that have yet to get keys.
+    pub(crate) fn give_up_exports(&mut self, why: &'static str) {
+        if self.migrate.give_up_exports(&mut self.core, why) {
+            self.encode_effects();
         }
     }
 }

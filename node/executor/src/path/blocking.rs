@@ -8,7 +8,7 @@ use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::listeners::blocking::CopiesWanted;
 use crate::sessions::invalidation::end_caching_choice;
-use holdfast_engine::{Call, Flags, Mode, Outcome, Type, Wakes};
+use holdfast_engine::{Call, Flags, Mode, Outcome, Type, Wakes, key_slot};
 use holdfast_resp::write;
 use smallvec::SmallVec;
 
@@ -270,6 +270,22 @@ impl Executor {
         }
         while let Some(id) = self.core.postponed.next_unblocked() {
             self.resume(id);
+        }
+    }
+
+    /// Clients that wait for keys of slots that are no longer served here start over: they are
+    /// sent on, or told why.
+    pub(crate) fn rerun_blocked(&mut self, is_gone: impl Fn(u16) -> bool) {
+        let waits = |keys: &[Box<[u8]>]| keys.iter().any(|key| is_gone(key_slot(key)));
+        let ids: Vec<ConnId> = self
+            .core
+            .conns
+            .iter()
+            .filter(|c| matches!(&c.state, State::Blocked(b) if waits(&b.keys)))
+            .map(|c| c.conn)
+            .collect();
+        for id in ids {
+            self.rerun_blocked_command(id);
         }
     }
 }

@@ -22,7 +22,7 @@ impl Executor {
     }
 
     /// Looks at some of the clients: at each once a second, or more often where there are few.
-    pub(super) fn check_clients(&mut self) {
+    pub(crate) fn check_clients(&mut self) {
         let now = self.core.now.mono_ms();
         let timeout_ms = self.core.settings.timeout_s * 1000;
         let mut doomed: Vec<(ConnId, bool)> = Vec::new();
@@ -133,7 +133,7 @@ impl Executor {
 }
 
 /// Clients looked at in one go, at least.
-pub(super) const CLIENTS_AT_ONCE_MIN: usize = 64;
+pub(crate) const CLIENTS_AT_ONCE_MIN: usize = 64;
 
 /// How long a client has sent nothing when its buffers are given back altogether.
 const SILENT_MS: u64 = 5000;

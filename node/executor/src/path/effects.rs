@@ -2,11 +2,7 @@
 
 use crate::core::Ending;
 use crate::executor::Executor;
-use crate::sinks::Piece;
 use crate::upkeep::gathering::GATHER_MS;
-use holdfast_engine::Engine;
-use holdfast_shard::unit::Span;
-use std::borrow::Cow;
 
 /// How long effects gather at most where they are nothing but data of slots that come in: no client waits for these.
 const GATHER_MOVED_MS: u64 = 10;
@@ -31,7 +27,7 @@ impl Executor {
     ///
     /// Most clients write again at once when they are answered. Those of one sync are to share the
     /// next one, too: it waits as long as each turn brings more of them.
-    pub(super) fn sync_log(&mut self) {
+    pub(crate) fn sync_log(&mut self) {
         if self.core.shard.gated {
             return;
         }
@@ -60,7 +56,7 @@ impl Executor {
     /// and the leader two messages, however little is in it; and behind another one it would
     /// hardly be committed sooner. With the commit of that one they go on, together with what the
     /// clients write next that it answers. Any task of the control thread flushes them.
-    pub(super) fn gathers_effects(&self) -> bool {
+    pub(crate) fn gathers_effects(&self) -> bool {
         let (waiting, effects) = (self.core.holding.len(), self.core.fx.len());
         let now_ms = self.core.now.mono_ms();
         self.core.shard.gated
@@ -73,51 +69,10 @@ impl Executor {
             && self.core.ending == Ending::Running
     }
 
-    pub(super) fn gather_ms(&self) -> u64 {
+    pub(crate) fn gather_ms(&self) -> u64 {
         match self.migrate.has_only_moved_data(&self.core) {
             true => GATHER_MOVED_MS,
             false => GATHER_MS,
-        }
-    }
-
-    /// Ends the piece of the stream that the effects so far are. It becomes one entry of the journal.
-    pub fn flush_effects(&mut self) {
-        if !self.log_own_effects() && !self.core.fx.is_empty() {
-            self.pour_effects(None);
-        }
-    }
-
-    /// [`Executor::flush_effects`] where a unit of the shard's log has a part of them already.
-    pub(crate) fn pour_effects(&mut self, unit: Option<(u64, &[Span])>) {
-        // A unit is handed over as a whole.
-        if self.core.fx.is_empty() || self.core.fx.is_in_unit() {
-            return;
-        }
-        if cfg!(debug_assertions) && self.core.settings.mode.is_durable() {
-            // The other members would stop there.
-            assert_eq!(Engine::check_effects(&self.core.fx.outline()), Ok(()));
-        }
-        if self.core.settings.mode.is_durable() && self.following.has_primary() {
-            self.following.note_origin(&mut self.core);
-        }
-        let mut fx = std::mem::take(&mut self.core.fx);
-        let file = match self.aof.wants_effects() {
-            true => fx.for_file(),
-            false => Cow::default(),
-        };
-        self.pour(Piece {
-            file: &file,
-            unit,
-            ..Piece::new(fx.bytes())
-        });
-        drop(file);
-        fx.clear_turn();
-        self.core.fx = fx;
-        let waiting = self.core.holding.len();
-        self.gathering.on_entry(waiting, self.core.now.mono_ms());
-        if self.core.shard.gated {
-            // Each entry of a shard's log can be applied by itself.
-            self.core.fx.reset_stream();
         }
     }
 

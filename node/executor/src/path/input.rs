@@ -2,8 +2,10 @@
 
 use crate::connection::batch::Batch;
 use crate::connection::large_argument::LargeArgument;
+use crate::connection::output::FREE;
 use crate::connection::{AcceptInfo, Close, ConnId, Connection, State};
 use crate::executor::Executor;
+use crate::scripts::running::on_script_reply;
 use crate::sessions::ahead::{
     AHEAD_MAX, Ahead, Begun, GROUP_MAX, GROUP_READS_MAX, Group, Keys, Read, STEPS, Share, before,
 };
@@ -652,6 +654,35 @@ impl Executor {
         self.core
             .engine
             .offer(large.iter().map(|a| a.bytes.clone()));
+    }
+
+    pub(crate) fn on_deferred_reply(&mut self, id: ConnId, seq: u64, bytes: &[u8]) {
+        let Some(c) = self.core.conns.get_mut(id) else {
+            return;
+        };
+        let is_last = matches!(c.state, State::Deferred(waiting) if waiting == seq);
+        if !is_last && !c.in_turn.as_ref().is_some_and(|it| it.has_sent(seq)) {
+            return;
+        }
+        if id == ConnId::SCRIPT {
+            return on_script_reply(&mut self.core, bytes);
+        }
+        if is_last {
+            c.state = State::Ready;
+        }
+        if bytes.first() == Some(&b'-') {
+            self.core.stats.fail(c.activity.last_command(), bytes);
+        }
+        if let Some(whole) = &mut c.in_turn {
+            whole.add_answer(bytes);
+        } else if c.close != Close::Now {
+            // Behind replies that are held still.
+            self.core.append_answer(id, bytes, FREE);
+        }
+        if is_last {
+            self.go_on_in_turn(id);
+            self.resume(id);
+        }
     }
 }
 

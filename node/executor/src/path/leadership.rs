@@ -33,57 +33,6 @@ impl Executor {
         self.release_committed();
     }
 
-    /// The shard's log has given this node another part, or has begun another term. A leader that becomes a replica answers
-    /// held reads with an error at once, since this memory may never be confirmed. Held writes wait for
-    /// [`Executor::on_durable`], [`Executor::fail_held_writes`] or their timeout.
-    pub fn on_role(&mut self, role: ShardRole, term: u64) {
-        let has_led = self.core.leads();
-        if !self.core.shard.leadership.set(role, term) {
-            return;
-        }
-        self.core.holding.abandon_round();
-        // A new leader has yet to hear its quorum. The silence of an earlier one says nothing.
-        self.core.shard.leadership.hear_quorum();
-        // Before any client's command: the shard may follow a primary, and take no writes.
-        self.follow_as_logged();
-        if has_led {
-            // Before their held replies become errors: the next primary may answer instead.
-            self.end_guests();
-            self.core.shard.leadership.on_lead_lost();
-            self.break_stream();
-            self.core.abandon_commit();
-            let lost = self.core.unserved().read_lost;
-            self.core.holding.fail(&mut self.core.conns, |out| {
-                out.replace(|kind, _, _| (kind == HeldKind::Read).then_some(lost))
-            });
-            self.release_held();
-            self.core.shard.gate.clear();
-            self.listeners.waiting.displace(&mut self.core);
-            self.listeners.waiting.unblock_writers(&mut self.core,
-                b"-UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)\r\n",
-            );
-            for c in self.core.conns.iter_mut() {
-                if !c.transaction.watched().is_empty() {
-                    c.transaction.break_watch();
-                }
-                if let Some(whole) = &mut c.in_turn {
-                    whole.lose_leadership();
-                }
-            }
-        }
-        if self.core.leads() {
-            // Positions of an earlier term may not release replies that were given in it.
-            self.fail_held_writes();
-            self.core.shard.leadership.on_lead();
-            // Clients that have waited for a leader go on below.
-            self.followers.count_near_members(&self.core);
-        }
-        self.show_role();
-        self.core.update_tracking();
-        self.redirect_displaced();
-        self.retry_parked();
-    }
-
     /// The shard's log has been read. Only now this node can hear who leads, so clients wait for
     /// that as from the begin of an election.
     pub fn end_log_read(&mut self) {
@@ -154,30 +103,11 @@ impl Executor {
         self.release_held();
     }
 
-    /// Releases whatever may leave. The lease is asked at most once, after all commands of the turn have executed.
-    ///
-    /// Where the quorum's answers take longer than a lease, there is never one. The quorum goes on
-    /// to follow this node, so nobody takes its place. Reads are confirmed by its next answer then.
+    /// Releases held replies, and resumes the clients that were waiting for that.
     pub(crate) fn release_held(&mut self) {
-        self.listeners
-            .channels
-            .release_published(&mut self.core, &mut self.passing);
-        if self.core.holding.len() == 0 {
+        let Some(resumable) = self.release_replies() else {
             return;
-        }
-        let durable = match self.core.shard.gated {
-            true => self.core.shard.journal.durable(),
-            false => self
-                .aof
-                .released_by_log(&self.core)
-                .unwrap_or(JournalPos(u64::MAX)),
         };
-        let by_lease = !self.core.settings.reads_ask_quorum;
-        let (conns, journal) = (&mut self.core.conns, &mut *self.core.shard.journal);
-        let resumable =
-            self.core
-                .holding
-                .release(conns, journal, durable, by_lease, &mut self.core.dirty);
         if !self.core.shard.gated || self.core.current.client().is_some() {
             // This turn has been logged, and its replies are held. What these clients do now would
             // be answered before it is on the disk: they go on with the next turn. Nor does anybody

@@ -1,28 +1,26 @@
-//! The command path, and the turn around it. It calls the parts in order, and acts on their outcomes.
+//! The command path: from a client's bytes through the checks in [`stages`] to the reply. It also
+//! parks clients that have to wait, and resumes them.
 
 mod blocking;
 pub(crate) mod checks;
-mod clients;
-mod cron;
+pub(crate) mod clients;
 mod derived;
 pub(crate) mod dispatch;
 mod effects;
-mod ending;
 pub(crate) mod eviction;
 mod fanout;
 mod huge_values;
+mod imports;
 pub(crate) mod input;
 mod large_writes;
 pub(crate) mod leadership;
-mod links;
 mod observe;
 mod passing;
 mod pause;
 mod replace;
 mod route;
 mod script;
-mod script_calls;
+pub(crate) mod script_calls;
 mod split;
 mod stages;
 mod transactions;
-mod turn;

@@ -5,8 +5,7 @@ use crate::connection::guest::Parting;
 use crate::durable::modules;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
-use crate::passing::places::watched_slot;
-use crate::passing::places::{Place, Step};
+use crate::passing::places::{Place, Step, watched_slot};
 use crate::routing::{KeyPresence, NOT_LEADING, Query, Route, Routing};
 use crate::table::{Entry, Run, Special};
 use crate::texts::{LOADING, MASTER_DOWN, READ_ONLY, TOO_LARGE, TOO_LARGE_YET};
@@ -119,11 +118,6 @@ impl Executor {
         }
         let is_refused = self.is_stale() && !self.have_all_flag(id, entry, argv, Flags::STALE);
         is_refused.then_some(Elsewhere::Refused(MASTER_DOWN))
-    }
-
-    /// Whether this node lacks its primary, and is not to answer from data that may be old.
-    pub(crate) fn is_stale(&self) -> bool {
-        self.following.has_primary() && !self.core.settings.serves_stale_data && !self.is_linked()
     }
 
     /// Whether this node, as a copy, takes no writes of clients.

@@ -11,9 +11,9 @@ use holdfast_resp::{Limits, Parse, Proto, RequestParser};
 use holdfast_script::{Called, Interrupt, LogLevel, Server};
 
 /// A script's access to the server.
-pub(super) struct Access<'a> {
-    pub(super) ex: &'a mut Executor,
-    pub(super) run: &'a mut Run,
+pub(crate) struct Access<'a> {
+    pub(crate) ex: &'a mut Executor,
+    pub(crate) run: &'a mut Run,
 }
 
 /// Of one word for the debugger.

@@ -3,14 +3,14 @@
 use super::checks::Caller;
 use crate::connection::in_turn::{Depends, InTurn};
 use crate::connection::replies::Replies;
-use crate::connection::{Close, ConnId, OwnedArgv, State};
+use crate::connection::{Close, ConnId, Connection, OwnedArgv, State};
 use crate::executor::Executor;
 use crate::listeners::watchers::watched_key_expired;
 use crate::table::{Entry, Run};
 use holdfast_engine::Flags;
 use holdfast_resp::write;
 use smallvec::SmallVec;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 /// Commands of `CLUSTER` that say whose slots are whose, and that the control thread of a node
 /// without a log answers at once.
@@ -235,5 +235,16 @@ impl Executor {
         self.listeners
             .watchers
             .break_in(&mut self.core.conns, moves);
+    }
+
+    /// How many keys are watched, here or for clients of this node elsewhere.
+    pub(crate) fn watched_keys(&self) -> usize {
+        let elsewhere = self
+            .core
+            .conns
+            .iter()
+            .flat_map(Connection::watched_elsewhere);
+        let elsewhere: BTreeSet<_> = elsewhere.collect();
+        self.listeners.watchers.len() + elsewhere.len()
     }
 }

@@ -3,9 +3,7 @@
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::migrate::plain::{Dropping, moves_plainly};
-use crate::migrate::stream::KeyForm;
 use holdfast_ids::{JobId, NodeId, ShardRole, SlotRanges};
-use holdfast_shard::entry::Level;
 use holdfast_slot_migration::{ImportNotice, SlotError};
 
 /// Keys that one step deletes at most.
@@ -27,50 +25,6 @@ impl Executor {
         if self.migrate.close_import(&mut self.core, job) {
             self.encode_effects();
         }
-    }
-
-    /// A connection has gone.
-    pub(crate) fn migrate_on_closed(&mut self, conn: ConnId) {
-        if self.migrate.forget_link(conn) {
-            self.encode_effects();
-        }
-    }
-
-    /// A command on a job's link. Never answered.
-    pub(crate) fn import_command(&mut self, conn: ConnId, argv: &[&[u8]]) {
-        let Some(job) = self.migrate.data_of(&mut self.core, conn, argv) else {
-            return;
-        };
-        // Keys that are on their way are not evicted, and all members would run out of memory together.
-        let result = if self.following.makes_way() {
-            // Whoever takes over was told where the stream ends.
-            Err("A failover is under way".into())
-        } else if self.aof.awaits_base(&self.core) {
-            Err("The append-only file cannot be written".into())
-        } else if self.make_room() {
-            let told = self.told_of_keys();
-            let owned = self.fan_outs.layout.owned(&self.core);
-            let has_slots = owned.is_some_and(|it| !it.is_empty());
-            (self.migrate).import_data(&mut self.core, conn, argv, told, has_slots)
-        } else {
-            Err("Ran out of memory (OOM): this node has reached its 'maxmemory'".into())
-        };
-        self.migrate
-            .note_imported(&mut self.core, conn, job, argv, result);
-    }
-
-    /// In which form others are told of many keys that are put in at once. `None`: nobody is told
-    /// anything.
-    fn told_of_keys(&self) -> Option<KeyForm> {
-        // Whoever follows this node without being a member of its shard may be a Valkey. And a shard
-        // may have older members.
-        let is_followed = self.followers.is_active();
-        if self.core.shard.journal.level() >= Some(Level::KEYS) && !is_followed {
-            return Some(KeyForm::Chunks);
-        }
-        let has_log = self.core.shard.journal.slots().is_some();
-        let is_read = has_log || is_followed || self.aof.wants_effects();
-        is_read.then_some(KeyForm::Single)
     }
 
     /// Whether slots may be given to another node now. Not while a replica is about to lead with the same slots: it may

@@ -9,7 +9,6 @@ use crate::following::cluster::take_open_slots;
 use crate::persist::load::{Loading, Purpose, Step, SyncEnd, SyncLoad, load_request};
 use crate::persist::log::load::{Failure, NOT_RELOADED, next_log_part, on_preamble_read};
 use crate::persist::log::{LogLoad, LogState, Next};
-use crate::seam::ToExecutor;
 use holdfast_engine::LoadBatch;
 use holdfast_resp::write;
 
@@ -285,10 +284,7 @@ impl Executor {
             true => write::ok(&mut bytes),
             false => write::error(&mut bytes, NOT_RELOADED.as_bytes()),
         }
-        self.on_message(ToExecutor::Reply {
-            token: asked,
-            bytes,
-        });
+        self.on_deferred_reply(asked.conn, asked.seq, &bytes);
     }
 
     /// What is executed from now on is logged behind what was there.

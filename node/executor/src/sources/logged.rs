@@ -9,7 +9,6 @@ use crate::following::logged::{
 };
 use crate::following::{SCRIPT_FIELD, StreamAt, StreamStart, Upstream};
 use crate::journal::JournalPos;
-use crate::migrate::exec::PauseId;
 use crate::persist::load::{SyncEnd, put_definition};
 use crate::routing::NOT_LEADING;
 use holdfast_engine::catalog::Kind;
@@ -95,19 +94,6 @@ impl Executor {
             self.replica_of(host, port);
         }
         Ok(self.core.shard.journal.position())
-    }
-
-    /// Why no command gives the shard slots, or takes them, while it follows a primary or ends, as
-    /// a text.
-    ///
-    /// With a primary, slots that come may be that one's. It deletes their keys once it hears who
-    /// has them. The deletions come with its stream, and the shard would lose the keys as well. Of
-    /// slots that go, clients would not find the keys once the shard follows nobody.
-    pub fn kept_from_slots(&self, record: &SlotRecord) -> Option<String> {
-        if self.migrate.is_paused_for(PauseId::End) {
-            return Some("This node is leaving its shard. Try again later".into());
-        }
-        self.following.kept_from_slots(&self.core, record)
     }
 
     /// The primary that the shard follows has been replaced by another node of its own shard, which

@@ -1,6 +1,7 @@
 //! Applies the committed entries of the shard's log, and follows its elections. Runs between turns,
 //! as the control thread asks.
 
+use crate::connection::output::HeldKind;
 use crate::durable::exec::{AppliedBatch, own_slots};
 use crate::durable::journal::{GroupCell, QuorumJournal};
 use crate::executor::Executor;
@@ -336,8 +337,54 @@ impl Executor {
         Some(old)
     }
 
-    /// The effects of the turn so far become an entry, so that what follows comes behind them.
-    pub fn flush_turn(&mut self) {
-        self.flush_effects();
+    /// The shard's log has given this node another part, or has begun another term. A leader that becomes a replica answers
+    /// held reads with an error at once, since this memory may never be confirmed. Held writes wait for
+    /// [`Executor::on_durable`], [`Executor::fail_held_writes`] or their timeout.
+    pub fn on_role(&mut self, role: ShardRole, term: u64) {
+        let has_led = self.core.leads();
+        if !self.core.shard.leadership.set(role, term) {
+            return;
+        }
+        self.core.holding.abandon_round();
+        // A new leader has yet to hear its quorum. The silence of an earlier one says nothing.
+        self.core.shard.leadership.hear_quorum();
+        // Before any client's command: the shard may follow a primary, and take no writes.
+        self.follow_as_logged();
+        if has_led {
+            // Before their held replies become errors: the next primary may answer instead.
+            self.end_guests();
+            self.core.shard.leadership.on_lead_lost();
+            self.break_stream();
+            self.core.abandon_commit();
+            let lost = self.core.unserved().read_lost;
+            self.core.holding.fail(&mut self.core.conns, |out| {
+                out.replace(|kind, _, _| (kind == HeldKind::Read).then_some(lost))
+            });
+            self.release_held();
+            self.core.shard.gate.clear();
+            self.listeners.waiting.displace(&mut self.core);
+            self.listeners.waiting.unblock_writers(&mut self.core,
+                b"-UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)\r\n",
+            );
+            for c in self.core.conns.iter_mut() {
+                if !c.transaction.watched().is_empty() {
+                    c.transaction.break_watch();
+                }
+                if let Some(whole) = &mut c.in_turn {
+                    whole.lose_leadership();
+                }
+            }
+        }
+        if self.core.leads() {
+            // Positions of an earlier term may not release replies that were given in it.
+            self.fail_held_writes();
+            self.core.shard.leadership.on_lead();
+            // Clients that have waited for a leader go on below.
+            self.followers.count_near_members(&self.core);
+        }
+        self.show_role();
+        self.core.update_tracking();
+        self.redirect_displaced();
+        self.retry_parked();
     }
 }

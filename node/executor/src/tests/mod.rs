@@ -11,6 +11,7 @@ mod histories;
 mod input;
 mod introspection;
 mod large_write;
+mod layers;
 mod leadership;
 mod limits;
 mod listeners;

@@ -1,12 +1,10 @@
 //! Slots that move: exports, pauses and proposals, and the clients that wait for them.
 
-use crate::connection::{ConnId, State};
 use crate::durable::exec::Proposed;
 use crate::durable::journal::QuorumJournal;
 use crate::executor::Executor;
 use crate::migrate::exec::{ExecEvent, ExportStep, Flow, Lasts, PauseId, may_end_shard};
 use crate::migrate::stream::KeyForm;
-use holdfast_engine::key_slot;
 use holdfast_ids::{JobId, NodeId, SETTLED, ShardRole, SlotRanges, SlotSet};
 use holdfast_raft_log::Leadership;
 use holdfast_raft_log::planted::planted;
@@ -243,22 +241,6 @@ impl Executor {
         }
     }
 
-    /// Clients that wait for keys of slots that are no longer served here start over: they are
-    /// sent on, or told why.
-    pub(crate) fn rerun_blocked(&mut self, is_gone: impl Fn(u16) -> bool) {
-        let waits = |keys: &[Box<[u8]>]| keys.iter().any(|key| is_gone(key_slot(key)));
-        let ids: Vec<ConnId> = self
-            .core
-            .conns
-            .iter()
-            .filter(|c| matches!(&c.state, State::Blocked(b) if waits(&b.keys)))
-            .map(|c| c.conn)
-            .collect();
-        for id in ids {
-            self.rerun_blocked_command(id);
-        }
-    }
-
     /// Begins a job's snapshot and its tap, at this instant. The target reads keys in this form.
     /// Returns the number of keys.
     pub fn begin_export(
@@ -296,13 +278,6 @@ impl Executor {
     /// Ends a job's snapshot and tap.
     pub fn end_export(&mut self, job: JobId) {
         if self.migrate.end_export(&mut self.core, job) {
-            self.encode_effects();
-        }
-    }
-
-    /// Gives up the snapshots of all jobs that have yet to get keys.
-    pub(crate) fn give_up_exports(&mut self, why: &'static str) {
-        if self.migrate.give_up_exports(&mut self.core, why) {
             self.encode_effects();
         }
     }
@@ -388,5 +363,18 @@ impl Executor {
         if self.migrate.release(job, target) {
             self.retry_parked();
         }
+    }
+
+    /// Why no command gives the shard slots, or takes them, while it follows a primary or ends, as
+    /// a text.
+    ///
+    /// With a primary, slots that come may be that one's. It deletes their keys once it hears who
+    /// has them. The deletions come with its stream, and the shard would lose the keys as well. Of
+    /// slots that go, clients would not find the keys once the shard follows nobody.
+    pub fn kept_from_slots(&self, record: &SlotRecord) -> Option<String> {
+        if self.migrate.is_paused_for(PauseId::End) {
+            return Some("This node is leaving its shard. Try again later".into());
+        }
+        self.following.kept_from_slots(&self.core, record)
     }
 }

@@ -93,11 +93,6 @@ impl Executor {
             && !(options.failover && self.migrate.awaits_claim(&self.core))
     }
 
-    /// Whether the process is about to end.
-    pub(crate) fn is_stopping(&self) -> bool {
-        self.shutdown.is_some() || self.core.ending != Ending::Running
-    }
-
     /// How long an end under way waits for other nodes yet, in milliseconds.
     pub(crate) fn shutdown_in_ms(&self) -> Option<u64> {
         let pending = self.shutdown.as_ref()?;

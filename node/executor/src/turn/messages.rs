@@ -1,17 +1,14 @@
 //! Turns: time comes in, messages come in, effects go to the journal, replies are released.
 
-use super::leadership::role_name;
-use crate::connection::output::FREE;
-use crate::connection::{Close, ConnId, Connection, State};
+use crate::connection::ConnId;
 use crate::core::Ending;
 use crate::core::host::Now;
 use crate::durable::exec::own_slots;
 use crate::executor::Executor;
+use crate::path::leadership::role_name;
 use crate::routing::Routing;
-use crate::scripts::running::on_script_reply;
 use crate::seam::ToExecutor;
 use crate::upkeep::shutdown::ShutdownOptions;
-use std::collections::BTreeSet;
 
 impl Executor {
     /// The time of what follows.
@@ -100,35 +97,6 @@ impl Executor {
         }
     }
 
-    pub(super) fn on_deferred_reply(&mut self, id: ConnId, seq: u64, bytes: &[u8]) {
-        let Some(c) = self.core.conns.get_mut(id) else {
-            return;
-        };
-        let is_last = matches!(c.state, State::Deferred(waiting) if waiting == seq);
-        if !is_last && !c.in_turn.as_ref().is_some_and(|it| it.has_sent(seq)) {
-            return;
-        }
-        if id == ConnId::SCRIPT {
-            return on_script_reply(&mut self.core, bytes);
-        }
-        if is_last {
-            c.state = State::Ready;
-        }
-        if bytes.first() == Some(&b'-') {
-            self.core.stats.fail(c.activity.last_command(), bytes);
-        }
-        if let Some(whole) = &mut c.in_turn {
-            whole.add_answer(bytes);
-        } else if c.close != Close::Now {
-            // Behind replies that are held still.
-            self.core.append_answer(id, bytes, FREE);
-        }
-        if is_last {
-            self.go_on_in_turn(id);
-            self.resume(id);
-        }
-    }
-
     /// Keeps a message until the script that runs has ended, if it cannot be taken before.
     pub(crate) fn keep_message(&mut self, message: ToExecutor) -> Option<ToExecutor> {
         if !self.scripts.is_paused() {
@@ -161,31 +129,12 @@ impl Executor {
         None
     }
 
-    /// How many keys are watched, here or for clients of this node elsewhere.
-    pub(crate) fn watched_keys(&self) -> usize {
-        let elsewhere = self
-            .core
-            .conns
-            .iter()
-            .flat_map(Connection::watched_elsewhere);
-        let elsewhere: BTreeSet<_> = elsewhere.collect();
-        self.listeners.watchers.len() + elsewhere.len()
-    }
-
     /// Whether the driver should read from clients at all: not while messages to the control thread wait.
     pub fn takes_input(&self) -> bool {
         self.core.executes()
             && !self.core.control.is_congested()
             && !self.waits_for_disk()
             && !self.listeners.waiting.is_serving()
-    }
-
-    /// Whether clients wait for a disk that is far behind.
-    ///
-    /// Not while a script is set aside. No snapshot goes on then, so the disk would stay behind for
-    /// as long as the script runs, and nobody could say `SCRIPT KILL`.
-    pub(crate) fn waits_for_disk(&self) -> bool {
-        self.upkeep.is_disk_behind() && !self.scripts.is_paused()
     }
 
     /// Connections with something to be written, or to be closed. Some may be gone.

@@ -9,12 +9,15 @@ use crate::migrate::command::{Dumped, Hindrance, dump_keys, execute_own};
 use crate::migrate::exec::{PauseId, have_moved};
 use crate::migrate::held::{DropStep, foreign_slots};
 use holdfast_engine::Mode;
-use holdfast_ids::{ShardRole, SlotRanges};
-use holdfast_resp::write;
+use holdfast_ids::{SLOTS, ShardRole, SlotRanges};
+use holdfast_resp::{parse_i64, write};
 use holdfast_slot_migration::SlotRecord;
 
 /// Keys that one step of a deletion deletes at most. Clients wait meanwhile.
 const DROPPED_AT_ONCE: usize = 1000;
+
+/// Keys that one effect of `CLUSTER FLUSHSLOT` names.
+const KEYS_AT_ONCE: usize = 1000;
 
 impl Executor {
     /// The keys that are here, with writes to their slots waiting from now on.
@@ -172,5 +175,59 @@ impl Executor {
             Some(record) => DropStep::Dropped { record, next },
             None => DropStep::NotLeading,
         }
+    }
+
+    /// Deletes the keys of a slot like any others: whoever has a copy, watches a key or is about to get the slot learns of it.
+    /// Returns how many there were.
+    pub(crate) fn delete_slot(&mut self, slot: u16) -> usize {
+        self.delete_from_slot(slot, usize::MAX)
+    }
+
+    /// The same for at most `count` of them.
+    pub(crate) fn delete_from_slot(&mut self, slot: u16, count: usize) -> usize {
+        let mut gone = 0;
+        self.core.fx.begin_unit();
+        // A primary may have more of them than are configured here.
+        for db in (0..=u16::MAX).take(self.core.engine.databases_len()) {
+            let keys = self.core.engine.slot_keys(db, slot, count - gone);
+            gone += keys.len();
+            for keys in keys.chunks(KEYS_AT_ONCE) {
+                let mut unlink: Vec<&[u8]> = vec![b"UNLINK"];
+                unlink.extend(keys.iter().map(|key| &key[..]));
+                self.core.execute_quietly(db, &unlink);
+            }
+        }
+        self.core.fx.end_unit();
+        gone
+    }
+
+    /// A primary in a cluster has executed `CLUSTER FLUSHSLOT`. This copy of its data is in none.
+    /// A Valkey refuses that, and keeps the keys. To find them takes a look at all keys.
+    ///
+    /// # Errors
+    /// What is wrong with the command.
+    pub(crate) fn flush_slot_like_primary(&mut self, argv: &[&[u8]]) -> Result<(), &'static str> {
+        let slot = slot_to_flush(argv)?;
+        self.delete_slot(slot);
+        Ok(())
+    }
+}
+
+pub(crate) fn slot_of(number: i64) -> Option<u16> {
+    u16::try_from(number).ok().filter(|slot| *slot < SLOTS)
+}
+
+/// The slot that `CLUSTER FLUSHSLOT` names.
+///
+/// # Errors
+/// What is wrong with the command.
+pub(crate) fn slot_to_flush(argv: &[&[u8]]) -> Result<u16, &'static str> {
+    let slot = parse_i64(argv[2]).and_then(slot_of);
+    let slot = slot.ok_or("ERR Invalid or out of range slot")?;
+    let is_mode =
+        |word: &&[u8]| word.eq_ignore_ascii_case(b"sync") || word.eq_ignore_ascii_case(b"async");
+    match argv.len() == 4 && !is_mode(&argv[3]) {
+        true => Err("ERR syntax error"),
+        false => Ok(slot),
     }
 }

@@ -1,7 +1,7 @@
 //! What comes over the links between nodes is executed here. See [`crate::passing`].
 
-use crate::connection::guest::{End, LinkId, Parting};
-use crate::connection::{Close, ConnId, Connection, Multi, OwnedArgv, State};
+use crate::connection::guest::LinkId;
+use crate::connection::{ConnId, Connection, Multi, OwnedArgv};
 use crate::executor::Executor;
 use crate::passing::frames;
 use crate::passing::frames::{Invalid, Kind};
@@ -262,62 +262,6 @@ impl Executor {
         }));
         self.on_bytes(id, &rest[last..]);
         Ok(())
-    }
-
-    /// This node can do nothing more for a guest. What it has executed and nobody has confirmed stays without an answer, unless it is to
-    /// be the primary of other slots still.
-    pub(crate) fn end_guest(&mut self, id: ConnId, why: Parting) {
-        let (is_refused, asked) = match why {
-            Parting::Deposed => (false, None),
-            Parting::Refused => (true, None),
-            Parting::Elsewhere(asked) => (true, asked),
-        };
-        let confirms = matches!(why, Parting::Elsewhere(_));
-        let durable = self.core.shard.journal.durable();
-        self.unblock_quietly_if(id, |c| {
-            let waits = matches!(
-                c.state,
-                State::Blocked(_) | State::Parked(_) | State::Logging(_)
-            );
-            let is_committed = c.last_write <= durable;
-            let Some(guest) = c.guest_mut() else {
-                return false;
-            };
-            let begun = guest.begun - u64::from(waits || is_refused);
-            guest.end.get_or_insert(End {
-                begun,
-                is_refused,
-                is_committed,
-                asked,
-            });
-            if !confirms {
-                c.out.drop_held();
-            }
-            c.close_when(Close::Now);
-            true
-        });
-    }
-
-    fn unblock_quietly_if(&mut self, id: ConnId, f: impl FnOnce(&mut Connection) -> bool) {
-        if self.core.conns.get_mut(id).is_some_and(f) {
-            self.listeners.waiting.unblock_quietly(&mut self.core, id);
-            self.core.mark_dirty(id);
-        }
-    }
-
-    /// This node is the primary no longer.
-    pub(crate) fn end_guests(&mut self) {
-        for id in self.passing.all_guests() {
-            self.end_guest(id, Parting::Deposed);
-        }
-    }
-
-    /// A guest is gone.
-    pub(crate) fn drop_guest(&mut self, id: ConnId) {
-        if self.passing.forget_guest(&mut self.core, id) {
-            // Its script may run on. Nobody hears what that says.
-            self.on_closed(id);
-        }
     }
 
     /// All guests of a link are gone.

@@ -1,9 +1,9 @@
 //! What is due by the clock: deadlines, idle clients, limits, expiry.
 
-use super::clients::CLIENTS_AT_ONCE_MIN;
 use crate::connection::{Connection, State};
 use crate::core::Ending;
 use crate::executor::Executor;
+use crate::path::clients::CLIENTS_AT_ONCE_MIN;
 
 /// Keys, and fields, deleted by one step of active expiry, behind which clients have their turn: far below a millisecond.
 const EXPIRE_STEP_KEYS: usize = 200;
@@ -349,5 +349,19 @@ impl Executor {
         self.upkeep.plan_field_expiry(due_ms, self.core.now);
         self.core.note_expired(before);
         self.note_background_writes();
+    }
+
+    /// The part of a turn's end that is persistence's.
+    pub(crate) fn persistence_turn(&mut self) {
+        if self.persist.is_loading() {
+            self.load_step();
+        }
+        self.end_wait_for_load();
+        if self.persist.is_saving() {
+            self.persist.save_turn(&mut self.core, &mut self.aof);
+        }
+        if self.aof.rewrite_turn(&mut self.core, &mut self.persist) {
+            self.encode_effects();
+        }
     }
 }
