@@ -1,4 +1,4 @@
-//! The effects of a turn become an entry of the journal, and replies are released behind it.
+//! Decides when the effects of a turn are flushed, and releases the replies that waited for them.
 
 use crate::core::Ending;
 use crate::executor::Executor;

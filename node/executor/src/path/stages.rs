@@ -3,7 +3,6 @@
 //! Each stage either continues, or ends the attempt by rejecting, forwarding, queueing or parking
 //! the command. A parked command later starts again at stage 1, so every stage must be safe to
 //! repeat. The order is observable, because the first stage that objects determines the error.
-//! Where Valkey has the same checks, they are in Valkey's order.
 //!
 //! 1. **Prepare the connection** (`prepare`). Log in by certificate, so that stage 2 sees the
 //!    user. Drop the queue of an `EXEC` that is certain to fail, so that later stages do not

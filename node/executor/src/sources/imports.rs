@@ -1,4 +1,4 @@
-//! Executes what the source of a slot migration sends.
+//! Starts and ends incoming slot migrations. `path/imports.rs` executes their data.
 
 use crate::connection::ConnId;
 use crate::executor::Executor;
