@@ -523,7 +523,7 @@ fn a_script_of_a_replica_ends_when_the_node_is_elected() {
     for leads in [true, false] {
         let mut t = logged::leader(Level::NEWEST);
         // Others can lead instead.
-        t.ex.core.settings.mode = NodeMode::DurableServer;
+        t.ex.core.settings.mode = NodeMode::DurableCluster;
         t.slice_scripts();
         if !leads {
             let (leader, term) = (None, 2);
