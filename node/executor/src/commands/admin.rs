@@ -26,7 +26,7 @@ fn shutdown(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
             _ => return ex.core.reply_error(id, "ERR syntax error"),
         }
     }
-    if options.failover && !ex.core.settings.cluster_enabled {
+    if options.failover && !ex.core.settings.mode.is_cluster() {
         let text = "ERR SHUTDOWN FAILOVER is only supported in cluster mode.";
         return ex.core.reply_error(id, text);
     }
@@ -160,7 +160,7 @@ fn waitaof(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     if ex.following.is_copy(&ex.core) {
         return ex.core.reply_error(id, "ERR WAITAOF cannot be used with replica instances. Please also note that writes to replicas are just local and are not propagated.");
     }
-    if local > 0 && !ex.core.shard.gated && ex.log.synced().is_none() {
+    if local > 0 && !ex.core.shard.gated && ex.aof.synced().is_none() {
         return ex.core.reply_error(id, NOT_LOGGED);
     }
     let wanted = CopiesWanted {
@@ -184,7 +184,7 @@ fn wait_or_answer(
     let is_lost = wanted.upto.0 == u64::MAX;
     if is_there
         || is_lost
-        || ex.core.conns[id].multi.is_some()
+        || ex.core.conns[id].transaction.is_open()
         || ex.core.is_executing_transaction()
     {
         return ex.core.out(id).extend_from_slice(&answer);

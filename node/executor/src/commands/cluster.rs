@@ -4,18 +4,19 @@ use super::rows::*;
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::migrate::exec::keeps_aside;
+use crate::moves::keys::{slot_of, slot_to_flush};
 use crate::routing::Open;
 use holdfast_engine::key_slot;
-use holdfast_ids::{SLOTS, SlotSet};
+use holdfast_ids::SlotSet;
 use holdfast_raft_log::planted::planted;
 use holdfast_resp::{parse_i64, write};
 
 fn enabled(ex: &mut Executor, id: ConnId) -> bool {
-    if !ex.core.settings.cluster_enabled {
+    if !ex.core.settings.mode.is_cluster() {
         ex.core
             .reply_error(id, "ERR This instance has cluster support disabled");
     }
-    ex.core.settings.cluster_enabled
+    ex.core.settings.mode.is_cluster()
 }
 
 /// A subcommand of nodes among themselves, or of our own, whose arguments the control thread reads: for who may administer.
@@ -46,7 +47,7 @@ fn cluster(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     let forgets = argv
         .get(1)
         .is_some_and(|it| it.eq_ignore_ascii_case(b"forget"));
-    if !(forgets && ex.core.settings.has_bus || enabled(ex, id)) {
+    if !(forgets && ex.core.settings.mode.has_bus() || enabled(ex, id)) {
         return;
     }
     // A script waits for what tells of the cluster. Changes may need the executor, which waits for the script.
@@ -62,10 +63,6 @@ fn cluster(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
 }
 
 const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
-
-fn slot_of(number: i64) -> Option<u16> {
-    u16::try_from(number).ok().filter(|slot| *slot < SLOTS)
-}
 
 fn cluster_keyslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     // Also without a cluster, as in Valkey: only the key matters.
@@ -96,7 +93,7 @@ fn cluster_countkeysinslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     }
     let db = ex.core.conns[id].db;
     // Without a log, slots that come in are counted, as in Valkey.
-    let count = match ex.core.settings.quorum {
+    let count = match ex.core.settings.mode.is_durable() {
         // `valkey-cli --cluster fix` has a half-moved slot end where most of its keys are counted.
         // If that is here, it adds the slot, without regard to the keys that have yet to come. If
         // none are, it goes on with the move.
@@ -126,24 +123,6 @@ fn cluster_getkeysinslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
     write::array(ex.core.out(id), keys.len());
     for key in keys {
         write::bulk(ex.core.out(id), &key);
-    }
-}
-
-/// Keys that one effect of `CLUSTER FLUSHSLOT` names.
-const KEYS_AT_ONCE: usize = 1000;
-
-/// The slot that `CLUSTER FLUSHSLOT` names.
-///
-/// # Errors
-/// What is wrong with the command.
-fn slot_to_flush(argv: &[&[u8]]) -> Result<u16, &'static str> {
-    let slot = parse_i64(argv[2]).and_then(slot_of);
-    let slot = slot.ok_or("ERR Invalid or out of range slot")?;
-    let is_mode =
-        |word: &&[u8]| word.eq_ignore_ascii_case(b"sync") || word.eq_ignore_ascii_case(b"async");
-    match argv.len() == 4 && !is_mode(&argv[3]) {
-        true => Err("ERR syntax error"),
-        false => Ok(slot),
     }
 }
 
@@ -181,43 +160,6 @@ fn cluster_flushslot(ex: &mut Executor, id: ConnId, argv: &[&[u8]]) {
         return;
     }
     write::ok(ex.core.out(id));
-}
-
-impl Executor {
-    /// Deletes the keys of a slot like any others: whoever has a copy, watches a key or is about to get the slot learns of it.
-    /// Returns how many there were.
-    pub(crate) fn delete_slot(&mut self, slot: u16) -> usize {
-        self.delete_from_slot(slot, usize::MAX)
-    }
-
-    /// The same for at most `count` of them.
-    pub(crate) fn delete_from_slot(&mut self, slot: u16, count: usize) -> usize {
-        let mut gone = 0;
-        self.core.fx.begin_unit();
-        // A primary may have more of them than are configured here.
-        for db in (0..=u16::MAX).take(self.core.engine.databases_len()) {
-            let keys = self.core.engine.slot_keys(db, slot, count - gone);
-            gone += keys.len();
-            for keys in keys.chunks(KEYS_AT_ONCE) {
-                let mut unlink: Vec<&[u8]> = vec![b"UNLINK"];
-                unlink.extend(keys.iter().map(|key| &key[..]));
-                self.core.execute_quietly(db, &unlink);
-            }
-        }
-        self.core.fx.end_unit();
-        gone
-    }
-
-    /// A primary in a cluster has executed `CLUSTER FLUSHSLOT`. This copy of its data is in none.
-    /// A Valkey refuses that, and keeps the keys. To find them takes a look at all keys.
-    ///
-    /// # Errors
-    /// What is wrong with the command.
-    pub(crate) fn flush_slot_like_primary(&mut self, argv: &[&[u8]]) -> Result<(), &'static str> {
-        let slot = slot_to_flush(argv)?;
-        self.delete_slot(slot);
-        Ok(())
-    }
 }
 
 /// The rows of this file.

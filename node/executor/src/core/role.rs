@@ -5,6 +5,7 @@ use super::leadership::SILENCE_MS_MIN;
 use crate::connection::{ConnId, Connection, DurabilityChoice};
 use crate::routing::Standing;
 use crate::texts::Unserved;
+use holdfast_config::NodeMode;
 use holdfast_ids::NodeId;
 
 impl Core {
@@ -30,7 +31,7 @@ impl Core {
         let Some(c) = self.conns.get_mut(id) else {
             return;
         };
-        match (std::mem::replace(&mut c.readonly, readonly), readonly) {
+        match (c.options.replace_readonly(readonly), readonly) {
             (false, true) => self.shard.readers += 1,
             (true, false) => self.shard.readers = self.shard.readers.saturating_sub(1),
             _ => return,
@@ -47,8 +48,7 @@ impl Core {
 
     /// Whether this is a durable server without other nodes that has yet to lead its shard.
     pub(crate) fn is_about_to_lead(&self) -> bool {
-        let is_alone = self.settings.quorum && !self.settings.has_bus;
-        is_alone && self.follows_log()
+        self.settings.mode == NodeMode::DurableStandalone && self.follows_log()
     }
 
     /// Whether something that was executed here has yet to be committed.
@@ -90,7 +90,7 @@ impl Core {
     /// given up then. Before that it may answer in time.
     pub(crate) fn would_wait_in_vain(&self, id: ConnId, may_write: bool) -> bool {
         // Under `CLIENT DURABILITY async` it would not wait.
-        let waits = |c: &Connection| c.durability != DurabilityChoice::Async;
+        let waits = |c: &Connection| c.options.durability() != DurabilityChoice::Async;
         // A script is refused as a whole. One that has begun goes on.
         id != ConnId::SCRIPT
             && self.has_quorum_stopped(may_write)
@@ -136,7 +136,7 @@ impl Core {
 
     /// What clients are told whose commands were not executed, in words that they know.
     pub(crate) fn unserved(&self) -> &'static Unserved {
-        match self.shard.is_server {
+        match self.settings.mode.is_durable_server() {
             true => &Unserved::IN_SERVER,
             false => &Unserved::IN_CLUSTER,
         }
@@ -144,6 +144,6 @@ impl Core {
 
     /// Whether this node hands most commands on.
     pub(crate) fn passes_on(&self) -> bool {
-        self.shard.is_server && !self.leads()
+        self.settings.mode.is_durable_server() && !self.leads()
     }
 }

@@ -100,7 +100,9 @@ impl Passing {
             .passed()
             .filter(|it| it.session.is_some_and(|it| it.to != to));
         if let Some(passed) = passed {
-            c.watch_broken |= passed.has_watched();
+            if passed.has_watched() {
+                c.transaction.break_watch();
+            }
             self.leave_primary(core, id);
         }
     }
@@ -288,7 +290,9 @@ impl Passing {
         };
         let was_full = passed.is_full();
         // Whoever has been told that a key is watched hears from EXEC that it has changed.
-        c.watch_broken |= passed.has_watched();
+        if passed.has_watched() {
+            c.transaction.break_watch();
+        }
         if end.begun == u64::MAX {
             let sent = passed.queue.iter_mut().take(passed.sent);
             sent.for_each(|command| command.losses = command.losses.saturating_add(1));
@@ -317,7 +321,7 @@ impl Passing {
         };
         // Libraries know what a lost connection means: nobody can say what has become of the last commands. Workers end with an error
         // that they do not know. Whoever has chosen a durability knows it, but no command takes an element for somebody who is told so.
-        let knows = c.durability == DurabilityChoice::Quorum;
+        let knows = c.options.durability() == DurabilityChoice::Quorum;
         let closes = |command: &Command| command.is_once && (command.blocks || !knows);
         if is_cut || passed.queue.iter().take(lost).any(closes) {
             // The connection is still there at the end of the turn, when waiting commands are sent.
@@ -370,7 +374,7 @@ impl Passing {
         migrate: &ExecMigrations,
         passed: &Passed,
     ) -> Option<Endpoint> {
-        if core.shard.is_server {
+        if core.settings.mode.is_durable_server() {
             return None;
         }
         let node = next_stop(core, migrate, passed)??;
@@ -386,7 +390,7 @@ impl Passing {
         let refusal = awaited.as_deref().unwrap_or(NO_PRIMARY);
         // While a node loads its data for long it finds no primary. Not each command is to wait for that.
         let since_start_ms = now_ms.saturating_sub(core.started().mono_ms());
-        let is_starting = core.shard.is_server && !self.knows_primary();
+        let is_starting = core.settings.mode.is_durable_server() && !self.knows_primary();
         let limit_ms = match is_starting && since_start_ms >= limit_ms {
             true => 0,
             false => limit_ms,

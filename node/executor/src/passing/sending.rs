@@ -15,6 +15,7 @@ use crate::scripts::{Cache, Scripts, sha_of};
 use crate::sessions::access::Access;
 use crate::table::{Entry, Special};
 use holdfast_engine::Flags;
+use holdfast_ids::NodeId;
 use holdfast_resp::write;
 use smallvec::SmallVec;
 
@@ -39,17 +40,51 @@ fn write_command(out: &mut Vec<u8>, argv: &[&[u8]], scripts: Option<&Cache>) {
     }
 }
 
+/// Writes the frames for the first `upto` commands of a client's queue, except those already sent.
+fn write_commands(
+    out: &mut Vec<u8>,
+    passed: &mut Passed,
+    upto: usize,
+    (to, session): (Option<NodeId>, Session),
+    durability: DurabilityChoice,
+    last_write: &mut JournalPos,
+) {
+    let mut from = passed.start + passed.sent_bytes;
+    let mut at = from;
+    for command in passed.queue.range(passed.sent..upto) {
+        if command.writes {
+            let is_async = durability == DurabilityChoice::Async;
+            passed.async_write_at = is_async.then_some(to);
+            // `CLIENT REPLY ON` has yet to tell of a loss among writes without replies.
+            if *last_write == LOST && !command.is_silent {
+                *last_write = JournalPos(0);
+            }
+        }
+        if command.is_exec {
+            frames::put_stream(out, Kind::Commands, session, &passed.bytes[from..at]);
+            let rest = &passed.bytes[at..at + command.len];
+            frames::put(out, Kind::Transaction, session, |out| {
+                out.extend_from_slice(rest)
+            });
+            from = at + command.len;
+        }
+        at += command.len;
+    }
+    frames::put_stream(out, Kind::Commands, session, &passed.bytes[from..at]);
+    (passed.sent, passed.sent_bytes) = (upto, at - passed.start);
+}
+
 impl Chosen {
     fn of(c: &Connection, asks: bool) -> Chosen {
         Chosen {
             asks,
             db: c.db,
             proto: c.proto,
-            durability: c.durability,
-            no_touch: c.no_touch,
-            wants_flat_search: c.wants_flat_search,
-            import_source: c.import_source,
-            user: c.user,
+            durability: c.options.durability(),
+            no_touch: c.options.no_touch(),
+            wants_flat_search: c.options.wants_flat_search(),
+            import_source: c.options.import_source(),
+            user: c.auth.user(),
         }
     }
 }
@@ -74,7 +109,7 @@ impl Passing {
         let mut says = entry.spec.flags.has(Flags::PUBSUB);
         let mut runs_script = entry.runs_scripts;
         let queue = match is_exec {
-            true => core.conns.get_mut(id).and_then(|c| c.multi.take()),
+            true => core.conns.get_mut(id).and_then(|c| c.transaction.take()),
             false => None,
         };
 
@@ -90,7 +125,7 @@ impl Passing {
         let Some(c) = core.conns.get_mut(id) else {
             return;
         };
-        c.commands += 1;
+        c.activity.count_commands(1);
         let since_ms = c.waits_since_ms.unwrap_or(now_ms);
         let is_silent = c.reply != ReplyMode::On;
         let is_tracking = c.tracking.is_some();
@@ -104,7 +139,7 @@ impl Passing {
         passed.publishes_at_primary |= says || runs_script;
         let before = passed.bytes.len();
         // A durable server has the scripts that clients load at the primary. Each node of a cluster has its own.
-        let scripts = (!core.shard.is_server).then_some(&scripts.cache);
+        let scripts = (!core.settings.mode.is_durable_server()).then_some(&scripts.cache);
         for argv in queue.iter().flat_map(|multi| &multi.queue) {
             let argv: SmallVec<[&[u8]; 16]> = argv.iter().map(|a| &a[..]).collect();
             write_command(&mut passed.bytes, &argv, scripts);
@@ -179,7 +214,7 @@ impl Passing {
         };
         let asks = c.passed().is_some_and(|passed| passed.asked.is_some());
         let (chosen, peer) = (Chosen::of(c, asks), c.info.peer);
-        let (name, input_over) = (&c.name, c.input_over);
+        let (name, input_over) = (c.identity.name(), c.input.is_over());
         let Some(Side::Client(passed)) = c.passing.as_deref_mut() else {
             return;
         };
@@ -224,7 +259,7 @@ impl Passing {
                 is_asking: asks,
                 waited_ms: first.map_or(0, |it| now_ms.saturating_sub(it.since_ms)),
                 user: user.map(|user| user.name().into()).unwrap_or_default(),
-                name: name.clone(),
+                name: name.into(),
                 peer: peer
                     .map(|peer| peer.to_string().into_bytes().into())
                     .unwrap_or_default(),
@@ -242,29 +277,14 @@ impl Passing {
                 chosen,
             });
         }
-        let mut from = passed.start + passed.sent_bytes;
-        let mut at = from;
-        for command in passed.queue.range(passed.sent..upto) {
-            if command.writes {
-                let is_async = chosen.durability == DurabilityChoice::Async;
-                passed.async_write_at = is_async.then_some(to);
-                // `CLIENT REPLY ON` has yet to tell of a loss among writes without replies.
-                if c.last_write == LOST && !command.is_silent {
-                    c.last_write = JournalPos(0);
-                }
-            }
-            if command.is_exec {
-                frames::put_stream(out, Kind::Commands, session, &passed.bytes[from..at]);
-                let rest = &passed.bytes[at..at + command.len];
-                frames::put(out, Kind::Transaction, session, |out| {
-                    out.extend_from_slice(rest)
-                });
-                from = at + command.len;
-            }
-            at += command.len;
-        }
-        frames::put_stream(out, Kind::Commands, session, &passed.bytes[from..at]);
-        (passed.sent, passed.sent_bytes) = (upto, at - passed.start);
+        write_commands(
+            out,
+            passed,
+            upto,
+            (to, session),
+            chosen.durability,
+            &mut c.last_write,
+        );
         if is_idle {
             passed.sent_since_ms = now_ms;
         }

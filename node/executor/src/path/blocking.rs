@@ -8,7 +8,7 @@ use crate::executor::Executor;
 use crate::journal::JournalPos;
 use crate::listeners::blocking::CopiesWanted;
 use crate::sessions::invalidation::end_caching_choice;
-use holdfast_engine::{Call, Flags, Mode, Outcome, Type, Wakes};
+use holdfast_engine::{Call, Flags, Mode, Outcome, Type, Wakes, key_slot};
 use holdfast_resp::write;
 use smallvec::SmallVec;
 
@@ -123,7 +123,7 @@ impl Executor {
         };
         let writes = command.spec.flags.has(Flags::WRITE);
         if self.core.pause.is_some() && self.is_paused(id, entry, &argv)
-            || writes && (self.log.awaits_base(&self.core) || self.core.are_leaving(&blocked.keys))
+            || writes && (self.aof.awaits_base(&self.core) || self.core.are_leaving(&blocked.keys))
         {
             // What has come during a pause is taken when it is over.
             if let Some(argv) = self.listeners.waiting.take_command(&mut self.core, id) {
@@ -219,7 +219,7 @@ impl Executor {
             None => b.on_timeout.clone(),
         };
         let leads = self.core.leads();
-        let durability = self.core.conns.get(id).map(|c| c.durability);
+        let durability = self.core.conns.get(id).map(|c| c.options.durability());
         if self.core.shard.gated
             && leads
             && waits_for_key
@@ -270,6 +270,22 @@ impl Executor {
         }
         while let Some(id) = self.core.postponed.next_unblocked() {
             self.resume(id);
+        }
+    }
+
+    /// Clients that wait for keys of slots that are no longer served here start over: they are
+    /// sent on, or told why.
+    pub(crate) fn rerun_blocked(&mut self, is_gone: impl Fn(u16) -> bool) {
+        let waits = |keys: &[Box<[u8]>]| keys.iter().any(|key| is_gone(key_slot(key)));
+        let ids: Vec<ConnId> = self
+            .core
+            .conns
+            .iter()
+            .filter(|c| matches!(&c.state, State::Blocked(b) if waits(&b.keys)))
+            .map(|c| c.conn)
+            .collect();
+        for id in ids {
+            self.rerun_blocked_command(id);
         }
     }
 }

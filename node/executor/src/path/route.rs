@@ -5,8 +5,7 @@ use crate::connection::guest::Parting;
 use crate::durable::modules;
 use crate::executor::Executor;
 use crate::journal::JournalPos;
-use crate::passing::places::watched_slot;
-use crate::passing::places::{Place, Step};
+use crate::passing::places::{Place, Step, watched_slot};
 use crate::routing::{KeyPresence, NOT_LEADING, Query, Route, Routing};
 use crate::table::{Entry, Run, Special};
 use crate::texts::{LOADING, MASTER_DOWN, READ_ONLY, TOO_LARGE, TOO_LARGE_YET};
@@ -83,7 +82,11 @@ impl Executor {
             && self.core.shard.routing.is_none()
             && !entry.spec.flags.has_any(changes)
             && entry.special != Special::Exec
-            && self.core.conns.get(id).is_some_and(|c| !c.capa_redirect)
+            && self
+                .core
+                .conns
+                .get(id)
+                .is_some_and(|c| !c.options.capa_redirect())
             && (self.core.settings.serves_stale_data || self.is_linked())
     }
 
@@ -97,7 +100,7 @@ impl Executor {
     ) -> Option<Elsewhere<'static>> {
         let up = self.following.primary()?;
         let c = self.core.conns.get(id)?;
-        if c.capa_redirect && (wanted.write || wanted.data && !c.readonly) {
+        if c.options.capa_redirect() && (wanted.write || wanted.data && !c.options.readonly()) {
             return Some(match self.following.hands_over() {
                 // The next primary is a replica still, and would send the client back.
                 true => Elsewhere::Soon,
@@ -105,7 +108,9 @@ impl Executor {
             });
         }
         // A durable shard has one history.
-        if wanted.write && (self.core.settings.replica_read_only || self.core.settings.quorum) {
+        if wanted.write
+            && (self.core.settings.replica_read_only || self.core.settings.mode.is_durable())
+        {
             return Some(Elsewhere::Refused(READ_ONLY));
         }
         if wanted.data && up.is_partial() {
@@ -113,11 +118,6 @@ impl Executor {
         }
         let is_refused = self.is_stale() && !self.have_all_flag(id, entry, argv, Flags::STALE);
         is_refused.then_some(Elsewhere::Refused(MASTER_DOWN))
-    }
-
-    /// Whether this node lacks its primary, and is not to answer from data that may be old.
-    pub(crate) fn is_stale(&self) -> bool {
-        self.following.has_primary() && !self.core.settings.serves_stale_data && !self.is_linked()
     }
 
     /// Whether this node, as a copy, takes no writes of clients.
@@ -135,7 +135,8 @@ impl Executor {
         let routing = self.core.shard.routing.clone();
         let placed = self.place(routing.as_deref(), id, entry, argv);
         // A durable server has passed it on before.
-        if !self.core.shard.is_server && (self.core.settings.passes_on || self.passing.is_active())
+        if !self.core.settings.mode.is_durable_server()
+            && (self.core.settings.passes_on || self.passing.is_active())
         {
             let place = placed
                 .as_ref()
@@ -244,7 +245,7 @@ impl Executor {
             return Err(Elsewhere::Refused(text));
         }
         // A durable server is a cluster of one shard that clients do not see.
-        let has_slots = routing.is_some() && !self.core.shard.is_server;
+        let has_slots = routing.is_some() && !self.core.settings.mode.is_durable_server();
         let slot = wanted.keys.slot.filter(|_| has_slots);
         let may_change_all = wanted.flushes || wanted.may_write && slot.is_none();
         if may_change_all && self.core.shard.served.is_paused() {
@@ -292,9 +293,14 @@ impl Executor {
                 return Err(Elsewhere::Refused(LOADING));
             }
             // A node of a durable server treats all data as those of one slot.
-            let has_slot = wanted.keys.slot.is_some() || self.core.shard.is_server;
-            let is_reader = self.core.conns.get(id).is_some_and(|c| c.readonly);
-            served_as_replica |= self.core.shard.is_server && is_reader;
+            let has_slot =
+                wanted.keys.slot.is_some() || self.core.settings.mode.is_durable_server();
+            let is_reader = self
+                .core
+                .conns
+                .get(id)
+                .is_some_and(|c| c.options.readonly());
+            served_as_replica |= self.core.settings.mode.is_durable_server() && is_reader;
             let is_unled = routing.is_some()
                 && self.core.shard.leadership.leader().is_none()
                 && self
@@ -355,17 +361,17 @@ impl Executor {
         let Some(c) = self.core.conns.get(id) else {
             return Err(Elsewhere::Soon);
         };
-        let asking = c.asking || entry.spec.flags.has(Flags::ASKING);
+        let asking = c.options.asking() || entry.spec.flags.has(Flags::ASKING);
         let is_guest =
             (self.core.conns.get(self.core.client_behind(id))).is_some_and(|it| it.is_guest());
         let query = Query {
             slot: Some(slot),
             crossslot: wanted.keys.crossslot,
             write: wanted.write,
-            readonly: c.readonly,
+            readonly: c.options.readonly(),
             asking,
             // Another node has asked there for its client.
-            asked_there: c.asking && is_guest,
+            asked_there: c.options.asking() && is_guest,
             shard_pubsub: wanted.keys.channels,
             migrate: entry.spec.name == "migrate",
             standing: self.core.standing_to(slot),
@@ -493,7 +499,7 @@ impl Executor {
         let mut wanted = Wanted::default();
         wanted.add(entry, self.scripts.flags_of(&self.core, entry, argv), argv);
         if entry.special == Special::Exec {
-            let queue = self.core.conns.get(id).and_then(|c| c.multi.as_ref());
+            let queue = self.core.conns.get(id).and_then(|c| c.transaction.multi());
             for owned in queue.into_iter().flat_map(|m| &m.queue) {
                 let queued: SmallVec<[&[u8]; 16]> = owned.iter().map(|a| &a[..]).collect();
                 if let Some(entry) = self.core.table.find(&queued) {
@@ -534,7 +540,10 @@ impl Executor {
     }
 
     fn is_in_transaction(&self, id: ConnId) -> bool {
-        self.core.conns.get(id).is_some_and(|c| c.multi.is_some())
+        self.core
+            .conns
+            .get(id)
+            .is_some_and(|c| c.transaction.is_open())
     }
 
     /// Which keys of a command, or of the transaction that it ends, are there. Those of a command that is only queued are
@@ -578,7 +587,7 @@ impl Executor {
             return named;
         }
         let mut db = c.db;
-        for owned in c.multi.iter().flat_map(|m| &m.queue) {
+        for owned in c.transaction.multi().into_iter().flat_map(|m| &m.queue) {
             let queued: SmallVec<[&[u8]; 16]> = owned.iter().map(|a| &a[..]).collect();
             if let Some(e) = self.core.table.find(&queued) {
                 if e.spec.name == "select"

@@ -3,14 +3,14 @@
 use super::checks::Caller;
 use crate::connection::in_turn::{Depends, InTurn};
 use crate::connection::replies::Replies;
-use crate::connection::{Close, ConnId, OwnedArgv, State};
+use crate::connection::{Close, ConnId, Connection, OwnedArgv, State};
 use crate::executor::Executor;
 use crate::listeners::watchers::watched_key_expired;
 use crate::table::{Entry, Run};
 use holdfast_engine::Flags;
 use holdfast_resp::write;
 use smallvec::SmallVec;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 /// Commands of `CLUSTER` that say whose slots are whose, and that the control thread of a node
 /// without a log answers at once.
@@ -27,8 +27,8 @@ impl Executor {
     /// whose its keys are: the client is to hear why the transaction ends.
     pub(crate) fn forget_doomed(&mut self, id: ConnId) {
         if let Some(c) = self.core.conns.get_mut(id)
-            && let Some(multi) = &mut c.multi
-            && (multi.aborted || c.watch_broken)
+            && c.transaction.is_doomed()
+            && let Some(multi) = c.transaction.multi_mut()
         {
             // The memory of its words goes.
             self.core.fx.set_logged(Vec::new());
@@ -41,11 +41,11 @@ impl Executor {
         let Some(c) = self.core.conns.get_mut(id) else {
             return;
         };
-        let Some(mut multi) = c.multi.take() else {
+        let Some(mut multi) = c.transaction.take() else {
             return self.core.reply_error(id, "ERR EXEC without MULTI");
         };
         let proto = c.proto;
-        let broken = c.watch_broken || watched_key_expired(&mut self.core, id);
+        let broken = c.transaction.is_watch_broken() || watched_key_expired(&mut self.core, id);
         self.listeners.watchers.unwatch(&mut self.core, id);
         if multi.aborted || broken {
             // The memory of its words goes.
@@ -76,7 +76,7 @@ impl Executor {
             asks.iter().any(|name| argv[0].eq_ignore_ascii_case(name))
         };
         let asks_cluster =
-            self.core.settings.cluster_enabled && multi.queue.iter().any(asks_cluster);
+            self.core.settings.mode.is_cluster() && multi.queue.iter().any(asks_cluster);
         if asks_cluster && multi.queue.iter().all(in_turn) {
             return self.exec_in_turn(id, multi.queue.into());
         }
@@ -172,7 +172,7 @@ impl Executor {
     /// How many commands at the beginning of a transaction can be sent together. With a log each of
     /// them has to be committed before the next one.
     fn count_slot_changes(&mut self, id: ConnId, queue: &VecDeque<OwnedArgv>) -> usize {
-        if self.core.settings.quorum {
+        if self.core.settings.mode.is_durable() {
             return 0;
         }
         let is_change = |argv: &&OwnedArgv| {
@@ -224,7 +224,7 @@ impl Executor {
         // The memory of its words goes.
         self.core.fx.set_logged(Vec::new());
         if let Some(c) = self.core.conns.get_mut(id) {
-            c.multi = None;
+            c.transaction.take();
         }
         self.listeners.watchers.unwatch(&mut self.core, id);
         self.passing.end_watches(&mut self.core, id);
@@ -235,5 +235,16 @@ impl Executor {
         self.listeners
             .watchers
             .break_in(&mut self.core.conns, moves);
+    }
+
+    /// How many keys are watched, here or for clients of this node elsewhere.
+    pub(crate) fn watched_keys(&self) -> usize {
+        let elsewhere = self
+            .core
+            .conns
+            .iter()
+            .flat_map(Connection::watched_elsewhere);
+        let elsewhere: BTreeSet<_> = elsewhere.collect();
+        self.listeners.watchers.len() + elsewhere.len()
     }
 }

@@ -32,13 +32,13 @@ impl Executor {
             true if !has_data => 0,
             // If the primary is lost, whoever has the most takes its place. Other replicas may have
             // less than this one has in memory.
-            true if self.log.awaits_base(&self.core) => self.following.stream_offset(&self.core),
-            true => self.log.kept_offset(&self.core, &self.following),
+            true if self.aof.awaits_base(&self.core) => self.following.stream_offset(&self.core),
+            true => self.aof.kept_offset(&self.core, &self.following),
             // It reads nothing for anybody.
             false if self.core.is_cut_off() => 0,
             false => self.core.shard.journal.told_offset(),
         };
-        let can_take_over = self.following.is_linked() && !self.log.awaits_base(&self.core);
+        let can_take_over = self.following.is_linked() && !self.aof.awaits_base(&self.core);
         let is_loading = self.persist.is_loading_kept_file();
         facts.show(offset, has_data, can_take_over, is_loading);
     }
@@ -144,12 +144,17 @@ impl Executor {
     /// Whether all copies can be told of a `CLUSTER FLUSHSLOT` by that command, as in Valkey. A
     /// shard's log and the targets of migrations take commands for keys only.
     pub(crate) fn copies_know_flushslot(&self) -> bool {
-        self.followers.know_flushslot() && !self.core.settings.quorum && !self.migrate.migrates()
+        self.followers.know_flushslot()
+            && !self.core.settings.mode.is_durable()
+            && !self.migrate.migrates()
     }
 
     /// This primary is about to end: tells its replicas which of them is to take over at once.
     pub(crate) fn leave_slots_to_replica(&mut self) {
-        if self.core.shard.routing.is_none() || self.core.settings.quorum || self.core.follows() {
+        if self.core.shard.routing.is_none()
+            || self.core.settings.mode.is_durable()
+            || self.core.follows()
+        {
             return;
         }
         if self.migrate.awaits_claim(&self.core) {

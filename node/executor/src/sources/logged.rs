@@ -9,7 +9,6 @@ use crate::following::logged::{
 };
 use crate::following::{SCRIPT_FIELD, StreamAt, StreamStart, Upstream};
 use crate::journal::JournalPos;
-use crate::migrate::exec::PauseId;
 use crate::persist::load::{SyncEnd, put_definition};
 use crate::routing::NOT_LEADING;
 use holdfast_engine::catalog::Kind;
@@ -97,19 +96,6 @@ impl Executor {
         Ok(self.core.shard.journal.position())
     }
 
-    /// Why no command gives the shard slots, or takes them, while it follows a primary or ends, as
-    /// a text.
-    ///
-    /// With a primary, slots that come may be that one's. It deletes their keys once it hears who
-    /// has them. The deletions come with its stream, and the shard would lose the keys as well. Of
-    /// slots that go, clients would not find the keys once the shard follows nobody.
-    pub fn kept_from_slots(&self, record: &SlotRecord) -> Option<String> {
-        if self.migrate.is_paused_for(PauseId::End) {
-            return Some("This node is leaving its shard. Try again later".into());
-        }
-        self.following.kept_from_slots(&self.core, record)
-    }
-
     /// The primary that the shard follows has been replaced by another node of its own shard, which
     /// has the same data.
     pub fn follow_successor(&mut self, from: &(String, u16), to: (String, u16)) {
@@ -195,7 +181,7 @@ impl Executor {
     /// This node leads its shard from now on, or does no longer. The leader follows whom the log says, from where
     /// the committed data end. One that was removed speaks for no shard, and follows nobody.
     pub(crate) fn follow_as_logged(&mut self) {
-        if !self.core.settings.quorum {
+        if !self.core.settings.mode.is_durable() {
             return;
         }
         let leads = self.core.shard.journal.serving().is_some();
@@ -225,21 +211,21 @@ impl Executor {
 
     /// The same for the link.
     pub(super) fn place_in_stream(&mut self, is_asked_for: bool) -> StreamAt {
-        let offset = self.log.kept_offset(&self.core, &self.following);
+        let offset = self.aof.kept_offset(&self.core, &self.following);
         StreamAt {
             offset,
             executed: self.following.executed_offset(&self.core),
-            synced: match self.core.settings.quorum {
+            synced: match self.core.settings.mode.is_durable() {
                 // What is committed is on the disks of a majority.
                 true => Some(offset),
-                false => self.log.synced().map(|synced| synced.0),
+                false => self.aof.synced().map(|synced| synced.0),
             },
             is_asked_for,
             is_held: self.scripts.is_paused()
                 || self.is_paused_by_clients()
-                || match self.core.settings.quorum {
+                || match self.core.settings.mode.is_durable() {
                     true => !has_room_in_log(&self.core),
-                    false => self.log.holds_stream(&self.core),
+                    false => self.aof.holds_stream(&self.core),
                 },
         }
     }

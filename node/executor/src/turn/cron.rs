@@ -1,9 +1,9 @@
 //! What is due by the clock: deadlines, idle clients, limits, expiry.
 
-use super::clients::CLIENTS_AT_ONCE_MIN;
 use crate::connection::{Connection, State};
 use crate::core::Ending;
 use crate::executor::Executor;
+use crate::path::clients::CLIENTS_AT_ONCE_MIN;
 
 /// Keys, and fields, deleted by one step of active expiry, behind which clients have their turn: far below a millisecond.
 const EXPIRE_STEP_KEYS: usize = 200;
@@ -36,7 +36,7 @@ impl Executor {
                 _ => self.gathering.due_ms(self.gather_ms()),
             });
         }
-        if self.log.gathers() {
+        if self.aof.gathers() {
             at = at.min(self.core.now.mono_ms());
         }
         if let Some(due) = self.persistence_deadline_ms() {
@@ -84,7 +84,7 @@ impl Executor {
             matches!(c.state, State::Ready) && c.out.is_empty() && !c.awaits_primary()
         };
         self.upkeep.is_done()
-            && self.core.settings.quorum
+            && self.core.settings.mode.is_durable()
             && self.core.ending == Ending::Running
             && self.shutdown.is_none()
             && self.core.shard.journal.in_flight() == 0
@@ -117,7 +117,7 @@ impl Executor {
             || self.defrag.effort() > 0
             || self.deriving.is_busy()
             || self.persist.saving().is_some()
-            || self.log.rewriting().is_some()
+            || self.aof.rewriting().is_some()
             || self.persist.loading().is_some()
             || self.followers.transfer().is_some()
             || self.snapshot.is_running()
@@ -211,8 +211,8 @@ impl Executor {
             .is_shard_snapshot_behind(&mut self.core, &self.following);
         let is_behind =
             self.persist
-                .is_saving_behind(&mut self.core, &mut self.log, &self.following)
-                || self.log.is_log_behind(&self.core)
+                .is_saving_behind(&mut self.core, &mut self.aof, &self.following)
+                || self.aof.is_log_behind(&self.core)
                 || is_shard_behind;
         self.upkeep.set_disk_behind(is_behind);
         if !self.gathers_effects() {
@@ -258,7 +258,7 @@ impl Executor {
         if self.upkeep.is_due(now) {
             self.upkeep.plan_next(now, self.core.settings.hz);
             self.core.stats.sample(now);
-            self.log.look_at_log(&self.core, &mut self.persist);
+            self.aof.look_at_log(&self.core, &mut self.persist);
             if self.core.shard.gated {
                 self.expire_held();
             }
@@ -287,7 +287,7 @@ impl Executor {
                 .journal
                 .show_readers(self.core.shard.readers > 0);
         }
-        if self.core.settings.quorum && !self.core.settings.cluster_enabled {
+        if self.core.settings.mode.is_durable() && !self.core.settings.mode.is_cluster() {
             self.explain_outage();
         }
         if self.passing.is_active() {
@@ -349,5 +349,19 @@ impl Executor {
         self.upkeep.plan_field_expiry(due_ms, self.core.now);
         self.core.note_expired(before);
         self.note_background_writes();
+    }
+
+    /// The part of a turn's end that is persistence's.
+    pub(crate) fn persistence_turn(&mut self) {
+        if self.persist.is_loading() {
+            self.load_step();
+        }
+        self.end_wait_for_load();
+        if self.persist.is_saving() {
+            self.persist.save_turn(&mut self.core, &mut self.aof);
+        }
+        if self.aof.rewrite_turn(&mut self.core, &mut self.persist) {
+            self.encode_effects();
+        }
     }
 }
