@@ -336,13 +336,152 @@ fn migrate_does_not_switch_to_a_server_that_would_evict() {
         Some("master")
     );
 
+    // No limit is large enough to rule evictions out.
     target.ok("CONFIG SET maxmemory 100mb");
+    for options in [&[][..], &["--dry-run"]] {
+        fails(
+            migrate(from, to, options),
+            &["would delete them too", "noeviction"],
+        );
+    }
+    target.ok("CONFIG SET maxmemory-policy noeviction");
     succeeds(migrate(from, to, &[]), &["going back loses nothing"]);
+    target.ok("CONFIG SET maxmemory-policy allkeys-lru");
+    fails(migrate(from, to, &[]), &["would delete them too"]);
+    let accepted = migrate(from, to, &["--ignore-maxmemory"]);
+    succeeds(accepted, &["also deletes the keys that are evicted"]);
     source.ok("CONFIG SET maxmemory 6mb");
     fails(migrate(from, to, &["--back"]), &["refuse writes"]);
     for client in [&mut source, &mut target] {
         assert_eq!(client.ask("DBSIZE"), "10000");
     }
+}
+
+#[test]
+fn migrate_checks_every_node_of_a_durable_server_for_evictions() {
+    let mut cluster = Cluster::new();
+    let (old, mut source) = plain(&mut cluster, &[]);
+    source.ok("DEBUG POPULATE 10000 key 1000");
+    let [a, b, _] = cluster.add_durable_server();
+    let primary = cluster.primary();
+    let replica = if primary == a { b } else { a };
+    let [from, to, successor] = [old, primary, replica].map(|node| cluster.port(node));
+    let mut client = cluster.client(replica);
+    client.ok("CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru");
+    let evicts = format!("{} evicts keys", address(successor));
+    fails(migrate(from, to, &[]), &[&evicts]);
+    assert_eq!(source.info("stats", "sync_full").as_deref(), Some("0"));
+
+    client.ok("CONFIG SET maxmemory 0");
+    succeeds(migrate(from, to, &[]), &["going back loses nothing"]);
+    cluster.kill(primary);
+    cluster.wait("a new primary", |_| {
+        client.info("replication", "role").as_deref() == Some("master")
+    });
+    client.ok("CONFIG SET maxmemory 10mb");
+    cluster.wait("evictions", |_| {
+        client.info("stats", "evicted_keys").as_deref() != Some("0")
+    });
+    fails(migrate(from, successor, &["--back"]), &["has evicted"]);
+    assert_eq!(source.ask("DBSIZE"), "10000");
+}
+
+#[test]
+fn migrate_notices_a_restart_of_the_source() {
+    let mut cluster = Cluster::new();
+    let (old, mut source) = plain(&mut cluster, &[]);
+    let (new, mut target) = plain(&mut cluster, &[]);
+    let [from, to] = [old, new].map(|node| cluster.port(node));
+    source.ok("SET saved 1");
+    source.ok("SAVE");
+    source.ok("SET unsaved 1");
+    let mut command = holdfast("migrate");
+    command.args(["--from", &address(from), "--to", &address(to)]);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut tool = command.stderr(Stdio::piped()).spawn().expect("it starts");
+    let (mut text, mut byte) = (Vec::new(), [0]);
+    while !text.ends_with(b"[y/N] ") {
+        let output = tool.stdout.as_mut().expect("its output");
+        output.read_exact(&mut byte).expect("a question");
+        text.extend(byte);
+    }
+    cluster.kill(old);
+    cluster.start(old);
+    let input = tool.stdin.as_mut().expect("its input");
+    input.write_all(b"y\n").expect("an answer");
+    let output = tool.wait_with_output().expect("it ends");
+    let errors = String::from_utf8_lossy(&output.stderr).into_owned();
+    fails(
+        (output.status.success(), errors),
+        &["has restarted", "had 2 keys"],
+    );
+    assert_eq!(target.info("replication", "role").as_deref(), Some("slave"));
+}
+
+#[test]
+fn restore_reports_definitions_that_conflict_with_the_servers() {
+    let mut cluster = Cluster::new();
+    let (node, mut client) = plain(&mut cluster, &[]);
+    load_library(&mut client);
+    client.ok("FT.CREATE books SCHEMA title TEXT");
+    let file = saved(&cluster, node, "definitions.rdb");
+    let port = cluster.port(node);
+    let identical = [
+        "libraries that are there already, and stay as they are: 1",
+        "search that are there already, and stay as they are: 1",
+    ];
+    succeeds(restore(port, &[&file], &[]), &identical);
+
+    for (name, cause) in [
+        ("other", "Function f already exists"),
+        ("lib", "different code"),
+    ] {
+        client.ok("FUNCTION FLUSH");
+        let code = format!("#!lua name={name}\nserver.register_function('f', function() end)");
+        let reply = client.try_call(&[b"FUNCTION", b"LOAD", code.as_bytes()]);
+        assert_eq!(reply.expect("a reply").as_bytes(), Some(name.as_bytes()));
+        fails(restore(port, &[&file], &[]), &["name=lib", cause]);
+    }
+    succeeds(restore(port, &[&file], &["--replace"]), &[]);
+    assert_eq!(client.ask("FCALL f 0"), "5");
+
+    client.ok("FT.DROPINDEX books");
+    client.ok("FT.CREATE books SCHEMA year NUMERIC");
+    fails(
+        restore(port, &[&file], &[]),
+        &["'books'", "a different one"],
+    );
+    succeeds(restore(port, &[&file], &["--replace"]), &[]);
+    succeeds(restore(port, &[&file], &[]), &identical);
+}
+
+#[test]
+fn make_durable_refuses_an_append_only_file_that_is_older_than_the_rdb_file() {
+    let mut cluster = Cluster::new();
+    let (node, mut client) = plain(&mut cluster, &[]);
+    client.ok("SET balance 99");
+    client.ok("SAVE");
+    cluster.stop(node);
+    let dir = cluster.node_dir(node).to_owned();
+    let write_log = |balance: u8| {
+        let mut log = File::create(dir.join("appendonly.aof")).expect("created");
+        write!(
+            log,
+            "*3\r\n$3\r\nSET\r\n$7\r\nbalance\r\n$2\r\n{balance}\r\n"
+        )
+        .expect("written");
+        let earlier = SystemTime::now() - Duration::from_secs(50_000);
+        log.set_modified(earlier).expect("set");
+    };
+    write_log(10);
+    let outcome = make_durable(&cluster, node, &["--appendonly", "yes"]);
+    fails(outcome, &["last written 500", "their data differs"]);
+    assert!(!dir.join("raft").exists());
+
+    // As after SHUTDOWN SAVE, which writes the RDB file last.
+    write_log(99);
+    let outcome = make_durable(&cluster, node, &["--appendonly", "yes"]);
+    succeeds(outcome, &["Comparing the two", "The 1 keys"]);
 }
 
 /// Forwards connections to `port`, and gives the string key `marked` an unknown type in RDB data.

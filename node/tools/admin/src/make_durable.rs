@@ -152,8 +152,9 @@ fn convert(config: &Config, files: &OldFiles, making: &Path) -> Result<u64, Stri
         let directives = [own, &inherited].concat();
         Helper::start(what, making.join(log), &credentials, &directives)
     };
+    let kind = if files.has_log { "append-only" } else { "RDB" };
     println!(
-        "Loading the old files, last written {} s ago.",
+        "Loading the {kind} file, last written {} s ago.",
         files.age_s()
     );
     let copies = making.join("old");
@@ -176,6 +177,28 @@ fn convert(config: &Config, files: &OldFiles, making: &Path) -> Result<u64, Stri
             path.display()
         );
     }
+    // A server that was still logging when it saved has the same data in both files.
+    if let Some((path, lead_s)) = files.newer_rdb() {
+        let newer = format!(
+            "{} was written {lead_s} s after the append-only file",
+            path.display()
+        );
+        println!("{newer}. Comparing the two.");
+        let directives = [
+            ("dir", &*copies.to_string_lossy()),
+            ("dbfilename", config.get("dbfilename")),
+        ];
+        let mut saved = start("the server with the RDB file", "rdb.log", &directives)?;
+        if compare(&mut old, &mut saved)?.is_none() {
+            return Err(format!(
+                "{newer}, and their data differs: it has {} keys, the append-only file {}. If the \
+                 server last ran with 'appendonly no', move the append-only file away. Otherwise \
+                 move the RDB file away",
+                saved.facts()?.keys_total(),
+                old.facts()?.keys_total()
+            ));
+        }
+    }
     check_memory(config, &old.facts()?)?;
     let directives = [
         ("dir", &*making.to_string_lossy()),
@@ -189,6 +212,7 @@ fn convert(config: &Config, files: &OldFiles, making: &Path) -> Result<u64, Stri
     wait_for_copy(&mut old, &mut new)?;
     println!("Comparing.");
     let keys = compare(&mut old, &mut new)?;
+    let keys = keys.ok_or("the copy differs from the old data, which is unchanged")?;
     new.call_when_ready(&["REPLICAOF", "NO", "ONE"])?;
     match process::stop_all([new.process, old.process].into_iter(), STOP_TIMEOUT) {
         0 => Ok(keys),
@@ -239,8 +263,9 @@ fn wait_for_copy(old: &mut Helper, new: &mut Helper) -> Result<(), String> {
     }
 }
 
-/// Compares the keys and function libraries of both servers. Returns the number of keys.
-fn compare(old: &mut Helper, new: &mut Helper) -> Result<u64, String> {
+/// Compares the keys and function libraries of both servers. Returns the number of keys if they are
+/// equal.
+fn compare(old: &mut Helper, new: &mut Helper) -> Result<Option<u64>, String> {
     let digest = |helper: &mut Helper| {
         let digest = helper
             .peer
@@ -250,9 +275,9 @@ fn compare(old: &mut Helper, new: &mut Helper) -> Result<u64, String> {
     for _ in 0..DIGESTS {
         let (from, to) = (old.facts()?, new.facts()?);
         if from.libraries == to.libraries && digest(old)? == digest(new)? {
-            return Ok(to.keys_total());
+            return Ok(Some(to.keys_total()));
         }
         sleep(POLL);
     }
-    Err("the copy differs from the old data, which is unchanged".into())
+    Ok(None)
 }

@@ -13,6 +13,7 @@ pub struct OldFiles {
     dir: PathBuf,
     /// The entries of `dir` that hold data.
     names: Vec<String>,
+    rdb: PathBuf,
     /// `appenddirname`
     log_dir: String,
     /// The data is to be loaded as under `appendonly yes`.
@@ -60,6 +61,7 @@ impl OldFiles {
             ));
         }
         Ok(OldFiles {
+            rdb: dir.join(rdb),
             dir,
             names,
             log_dir: log_dir.to_owned(),
@@ -68,11 +70,29 @@ impl OldFiles {
         })
     }
 
-    /// Seconds since the last write to any of the files.
+    /// When the files that a server loads were last written.
+    fn loaded_at(&self) -> Option<SystemTime> {
+        // A manifest also changes when no data does.
+        let is_log =
+            |path: &Path| *path != self.rdb && path.extension() != Some("manifest".as_ref());
+        let loaded = self
+            .stamps
+            .iter()
+            .filter(|(path, ..)| !self.has_log || is_log(path));
+        loaded.map(|(.., modified)| *modified).max()
+    }
+
+    /// Seconds since the last write to the files that a server loads.
     pub fn age_s(&self) -> u64 {
-        let newest = self.stamps.iter().map(|(.., modified)| modified).max();
-        let age = newest.and_then(|at| at.elapsed().ok());
+        let age = self.loaded_at().and_then(|at| at.elapsed().ok());
         age.map_or(0, |age| age.as_secs())
+    }
+
+    /// The RDB file, if it was written after the append-only file, and how many seconds after.
+    pub fn newer_rdb(&self) -> Option<(&Path, u64)> {
+        let (path, _, modified) = self.stamps.iter().find(|(path, ..)| *path == self.rdb)?;
+        let lead = modified.duration_since(self.loaded_at()?).ok()?;
+        (!lead.is_zero()).then_some((path.as_path(), lead.as_secs()))
     }
 
     /// Copies the files into `to`. A server that loads them may change them.

@@ -32,6 +32,11 @@ impl Memory {
         }
     }
 
+    /// Whether the server deletes keys when it reaches its limit.
+    pub fn can_evict(&self) -> bool {
+        self.limit > 0 && self.evicts
+    }
+
     /// Checks that the server at `place` can hold `needed` bytes in total.
     ///
     /// # Errors

@@ -66,6 +66,8 @@
 //! - **`from` is older than a command** that clients use after the switch. It cannot execute it,
 //!   and its copy is no longer whole. The way back compares both copies, and refuses if it sees a
 //!   difference, or if `from` says that it has refused commands.
+//! - **The server that clients use restarts** during a run. It may have come back with older data,
+//!   so the run fails.
 //! - **`to` was tried out**: it had a copy, was told to take writes, and has executed some. If
 //!   `from` has executed none since, that looks as if clients had moved to `to`. All that was
 //!   deleted there would be deleted at `from` as well. So the user has to say whom clients use.
@@ -73,6 +75,7 @@
 mod baggage;
 mod clients;
 mod compare;
+mod eviction;
 pub(crate) mod facts;
 pub(crate) mod memory;
 mod options;
@@ -193,6 +196,8 @@ struct Move {
     timeout: Duration,
     /// The address of `to` and its count of evicted keys when this run began to switch.
     evicted_before: Option<(Place, u64)>,
+    /// The server that clients use, as this run first saw it in that role.
+    serving: Option<Facts>,
     /// What this run is called at a server whose writes wait.
     name: String,
     screen: Screen,
@@ -220,6 +225,7 @@ impl Move {
             ignores_maxmemory: options.ignore_maxmemory,
             timeout: options.timeout,
             evicted_before: None,
+            serving: None,
             name: clients::own_name(),
             screen: Screen::new(),
             signals,
@@ -238,6 +244,10 @@ impl Move {
         if let Some(obstacle) = step::unfit(&from, &to) {
             return Err(obstacle.to_string());
         }
+        self.serving = [&from, &to]
+            .into_iter()
+            .find(|it| it.role == Role::Primary)
+            .cloned();
         self.follow_successor([&from, &to])?;
         let mut is_approved = self.says_yes;
         // What else was agreed to: that `to` loses so many keys, and that `from` is detached.
@@ -276,6 +286,7 @@ impl Move {
                 Step::Attach { loses }
                     if may_lose.is_none_or(|most| loses > most && !self.says_yes) =>
                 {
+                    self.preflight_nodes(&step, &from, &to)?;
                     self.say_left_behind()?;
                     self.say_watched();
                     let question = format!("Delete the {loses} keys of {}?", to.place);
@@ -367,8 +378,12 @@ impl Move {
                         return Ok(());
                     }
                 }
-                Step::Switch { .. } | Step::Join => match self.hand_over(promotes, &to) {
+                Step::Switch { .. } | Step::Join => match self
+                    .preflight_nodes(&step, &from, &to)
+                    .map(|()| self.hand_over(promotes, &to))?
+                {
                     Ok(()) => {
+                        self.serving = Some(to.clone());
                         let any = match to.has_quorum && !to.is_clustered {
                             true => ", or any other node of that durable server,",
                             false => "",
@@ -452,7 +467,7 @@ impl Move {
     ///
     /// # Errors
     /// Keys were evicted, or the way back is not established.
-    fn verify(&self, from: &Facts, to: &Facts, is_linked: bool) -> Result<(), String> {
+    fn verify(&mut self, from: &Facts, to: &Facts, is_linked: bool) -> Result<(), String> {
         self.check_evictions(to).map_err(|reason| {
             format!(
                 "{reason}. Clients have moved there, and {} deletes these keys too",
@@ -460,7 +475,7 @@ impl Move {
             )
         })?;
         match is_linked {
-            true => Ok(()),
+            true => self.check_way_back(from, to),
             false => Err(no_way_back(from, to, from.progress.link_error.as_deref())),
         }
     }
@@ -492,7 +507,11 @@ impl Move {
             )),
             facts => facts.map_err(|e| format!("{}: {e}", peer.place)),
         };
-        Ok([ask(&mut self.from)?, ask(&mut self.to)?])
+        let facts = [ask(&mut self.from)?, ask(&mut self.to)?];
+        facts
+            .iter()
+            .try_for_each(|it| self.check_not_restarted(it))?;
+        Ok(facts)
     }
 
     /// Sentinels take a primary that has become a replica for lost, and have another server take
@@ -586,6 +605,7 @@ impl Move {
             self.say_watched();
         }
         self.preflight(&step, from, to)?;
+        self.preflight_nodes(&step, from, to)?;
         let text = match step {
             Step::Stop(obstacle) => return Err(obstacle.to_string()),
             Step::Attach { loses: 0 } => format!("{} would copy {}", to.place, from.place),
@@ -931,6 +951,7 @@ impl Move {
     /// The clients have moved: what now?
     fn choose(&mut self, from: &Facts, to: &Facts) -> Choice {
         let state = match from.reads_copies() {
+            _ if self.ignores_maxmemory => "follows it, and also deletes the keys that are evicted",
             true => "follows it: going back loses nothing",
             false => "follows it: going back loses nothing, as long as its link holds",
         };

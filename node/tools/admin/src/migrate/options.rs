@@ -23,8 +23,8 @@ the new one, so that going back loses nothing. The same command goes on where on
   --ignore-clients        detach it although clients connect to it, such as monitoring tools
   --no-compare            switch without comparing the two copies
   --no-appendonly         switch though only the old server has an append-only file
-  --ignore-maxmemory      switch although the data exceeds maxmemory. Evicted keys are lost on both
-                          servers
+  --ignore-maxmemory      switch although a node evicts keys, or the data exceeds maxmemory.
+                          Evicted keys are lost on both servers
   --timeout SECONDS       give up when the copy makes no progress for this long (default: 300)
 
   --from-user NAME        who we are there, and --from-password; --to-user and --to-password.

@@ -257,6 +257,47 @@ impl Peer {
         Ok(facts)
     }
 
+    /// The nodes of this durable server or cluster, which may include this one. Empty for a
+    /// standalone server.
+    ///
+    /// # Errors
+    /// [`Trouble::Silent`]
+    pub fn nodes(&mut self) -> Result<Vec<Place>, Trouble> {
+        let mut nodes = self.directive("durable-nodes")?.unwrap_or_default();
+        match self.text(&["CLUSTER", "NODES"]) {
+            Ok(lines) => {
+                let addresses = lines.lines().filter_map(|line| line.split(' ').nth(1));
+                nodes.extend(addresses.flat_map(|address| [" ", address]));
+            }
+            // It is in no cluster.
+            Err(Trouble::Refused(_)) => {}
+            Err(silent) => return Err(silent),
+        }
+        let place = |node: &str| {
+            // The port for other nodes may stand behind an @.
+            let (host, port) = node.split('@').next()?.rsplit_once(':')?;
+            let host = host.trim_start_matches('[').trim_end_matches(']');
+            (!host.is_empty()).then_some(Place {
+                host: host.to_owned(),
+                port: port.parse().ok()?,
+            })
+        };
+        Ok(nodes.split_whitespace().filter_map(place).collect())
+    }
+
+    /// The state of another node, queried with this one's credentials. `None` for a witness.
+    ///
+    /// # Errors
+    /// Either [`Trouble`].
+    pub fn data_node_facts(&self, place: Place) -> Result<Option<Facts>, Trouble> {
+        let target = self.target.at(Address::Tcp(place.host.clone(), place.port));
+        let mut node = Peer::new(Server { place, target });
+        match node.directive("witness")?.as_deref() {
+            Some("yes") => Ok(None),
+            _ => node.ask_facts().map(Some),
+        }
+    }
+
     /// Where the server's own stream ends, also while it follows another one.
     pub fn position(&mut self) -> Option<u64> {
         let info = self.text(&["INFO", "replication"]).ok()?;

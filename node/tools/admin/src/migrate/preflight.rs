@@ -1,8 +1,8 @@
 //! Checks that keep a move from losing data to `maxmemory`, or to a disk that takes no writes.
 //!
-//! A replica does not evict. The new server starts to when it becomes the primary, and the old one
-//! then replicates the deletions. So the limit is checked before the copy by an estimate, and again
-//! before the switch by the copy's actual size.
+//! A replica ignores `maxmemory`, which applies once the new server becomes the primary. So the limit
+//! is checked before the copy by an estimate, and again before the switch by the copy's actual size.
+//! [`super::eviction`] covers servers that evict.
 
 use super::Move;
 use super::facts::Facts;
@@ -12,6 +12,17 @@ use super::step::Step;
 
 /// The copy must leave this fraction of its size free, for the buffers of clients and replicas.
 const HEADROOM_DIVISOR: u64 = 20;
+
+/// The memory that `to` needs, if `step` copies data or switches clients.
+fn needed_bytes(step: &Step, from: &Facts, to: &Facts) -> Option<u64> {
+    match step {
+        Step::Attach { .. } => Some(from.memory.dataset),
+        Step::Switch { .. } | Step::Join => {
+            Some(to.memory.used + to.memory.used / HEADROOM_DIVISOR)
+        }
+        Step::Wait(_) | Step::Moved { .. } | Step::Stop(_) => None,
+    }
+}
 
 impl Move {
     /// # Errors
@@ -23,22 +34,51 @@ impl Move {
         to: &Facts,
     ) -> Result<(), String> {
         self.demand_log(step, from, to)?;
-        let needed = match step {
-            Step::Attach { .. } => {
-                self.keep_definitions(to)?;
-                from.memory.dataset
-            }
-            Step::Switch { .. } | Step::Join => {
-                self.demand_written_log(to)?;
-                to.memory.used + to.memory.used / HEADROOM_DIVISOR
-            }
-            Step::Wait(_) | Step::Moved { .. } | Step::Stop(_) => return Ok(()),
+        match step {
+            Step::Attach { .. } => self.keep_definitions(to)?,
+            Step::Switch { .. } | Step::Join => self.demand_written_log(to)?,
+            Step::Wait(_) | Step::Moved { .. } | Step::Stop(_) => {}
+        }
+        let Some(needed) = needed_bytes(step, from, to) else {
+            return Ok(());
         };
         if self.ignores_maxmemory {
             return Ok(());
         }
         let fits = to.memory.check_fits(&to.place, needed);
         fits.map_err(|reason| format!("{reason}. Clients still use {}", from.place))
+    }
+
+    /// [`Move::check_nodes`], if `step` copies data or switches clients.
+    pub(super) fn preflight_nodes(
+        &mut self,
+        step: &Step,
+        from: &Facts,
+        to: &Facts,
+    ) -> Result<(), String> {
+        needed_bytes(step, from, to).map_or(Ok(()), |needed| self.check_nodes(from, to, needed))
+    }
+
+    /// # Errors
+    /// `server` is the one that clients use, and has restarted during this run. Without a
+    /// replicated log it may have come back with older data, which both copies would agree on.
+    pub(super) fn check_not_restarted(&self, server: &Facts) -> Result<(), String> {
+        match &self.serving {
+            Some(before)
+                if before.place == server.place
+                    && before.run != server.run
+                    && !server.has_quorum =>
+            {
+                Err(format!(
+                    "{} has restarted during the move, and may have lost writes: it had {} keys, \
+                     and now has {}. Check its data. The same command continues with that data",
+                    server.place,
+                    before.keys_total(),
+                    server.keys_total()
+                ))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// # Errors

@@ -2,6 +2,7 @@
 //! not hear of it.
 
 use super::Move;
+use super::eviction::{check_cannot_evict, check_never_evicted};
 use super::facts::{Facts, Link, Role};
 use super::peer::{PATIENCE, Peer, Trouble};
 use crate::command_line::Place;
@@ -41,6 +42,13 @@ impl Move {
                 port = new.place.port
             ));
         }
+        // A new copy would replace the only one that still has the evicted keys.
+        if !self.ignores_maxmemory {
+            check_never_evicted(present, &old.place)?;
+            if !self.is_back {
+                check_cannot_evict(present, &old.place)?;
+            }
+        }
         self.screen.line(&format!(
             "{primary} is not the primary of the durable server any more. {} follows {} from now on.",
             old.place, new.place
@@ -55,31 +63,14 @@ impl Move {
 /// Whether a place is that of a node of this durable server, by its `durable-nodes`, or of this
 /// cluster.
 fn is_node(server: &mut Peer, place: &Place) -> Result<bool, Trouble> {
-    let mut nodes = server.directive("durable-nodes")?.unwrap_or_default();
-    match server.text(&["CLUSTER", "NODES"]) {
-        Ok(lines) => {
-            let addresses = lines.lines().filter_map(|line| line.split(' ').nth(1));
-            nodes.extend(addresses.flat_map(|address| [" ", address]));
-        }
-        // It is in no cluster.
-        Err(Trouble::Refused(_)) => {}
-        Err(silent) => return Err(silent),
-    }
     let addresses = |host: &str, port: u16| -> Vec<SocketAddr> {
         let found = (host, port).to_socket_addrs();
         found.map(Iterator::collect).unwrap_or_default()
     };
     let wanted = addresses(&place.host, place.port);
-    let is_it = |node: &str| {
-        // The port for other nodes may stand behind an @.
-        let address = node.split('@').next().unwrap_or_default();
-        let Some((host, port)) = address.rsplit_once(':') else {
-            return false;
-        };
-        let host = host.trim_start_matches('[').trim_end_matches(']');
-        let port = port.parse().unwrap_or(0);
-        (host, port) == (&place.host, place.port)
-            || addresses(host, port).iter().any(|it| wanted.contains(it))
+    let is_it = |node: &Place| {
+        let found = || addresses(&node.host, node.port);
+        node == place || found().iter().any(|it| wanted.contains(it))
     };
-    Ok(nodes.split_whitespace().any(is_it))
+    Ok(server.nodes()?.iter().any(is_it))
 }

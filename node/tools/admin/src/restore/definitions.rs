@@ -3,6 +3,7 @@
 use super::answer::Answer;
 use super::batch::Aim;
 use super::sender::{Destination, Sender};
+use super::tally::show_key;
 use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_rdb::crc64;
 use std::collections::HashMap;
@@ -80,12 +81,38 @@ impl Definitions {
         self.waiting_bytes = 0;
         match Sender::new(to).load_for_search(self.db, &texts)? {
             Ok(kept) => {
-                self.kept[Kind::Search as usize] += kept;
+                let conflicts = match kept {
+                    0 => 0,
+                    _ => self.find_conflicts(to, &texts)?,
+                };
+                self.kept[Kind::Search as usize] += kept.saturating_sub(conflicts);
                 self.loaded[Kind::Search as usize] += (texts.len() as u64).saturating_sub(kept);
             }
             Err(reason) => self.refuse(format!("a {}: {reason}", Kind::Search.title())),
         }
         Ok(())
+    }
+
+    /// Reports each definition whose name the server uses for a different one. Returns their number.
+    fn find_conflicts(&mut self, to: &Destination, texts: &[Vec<u8>]) -> Result<u64, String> {
+        let (mut sender, mut conflicts) = (Sender::new(to), 0);
+        for text in texts {
+            // Only indexes and aliases have a body. The first byte of a name is its type.
+            let Some(it) = Scoped::parse(text).filter(|it| !it.body.is_empty()) else {
+                continue;
+            };
+            let reason = match sender.has_for_search(it.db, text)? {
+                Ok(true) => continue,
+                Ok(false) => "the server has a different one of this name".to_owned(),
+                Err(reason) => format!("it cannot be compared with the server's ({reason})"),
+            };
+            let name = show_key(it.db.into(), it.name.get(1..).unwrap_or_default());
+            self.refuse(format!(
+                "the search index or alias {name}: {reason}. --replace overwrites it"
+            ));
+            conflicts += 1;
+        }
+        Ok(conflicts)
     }
 
     fn refuse(&mut self, text: String) {

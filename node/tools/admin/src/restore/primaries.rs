@@ -162,7 +162,7 @@ impl Primaries {
     pub fn check_evictions(&mut self) -> Result<(), String> {
         for Primary { peer, facts, .. } in &mut self.all {
             // A primary that does not answer is dealt with by `changes`.
-            if may_evict(facts)
+            if facts.memory.can_evict()
                 && let Ok(info) = peer.text(&["INFO", "stats"])
                 && let Some(text) = evictions(facts, number(&info, "evicted_keys").unwrap_or(0))
             {
@@ -189,16 +189,12 @@ impl Primaries {
                     let evicted = same.facts.memory.evicted_keys;
                     changes.evictions.extend(evictions(facts, evicted));
                 }
-                None if facts.has_quorum && !may_evict(facts) => {}
+                None if facts.has_quorum && !facts.memory.can_evict() => {}
                 None => changes.replaced.push(facts.place.clone()),
             }
         }
         Ok(changes)
     }
-}
-
-fn may_evict(facts: &Facts) -> bool {
-    facts.memory.limit > 0 && facts.memory.evicts
 }
 
 fn evictions(before: &Facts, evicted_keys: u64) -> Option<String> {

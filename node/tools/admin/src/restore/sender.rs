@@ -357,7 +357,25 @@ impl<'a> Sender<'a> {
         } else {
             "KEEP"
         };
-        let mut args = vec![Kind::Search.flush()[0], b"RESTORE", conflict.as_bytes()];
+        self.call_for_search(db, conflict, texts)
+    }
+
+    /// Whether the server has exactly this search definition, or why it does not tell.
+    ///
+    /// # Errors
+    /// Why nothing more can be restored, for the user.
+    pub fn has_for_search(&mut self, db: u16, text: &[u8]) -> Result<Result<bool, String>, String> {
+        let equal = self.call_for_search(db, "COMPARE", &[text.to_vec()])?;
+        Ok(equal.map(|count| count == 1))
+    }
+
+    fn call_for_search(
+        &mut self,
+        db: u16,
+        mode: &str,
+        texts: &[Vec<u8>],
+    ) -> Result<Result<u64, String>, String> {
+        let mut args = vec![Kind::Search.flush()[0], b"RESTORE", mode.as_bytes()];
         args.extend(texts.iter().map(Vec::as_slice));
         let mut delay = Delay::new();
         loop {
@@ -406,10 +424,28 @@ impl<'a> Sender<'a> {
         }
         args.push(code);
         let reply = link.call(&args).map_err(|e| e.to_string())?;
-        if error_of(&reply).ends_with(b"already exists") {
-            return Ok(Answer::Kept);
+        let error = error_of(&reply);
+        // "Function NAME already exists" is a conflict with another library, and stays an error.
+        if error.starts_with(b"ERR Library ") && error.ends_with(b"already exists") {
+            let name = Kind::Library.name_of(code).unwrap_or_default();
+            let list: [&[u8]; 5] = [command, b"LIST", b"LIBRARYNAME", &name, b"WITHCODE"];
+            let listed = link.call(&list).map_err(|e| e.to_string())?;
+            return Ok(match &listed {
+                Reply::Error(_) => Answer::of(&listed, self.to.aim, node),
+                _ if contains_text(&listed, code) => Answer::Kept,
+                _ => Answer::Refused(format!(
+                    "{node} has a library of this name with different code. --replace overwrites it"
+                )),
+            });
         }
         Ok(Answer::of(&reply, self.to.aim, node))
+    }
+}
+
+fn contains_text(reply: &Reply, text: &[u8]) -> bool {
+    match reply {
+        Reply::Array(items) => items.iter().any(|item| contains_text(item, text)),
+        reply => reply.as_bytes() == Some(text),
     }
 }
 

@@ -248,17 +248,20 @@ fn define(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 /// What `holdfast restore` sends. Replies with the number of definitions that it has kept as they were.
+/// `COMPARE` changes nothing, and replies with the number of definitions that are identical here.
 fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let (replaces, texts) = (call.arg_is(2, "REPLACE"), call.argv.get(3..));
-    let texts = texts.filter(|_| replaces || call.arg_is(2, "KEEP"));
+    let compares = call.arg_is(2, "COMPARE");
+    let texts = texts.filter(|_| replaces || compares || call.arg_is(2, "KEEP"));
     let parsed = texts.and_then(|all| all.iter().map(|it| Scoped::parse(it)).collect());
     let (parsed, mut kept): (Vec<Scoped<'_>>, _) = (parsed.ok_or(CmdError::SYNTAX)?, 0);
     // A cluster's version of the definitions stays its own.
     for text in parsed.iter().filter(|it| !Name::is_version(it.name)) {
         let name = Scoped::full_name(text.db, text.name);
-        match !replaces && engine.catalog.of(Kind::Search).has(&name) {
-            true => kept += 1,
-            false => apply_definition(engine, call, Kind::Search.load(&text.to_text()).into())?,
+        match engine.catalog.of(Kind::Search).get(&name) {
+            found if compares => kept += i64::from(found == Some(&text.to_text()[..])),
+            Some(_) if !replaces => kept += 1,
+            _ => apply_definition(engine, call, Kind::Search.load(&text.to_text()).into())?,
         }
     }
     call.reply_int(kept);
@@ -362,7 +365,7 @@ pub(crate) const COMMANDS: &[Command] = &[
         let mut command = row(
             ("ft._define", -2),
             UNDO,
-            "(LOAD={REPLACE definition}<load> | DELETE=name | FLUSH | RESTORE={(KEEP | REPLACE)<conflict> definition...}<restore>)<change>",
+            "(LOAD={REPLACE definition}<load> | DELETE=name | FLUSH | RESTORE={(KEEP | REPLACE | COMPARE)<conflict> definition...}<restore>)<change>",
             ("O(1)", "Changes definitions as logs and replicas get them."),
             define,
         );
