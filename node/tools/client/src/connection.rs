@@ -1,0 +1,316 @@
+//! Sending commands and receiving replies.
+
+use crate::{ClientError, Info, NodeLine, Reply, Stream};
+use holdfast_resp::{reply, write};
+use std::io::{self, ErrorKind, Read, Write};
+use std::time::{Duration, Instant};
+
+/// Default limit for the size of one reply.
+const REPLY_BYTES_MAX: usize = 64 << 20;
+
+/// Bytes requested from the stream per read.
+const READ_BYTES: usize = 16 << 10;
+
+/// A connection to one server, opened by [`Target::connect`](crate::Target::connect).
+///
+/// After any error other than [`ClientError::Refused`], a reply may still be in flight, so the
+/// connection must not be used for further commands.
+#[derive(Debug)]
+pub struct Connection {
+    stream: Stream,
+    /// Bytes that were received and not yet returned as a reply.
+    received: Vec<u8>,
+    timeout: Duration,
+    reply_bytes_max: usize,
+}
+
+impl Connection {
+    pub(crate) fn new(stream: Stream, timeout: Duration) -> Connection {
+        Connection {
+            stream,
+            received: Vec::new(),
+            timeout,
+            reply_bytes_max: REPLY_BYTES_MAX,
+        }
+    }
+
+    /// Sets how long one whole reply may take, and how long a write may block.
+    ///
+    /// # Errors
+    /// `timeout` is zero.
+    pub fn set_timeout(&mut self, timeout: Duration) -> Result<(), ClientError> {
+        self.stream.set_patience(timeout)?;
+        self.timeout = timeout;
+        Ok(())
+    }
+
+    /// Sets the size limit of one reply. The default is 64 MiB.
+    pub fn set_reply_bytes_max(&mut self, bytes: usize) {
+        self.reply_bytes_max = bytes;
+    }
+
+    /// Sends a command without waiting for its reply.
+    ///
+    /// # Errors
+    /// [`ClientError::Io`]
+    pub fn send<A: AsRef<[u8]>>(&mut self, args: &[A]) -> Result<(), ClientError> {
+        let mut request = Vec::new();
+        write::command(&mut request, args);
+        self.send_raw(&request)
+    }
+
+    /// Sends bytes that are encoded already.
+    ///
+    /// # Errors
+    /// [`ClientError::Io`]
+    pub fn send_raw(&mut self, bytes: &[u8]) -> Result<(), ClientError> {
+        self.stream.write_all(bytes)?;
+        Ok(self.stream.flush()?)
+    }
+
+    /// Waits for the next message, which may be an error reply or a RESP3 push.
+    ///
+    /// # Errors
+    /// [`ClientError::Io`] or [`ClientError::Garbled`]
+    pub fn receive(&mut self) -> Result<Reply, ClientError> {
+        self.receive_until(Instant::now() + self.timeout)
+    }
+
+    fn receive_until(&mut self, deadline: Instant) -> Result<Reply, ClientError> {
+        let mut is_first_read = true;
+        loop {
+            let parsed = reply::parse(&self.received);
+            match parsed.map_err(|error| ClientError::Garbled(error.to_string()))? {
+                Some((reply, taken)) => {
+                    self.received.drain(..taken);
+                    return Ok(reply);
+                }
+                None if self.received.len() >= self.reply_bytes_max => {
+                    return Err(ClientError::Garbled("a reply without an end".into()));
+                }
+                None => {}
+            }
+            let left = deadline.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                return Err(io::Error::from(ErrorKind::TimedOut).into());
+            }
+            // The socket has the full timeout. Only later reads need a shorter one.
+            if std::mem::take(&mut is_first_read) {
+                self.read()?;
+            } else {
+                self.stream.set_patience(left)?;
+                let read = self.read();
+                self.stream.set_patience(self.timeout)?;
+                read?;
+            }
+        }
+    }
+
+    fn read(&mut self) -> Result<(), ClientError> {
+        let mut chunk = [0; READ_BYTES];
+        match self.stream.read(&mut chunk) {
+            Ok(0) => return Err(ClientError::Io("the connection was closed".into())),
+            Ok(bytes) => self.received.extend_from_slice(&chunk[..bytes]),
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    /// The next message that is not a push.
+    fn receive_reply(&mut self) -> Result<Reply, ClientError> {
+        let deadline = Instant::now() + self.timeout;
+        loop {
+            match self.receive_until(deadline)? {
+                Reply::Push(_) => {}
+                reply => return Ok(reply),
+            }
+        }
+    }
+
+    /// Sends a command and returns its reply, which may be [`Reply::Error`]. Pushes are discarded.
+    ///
+    /// # Errors
+    /// [`ClientError::Io`] or [`ClientError::Garbled`]
+    pub fn call<A: AsRef<[u8]>>(&mut self, args: &[A]) -> Result<Reply, ClientError> {
+        self.send(args)?;
+        self.receive_reply()
+    }
+
+    /// Like [`Connection::call`] for several commands, which are all sent before a reply is read.
+    ///
+    /// # Errors
+    /// [`ClientError::Io`] or [`ClientError::Garbled`]
+    pub fn pipeline<A: AsRef<[u8]>>(
+        &mut self,
+        commands: &[impl AsRef<[A]>],
+    ) -> Result<Vec<Reply>, ClientError> {
+        let mut request = Vec::new();
+        for command in commands {
+            write::command(&mut request, command.as_ref());
+        }
+        self.send_raw(&request)?;
+        commands.iter().map(|_| self.receive_reply()).collect()
+    }
+
+    /// Like [`Connection::call`], but an error reply is an error.
+    ///
+    /// # Errors
+    /// Any [`ClientError`].
+    pub fn query<A: AsRef<[u8]>>(&mut self, args: &[A]) -> Result<Reply, ClientError> {
+        match self.call(args)? {
+            Reply::Error(text) => Err(ClientError::Refused(lossy(&text))),
+            reply => Ok(reply),
+        }
+    }
+
+    /// Like [`Connection::query`], for commands that reply with a string.
+    ///
+    /// # Errors
+    /// Any [`ClientError`].
+    pub fn text(&mut self, args: &[&str]) -> Result<String, ClientError> {
+        let reply = self.query(args)?;
+        let text = reply.as_bytes().map(lossy);
+        text.ok_or_else(|| ClientError::Garbled(format!("{reply:?}")))
+    }
+
+    /// One section of `INFO`.
+    ///
+    /// # Errors
+    /// Any [`ClientError`].
+    pub fn info(&mut self, section: &str) -> Result<Info, ClientError> {
+        self.text(&["INFO", section]).map(Info::from)
+    }
+
+    /// `CLUSTER INFO`
+    ///
+    /// # Errors
+    /// Any [`ClientError`].
+    pub fn cluster_info(&mut self) -> Result<Info, ClientError> {
+        self.text(&["CLUSTER", "INFO"]).map(Info::from)
+    }
+
+    /// `CLUSTER NODES`
+    ///
+    /// # Errors
+    /// Any [`ClientError`].
+    pub fn cluster_nodes(&mut self) -> Result<Vec<NodeLine>, ClientError> {
+        Ok(NodeLine::parse_all(&self.text(&["CLUSTER", "NODES"])?))
+    }
+
+    /// The transport, for writing a large request in pieces.
+    pub fn stream(&mut self) -> &mut Stream {
+        &mut self.stream
+    }
+
+    /// The transport, for a caller with its own event loop. Unread replies are discarded.
+    pub fn into_stream(self) -> Stream {
+        self.stream
+    }
+}
+
+fn lossy(text: &[u8]) -> String {
+    String::from_utf8_lossy(text).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Address, Target};
+    use std::net::{TcpListener, TcpStream};
+    use std::thread::{sleep, spawn};
+
+    const PING: &str = "*1\r\n$4\r\nPING\r\n";
+
+    /// Runs `client` against a server that expects `request` and then runs `respond`.
+    fn exchange<T>(
+        request: String,
+        respond: impl FnOnce(TcpStream) + Send + 'static,
+        client: impl FnOnce(Target) -> Result<T, ClientError>,
+    ) -> Result<T, ClientError> {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let port = listener.local_addr().expect("bound").port();
+        let server = spawn(move || {
+            let (mut stream, _) = listener.accept().expect("a client");
+            let mut received = vec![0; request.len()];
+            stream.read_exact(&mut received).expect("a request");
+            assert_eq!(lossy(&received), request);
+            respond(stream);
+        });
+        let result = client(Target::plain(Address::Tcp("127.0.0.1".into(), port)));
+        server.join().expect("the expected request");
+        result
+    }
+
+    fn sends(reply: &'static str) -> impl FnOnce(TcpStream) + Send {
+        move |mut stream| stream.write_all(reply.as_bytes()).expect("sent")
+    }
+
+    fn answer(reply: &'static str) -> Result<String, ClientError> {
+        exchange(PING.into(), sends(reply), |it| {
+            it.connect()?.text(&["PING"])
+        })
+    }
+
+    #[test]
+    fn answers_of_each_kind() {
+        assert_eq!(answer("+PONG\r\n"), Ok("PONG".into()));
+        assert_eq!(answer("$5\r\na\r\nbc\r\n"), Ok("a\r\nbc".into()));
+        let refused = ClientError::Refused("ERR no".into());
+        assert_eq!(answer("-ERR no\r\n"), Err(refused));
+    }
+
+    #[test]
+    fn nonsense_is_an_error() {
+        assert!(matches!(answer("hello\r\n"), Err(ClientError::Garbled(_))));
+        assert!(matches!(answer(":1\r\n"), Err(ClientError::Garbled(_))));
+        assert!(matches!(answer("$5\r\nab"), Err(ClientError::Io(_))));
+    }
+
+    #[test]
+    fn a_pipeline_returns_error_replies_and_skips_pushes() {
+        let replies = exchange(
+            PING.repeat(2),
+            sends("-ERR no\r\n>1\r\n+push\r\n:2\r\n"),
+            |it| it.connect()?.pipeline(&[["PING"], ["PING"]]),
+        );
+        assert_eq!(
+            replies,
+            Ok(vec![Reply::Error(b"ERR no".to_vec()), Reply::Int(2)])
+        );
+    }
+
+    #[test]
+    fn a_rejected_login_is_an_error() {
+        let request = "*3\r\n$4\r\nAUTH\r\n$3\r\nann\r\n$1\r\nx\r\n".to_owned();
+        let result = exchange(request, sends("-WRONGPASS no\r\n"), |mut it| {
+            (it.user, it.password) = (Some("ann".into()), Some("x".into()));
+            it.connect()
+        });
+        assert!(matches!(result, Err(ClientError::Refused(text)) if text.contains("WRONGPASS")));
+    }
+
+    #[test]
+    fn the_timeout_covers_the_whole_reply() {
+        let trickle = |mut stream: TcpStream| {
+            while stream.write_all(b"+").is_ok() {
+                sleep(Duration::from_millis(10));
+            }
+        };
+        let result = exchange(PING.into(), trickle, |it| {
+            it.connect_within(Duration::from_millis(200))?
+                .call(&["PING"])
+        });
+        assert_eq!(result, Err(ClientError::Io("no answer in time".into())));
+    }
+
+    #[test]
+    fn the_size_of_a_reply_is_limited() {
+        let result = exchange(PING.into(), sends("$100\r\n0123456789"), |it| {
+            let mut connection = it.connect()?;
+            connection.set_reply_bytes_max(8);
+            connection.call(&["PING"])
+        });
+        assert!(matches!(result, Err(ClientError::Garbled(_))), "{result:?}");
+    }
+}

@@ -1,0 +1,153 @@
+//! Opening a connection and logging in.
+
+use crate::tls::Tls;
+use crate::{Address, ClientError, Connection, Reply, Stream};
+use socket2::{Domain, SockAddr, Socket, Type};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, ToSocketAddrs};
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
+
+/// Default timeout for connecting, and for each reply.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A server, and how one introduces oneself to it.
+#[derive(Clone, Debug)]
+pub struct Target {
+    pub address: Address,
+    /// For `AUTH`.
+    pub user: Option<String>,
+    /// For `AUTH`.
+    pub password: Option<String>,
+    /// For `SELECT`, if it is not 0.
+    pub database: u32,
+    /// Whether to speak RESP3.
+    pub resp3: bool,
+    /// How to secure it, if at all.
+    pub tls: Option<Tls>,
+}
+
+impl Target {
+    /// Without a password, database 0, RESP2.
+    pub fn plain(address: Address) -> Target {
+        Target {
+            address,
+            user: None,
+            password: None,
+            database: 0,
+            resp3: false,
+            tls: None,
+        }
+    }
+
+    pub fn at(&self, address: Address) -> Target {
+        Target {
+            address,
+            ..self.clone()
+        }
+    }
+
+    /// A connection that has introduced itself.
+    ///
+    /// # Errors
+    /// It does not come about, or the server refuses what it is told.
+    pub fn connect(&self) -> Result<Connection, ClientError> {
+        self.connect_within(TIMEOUT)
+    }
+
+    /// Like [`Target::connect`], with `timeout` for connecting and for each later reply.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] if the server rejects the login or the database.
+    pub fn connect_within(&self, timeout: Duration) -> Result<Connection, ClientError> {
+        let stream = self
+            .open(timeout)
+            .map_err(|e| ClientError::Io(format!("connecting to {}: {e}", self.address)))?;
+        let mut link = Connection::new(stream, timeout);
+        let mut introduce = |args: &[&str]| match link.call(args)? {
+            Reply::Error(text) => Err(ClientError::Refused(format!(
+                "{} to {}: {}",
+                args[0],
+                self.address,
+                String::from_utf8_lossy(&text)
+            ))),
+            _ => Ok(()),
+        };
+        let user = self.user.as_deref();
+        match &self.password {
+            Some(password) if self.resp3 => {
+                introduce(&["HELLO", "3", "AUTH", user.unwrap_or("default"), password])?
+            }
+            Some(password) => match user {
+                Some(user) => introduce(&["AUTH", user, password])?,
+                None => introduce(&["AUTH", password])?,
+            },
+            None if self.resp3 => introduce(&["HELLO", "3"])?,
+            None => {}
+        }
+        if self.database != 0 {
+            introduce(&["SELECT", &self.database.to_string()])?;
+        }
+        Ok(link)
+    }
+
+    fn open(&self, timeout: Duration) -> io::Result<Stream> {
+        match &self.address {
+            Address::Unix(path) => {
+                let stream = UnixStream::connect(path)?;
+                stream.set_read_timeout(Some(timeout))?;
+                stream.set_write_timeout(Some(timeout))?;
+                Ok(Stream::Unix(stream))
+            }
+            Address::Tcp(host, port) => {
+                let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+                for address in (host.as_str(), *port).to_socket_addrs()? {
+                    match tcp(address, timeout) {
+                        Ok(stream) => {
+                            return Ok(match &self.tls {
+                                None => Stream::Tcp(stream),
+                                Some(tls) => Stream::Tls(Box::new(tls.connect(host, stream)?)),
+                            });
+                        }
+                        Err(error) => last = error,
+                    }
+                }
+                Err(last)
+            }
+        }
+    }
+}
+
+/// Which of this machine's own addresses to connect from, once the ports of one are used up.
+static SOURCE: AtomicU8 = AtomicU8::new(0);
+
+fn tcp(address: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
+    loop {
+        let source = SOURCE.load(Ordering::Relaxed);
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        if source > 0 && address.ip() == Ipv4Addr::LOCALHOST {
+            let from = SocketAddr::from((Ipv4Addr::new(127, 0, 0, 1 + source), 0));
+            socket.bind(&from.into())?;
+        }
+        match socket.connect_timeout(&SockAddr::from(address), timeout) {
+            Err(error)
+                if error.kind() == io::ErrorKind::AddrNotAvailable
+                    && address.ip() == Ipv4Addr::LOCALHOST
+                    && source < 100 =>
+            {
+                let next = source + 1;
+                // Another thread may have been here already.
+                let _ = SOURCE.compare_exchange(source, next, Ordering::Relaxed, Ordering::Relaxed);
+            }
+            other => {
+                other?;
+                let stream: TcpStream = socket.into();
+                stream.set_nodelay(true)?;
+                stream.set_read_timeout(Some(timeout))?;
+                stream.set_write_timeout(Some(timeout))?;
+                return Ok(stream);
+            }
+        }
+    }
+}
