@@ -1,10 +1,10 @@
 //! What the commands of `holdfast` for running servers share: reading arguments, and how a server
 //! is named with its user, password and TLS.
 
-use holdfast_bench::net::{Address, Target};
-use holdfast_bench::tls::{Tls, TlsOptions};
+use crate::common::peer::Server;
+use holdfast_client::tls::{Tls, TlsOptions};
+use holdfast_client::{Address, Place, Target};
 use std::ffi::OsString;
-use std::fmt;
 
 /// Arguments in the forms `--name value`, `--name=value` and `word`.
 pub struct Arguments<I> {
@@ -64,29 +64,6 @@ impl<I: Iterator<Item = OsString>> Arguments<I> {
 fn text(arg: OsString) -> Result<String, String> {
     arg.into_string()
         .map_err(|arg| format!("'{}' is not valid UTF-8", arg.to_string_lossy()))
-}
-
-/// Where clients and other servers reach a server.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
-    pub host: String,
-    pub port: u16,
-}
-
-impl fmt::Display for Place {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.host.contains(':') {
-            true => write!(f, "[{}]:{}", self.host, self.port),
-            false => write!(f, "{}:{}", self.host, self.port),
-        }
-    }
-}
-
-/// A server, and how to authenticate to it.
-#[derive(Clone, Debug)]
-pub struct Server {
-    pub place: Place,
-    pub target: Target,
 }
 
 /// The options of one server as given: `--NAME`, `--NAME-user`, `--NAME-password`, `--NAME-tls`.

@@ -4,6 +4,7 @@
 use holdfast_modules as _;
 
 mod command_line;
+mod common;
 pub mod form;
 pub mod local_cluster;
 pub mod make_cluster;

@@ -4,16 +4,13 @@
 //! they may do so one after the other. So this command changes nothing: it says what clients will miss,
 //! and which node comes next. It verifies each restarted node before it names the next one.
 
-use crate::command_line::{Arguments, Place, Server, ServerOptions, TlsFiles};
-use crate::local_cluster::view::field;
-use crate::migrate::facts::keys_of;
-use crate::migrate::peer::{Peer, Trouble};
-use crate::migrate::screen::Screen;
-use crate::migrate::waits::{Stall, parse_timeout};
-use holdfast_bench::net::Address;
+use crate::command_line::{Arguments, ServerOptions, TlsFiles};
+use crate::common::peer::{Peer, Server, Trouble};
+use crate::common::screen::Screen;
+use crate::common::waits::{Stall, parse_timeout};
+use holdfast_client::{Info, NodeLine, Place, Reply};
 use holdfast_executor::config::durable_nodes;
 use holdfast_ids::SLOTS;
-use holdfast_resp::reply::Reply;
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::thread::sleep;
@@ -116,12 +113,12 @@ struct Node {
 }
 
 impl Node {
-    fn read(info: &str) -> Node {
-        let number = |name| field(info, name).and_then(|it| it.trim().parse::<u64>().ok());
+    fn read(info: &Info) -> Node {
+        let number = |name| info.number(name);
         let voters = number("durability_voters");
         Node {
             is_clustered: number("cluster_enabled") == Some(1),
-            leads: field(info, "durability_office") == Some("leader"),
+            leads: info.get("durability_office") == Some("leader"),
             is_complete: voters.is_some() && number("durability_voters_reachable") == voters,
         }
     }
@@ -154,8 +151,8 @@ fn next(nodes: &[Option<Node>]) -> Step {
 fn lead_over(options: &Options) -> Result<(), String> {
     let mut first = Peer::new(options.node.clone());
     let failed = |trouble: Trouble| format!("{}: {trouble}", options.node.place);
-    let info = first.text(&["INFO"]).map_err(failed)?;
-    if field(&info, "durability_mode") != Some("quorum") {
+    let info = first.info(&["INFO"]).map_err(failed)?;
+    if info.get("durability_mode") != Some("quorum") {
         return Err(format!(
             "{} is not durable. See 'holdfast make-durable --help'",
             options.node.place
@@ -163,12 +160,7 @@ fn lead_over(options: &Options) -> Result<(), String> {
     }
     let places = places(&mut first, &options.node.place).map_err(failed)?;
     let mut peers: Vec<Peer> = (places.into_iter())
-        .map(|place| {
-            let mut server = options.node.clone();
-            server.target.address = Address::Tcp(place.host.clone(), place.port);
-            server.place = place;
-            Peer::new(server)
-        })
+        .map(|place| Peer::new(Server::at(place, &options.node.target)))
         .collect();
     reach_all(&mut peers, REACH_TIMEOUT.min(options.timeout))?;
     let mut screen = Screen::new();
@@ -183,10 +175,10 @@ fn lead_over(options: &Options) -> Result<(), String> {
     let mut expected = Expected::default();
     let (mut said, mut stall) = (Step::Wait, Stall::new());
     loop {
-        let answers: Vec<Result<String, Trouble>> = (peers.iter_mut())
-            .map(|peer| peer.call(&["PING"]).and_then(|_| peer.text(&["INFO"])))
+        let answers: Vec<Result<Info, Trouble>> = (peers.iter_mut())
+            .map(|peer| peer.call(&["PING"]).and_then(|_| peer.info(&["INFO"])))
             .collect();
-        let answered = || answers.iter().map(|answer| answer.as_deref().ok());
+        let answered = || answers.iter().map(|answer| answer.as_ref().ok());
         answered().flatten().for_each(|info| expected.learn(info));
         for (peer, info) in peers.iter_mut().zip(answered()) {
             info.map_or(Ok(()), |info| expected.check(peer, info))?;
@@ -242,7 +234,7 @@ fn lead_over(options: &Options) -> Result<(), String> {
 fn reach_all(peers: &mut [Peer], timeout: Duration) -> Result<(), String> {
     let deadline = Instant::now() + timeout;
     for peer in peers {
-        while let Err(trouble) = peer.text(&["INFO", "server"]) {
+        while let Err(trouble) = peer.info(&["INFO", "server"]) {
             if Instant::now() > deadline {
                 return Err(format!(
                     "{}: {trouble}. All nodes must be up before one is restarted",
@@ -265,22 +257,22 @@ struct Expected {
 }
 
 impl Expected {
-    fn learn(&mut self, info: &str) {
-        let last_db = info.lines().filter_map(keys_of).map(|(db, _)| db).max();
+    fn learn(&mut self, info: &Info) {
+        let last_db = info.keyspace().into_keys().max();
         self.last_db = self.last_db.max(last_db.unwrap_or(0));
         let node = Node::read(info);
         if self.shard.is_none() && node.leads && !node.is_clustered {
-            self.shard = field(info, "durability_shard").map(str::to_owned);
+            self.shard = info.get("durability_shard").map(str::to_owned);
         }
     }
 
     /// # Errors
     /// The node does not serve all data of the durable server.
-    fn check(&self, peer: &mut Peer, info: &str) -> Result<(), String> {
+    fn check(&self, peer: &mut Peer, info: &Info) -> Result<(), String> {
         let (place, node) = (peer.place.clone(), Node::read(info));
-        let shard = field(info, "durability_shard");
+        let shard = info.get("durability_shard");
         let is_another = node.leads && self.shard.is_some() && shard != self.shard.as_deref();
-        if is_another || field(info, "durability_mode") != Some("quorum") {
+        if is_another || info.get("durability_mode") != Some("quorum") {
             return Err(format!(
                 "{place} does not have the durable server's data. Restart it with its former \
                  directory and 'durability quorum'"
@@ -309,9 +301,9 @@ impl Expected {
 /// A node does not see all slots served.
 fn serve_slots(peers: &mut [Peer]) -> Result<(), Trouble> {
     for peer in peers {
-        let info = peer.text(&["CLUSTER", "INFO"])?;
-        let state = field(&info, "cluster_state").unwrap_or_default();
-        let slots = field(&info, "cluster_slots_assigned").unwrap_or_default();
+        let info = peer.info(&["CLUSTER", "INFO"])?;
+        let state = info.get("cluster_state").unwrap_or_default();
+        let slots = info.get("cluster_slots_assigned").unwrap_or_default();
         if state != "ok" || slots != SLOTS.to_string() {
             let text = format!("{} has the state {state} and {slots} slots", peer.place);
             return Err(Trouble::Refused(text));
@@ -332,25 +324,14 @@ fn places(peer: &mut Peer, own: &Place) -> Result<Vec<Place>, Trouble> {
         return Ok(listed.into_iter().map(place).collect());
     }
     // It runs alone, or was restarted without the list.
-    let nodes = match peer.text(&["CLUSTER", "NODES"]) {
-        Err(Trouble::Refused(_)) => String::new(),
+    let nodes = match peer.cluster_nodes() {
+        Err(Trouble::Refused(_)) => Vec::new(),
         nodes => nodes?,
     };
-    let mut places: Vec<Place> = nodes.lines().filter_map(place_of).collect();
+    let others = nodes.iter().filter(|node| !node.has("myself"));
+    let mut places: Vec<Place> = others.filter_map(NodeLine::place).collect();
     places.push(own.clone());
     Ok(places)
-}
-
-/// The place of another node from a line of `CLUSTER NODES`.
-fn place_of(line: &str) -> Option<Place> {
-    let mut words = line.split(' ').skip(1);
-    let (place, flags) = (words.next()?, words.next()?);
-    let (host, port) = place.split('@').next()?.rsplit_once(':')?;
-    let is_other = !flags.split(',').any(|flag| flag == "myself");
-    is_other.then_some(Place {
-        host: host.to_owned(),
-        port: port.parse().ok()?,
-    })
 }
 
 /// What clients of the cluster will not find, and what to do about it.
@@ -406,9 +387,9 @@ fn value<'a>(reply: &'a Reply, name: &str) -> Option<&'a Reply> {
 /// A server that ran alone has yet to take the slots of its keys.
 fn own_slots(peers: &mut [Peer]) -> Result<(), Trouble> {
     let [only] = peers else { return Ok(()) };
-    let info = only.text(&["CLUSTER", "INFO"])?;
-    let is_free = field(&info, "cluster_slots_assigned") == Some("0");
-    match is_free && field(&info, "cluster_known_nodes") == Some("1") {
+    let info = only.info(&["CLUSTER", "INFO"])?;
+    let is_free = info.get("cluster_slots_assigned") == Some("0");
+    match is_free && info.get("cluster_known_nodes") == Some("1") {
         true => (only.call(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"])).map(drop),
         false => Ok(()),
     }
@@ -444,16 +425,5 @@ mod tests {
             is_complete: false,
         };
         assert_eq!(next(&[Some(behind), new, old]), Step::Wait);
-    }
-
-    #[test]
-    fn other_nodes_are_found_in_a_cluster() {
-        let line = "07c3 127.0.0.1:30004@31004,host slave e7d1 0 1426238317239 4 connected";
-        let place = place_of(line).map(|place| place.to_string());
-        assert_eq!(place.as_deref(), Some("127.0.0.1:30004"));
-        assert_eq!(
-            place_of("07c3 :30004@31004 myself,master - 0 0 1 connected"),
-            None
-        );
     }
 }

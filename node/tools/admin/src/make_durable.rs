@@ -8,11 +8,11 @@ mod helper;
 mod in_use;
 mod old_files;
 
-use crate::local_cluster::process;
-use crate::migrate::bytes;
-use crate::migrate::facts::{Facts, Link, Role};
-use crate::migrate::peer::Trouble;
-use crate::migrate::waits::{CopyWatch, STALL_TIMEOUT};
+use crate::common::facts::{Facts, Link, Role};
+use crate::common::peer::Trouble;
+use crate::common::process;
+use crate::common::screen::bytes;
+use crate::common::waits::{CopyWatch, STALL_TIMEOUT};
 use helper::{Credentials, Helper, POLL};
 use holdfast_executor::config;
 use holdfast_executor::config::Config;

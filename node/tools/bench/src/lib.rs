@@ -11,7 +11,6 @@
 pub mod app;
 pub mod chart;
 mod clockwork;
-pub mod cluster;
 pub mod compare;
 mod connection;
 pub mod histogram;
@@ -29,8 +28,9 @@ pub mod sizes;
 pub mod skim;
 pub mod tally;
 pub mod template;
-pub mod tls;
 mod worker;
+
+pub use holdfast_client::tls;
 
 /// Why a run came to nothing, for the user.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,5 +40,11 @@ pub struct Failure(String);
 impl Failure {
     pub fn new(text: impl Into<String>) -> Failure {
         Failure(text.into())
+    }
+}
+
+impl From<holdfast_client::ClientError> for Failure {
+    fn from(error: holdfast_client::ClientError) -> Failure {
+        Failure(error.to_string())
     }
 }

@@ -6,11 +6,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::Failure;
-use crate::cluster::Topology;
 use crate::net::{self, Link};
 use crate::plan::{Load, Pace, Plan, Until};
 use crate::tally::Tally;
 use crate::worker::{PUBLISH_NANOS, Shared, Worker};
+use holdfast_client::cluster::Topology;
 
 /// How often whoever watches is told.
 const TICK: Duration = Duration::from_nanos(PUBLISH_NANOS);

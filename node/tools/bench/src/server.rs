@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
-use holdfast_resp::reply::Reply;
+use holdfast_client::{Info, Reply};
 
 use crate::Failure;
 use crate::net::Target;
@@ -45,21 +45,17 @@ impl Identity {
     }
 
     fn read(info: &str) -> Identity {
-        let field = |name: &str| {
-            info.lines()
-                .find_map(|l| l.strip_prefix(name)?.strip_prefix(':'))
-                .map(str::trim)
-        };
+        let info = Info::from(info);
         let name = [
             ("holdfast", "holdfast_version"),
             ("valkey", "valkey_version"),
             ("redis", "redis_version"),
         ]
         .iter()
-        .find_map(|(name, version)| Some(format!("{name} {}", field(version)?)));
+        .find_map(|(name, version)| Some(format!("{name} {}", info.get(version)?)));
         Identity {
             name: name.unwrap_or_else(|| "server".to_owned()),
-            pid: field("process_id").and_then(|p| p.parse().ok()),
+            pid: info.get("process_id").and_then(|p| p.parse().ok()),
         }
     }
 }

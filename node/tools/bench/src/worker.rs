@@ -16,7 +16,6 @@ use rustix::time::Timespec;
 
 use crate::Failure;
 use crate::clockwork::Clockwork;
-use crate::cluster::{self, Redirection, Topology};
 use crate::connection::{Connection, Waiting};
 use crate::net::Address;
 use crate::plan::{Pace, Plan, Ready, Until};
@@ -24,6 +23,7 @@ use crate::random::{KeyNumbers, Numbers};
 use crate::skim::Outcome;
 use crate::tally::Tally;
 use crate::template::Maker;
+use holdfast_client::cluster::{self, Redirection, Topology};
 
 /// How often what was counted is handed over.
 pub(crate) const PUBLISH_NANOS: u64 = 100_000_000;

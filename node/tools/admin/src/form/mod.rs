@@ -1,18 +1,15 @@
 //! `holdfast form`: makes one cluster of nodes that run.
 //!
-//! [`steps`] does the work, also for `holdfast local-cluster`.
+//! [`formation`] does the work, also for `holdfast local-cluster`.
 
 mod options;
-pub(crate) mod steps;
 
-use crate::local_cluster::Failure;
-use crate::local_cluster::plan::Part;
-use crate::migrate::peer::Peer;
+use crate::common::formation::{self, Failure, Node, Part, Watch};
+use crate::common::peer::Peer;
 use options::{Options, Request};
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Instant;
-use steps::{Node, Watch};
 
 /// Runs the command with the arguments behind `form`.
 ///
@@ -59,7 +56,7 @@ fn form(options: Options) -> Result<(), Failure> {
         part: Part::Witness,
     };
     let mut nodes: Vec<Node> = options.nodes.into_iter().map(unknown).collect();
-    steps::await_all(&mut nodes, &mut watch)?;
+    formation::await_all(&mut nodes, &mut watch)?;
     let (mut data, mut witnesses) = (Vec::new(), Vec::new());
     for mut node in nodes {
         match is_witness(&mut node.peer).map_err(Failure::Said)? {
@@ -77,8 +74,8 @@ fn form(options: Options) -> Result<(), Failure> {
     }
     let first = data[0].peer.place.clone();
     data.extend(witnesses);
-    steps::form(&mut data, shards, &mut watch)?;
-    steps::await_state(&mut data, &mut watch)?;
+    formation::form(&mut data, shards, &mut watch)?;
+    formation::await_state(&mut data, &mut watch)?;
     let (host, port) = (&first.host, first.port);
     watch.step(&format!("ready: valkey-cli -c -h {host} -p {port}"));
     Ok(())

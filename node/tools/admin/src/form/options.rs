@@ -1,7 +1,8 @@
 //! The command line of `holdfast form`.
 
-use crate::command_line::{Arguments, Place, Server, TlsFiles};
-use holdfast_bench::net::{Address, Target};
+use crate::command_line::{Arguments, TlsFiles};
+use crate::common::peer::Server;
+use holdfast_client::{Address, Place, Target};
 use std::ffi::OsString;
 
 /// What `holdfast form --help` prints.

@@ -1,23 +1,18 @@
 //! Forming the cluster, and waiting until it is well: only public commands, as an operator would type them.
 
-use holdfast_bench::net::{Address, Target};
+use holdfast_client::{ClientError, Connection, Place};
 use holdfast_engine::key_slot;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::client::{Client, ClientError};
+use super::LocalCluster;
+use super::node::{connect, target};
 use super::options::Durability;
-use super::plan::{NodePlan, Part};
-use super::view;
-use super::{Failure, LocalCluster};
-use crate::command_line::{Place, Server};
-use crate::form::steps;
-use crate::migrate::peer::Peer;
-
-/// Bounds each single wait for a node's answer.
-const PATIENCE: Duration = Duration::from_secs(10);
+use super::plan::NodePlan;
+use crate::common::formation::{self, Failure, Part, ranges};
+use crate::common::peer::{Peer, Server};
 
 /// Bounds each step of forming.
 pub const STEP_MAX: Duration = Duration::from_secs(60);
@@ -32,8 +27,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub fn form(cluster: &mut LocalCluster) -> Result<(), Failure> {
     let mut clients = connect_all(cluster)?;
     let plans = cluster.places.iter().map(|place| &place.plan);
-    let mut nodes: Vec<steps::Node> = plans.map(node_of).collect();
-    let formed = steps::form(&mut nodes, cluster.shape.shards, cluster);
+    let mut nodes: Vec<formation::Node> = plans.map(node_of).collect();
+    let formed = formation::form(&mut nodes, cluster.shape.shards, cluster);
     formed.map_err(|failure| match failure {
         Failure::Said(why) => Failure::Said(format!("{why}; {}", cluster.where_logs_are())),
         other => other,
@@ -41,20 +36,17 @@ pub fn form(cluster: &mut LocalCluster) -> Result<(), Failure> {
     wait_until_well(cluster, &mut clients, STEP_MAX)
 }
 
-fn node_of(plan: &NodePlan) -> steps::Node {
+fn node_of(plan: &NodePlan) -> formation::Node {
     let (host, port) = (Ipv4Addr::LOCALHOST.to_string(), plan.port);
-    let target = Target {
-        password: Some(plan.password()).filter(|password| !password.is_empty()),
-        ..Target::plain(Address::Tcp(host.clone(), port))
-    };
+    let target = target(plan);
     let place = Place { host, port };
-    steps::Node {
+    formation::Node {
         peer: Peer::new(Server { place, target }),
         part: plan.part,
     }
 }
 
-impl steps::Watch for LocalCluster {
+impl formation::Watch for LocalCluster {
     fn check(&mut self) -> Result<(), Failure> {
         self.check_all_running()
     }
@@ -79,17 +71,7 @@ pub fn come_back(cluster: &mut LocalCluster) -> Result<(), Failure> {
     }
 }
 
-/// Connects to a node, and logs in if it has a password.
-pub fn connect(node: &NodePlan) -> Result<Client, ClientError> {
-    let mut client = Client::connect(node.port, PATIENCE)?;
-    let password = node.password();
-    if !password.is_empty() {
-        client.call(&["AUTH", &password])?;
-    }
-    Ok(client)
-}
-
-type Clients = Vec<(u16, Client)>;
+type Clients = Vec<(u16, Connection)>;
 
 /// A node that reads a large data set answers `LOADING` until it is done, and one that has just started
 /// refuses connections.
@@ -102,7 +84,7 @@ fn connect_all(cluster: &mut LocalCluster) -> Result<Clients, Failure> {
         let mut connected = None;
         wait(cluster, "all nodes to answer", || {
             let answers = connect(&node).and_then(|mut client| {
-                client.call(&["PING"])?;
+                client.query(&["PING"])?;
                 connected = Some(client);
                 Ok(())
             });
@@ -158,8 +140,8 @@ enum Health {
     Ill(String),
 }
 
-fn data_node_is_well(client: &mut Client, quorum: bool) -> Result<Health, ClientError> {
-    let nodes = view::nodes(client)?;
+fn data_node_is_well(client: &mut Connection, quorum: bool) -> Result<Health, ClientError> {
+    let nodes = client.cluster_nodes()?;
     let Some(own) = nodes.iter().find(|node| node.has("myself")) else {
         return Ok(Health::Ill("CLUSTER NODES without the node itself".into()));
     };
@@ -170,14 +152,14 @@ fn data_node_is_well(client: &mut Client, quorum: bool) -> Result<Health, Client
     let silent: Vec<String> = with_slots
         .clone()
         .filter(|node| !node.is_well())
-        .map(|node| format!("{} with slots {}", node.name(), view::ranges(&node.slots)))
+        .map(|node| format!("{} with slots {}", node.name(), ranges(&node.slots)))
         .collect();
     if !silent.is_empty() {
         let why = format!("no answer from {}", silent.join(", "));
         return Ok(Health::Ill(why));
     }
-    let info = client.text(&["CLUSTER", "INFO"])?;
-    let field = |name| view::field(&info, name).unwrap_or("missing");
+    let info = client.cluster_info()?;
+    let field = |name| info.get(name).unwrap_or("missing");
     let (state, assigned) = (field("cluster_state"), field("cluster_slots_assigned"));
     if state != "ok" {
         let why = format!("cluster_state {state}, {assigned} of 16384 slots have an owner");
@@ -189,7 +171,7 @@ fn data_node_is_well(client: &mut Client, quorum: bool) -> Result<Health, Client
         && quorum
     {
         // Only who leads, and holds a lease, answers for a key.
-        match client.call(&["EXISTS", &key_in(*slot)]) {
+        match client.query(&["EXISTS", &key_in(*slot)]) {
             Ok(_) => {}
             Err(ClientError::Refused(text)) => return Ok(Health::Ill(text)),
             Err(error) => return Err(error),
@@ -203,14 +185,6 @@ fn key_in(slot: u16) -> String {
     let mut keys = (0u32..).map(|n| n.to_string());
     keys.find(|key| key_slot(key.as_bytes()) == slot)
         .unwrap_or_default()
-}
-
-/// How many voters the node's shard has, by `INFO durability`.
-pub fn voters_of(client: &mut Client) -> Result<u16, ClientError> {
-    let info = client.text(&["INFO", "durability"])?;
-    Ok(view::field(&info, "durability_voters")
-        .and_then(|v| v.parse().ok())
-        .unwrap_or(0))
 }
 
 fn wait(

@@ -9,13 +9,12 @@
 //! This module owns the children's processes and the folder's shape file. What the nodes keep in their
 //! folders is theirs.
 
-pub(crate) mod client;
 mod form;
+mod node;
 mod options;
-pub(crate) mod plan;
-pub(crate) mod process;
+mod plan;
 mod server;
-pub(crate) mod view;
+mod view;
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -27,9 +26,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use crate::common::formation::Failure;
+use crate::common::process::{self, Process};
 use options::{Durability, Kind, Options, Request};
 use plan::{NodePlan, Shape};
-use process::Process;
 
 /// How long a node has to end after it was asked to.
 const STOP_PATIENCE: Duration = Duration::from_secs(10);
@@ -46,19 +46,6 @@ const STEADY: Duration = Duration::from_secs(30);
 
 /// How often the children and the signals are looked at.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Why the command ends before its time.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
-    /// Ctrl-C, or asked to by SIGTERM.
-    #[error("interrupted")]
-    Interrupted,
-    /// A node has ended, or cannot be started.
-    #[error("{0}")]
-    Ended(String),
-    #[error("{0}")]
-    Said(String),
-}
 
 /// Runs `holdfast local-cluster` with the arguments behind it until it is interrupted.
 ///
@@ -365,9 +352,8 @@ impl LocalCluster {
         place.told = false;
         // The file is written when it is started.
         place.blank = self.formed && !place.plan.config_file().exists();
-        place.process = Some(
-            process::start(&self.shape, &place.plan).map_err(|e| Failure::Said(e.to_string()))?,
-        );
+        place.process =
+            Some(node::start(&self.shape, &place.plan).map_err(|e| Failure::Said(e.to_string()))?);
         Ok(())
     }
 
@@ -390,7 +376,7 @@ impl LocalCluster {
                     "the node on port {} {how}; it said last (all of it is in {}):\n{}",
                     place.plan.port,
                     place.plan.log_file().display(),
-                    process::last_words(&place.plan)
+                    node::last_words(&place.plan)
                 )));
             }
         }
@@ -410,7 +396,7 @@ impl LocalCluster {
                 let mut what = format!("the node on port {port} {how}");
                 if !killed && !place.told {
                     what.push_str("; it said last:\n");
-                    what.push_str(&process::last_words(&place.plan));
+                    what.push_str(&node::last_words(&place.plan));
                     what.push_str("           all of it is in ");
                     what.push_str(&place.plan.log_file().to_string_lossy());
                 }
@@ -460,7 +446,7 @@ impl LocalCluster {
         let (mut known, mut lost) = (None, Vec::new());
         for place in &self.places {
             let port = place.plan.port;
-            let nodes = form::connect(&place.plan).and_then(|mut client| view::nodes(&mut client));
+            let nodes = node::connect(&place.plan).and_then(|mut client| client.cluster_nodes());
             match nodes {
                 Ok(nodes) if nodes.len() > 1 && port != new.port => {
                     known = known.or(Some((port, nodes)));
@@ -503,8 +489,8 @@ impl LocalCluster {
         let data: Vec<&NodePlan> = plans.filter(|n| n.part.shard() == Some(shard)).collect();
         // One that was rebuilt needs no others.
         let serves = |node: &NodePlan| {
-            let info = form::connect(node).and_then(|mut c| c.text(&["INFO", "durability"]));
-            info.is_ok_and(|info| view::field(&info, "durability_lease") == Some("valid"))
+            let info = node::connect(node).and_then(|mut c| c.info("durability"));
+            info.is_ok_and(|info| info.get("durability_lease") == Some("valid"))
         };
         let mut left = data.iter().filter(|n| !lost.contains(&n.port));
         if left.any(|node| serves(node)) {
@@ -521,8 +507,8 @@ impl LocalCluster {
         let (mut members, mut known) = (Vec::new(), Vec::new());
         for place in &self.places {
             let pid = place.process.as_ref().map_or(0, Process::pid);
-            let member = form::connect(&place.plan).and_then(|mut client| {
-                let nodes = view::nodes(&mut client)?;
+            let member = node::connect(&place.plan).and_then(|mut client| {
+                let nodes = client.cluster_nodes()?;
                 let member = view::member(&mut client, &nodes, &place.plan, pid)?;
                 // A node that is new knows only itself.
                 if nodes.len() > known.len() {

@@ -3,18 +3,16 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use holdfast_raft_log::disk::sync_names;
 
 use super::options::{Durability, Kind, Options};
+use crate::common::formation::Part;
 use holdfast_executor::config;
 
 /// The file in `--dir` that holds the shape.
 pub const SHAPE_FILE: &str = "local-cluster.conf";
-
-const SLOTS: u32 = 16384;
 
 /// Valkey's rule for the port of the cluster bus, which Holdfast keeps.
 pub const BUS_PORT_OFFSET: u16 = 10_000;
@@ -35,33 +33,6 @@ pub struct Shape {
     pub port: u16,
     /// When a write is acknowledged.
     pub durability: Durability,
-}
-
-/// What a node is started as. Who is primary later on is the shard's own business.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
-    /// The first data node of shard number `shard`, which gets its slots.
-    Primary {
-        /// Counted from 0.
-        shard: u16,
-    },
-    /// A further data node of shard number `shard`.
-    Replica {
-        /// Counted from 0.
-        shard: u16,
-    },
-    /// A voter of every shard, without data.
-    Witness,
-}
-
-impl Part {
-    /// The shard that it votes in; `None` is every one.
-    pub fn shard(self) -> Option<u16> {
-        match self {
-            Part::Primary { shard } | Part::Replica { shard } => Some(shard),
-            Part::Witness => None,
-        }
-    }
 }
 
 /// One node to run.
@@ -91,13 +62,6 @@ impl NodePlan {
         let config = config::from_args(&[self.config_file().to_string_lossy()]);
         config.map_or_else(|_| String::new(), |c| c.get("requirepass").to_owned())
     }
-}
-
-/// The slots of shard number `shard`, shared out as evenly as `valkey-cli --cluster create` does it.
-pub fn shared_out(shard: u16, shards: u16) -> RangeInclusive<u16> {
-    let shards = u32::from(shards);
-    let at = |i: u32| ((2 * i * SLOTS + shards) / (2 * shards)) as u16;
-    at(shard.into())..=at(u32::from(shard) + 1) - 1
 }
 
 impl Shape {
@@ -444,19 +408,6 @@ pub fn settle(found: Option<&Found>, options: &Options) -> Result<Shape, String>
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn every_slot_has_one_shard() {
-        for shards in [1, 2, 3, 5, 7, 100, 256] {
-            let mut next = 0u32;
-            for shard in 0..shards {
-                let slots = shared_out(shard, shards);
-                assert_eq!(u32::from(*slots.start()), next);
-                next = u32::from(*slots.end()) + 1;
-            }
-            assert_eq!(next, SLOTS);
-        }
-    }
 
     #[test]
     fn ports_follow_each_other() {

@@ -3,19 +3,21 @@
 
 use std::io::Write;
 
-use super::client::ClientError;
-use super::plan::{NodePlan, Part, SENTINEL_PORT_OFFSET};
-use super::process::Process;
-use super::view::{self, Role};
-use super::{Failure, LocalCluster, form};
+use super::node::connect;
+use super::plan::{NodePlan, SENTINEL_PORT_OFFSET};
+use super::view::Role;
+use super::{LocalCluster, form};
+use crate::common::formation::{Failure, Part};
+use crate::common::process::Process;
+use holdfast_client::ClientError;
 
 /// What a node says that it is. A witness has no data, and is not asked.
 fn role_of(node: &NodePlan) -> Result<Role, ClientError> {
     if node.part == Part::Witness {
         return Ok(Role::Witness);
     }
-    let info = form::connect(node)?.text(&["INFO", "replication"])?;
-    Ok(match view::field(&info, "role") {
+    let info = connect(node)?.info("replication")?;
+    Ok(match info.get("role") {
         Some("master") => Role::Primary,
         _ => Role::Replica,
     })
@@ -23,16 +25,19 @@ fn role_of(node: &NodePlan) -> Result<Role, ClientError> {
 
 /// Why the server is not complete. `nodes`: all of them.
 fn lack(nodes: &[NodePlan]) -> Result<Option<String>, ClientError> {
-    let voters = nodes.len();
+    let voters = nodes.len() as u64;
     let mut has = 0;
     for node in nodes.iter().filter(|node| node.part != Part::Witness) {
         if role_of(node)? != Role::Primary {
             continue;
         }
-        let mut client = form::connect(node)?;
-        has = usize::from(form::voters_of(&mut client)?);
+        let mut client = connect(node)?;
+        has = client
+            .info("durability")?
+            .number("durability_voters")
+            .unwrap_or(0);
         // It answers once the server has it as its primary.
-        if has == voters && client.call(&["EXISTS", "k"]).is_ok() {
+        if has == voters && client.query(&["EXISTS", "k"]).is_ok() {
             return Ok(None);
         }
     }

@@ -1,7 +1,8 @@
 //! What the running nodes say about the cluster, and how it is drawn.
 
-use super::client::{Client, ClientError};
-use super::plan::{NodePlan, Part};
+use super::plan::NodePlan;
+use crate::common::formation::{Part, ranges};
+use holdfast_client::{ClientError, Connection, Info, NodeLine};
 
 /// What a node is at the moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,86 +26,6 @@ impl Role {
     }
 }
 
-/// One line of `CLUSTER NODES`, as far as it matters here.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeLine {
-    /// 40 hexadecimal digits.
-    pub id: String,
-    /// Where it listens for clients, `127.0.0.1:7000`.
-    pub address: String,
-    /// Its port for other nodes.
-    pub bus_port: u16,
-    /// `myself`, `master`, `slave`, `fail?` and so on.
-    pub flags: Vec<String>,
-    /// Id of its primary, if it is a replica.
-    pub primary: Option<String>,
-    /// Whether the link to it stands (a node's link to itself always does).
-    pub connected: bool,
-    /// First and last of each range of slots; ranges on the move are left out.
-    pub slots: Vec<(u16, u16)>,
-}
-
-impl NodeLine {
-    fn parse(line: &str) -> Option<NodeLine> {
-        let mut fields = line.split_ascii_whitespace();
-        let id = fields.next()?.to_owned();
-        // `127.0.0.1:7000@17000,hostname`
-        let (address, rest) = fields.next()?.split_once('@')?;
-        let bus_port = rest.split(',').next()?.parse().ok()?;
-        let address = address.to_owned();
-        let flags = fields.next()?.split(',').map(str::to_owned).collect();
-        let primary = fields.next().filter(|id| *id != "-").map(str::to_owned);
-        let connected = fields.nth(3)? == "connected";
-        let slots = fields
-            .filter_map(|range| {
-                let (first, last) = range.split_once('-').unwrap_or((range, range));
-                Some((first.parse().ok()?, last.parse().ok()?))
-            })
-            .collect();
-        Some(NodeLine {
-            id,
-            address,
-            bus_port,
-            flags,
-            primary,
-            connected,
-            slots,
-        })
-    }
-
-    /// Whether the node has this flag.
-    pub fn has(&self, flag: &str) -> bool {
-        self.flags.iter().any(|f| f == flag)
-    }
-
-    /// Where it listens, or its id if nobody knows that.
-    pub fn name(&self) -> &str {
-        match self.has("noaddr") {
-            true => &self.id,
-            false => &self.address,
-        }
-    }
-
-    /// Whether the node that was asked sees this one well.
-    pub fn is_well(&self) -> bool {
-        let ill = ["fail", "fail?", "handshake", "noaddr"];
-        !ill.iter().any(|flag| self.has(flag)) && (self.connected || self.has("myself"))
-    }
-}
-
-/// All nodes that `client`'s node knows.
-///
-/// # Errors
-/// [`ClientError`]
-pub fn nodes(client: &mut Client) -> Result<Vec<NodeLine>, ClientError> {
-    Ok(parse_nodes(&client.text(&["CLUSTER", "NODES"])?))
-}
-
-/// The lines of `CLUSTER NODES`.
-pub fn parse_nodes(text: &str) -> Vec<NodeLine> {
-    text.lines().filter_map(NodeLine::parse).collect()
-}
-
 /// The id of the lost node that had this port, if `nodes` tell it. It is listed without an address
 /// once the others have found a new one there.
 pub fn lost_id(nodes: &[NodeLine], port: u16) -> Option<&str> {
@@ -113,12 +34,6 @@ pub fn lost_id(nodes: &[NodeLine], port: u16) -> Option<&str> {
     let mut nowhere = nodes.iter().filter(|n| n.has("noaddr"));
     let only = nowhere.next().filter(|_| nowhere.next().is_none());
     lost.or(only).map(|node| node.id.as_str())
-}
-
-/// The value of one line `field:value` of an `INFO`-like text.
-pub fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    text.lines()
-        .find_map(|line| line.trim_end().strip_prefix(name)?.strip_prefix(':'))
 }
 
 /// A node as it is reported to the user.
@@ -145,7 +60,7 @@ pub struct Member {
 /// # Errors
 /// [`ClientError`]
 pub fn member(
-    client: &mut Client,
+    client: &mut Connection,
     all: &[NodeLine],
     plan: &NodePlan,
     pid: u32,
@@ -172,16 +87,17 @@ pub fn member(
         port: plan.port,
         pid,
         slots: own.slots.clone(),
-        voters: voters(&client.text(&["INFO", "durability"])?),
+        voters: voters(&client.info("durability")?),
     })
 }
 
 /// The ids of the voters that `INFO durability` lists.
-fn voters(info: &str) -> Vec<String> {
-    let members = info.lines().filter(|l| l.starts_with("durability_member"));
-    let voters = members.filter(|l| !l.contains(",role=learner,"));
-    let id = |line: &str| Some(line.split_once(":id=")?.1.split_once(',')?.0.to_owned());
-    voters.filter_map(id).collect()
+fn voters(info: &Info) -> Vec<String> {
+    let members = info.records("durability_member").map(|(_, member)| member);
+    let voters = members.filter(|member| member.get("role") != Some(&"learner"));
+    voters
+        .filter_map(|member| Some((*member.get("id")?).to_owned()))
+        .collect()
 }
 
 /// `{"nodes":[…]}` on one line.
@@ -208,15 +124,6 @@ pub fn json(members: &[Member]) -> String {
 
 /// Cells of the map in a row; each stands for 256 slots.
 const CELLS: u16 = 64;
-
-/// As `CLUSTER NODES` has them: `0-99 105`.
-pub fn ranges(slots: &[(u16, u16)]) -> String {
-    let ranges = slots.iter().map(|(first, last)| match first == last {
-        true => first.to_string(),
-        false => format!("{first}-{last}"),
-    });
-    ranges.collect::<Vec<String>>().join(" ")
-}
 
 /// A row of the map: `full` and `part` stand for cells that have all or some of their slots here.
 fn bar(slots: &[(u16, u16)], full: char, part: char) -> String {
@@ -313,21 +220,6 @@ pub fn draw(members: &[Member], known: &[NodeLine]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_line_of_cluster_nodes() {
-        let line = "07c3 127.0.0.1:7000@17000,,shard-id=ab myself,master - 0 1426238317239 2 connected 0-99 105 [93->-ef]";
-        let node = NodeLine::parse(line).expect("a node");
-        assert_eq!((&*node.id, &*node.address), ("07c3", "127.0.0.1:7000"));
-        assert!(node.has("myself") && node.has("master") && node.is_well());
-        assert_eq!(node.primary, None);
-        assert_eq!(node.slots, [(0, 99), (105, 105)]);
-        let line = "e7d1 127.0.0.1:7001@17001 slave,fail? 07c3 0 1426238316232 2 connected";
-        let node = NodeLine::parse(line).expect("a node");
-        assert_eq!(node.primary.as_deref(), Some("07c3"));
-        assert!(!node.is_well());
-        assert_eq!(NodeLine::parse("too short"), None);
-    }
 
     #[test]
     fn a_lost_node_is_found_by_its_port_or_as_the_only_one_without_an_address() {
@@ -437,13 +329,6 @@ mod tests {
         let info = "durability_member:yes\r\ndurability_member0:id=ab,role=data,matched=7\r\n\
                     durability_member1:id=cd,role=learner,matched=-\r\n\
                     durability_member2:id=ef,role=witness,matched=7,silent_ms=3\r\n";
-        assert_eq!(voters(info), ["ab", "ef"]);
-    }
-
-    #[test]
-    fn info_fields() {
-        let text = "# Durability\r\nmode:quorum\r\nmode_x:1\r\n";
-        assert_eq!(field(text, "mode"), Some("quorum"));
-        assert_eq!(field(text, "mod"), None);
+        assert_eq!(voters(&info.into()), ["ab", "ef"]);
     }
 }

@@ -3,12 +3,11 @@
 //! Other users of the machine can reach their loopback ports, so they require a random password.
 //! That is passed in a private file: command lines are visible to all users.
 
-use crate::command_line::{Place, Server};
-use crate::local_cluster::process::{self, Process};
-use crate::migrate::facts::Facts;
-use crate::migrate::peer::{Peer, Trouble};
-use crate::migrate::waits::{STALL_TIMEOUT, Stall};
-use holdfast_bench::net::{Address, Target};
+use crate::common::facts::Facts;
+use crate::common::peer::{Peer, Server, Trouble};
+use crate::common::process::{self, Process};
+use crate::common::waits::{STALL_TIMEOUT, Stall};
+use holdfast_client::{Address, Place, Target};
 use std::fs::File;
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, TcpListener};

@@ -1,9 +1,9 @@
 //! What does not come along by replication: modules, users, settings, and scripts that clients have
 //! loaded.
 
-use super::peer::{Peer, Trouble};
+use crate::common::peer::{Peer, Trouble};
+use holdfast_client::Reply;
 use holdfast_executor::config::{DEPRECATED, DIRECTIVES, SENSITIVE, Support, lookup};
-use holdfast_resp::reply::Reply;
 use std::collections::BTreeSet;
 
 /// Directives that clients notice or that keep their data. Others are a matter of the machine. The
@@ -58,11 +58,7 @@ impl Baggage {
         let there = modules(to)?;
         let mut modules = modules(from)?;
         modules.retain(|module| !there.contains(module));
-        let memory = told(from.text(&["INFO", "memory"]))?;
-        let scripts = memory
-            .lines()
-            .find_map(|line| line.strip_prefix("number_of_cached_scripts:"))
-            .and_then(|n| n.trim().parse().ok());
+        let scripts = told(from.info(&["INFO", "memory"]))?.number("number_of_cached_scripts");
         Ok(Baggage {
             places: [from.place.to_string(), to.place.to_string()],
             modules,

@@ -1,8 +1,8 @@
 //! Who else uses a server: one that is about to be detached, or one that is about to have writes
 //! wait.
 
-use super::peer::{Peer, Trouble};
-use holdfast_resp::reply::Reply;
+use crate::common::peer::{Peer, Trouble};
+use holdfast_client::{Info, Reply};
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -87,7 +87,7 @@ pub fn can_write(peer: &mut Peer, name: &str) -> bool {
 /// # Errors
 /// Either [`Trouble`]. The pause ends by itself.
 pub fn end_left_pause(peer: &mut Peer, name: &str, longest: Duration) -> Result<(), Trouble> {
-    if !may_be_left(&peer.text(&["INFO", "clients"])?, longest) {
+    if !may_be_left(&peer.info(&["INFO", "clients"])?, longest) {
         return Ok(());
     }
     let ended = match claim(peer, name) {
@@ -99,14 +99,10 @@ pub fn end_left_pause(peer: &mut Peer, name: &str, longest: Duration) -> Result<
 }
 
 /// Whether `INFO clients` tells of a pause of writes that lasts for no longer than that.
-fn may_be_left(info: &str, longest: Duration) -> bool {
-    let field = |name: &str| {
-        let mut lines = info.lines();
-        lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
-    };
-    let left_ms = field("paused_timeout_milliseconds").and_then(|ms| ms.parse::<u64>().ok());
-    field("paused_reason") == Some("client_pause")
-        && field("paused_actions") == Some("write")
+fn may_be_left(info: &Info, longest: Duration) -> bool {
+    let left_ms = info.number("paused_timeout_milliseconds");
+    info.get("paused_reason") == Some("client_pause")
+        && info.get("paused_actions") == Some("write")
         && left_ms.is_some_and(|ms| Duration::from_millis(ms) <= longest)
 }
 
@@ -151,14 +147,14 @@ mod tests {
                 "# Clients\r\npaused_reason:{reason}\r\npaused_actions:{actions}\r\n\
                  paused_timeout_milliseconds:{ms}\r\n"
             );
-            may_be_left(&info, Duration::from_secs(20))
+            may_be_left(&info.into(), Duration::from_secs(20))
         };
         assert!(may_be("client_pause", "write", 20_000));
         assert!(!may_be("client_pause", "write", 20_001));
         assert!(!may_be("client_pause", "all", 5));
         assert!(!may_be("failover_in_progress", "write", 5));
         assert!(!may_be("none", "none", 0));
-        assert!(!may_be_left("blocked_clients:1\r\n", Duration::MAX));
+        assert!(!may_be_left(&"blocked_clients:1\r\n".into(), Duration::MAX));
     }
 
     #[test]

@@ -5,9 +5,9 @@
 //! replica must not have refused any of its primary's commands.
 
 use super::baggage::modules;
-use super::facts::Facts;
-use super::peer::{Peer, Trouble};
-use holdfast_resp::reply::Reply;
+use crate::common::facts::Facts;
+use crate::common::peer::{Peer, Trouble};
+use holdfast_client::Reply;
 use std::time::{Duration, Instant};
 
 /// Digests are made of at most so many keys and bytes, which takes a second or two.
@@ -210,11 +210,11 @@ mod tests {
     fn facts(port: u16, version: &str, more: &str) -> Facts {
         let info =
             format!("redis_version:{version}\r\nrole:master\r\ndb0:keys=1,expires=0\r\n{more}");
-        let place = crate::command_line::Place {
+        let place = holdfast_client::Place {
             host: "10.0.0.1".to_owned(),
             port,
         };
-        Facts::read(place, &info, None).expect("facts")
+        Facts::read(place, &info.into(), None).expect("facts")
     }
 
     #[test]

@@ -5,10 +5,10 @@
 //! there is no switch while any node that could become the primary is configured to evict.
 
 use super::Move;
-use super::facts::Facts;
-use super::peer::Peer;
-use super::screen::Screen;
-use crate::command_line::Place;
+use crate::common::facts::Facts;
+use crate::common::peer::Peer;
+use crate::common::screen::Screen;
+use holdfast_client::Place;
 
 impl Move {
     /// Checks every data node of `to` before a copy or a switch. `needed`: the size of the data in

@@ -1,7 +1,8 @@
 //! The command line of `holdfast migrate`.
 
-use super::waits::{STALL_TIMEOUT, parse_timeout};
-use crate::command_line::{Arguments, Server, ServerOptions, TlsFiles};
+use crate::command_line::{Arguments, ServerOptions, TlsFiles};
+use crate::common::peer::Server;
+use crate::common::waits::{STALL_TIMEOUT, parse_timeout};
 use std::ffi::OsString;
 use std::time::Duration;
 

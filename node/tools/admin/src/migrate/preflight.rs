@@ -1,14 +1,13 @@
-//! Checks that keep a move from losing data to `maxmemory`, or to a disk that takes no writes.
+//! Checks that keep a move from losing data to `maxmemory`, a restart, Sentinels, or a failing disk.
 //!
 //! A replica ignores `maxmemory`, which applies once the new server becomes the primary. So the limit
 //! is checked before the copy by an estimate, and again before the switch by the copy's actual size.
 //! [`super::eviction`] covers servers that evict.
 
 use super::Move;
-use super::facts::Facts;
-use super::memory::number;
-use super::peer::Trouble;
 use super::step::Step;
+use crate::common::facts::Facts;
+use crate::common::peer::{Peer, Trouble};
 
 /// The copy must leave this fraction of its size free, for the buffers of clients and replicas.
 const HEADROOM_DIVISOR: u64 = 20;
@@ -25,6 +24,92 @@ fn needed_bytes(step: &Step, from: &Facts, to: &Facts) -> Option<u64> {
 }
 
 impl Move {
+    /// Sentinels take a primary that has become a replica for lost, and have another server take
+    /// its place. The new server would be told to follow that one, and lose clients' writes.
+    ///
+    /// Once they watch the new server, they have a detached one follow that again.
+    ///
+    /// # Errors
+    /// They watch a server that is about to become a replica, or has become one.
+    pub(super) fn keep_sentinels_out(
+        &mut self,
+        step: &Step,
+        to_elects: bool,
+    ) -> Result<(), String> {
+        let detaches = self.finishes && matches!(step, Step::Moved { .. });
+        let switches = matches!(step, Step::Attach { .. } | Step::Switch { .. } | Step::Join);
+        if !detaches && !switches {
+            return Ok(());
+        }
+        let ask = |peer: &mut Peer| {
+            let watched = peer.is_watched();
+            watched.map_err(|e| {
+                format!(
+                    "{} does not say whether Sentinels watch it: {e}",
+                    peer.place
+                )
+            })
+        };
+        let (is_from, is_to) = (ask(&mut self.from)?, ask(&mut self.to)?);
+        let watched = match step {
+            Step::Moved { .. } if is_from => {
+                return Err(format!(
+                    "Sentinels watch {from}, and would have it follow {to} again. Stop {from}: \
+                     that ends the move as well",
+                    from = self.from.place,
+                    to = self.to.place
+                ));
+            }
+            Step::Moved { .. } => return Ok(()),
+            // Until the switch they may watch `from`, and `to` as one of its replicas.
+            Step::Attach { .. } if is_from => return Ok(()),
+            _ if is_from => &self.from.place,
+            _ if is_to => &self.to.place,
+            _ => return Ok(()),
+        };
+        let then = match to_elects {
+            true => format!(
+                "They must not watch {}, which elects its primaries itself: clients can use its \
+                 nodes' sentinel-port",
+                self.to.place
+            ),
+            false => "After the switch run SENTINEL MONITOR with the new address".to_owned(),
+        };
+        Err(format!(
+            "Sentinels watch {watched}. They would have another server take over, and writes would \
+             be lost. Run SENTINEL REMOVE on each of them, and this command again. {then}"
+        ))
+    }
+
+    /// Says before the copy what will prevent the switch.
+    pub(super) fn say_watched(&mut self) {
+        if matches!(self.from.is_watched(), Ok(true)) {
+            self.screen.line(&format!(
+                "Sentinels watch {}. Run SENTINEL REMOVE on each of them before the switch: there is \
+                 none while they watch.",
+                self.from.place
+            ));
+        }
+    }
+
+    /// # Errors
+    /// Clients are about to move from a server with an append-only file to one without. On the way
+    /// back they come to what they had before.
+    fn demand_log(&self, step: &Step, from: &Facts, to: &Facts) -> Result<(), String> {
+        let moves = matches!(step, Step::Attach { .. } | Step::Switch { .. } | Step::Join);
+        if !moves || self.is_back || !self.needs_log || !from.has_log || to.has_log {
+            return Ok(());
+        }
+        Err(format!(
+            "{from} has an append-only file, and {to} has none. After a crash {to} would start with \
+             old data, and {from} would copy these. Stop {to}, and start it with --appendonly yes, \
+             or with 'appendonly yes' in its configuration file. CONFIG SET is not enough: a restart \
+             forgets it. With --no-appendonly clients move all the same",
+            from = from.place,
+            to = to.place
+        ))
+    }
+
     /// # Errors
     /// `step` could lose data.
     pub(super) fn preflight(
@@ -104,8 +189,8 @@ impl Move {
         if self.replaces || to.keys_total() > 0 || to.parted.is_some() {
             return Ok(());
         }
-        let indexes = match self.to.text(&["INFO", "search"]) {
-            Ok(info) => number(&info, "search_number_of_indexes").unwrap_or(0),
+        let indexes = match self.to.info(&["INFO", "search"]) {
+            Ok(info) => info.number("search_number_of_indexes").unwrap_or(0),
             Err(Trouble::Refused(_)) => 0,
             Err(error) => return Err(format!("{}: {error}", to.place)),
         };

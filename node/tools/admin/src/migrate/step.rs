@@ -1,8 +1,8 @@
 //! What to do next, decided from what both servers say. Nothing else is remembered, so that a move
 //! that was interrupted goes on wherever it stands.
 
-use super::facts::{Facts, Link, Role, Software};
-use crate::command_line::Place;
+use crate::common::facts::{Facts, Link, Role, Software};
+use holdfast_client::Place;
 
 /// The next step of a move of the clients of one server, `from`, to another one, `to`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -270,8 +270,8 @@ fn attach(from: &Facts, to: &Facts, loses: u64) -> Step {
 
 #[cfg(test)]
 mod tests {
-    use super::super::facts::Parted;
     use super::*;
+    use crate::common::facts::Parted;
     use std::collections::BTreeMap;
 
     fn place(port: u16) -> Place {

@@ -3,9 +3,9 @@
 
 use super::Move;
 use super::eviction::{check_cannot_evict, check_never_evicted};
-use super::facts::{Facts, Link, Role};
-use super::peer::{PATIENCE, Peer, Trouble};
-use crate::command_line::Place;
+use crate::common::facts::{Facts, Link, Role};
+use crate::common::peer::{PATIENCE, Peer, Trouble};
+use holdfast_client::Place;
 use std::net::{SocketAddr, ToSocketAddrs};
 
 impl Move {

@@ -1,9 +1,8 @@
 //! What a server's answer means for a key.
 
 use super::batch::Aim;
-use holdfast_bench::cluster::Redirection;
-use holdfast_bench::net::Address;
-use holdfast_resp::reply::Reply;
+use holdfast_client::cluster::Redirection;
+use holdfast_client::{Address, Reply};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {

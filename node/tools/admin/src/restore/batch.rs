@@ -1,8 +1,8 @@
 //! Keys as they are sent.
 
 use super::source::Key;
-use holdfast_bench::cluster::slot_of;
-use holdfast_bench::net::Address;
+use holdfast_client::Address;
+use holdfast_client::cluster::slot_of;
 use holdfast_engine::AccessNote;
 use holdfast_rdb::DumpCodec;
 use holdfast_resp::write;

@@ -21,9 +21,9 @@ mod sender;
 mod source;
 mod tally;
 
-use crate::migrate::facts::{Facts, Role, Software};
-use crate::migrate::peer::{PATIENCE, Peer, Trouble};
-use crate::migrate::screen::Screen;
+use crate::common::facts::{Facts, Role, Software};
+use crate::common::peer::{PATIENCE, Peer, Trouble};
+use crate::common::screen::Screen;
 use batch::{Aim, Batch, Entry};
 use definitions::Definitions;
 use holdfast_engine::catalog::Kind;

@@ -1,6 +1,7 @@
 //! The command line of `holdfast restore`.
 
-use crate::command_line::{Arguments, Server, ServerOptions, TlsFiles};
+use crate::command_line::{Arguments, ServerOptions, TlsFiles};
+use crate::common::peer::Server;
 use std::ffi::OsString;
 use std::path::PathBuf;
 

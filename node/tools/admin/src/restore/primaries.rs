@@ -4,12 +4,10 @@
 //! log restarts or is replaced.
 
 use super::tally::SlotBytes;
-use crate::command_line::{Place, Server};
-use crate::migrate::facts::Facts;
-use crate::migrate::memory::number;
-use crate::migrate::peer::{Peer, Trouble};
-use holdfast_bench::cluster::Topology;
-use holdfast_bench::net::Address;
+use crate::common::facts::Facts;
+use crate::common::peer::{Peer, Server, Trouble};
+use holdfast_client::cluster::Topology;
+use holdfast_client::{Address, Place};
 use holdfast_ids::SlotSet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::sleep;
@@ -163,8 +161,8 @@ impl Primaries {
         for Primary { peer, facts, .. } in &mut self.all {
             // A primary that does not answer is dealt with by `changes`.
             if facts.memory.can_evict()
-                && let Ok(info) = peer.text(&["INFO", "stats"])
-                && let Some(text) = evictions(facts, number(&info, "evicted_keys").unwrap_or(0))
+                && let Ok(info) = peer.info(&["INFO", "stats"])
+                && let Some(text) = evictions(facts, info.number("evicted_keys").unwrap_or(0))
             {
                 return Err(format!("{text}. The restore is incomplete"));
             }

@@ -6,10 +6,9 @@
 use super::answer::Answer;
 use super::batch::{Aim, Batch, Entry};
 use super::tally::Tally;
-use holdfast_bench::cluster::Topology;
-use holdfast_bench::net::{Address, Link, Target};
+use holdfast_client::cluster::Topology;
+use holdfast_client::{Address, ClientError, Connection, Reply, Target};
 use holdfast_engine::catalog::Kind;
-use holdfast_resp::reply::Reply;
 use std::collections::HashMap;
 use std::io::{BufWriter, Write};
 use std::thread::sleep;
@@ -44,7 +43,7 @@ pub struct Sender<'a> {
     to: &'a Destination,
     /// `None` outside of a cluster, and before the first node was asked.
     map: Option<Topology>,
-    links: HashMap<Address, (Link, u32)>,
+    links: HashMap<Address, (Connection, u32)>,
     /// Which node is asked next for the cluster's slots.
     turn: usize,
 }
@@ -195,14 +194,13 @@ impl<'a> Sender<'a> {
         };
         let bytes: usize = entries.iter().map(Entry::payload_bytes).sum();
         let patience = PATIENCE + PATIENCE_PER_MB * (bytes >> 20) as u32;
-        let stream = link.stream();
-        let mut write = || {
-            stream.set_patience(patience)?;
-            let mut out = BufWriter::with_capacity(WRITE_BYTES, &mut *stream);
+        let mut write = || -> Result<(), ClientError> {
+            link.set_timeout(patience)?;
+            let mut out = BufWriter::with_capacity(WRITE_BYTES, link.stream());
             for entry in entries {
                 entry.write(self.to.aim, &mut out)?;
             }
-            out.flush()
+            Ok(out.flush()?)
         };
         write().map_err(|e| {
             self.links.remove(node);

@@ -1,7 +1,7 @@
 //! The files, and what is in them.
 
 use super::append_only::{ADVICE, starts_with_commands};
-use holdfast_bench::cluster::slot_of;
+use holdfast_client::cluster::slot_of;
 use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_engine::{AccessNote, Value, ValueRef};
 use holdfast_executor::persist::log::LOG_END_FIELD;

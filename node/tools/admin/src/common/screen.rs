@@ -100,3 +100,27 @@ impl Signals {
         self.came.load(Ordering::SeqCst)
     }
 }
+
+/// A number of bytes for people.
+pub fn bytes(count: u64) -> String {
+    match count {
+        0..1_000 => format!("{count} bytes"),
+        1_000..1_000_000 => format!("{:.1} kB", count as f64 / 1e3),
+        1_000_000..1_000_000_000 => format!("{:.1} MB", count as f64 / 1e6),
+        _ => format!("{:.1} GB", count as f64 / 1e9),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_for_people() {
+        let texts = [0, 999, 1_500, 2_000_000, 3_210_000_000].map(bytes);
+        assert_eq!(
+            texts,
+            ["0 bytes", "999 bytes", "1.5 kB", "2.0 MB", "3.2 GB"]
+        );
+    }
+}

@@ -2,7 +2,7 @@
 
 use super::memory::Memory;
 use super::waits::Progress;
-use crate::command_line::Place;
+use holdfast_client::{Info, Place};
 use holdfast_ids::SLOTS;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -106,13 +106,9 @@ impl Facts {
     ///
     /// # Errors
     /// What is missing, for the user.
-    pub fn read(place: Place, info: &str, databases: Option<u32>) -> Result<Facts, String> {
-        let field = |name: &str| {
-            info.lines()
-                .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
-                .map(str::trim)
-        };
-        let number = |name: &str| field(name).and_then(|n| n.parse::<u64>().ok());
+    pub fn read(place: Place, info: &Info, databases: Option<u32>) -> Result<Facts, String> {
+        let field = |name: &str| info.get(name);
+        let number = |name: &str| info.number(name);
         let (software, version) = [
             (Software::Holdfast, "holdfast_version"),
             (Software::Valkey, "valkey_version"),
@@ -177,7 +173,9 @@ impl Facts {
             has_quorum,
             leader,
             is_loading,
-            keeps_waiting: info.lines().any(is_waiting),
+            keeps_waiting: info
+                .records("slave")
+                .any(|(_, it)| it.get("state") == Some(&"wait_bgsave")),
             has_log,
             rewrites_log: has_log && rewrites.into_iter().any(|name| number(name) == Some(1)),
             log_has_failed: has_log && statuses.into_iter().any(|name| field(name) == Some("err")),
@@ -185,7 +183,7 @@ impl Facts {
             stream: field("master_replid").unwrap_or_default().to_owned(),
             offset: offset.unwrap_or(0),
             parted,
-            keys: info.lines().filter_map(keys_of).collect(),
+            keys: info.keyspace(),
             databases,
             libraries: number("number_of_libraries"),
             memory_bytes: number("used_memory").unwrap_or(0),
@@ -253,19 +251,6 @@ impl Facts {
     }
 }
 
-/// A database and its keys, from a line such as `db0:keys=5,expires=0,avg_ttl=0`.
-pub fn keys_of(line: &str) -> Option<(u32, u64)> {
-    let (db, rest) = line.strip_prefix("db")?.split_once(":keys=")?;
-    let keys = rest.split(',').next()?;
-    Some((db.parse().ok()?, keys.trim().parse().ok()?))
-}
-
-/// Whether a line is about a replica that waits for a file, such as
-/// `slave0:ip=10.0.0.1,port=6379,state=wait_bgsave,offset=0,lag=0`.
-fn is_waiting(line: &str) -> bool {
-    line.starts_with("slave") && line.contains(",state=wait_bgsave,")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -286,7 +271,7 @@ mod tests {
                     master_replid:aa\r\nmaster_replid2:bb\r\nmaster_repl_offset:50\r\nsecond_repl_offset:41\r\n\
                     slave0:ip=10.0.0.2,port=7,state=wait_bgsave,offset=0,lag=0\r\n\
                     cluster_enabled:0\r\ndb0:keys=5,expires=1,avg_ttl=0\r\ndb12:keys=2,expires=0\r\n";
-        let facts = Facts::read(place(1), info, Some(16)).expect("facts");
+        let facts = Facts::read(place(1), &info.into(), Some(16)).expect("facts");
         assert_eq!(
             facts,
             Facts {
@@ -334,7 +319,7 @@ mod tests {
                 "redis_version:6.2.7\r\nrole:slave\r\nmaster_host:10.0.0.1\r\nmaster_port:7\r\n\
                  slave_repl_offset:9\r\nmaster_repl_offset:10\r\nsecond_repl_offset:-1\r\n{more}\r\n"
             );
-            let facts = Facts::read(place(1), &info, None).expect("facts");
+            let facts = Facts::read(place(1), &info.into(), None).expect("facts");
             assert_eq!((facts.offset, facts.parted), (9, None));
             match facts.role {
                 Role::Replica { primary, link } if primary == place(7) => link,
@@ -355,7 +340,7 @@ mod tests {
                 "redis_version:7.2.4\r\nholdfast_version:0.1.0\r\nrole:slave\r\nmaster_host:10.0.0.1\r\n\
                  master_port:7\r\ndurability_mode:quorum\r\ndurability_office:{leadership}\r\n"
             );
-            let facts = Facts::read(place(1), &info, None).expect("facts");
+            let facts = Facts::read(place(1), &info.into(), None).expect("facts");
             assert!(facts.has_log && facts.has_quorum);
             facts.leader
         };
@@ -366,7 +351,7 @@ mod tests {
 
     #[test]
     fn what_is_no_server() {
-        assert!(Facts::read(place(1), "role:master", None).is_err());
-        assert!(Facts::read(place(1), "redis_version:7.0.0", None).is_err());
+        assert!(Facts::read(place(1), &"role:master".into(), None).is_err());
+        assert!(Facts::read(place(1), &"redis_version:7.0.0".into(), None).is_err());
     }
 }

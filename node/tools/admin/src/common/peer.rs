@@ -4,10 +4,7 @@
 //! server is asked for its state after any failure.
 
 use super::facts::{Facts, Parted, Role, Software};
-use crate::command_line::{Place, Server};
-use holdfast_bench::net::{Address, Stream, Target};
-use holdfast_resp::reply::{self, Reply};
-use std::io::{ErrorKind, Read, Write};
+use holdfast_client::{Address, ClientError, Connection, Info, NodeLine, Place, Reply, Target};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -18,11 +15,23 @@ const PINGS_HELD: &str = "86400";
 /// How long a server has to answer what takes it no time.
 pub const PATIENCE: Duration = Duration::from_secs(5);
 
-/// How often a waiting read looks at the time.
+/// Delay between attempts, and the shortest timeout for a reply.
 const TICK: Duration = Duration::from_millis(200);
 
-/// Longest reply taken, in bytes.
-const REPLY_BYTES_MAX: usize = 64 << 20;
+/// A server, and how to authenticate to it.
+#[derive(Clone, Debug)]
+pub struct Server {
+    pub place: Place,
+    pub target: Target,
+}
+
+impl Server {
+    /// The server at `place`, with the credentials and TLS settings of `like`.
+    pub fn at(place: Place, like: &Target) -> Server {
+        let target = like.at(place.clone().into());
+        Server { place, target }
+    }
+}
 
 /// Why a command has no reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -48,8 +57,7 @@ struct Left {
 pub struct Peer {
     pub place: Place,
     target: Target,
-    stream: Option<Stream>,
-    received: Vec<u8>,
+    connection: Option<Connection>,
     /// What the connection is called, and each one that takes its place. Empty: nothing.
     name: String,
     /// How many databases there may be: `None` until that was asked for.
@@ -66,8 +74,7 @@ impl Peer {
         Peer {
             place: server.place,
             target: server.target,
-            stream: None,
-            received: Vec::new(),
+            connection: None,
             name: String::new(),
             databases: None,
             has_quorum: false,
@@ -89,9 +96,8 @@ impl Peer {
             Ok(Reply::Error(text)) => Err(Trouble::Refused(lossy(&text))),
             Ok(reply) => Ok(reply),
             Err(reason) => {
-                self.stream = None;
-                self.received.clear();
-                Err(Trouble::Silent(reason))
+                self.connection = None;
+                Err(Trouble::Silent(reason.to_string()))
             }
         }
     }
@@ -114,60 +120,45 @@ impl Peer {
         text.ok_or_else(|| Trouble::Silent(format!("an answer to {} that makes no sense", args[0])))
     }
 
-    fn exchange<A: AsRef<[u8]>>(&mut self, args: &[A], deadline: Instant) -> Result<Reply, String> {
-        if self.stream.is_none() {
-            let mut link = self.target.connect().map_err(|e| e.to_string())?;
-            if !self.name.is_empty() {
-                let named = link.call(&["CLIENT", "SETNAME", self.name.as_str()]);
-                named.map_err(|e| e.to_string())?;
-            }
-            let stream = link.into_stream();
-            // What is lost on its way would be sent again for minutes, also if this program has
-            // ended. Clients may write again by then to a server that is told to be a replica.
-            stream.forget_on_close();
-            let socket = match &stream {
-                Stream::Tcp(socket) => Some(socket),
-                Stream::Tls(tls) => Some(tls.socket()),
-                Stream::Unix(_) => None,
-            };
-            if let Some(socket) = socket {
-                let set = socket.set_read_timeout(Some(TICK));
-                set.map_err(|e| e.to_string())?;
-            }
-            self.stream = Some(stream);
-        }
-        let Some(stream) = &mut self.stream else {
-            return Err("not connected".to_owned());
+    /// Like [`Peer::call`], for `INFO` and `CLUSTER INFO`.
+    ///
+    /// # Errors
+    /// Either [`Trouble`].
+    pub fn info(&mut self, args: &[&str]) -> Result<Info, Trouble> {
+        self.text(args).map(Info::from)
+    }
+
+    /// `CLUSTER NODES`
+    ///
+    /// # Errors
+    /// Either [`Trouble`].
+    pub fn cluster_nodes(&mut self) -> Result<Vec<NodeLine>, Trouble> {
+        Ok(NodeLine::parse_all(&self.text(&["CLUSTER", "NODES"])?))
+    }
+
+    fn exchange<A: AsRef<[u8]>>(
+        &mut self,
+        args: &[A],
+        deadline: Instant,
+    ) -> Result<Reply, ClientError> {
+        let connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => self.connect()?,
         };
-        let mut request = Vec::new();
-        holdfast_resp::write::command(&mut request, args);
-        let sent = stream.write_all(&request).and_then(|()| stream.flush());
-        sent.map_err(|e| format!("the connection failed: {e}"))?;
-        let mut chunk = [0; 16 * 1024];
-        loop {
-            match reply::parse(&self.received) {
-                Ok(Some((reply, taken))) => {
-                    self.received.drain(..taken);
-                    return Ok(reply);
-                }
-                Ok(None) if self.received.len() < REPLY_BYTES_MAX => {}
-                Ok(None) => return Err("a reply without an end".to_owned()),
-                Err(error) => return Err(error.to_string()),
-            }
-            match stream.read(&mut chunk) {
-                Ok(0) => return Err("the connection was closed".to_owned()),
-                Ok(bytes) => self.received.extend_from_slice(&chunk[..bytes]),
-                Err(e)
-                    if matches!(
-                        e.kind(),
-                        ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted
-                    ) => {}
-                Err(e) => return Err(format!("the connection failed: {e}")),
-            }
-            if Instant::now() >= deadline {
-                return Err("no answer in time".to_owned());
-            }
+        let connection = self.connection.insert(connection);
+        connection.set_timeout(deadline.saturating_duration_since(Instant::now()).max(TICK))?;
+        connection.call(args)
+    }
+
+    fn connect(&self) -> Result<Connection, ClientError> {
+        let mut connection = self.target.connect()?;
+        if !self.name.is_empty() {
+            connection.call(&["CLIENT", "SETNAME", self.name.as_str()])?;
         }
+        // What is lost on its way would be sent again for minutes, also if this program has
+        // ended. Clients may write again by then to a server that is told to be a replica.
+        connection.stream().forget_on_close();
+        Ok(connection)
     }
 
     /// A directive's value; `None` where there is none of that name, or it may not be asked for.
@@ -229,7 +220,7 @@ impl Peer {
     /// From now on no connection has a name.
     pub fn drop_name(&mut self) {
         self.name.clear();
-        if self.stream.is_some() {
+        if self.connection.is_some() {
             // If there is no answer, the connection is closed.
             let _ = self.call(&["CLIENT", "SETNAME", ""]);
         }
@@ -244,8 +235,7 @@ impl Peer {
         if let Some(leader) = facts.leader.take() {
             self.target.address = Address::Tcp(leader.host.clone(), leader.port);
             self.place = leader;
-            (self.stream, self.left) = (None, None);
-            self.received.clear();
+            (self.connection, self.left) = (None, None);
             facts = self.ask_facts()?;
         }
         self.has_quorum = facts.has_quorum;
@@ -263,26 +253,17 @@ impl Peer {
     /// # Errors
     /// [`Trouble::Silent`]
     pub fn nodes(&mut self) -> Result<Vec<Place>, Trouble> {
-        let mut nodes = self.directive("durable-nodes")?.unwrap_or_default();
-        match self.text(&["CLUSTER", "NODES"]) {
-            Ok(lines) => {
-                let addresses = lines.lines().filter_map(|line| line.split(' ').nth(1));
-                nodes.extend(addresses.flat_map(|address| [" ", address]));
-            }
+        let listed = self.directive("durable-nodes")?.unwrap_or_default();
+        // The port for other nodes may stand behind an @.
+        let place = |node: &str| Place::parse(node.split('@').next()?);
+        let mut nodes: Vec<Place> = listed.split_whitespace().filter_map(place).collect();
+        match self.cluster_nodes() {
+            Ok(lines) => nodes.extend(lines.iter().filter_map(NodeLine::place)),
             // It is in no cluster.
             Err(Trouble::Refused(_)) => {}
             Err(silent) => return Err(silent),
         }
-        let place = |node: &str| {
-            // The port for other nodes may stand behind an @.
-            let (host, port) = node.split('@').next()?.rsplit_once(':')?;
-            let host = host.trim_start_matches('[').trim_end_matches(']');
-            (!host.is_empty()).then_some(Place {
-                host: host.to_owned(),
-                port: port.parse().ok()?,
-            })
-        };
-        Ok(nodes.split_whitespace().filter_map(place).collect())
+        Ok(nodes)
     }
 
     /// The state of another node, queried with this one's credentials. `None` for a witness.
@@ -290,8 +271,7 @@ impl Peer {
     /// # Errors
     /// Either [`Trouble`].
     pub fn data_node_facts(&self, place: Place) -> Result<Option<Facts>, Trouble> {
-        let target = self.target.at(Address::Tcp(place.host.clone(), place.port));
-        let mut node = Peer::new(Server { place, target });
+        let mut node = Peer::new(Server::at(place, &self.target));
         match node.directive("witness")?.as_deref() {
             Some("yes") => Ok(None),
             _ => node.ask_facts().map(Some),
@@ -300,10 +280,9 @@ impl Peer {
 
     /// Where the server's own stream ends, also while it follows another one.
     pub fn position(&mut self) -> Option<u64> {
-        let info = self.text(&["INFO", "replication"]).ok()?;
-        let mut lines = info.lines();
-        let end = lines.find_map(|line| line.strip_prefix("master_repl_offset:"))?;
-        end.trim().parse().ok()
+        self.info(&["INFO", "replication"])
+            .ok()?
+            .number("master_repl_offset")
     }
 
     /// The server followed `primary` up to there, and takes writes since `position`.
@@ -317,12 +296,12 @@ impl Peer {
     }
 
     fn ask_facts(&mut self) -> Result<Facts, Trouble> {
-        let mut info = self.text(&["INFO"])?;
-        let is_clustered = info.contains("cluster_enabled:1");
+        let mut info = self.info(&["INFO"])?;
+        let is_clustered = info.number("cluster_enabled") == Some(1);
         if is_clustered {
-            match self.text(&["CLUSTER", "INFO"]) {
+            match self.info(&["CLUSTER", "INFO"]) {
                 Err(Trouble::Refused(_)) => {}
-                told => info += &told?,
+                told => info.extend(&told?),
             }
         }
         let databases = match self.databases {
@@ -366,12 +345,9 @@ impl Peer {
         if !self.has_quorum {
             return Ok(());
         }
-        let info = self.text(&["INFO", "replication"])?;
-        for place in info.lines().filter_map(replica_in) {
-            let address = Address::Tcp(place.host.clone(), place.port);
-            let target = self.target.at(address);
+        for place in self.info(&["INFO", "replication"])?.replicas() {
             // One that is away does not lead soon.
-            let _ = Peer::new(Server { place, target }).prepare_for(primary, foreign);
+            let _ = Peer::new(Server::at(place, &self.target)).prepare_for(primary, foreign);
         }
         Ok(())
     }
@@ -498,22 +474,9 @@ impl Peer {
 
     /// What has the server follow a primary when it starts. Redis and Valkey do not say it.
     fn starts_as_replica(&mut self) -> Result<Option<String>, Trouble> {
-        let info = self.text(&["INFO", "server"])?;
-        let place = info
-            .lines()
-            .find_map(|line| line.strip_prefix("starts_as_replica:"));
-        Ok(place.map(str::to_owned))
+        let info = self.info(&["INFO", "server"])?;
+        Ok(info.get("starts_as_replica").map(str::to_owned))
     }
-}
-
-/// Where a replica is, from a line such as `slave0:ip=10.0.0.1,port=6379,state=online,…`.
-fn replica_in(line: &str) -> Option<Place> {
-    let (_, fields) = line.strip_prefix("slave")?.split_once(":ip=")?;
-    let (host, rest) = fields.split_once(",port=")?;
-    Some(Place {
-        host: host.to_owned(),
-        port: rest.split(',').next()?.parse().ok()?,
-    })
 }
 
 fn lossy(text: &[u8]) -> String {
@@ -523,18 +486,9 @@ fn lossy(text: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_bench::net::Address;
+    use std::io::{ErrorKind, Read};
     use std::net::TcpListener;
     use std::thread::spawn;
-
-    #[test]
-    fn replicas_are_found_in_info() {
-        let place = replica_in("slave0:ip=::1,port=7001,state=online,offset=5,lag=0");
-        assert_eq!(place.map(|it| it.to_string()), Some("[::1]:7001".into()));
-        for line in ["slave_repl_offset:5", "role:slave", "slaves:1"] {
-            assert_eq!(replica_in(line), None);
-        }
-    }
 
     /// It could make a replica of a server that has taken clients' writes since.
     #[test]

@@ -4,8 +4,7 @@
 //! fails when the replica cannot load the file, starts over repeatedly, or makes no progress.
 
 use super::facts::{Facts, Link, Role};
-use super::memory::number;
-use crate::local_cluster::view::field;
+use holdfast_client::Info;
 use std::time::{Duration, Instant};
 
 /// Default for how long a wait may last without progress.
@@ -37,14 +36,14 @@ pub struct Progress {
 }
 
 impl Progress {
-    pub fn read(info: &str) -> Progress {
-        let number = |name| number(info, name).unwrap_or(0);
+    pub fn read(info: &Info) -> Progress {
+        let number = |name| info.number(name).unwrap_or(0);
         Progress {
             copies_served: number("sync_full"),
             replicas: number("connected_slaves"),
             keys_saved: number("current_save_keys_processed"),
             bytes_read: number("master_sync_read_bytes") + number("loading_loaded_bytes"),
-            link_error: field(info, "master_link_last_error").map(|it| it.trim().to_owned()),
+            link_error: info.get("master_link_last_error").map(str::to_owned),
             load_has_failed: number("master_sync_failed_loads") > 0,
         }
     }

@@ -1,8 +1,7 @@
 //! A server's memory use and limit, and whether more data fits below that limit.
 
-use super::bytes;
-use crate::command_line::Place;
-use crate::local_cluster::view::field;
+use super::screen::bytes;
+use holdfast_client::{Info, Place};
 
 /// The memory figures of `INFO`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,14 +19,14 @@ pub struct Memory {
 }
 
 impl Memory {
-    pub fn read(info: &str) -> Memory {
-        let number = |name| number(info, name).unwrap_or(0);
-        let policy = field(info, "maxmemory_policy");
+    pub fn read(info: &Info) -> Memory {
+        let number = |name| info.number(name).unwrap_or(0);
+        let policy = info.get("maxmemory_policy");
         Memory {
             used: number("used_memory").saturating_sub(number("mem_not_counted_for_evict")),
             dataset: number("used_memory_dataset"),
             limit: number("maxmemory"),
-            evicts: policy.is_some_and(|policy| policy.trim() != "noeviction"),
+            evicts: policy.is_some_and(|policy| policy != "noeviction"),
             evicted_keys: number("evicted_keys"),
         }
     }
@@ -56,9 +55,4 @@ impl Memory {
             bytes(self.limit)
         ))
     }
-}
-
-/// A numeric field of `INFO`.
-pub fn number(info: &str, name: &str) -> Option<u64> {
-    field(info, name)?.trim().parse().ok()
 }

@@ -1,11 +1,11 @@
 //! Makes one cluster of running nodes, by the commands that an operator would type. What an earlier
 //! run has begun is completed.
 
-use crate::local_cluster::Failure;
-use crate::local_cluster::plan::{Part, shared_out};
-use crate::local_cluster::view::{self, NodeLine};
-use crate::migrate::peer::Peer;
+use super::peer::Peer;
+use holdfast_client::NodeLine;
+use holdfast_ids::SLOTS;
 use std::net::ToSocketAddrs;
+use std::ops::RangeInclusive;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -13,6 +13,62 @@ use std::time::{Duration, Instant};
 const STEP_MAX: Duration = Duration::from_secs(60);
 /// Between two looks at the nodes.
 const PAUSE: Duration = Duration::from_millis(100);
+
+/// Why the command ends before its time.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    /// Ctrl-C, or asked to by SIGTERM.
+    #[error("interrupted")]
+    Interrupted,
+    /// A node has ended, or cannot be started.
+    #[error("{0}")]
+    Ended(String),
+    #[error("{0}")]
+    Said(String),
+}
+
+/// What a node is started as. Who is primary later on is the shard's own business.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part {
+    /// The first data node of shard number `shard`, which gets its slots.
+    Primary {
+        /// Counted from 0.
+        shard: u16,
+    },
+    /// A further data node of shard number `shard`.
+    Replica {
+        /// Counted from 0.
+        shard: u16,
+    },
+    /// A voter of every shard, without data.
+    Witness,
+}
+
+impl Part {
+    /// The shard that it votes in; `None` is every one.
+    pub fn shard(self) -> Option<u16> {
+        match self {
+            Part::Primary { shard } | Part::Replica { shard } => Some(shard),
+            Part::Witness => None,
+        }
+    }
+}
+
+/// The slots of shard number `shard`, shared out as evenly as `valkey-cli --cluster create` does it.
+pub fn shared_out(shard: u16, shards: u16) -> RangeInclusive<u16> {
+    let shards = u32::from(shards);
+    let at = |i: u32| ((2 * i * u32::from(SLOTS) + shards) / (2 * shards)) as u16;
+    at(shard.into())..=at(u32::from(shard) + 1) - 1
+}
+
+/// As `CLUSTER NODES` has them: `0-99 105`.
+pub fn ranges(slots: &[(u16, u16)]) -> String {
+    let ranges = slots.iter().map(|(first, last)| match first == last {
+        true => first.to_string(),
+        false => format!("{first}-{last}"),
+    });
+    ranges.collect::<Vec<String>>().join(" ")
+}
 
 /// A node that is to be in the cluster.
 pub struct Node {
@@ -36,8 +92,8 @@ impl Node {
     /// All nodes that this one knows, and which of them it is.
     fn nodes(&mut self) -> Result<(Vec<NodeLine>, NodeLine), String> {
         let place = self.peer.place.clone();
-        let text = self.peer.text(&["CLUSTER", "NODES"]);
-        let nodes = view::parse_nodes(&text.map_err(|error| format!("{place}: {error}"))?);
+        let nodes = self.peer.cluster_nodes();
+        let nodes = nodes.map_err(|error| format!("{place}: {error}"))?;
         let own = nodes.iter().find(|node| node.has("myself")).cloned();
         let own = own.ok_or_else(|| format!("{place}: CLUSTER NODES without the node itself"))?;
         Ok((nodes, own))
@@ -51,9 +107,9 @@ impl Node {
 
     /// A field of `INFO` or `CLUSTER INFO`.
     fn field(&mut self, words: &[&str], name: &str) -> Result<String, String> {
-        let info = self.peer.text(words);
+        let info = self.peer.info(words);
         let info = info.map_err(|error| format!("{}: {error}", self.peer.place))?;
-        Ok(view::field(&info, name).unwrap_or_default().to_owned())
+        Ok(info.get(name).unwrap_or_default().to_owned())
     }
 
     fn lacks_voters(&mut self, voters: u16) -> Result<Option<String>, String> {
@@ -66,7 +122,7 @@ impl Node {
     /// Why it cannot get these slots, or serve none.
     fn is_taken(&self, own: &NodeLine, planned: &[(u16, u16)]) -> Option<String> {
         let is_free = own.slots.is_empty() || own.slots == planned;
-        let (place, slots) = (&self.peer.place, view::ranges(&own.slots));
+        let (place, slots) = (&self.peer.place, ranges(&own.slots));
         (!is_free).then(|| format!("{place} serves slots {slots} already: it is no new node"))
     }
 }
@@ -131,7 +187,6 @@ pub fn form(nodes: &mut [Node], shards: u16, watch: &mut dyn Watch) -> Result<()
     for node in nodes.iter_mut() {
         known.push(said(node.nodes())?);
     }
-    let first = &known[0].1.id;
     let has_met = known.iter().any(|(nodes, _)| nodes.len() > 1);
     if has_met {
         let mut leaders = nodes[..primaries].iter_mut();
@@ -140,43 +195,7 @@ pub fn form(nodes: &mut [Node], shards: u16, watch: &mut dyn Watch) -> Result<()
             return Ok(());
         }
     }
-    for (node, (others, own)) in nodes.iter_mut().zip(&known) {
-        let place = node.peer.place.clone();
-        if has_met {
-            // The slots are still its shard's: what clients wrote to them on an empty node would be lost.
-            if matches!(node.part, Part::Primary { .. })
-                && own.slots.is_empty()
-                && own.primary.is_none()
-            {
-                return Err(Failure::Said(format!(
-                    "{place} has no slots, although others are in a cluster. If it has lost its disk, \
-                     see \"Replace a node\" in docs/clusters.md"
-                )));
-            }
-            if others.len() > 1 && !others.iter().any(|node| node.id == *first) {
-                return Err(Failure::Said(format!("{place} is in another cluster")));
-            }
-            continue;
-        }
-        let Part::Primary { shard } = node.part else {
-            if let Some(why) = node.is_taken(own, &[]) {
-                return Err(Failure::Said(why));
-            }
-            continue;
-        };
-        let slots = shared_out(shard, shards);
-        if let Some(why) = node.is_taken(own, &[(*slots.start(), *slots.end())]) {
-            return Err(Failure::Said(why));
-        }
-        if own.slots.is_empty() {
-            // It has one if an earlier run came so far.
-            let epoch = (shard + 1).to_string();
-            let _ = node.peer.call(&["CLUSTER", "SET-CONFIG-EPOCH", &epoch]);
-            // A node that has just started may not yet lead the shard that it is alone in.
-            let (first, last) = (slots.start().to_string(), slots.end().to_string());
-            insist(watch, node, &["CLUSTER", "ADDSLOTSRANGE", &first, &last])?;
-        }
-    }
+    assign_slots(nodes, &known, has_met, shards, watch)?;
     watch.step("CLUSTER ADDSLOTSRANGE: every slot has a primary");
 
     for index in 1..nodes.len() {
@@ -244,6 +263,56 @@ pub fn form(nodes: &mut [Node], shards: u16, watch: &mut dyn Watch) -> Result<()
     Ok(())
 }
 
+/// Gives each primary its slots. If some nodes have met already, only checks that all belong to one
+/// cluster. `known`: each node's view of the cluster, and its own line in it.
+fn assign_slots(
+    nodes: &mut [Node],
+    known: &[(Vec<NodeLine>, NodeLine)],
+    has_met: bool,
+    shards: u16,
+    watch: &mut dyn Watch,
+) -> Result<(), Failure> {
+    let first = &known[0].1.id;
+    for (node, (others, own)) in nodes.iter_mut().zip(known) {
+        let place = node.peer.place.clone();
+        if has_met {
+            // The slots are still its shard's: what clients wrote to them on an empty node would be lost.
+            if matches!(node.part, Part::Primary { .. })
+                && own.slots.is_empty()
+                && own.primary.is_none()
+            {
+                return Err(Failure::Said(format!(
+                    "{place} has no slots, although others are in a cluster. If it has lost its disk, \
+                     see \"Replace a node\" in docs/clusters.md"
+                )));
+            }
+            if others.len() > 1 && !others.iter().any(|node| node.id == *first) {
+                return Err(Failure::Said(format!("{place} is in another cluster")));
+            }
+            continue;
+        }
+        let Part::Primary { shard } = node.part else {
+            if let Some(why) = node.is_taken(own, &[]) {
+                return Err(Failure::Said(why));
+            }
+            continue;
+        };
+        let slots = shared_out(shard, shards);
+        if let Some(why) = node.is_taken(own, &[(*slots.start(), *slots.end())]) {
+            return Err(Failure::Said(why));
+        }
+        if own.slots.is_empty() {
+            // It has one if an earlier run came so far.
+            let epoch = (shard + 1).to_string();
+            let _ = node.peer.call(&["CLUSTER", "SET-CONFIG-EPOCH", &epoch]);
+            // A node that has just started may not yet lead the shard that it is alone in.
+            let (first, last) = (slots.start().to_string(), slots.end().to_string());
+            insist(watch, node, &["CLUSTER", "ADDSLOTSRANGE", &first, &last])?;
+        }
+    }
+    Ok(())
+}
+
 /// Waits until all data nodes take the cluster for complete.
 pub fn await_state(nodes: &mut [Node], watch: &mut dyn Watch) -> Result<(), Failure> {
     let mut data: Vec<&mut Node> = nodes
@@ -259,4 +328,22 @@ pub fn await_state(nodes: &mut [Node], watch: &mut dyn Watch) -> Result<(), Fail
         }
         Ok(None)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_slot_has_one_shard() {
+        for shards in [1, 2, 3, 5, 7, 100, 256] {
+            let mut next = 0u32;
+            for shard in 0..shards {
+                let slots = shared_out(shard, shards);
+                assert_eq!(u32::from(*slots.start()), next);
+                next = u32::from(*slots.end()) + 1;
+            }
+            assert_eq!(next, u32::from(SLOTS));
+        }
+    }
 }

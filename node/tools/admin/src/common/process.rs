@@ -11,45 +11,14 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal};
 
-use super::plan::{NodePlan, Shape};
-
 /// A node that runs.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
 }
 
-/// What [`start`] could not do.
-#[derive(Debug, thiserror::Error)]
-#[error("cannot start the node on port {port}: {reason}")]
-pub struct StartError {
-    port: u16,
-    reason: io::Error,
-}
-
 /// The program that runs here, also when its file was replaced or removed: the nodes are all of one build.
 const THIS_PROGRAM: &str = "/proc/self/exe";
-
-/// Writes the node's configuration file if there is none, and starts the node.
-///
-/// # Errors
-/// [`StartError`]
-pub fn start(shape: &Shape, node: &NodePlan) -> Result<Process, StartError> {
-    let begin = || {
-        fs::create_dir_all(&node.dir)?;
-        if !node.config_file().exists() {
-            // A disk that is full leaves no half of it, which would be taken for the whole next time.
-            let new = node.config_file().with_extension("new");
-            fs::write(&new, shape.config(node))?;
-            fs::rename(&new, node.config_file())?;
-        }
-        spawn([node.config_file()], &node.dir, &node.log_file())
-    };
-    begin().map_err(|reason| StartError {
-        port: node.port,
-        reason,
-    })
-}
 
 /// Starts a server in `dir` with these arguments. What it says goes to the end of `log`.
 ///
@@ -158,11 +127,6 @@ pub fn describe(status: ExitStatus) -> String {
         (None, Some(signal)) => format!("was ended by signal {signal}"),
         (None, None) => "ended".into(),
     }
-}
-
-/// The last lines that a node wrote, for a message about its failure.
-pub fn last_words(node: &NodePlan) -> String {
-    tail(&node.log_file())
 }
 
 /// The last lines of a log.

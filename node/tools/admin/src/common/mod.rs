@@ -1,0 +1,9 @@
+//! Code that several commands share. A command imports from here, and never from another command.
+
+pub mod facts;
+pub mod formation;
+pub mod memory;
+pub mod peer;
+pub mod process;
+pub mod screen;
+pub mod waits;

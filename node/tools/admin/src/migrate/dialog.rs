@@ -1,0 +1,220 @@
+//! Questions and explanations for the user, including the output of `--dry-run`.
+
+use super::Move;
+use super::baggage::Baggage;
+use super::step::{Step, Wait};
+use crate::common::facts::{Facts, Role};
+use crate::common::screen::bytes;
+
+/// What the user wants next, once the clients have moved.
+pub(super) enum Choice {
+    Leave,
+    Finish,
+    Back,
+}
+
+impl Move {
+    /// `--dry-run`
+    pub(super) fn rehearse(&mut self, from: &Facts, to: &Facts) -> Result<(), String> {
+        self.say_left_behind()?;
+        let step = self.next_step(from, to)?;
+        self.keep_sentinels_out(&step, to.has_quorum)?;
+        if matches!(step, Step::Attach { .. } | Step::Wait(_)) {
+            self.say_watched();
+        }
+        self.preflight(&step, from, to)?;
+        self.preflight_nodes(&step, from, to)?;
+        let text = match step {
+            Step::Stop(obstacle) => return Err(obstacle.to_string()),
+            Step::Attach { loses: 0 } => format!("{} would copy {}", to.place, from.place),
+            Step::Attach { loses } => format!(
+                "{} would lose its {loses} keys and copy {}",
+                to.place, from.place
+            ),
+            Step::Wait(wait) => explain(&wait, from, to),
+            Step::Switch { behind } => format!(
+                "clients would switch from {} to {}, which is {} behind",
+                from.place,
+                to.place,
+                bytes(behind)
+            ),
+            Step::Join => format!("{} would become a replica of {}", from.place, to.place),
+            Step::Moved { .. } if self.finishes => {
+                self.name_clients()?;
+                format!("{} would be detached for good", from.place)
+            }
+            Step::Moved { .. } => format!("clients use {}, {} follows it", to.place, from.place),
+        };
+        self.screen.line(&format!("Next: {text}."));
+        Ok(())
+    }
+
+    pub(super) fn say_left_behind(&mut self) -> Result<(), String> {
+        let baggage = Baggage::ask(&mut self.from, &mut self.to)
+            .map_err(|e| format!("asking for what does not come along: {e}"))?;
+        let lines = baggage.left_behind();
+        if !lines.is_empty() {
+            self.screen.line("What does not come along:");
+        }
+        for line in lines {
+            self.screen.line(&format!("  {line}"));
+        }
+        Ok(())
+    }
+
+    /// # Errors
+    /// There is nobody to answer.
+    pub(super) fn confirm(&mut self, question: &str) -> Result<bool, String> {
+        if self.says_yes {
+            return Ok(true);
+        }
+        match self.screen.ask(&format!("{question} [y/N]")) {
+            Some(answer) => Ok(matches!(answer.as_str(), "y" | "yes")),
+            None => Err(format!(
+                "nobody answers the question \"{question}\": --yes does"
+            )),
+        }
+    }
+
+    /// Whether clients use `to`, which has left `from` and executed writes since. `from` has not.
+    /// It would get these writes, and lose what they have deleted.
+    ///
+    /// # Errors
+    /// There is nobody to answer. `--yes` does not: it was said before anybody knew of this.
+    pub(super) fn says_who_is_used(&mut self, from: &Facts, to: &Facts) -> Result<bool, String> {
+        let can_copy = to.reads_copies();
+        let (from, to) = (&from.place, &to.place);
+        let state = format!(
+            "{to} was a copy of {from}, and has executed writes since. {from} has executed none, \
+             and would get those of {to}. What is deleted there is deleted at {from} then"
+        );
+        let way = match can_copy {
+            true => format!(
+                "If clients use {from}, say REPLICAOF {} {} to {to}: it gets a new copy",
+                from.host, from.port
+            ),
+            false => format!("If clients use {from}, {to} is of no use any more"),
+        };
+        if self.says_yes {
+            return Err(format!(
+                "{state}. {way}. If they use {to}, run this without --yes"
+            ));
+        }
+        self.screen.line(&format!("{state}."));
+        let is_used = self.confirm(&format!("Do clients use {to}?"))?;
+        if !is_used {
+            self.screen.line(&format!("{way}."));
+        }
+        Ok(is_used)
+    }
+
+    /// The clients have moved: what now?
+    pub(super) fn choose(&mut self, from: &Facts, to: &Facts) -> Choice {
+        let state = match from.reads_copies() {
+            _ if self.ignores_maxmemory => "follows it, and also deletes the keys that are evicted",
+            true => "follows it: going back loses nothing",
+            false => "follows it: going back loses nothing, as long as its link holds",
+        };
+        self.screen.line(&format!(
+            "Clients use {}. {} {state}.",
+            to.place, from.place
+        ));
+        if !to.has_log {
+            self.screen.line(&format!(
+                "{to} has no append-only file. After a crash it starts with old data, and {from} copies \
+                 these. So have nothing start {to} by itself, and say REPLICAOF NO ONE to {from} before \
+                 you do.",
+                from = from.place,
+                to = to.place
+            ));
+        }
+        let [back, finish] = match self.is_back {
+            true => ["without --back", "with --back --finish"],
+            false => ["with --back", "with --finish"],
+        };
+        let later =
+            format!("Later, the same command goes back {back}, and ends the move {finish}.");
+        if self.says_yes {
+            self.screen.line(&later);
+            return Choice::Leave;
+        }
+        let question = "Leave it so, go back, or finish for good? [Enter/back/finish]";
+        match self.screen.ask(question).as_deref() {
+            Some("b" | "back") => Choice::Back,
+            Some("f" | "finish") => Choice::Finish,
+            _ => {
+                self.screen.line(&later);
+                Choice::Leave
+            }
+        }
+    }
+
+    /// Describes the switch, and asks whether to make it now.
+    pub(super) fn approves_switch(
+        &mut self,
+        from: &Facts,
+        to: &Facts,
+        behind: u64,
+    ) -> Result<bool, String> {
+        if to.is_clustered && !from.is_clustered {
+            let text = format!("{} is a cluster: clients need support for that.", to.place);
+            self.screen.line(&text);
+        }
+        self.screen.line(&format!(
+            "{} has a copy of {} and is {} behind.\n\
+             Next: writes to {1} wait for a moment, {0} gets the last ones, both are compared, {0} takes \
+             writes, and {1} becomes its replica.",
+            to.place,
+            from.place,
+            bytes(behind)
+        ));
+        let is_approved = self.confirm("Switch now?")?;
+        if !is_approved {
+            self.screen.line(&format!(
+                "Clients go on with {}. {} goes on following it: the same command switches later.",
+                from.place, to.place
+            ));
+        }
+        Ok(is_approved)
+    }
+
+    /// Asks whether to complete a switch that was interrupted.
+    pub(super) fn approves_join(&mut self, from: &Facts, to: &Facts) -> Result<bool, String> {
+        self.screen.line(&format!(
+            "A switch was interrupted. {} takes writes already, and lacks none of {1}.\n\
+             Next: {1} becomes its replica.",
+            to.place, from.place
+        ));
+        self.confirm("Complete the switch?")
+    }
+}
+
+/// A server in a line.
+pub(super) fn describe(server: &Facts) -> String {
+    let role = match &server.role {
+        Role::Primary => "takes writes".to_owned(),
+        Role::Replica { primary, .. } => format!("follows {primary}"),
+    };
+    format!(
+        "{}: {} {}, {} keys, {}, {role}",
+        server.place,
+        server.software,
+        server.version,
+        server.keys_total(),
+        bytes(server.memory_bytes)
+    )
+}
+
+pub(super) fn explain(wait: &Wait, from: &Facts, to: &Facts) -> String {
+    match wait {
+        Wait::Loading(place) => format!("{place} reads its file"),
+        Wait::Copying(None) => format!("{} copies {}", to.place, from.place),
+        Wait::Copying(Some(left)) => format!(
+            "{} copies {}: {} are to come",
+            to.place,
+            from.place,
+            bytes(*left)
+        ),
+        Wait::Link => format!("{} connects to {}", to.place, from.place),
+    }
+}

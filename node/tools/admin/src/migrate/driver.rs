@@ -1,0 +1,376 @@
+//! The main loop: observes both servers, has [`step`] decide, and carries that step out.
+
+use super::dialog::{Choice, describe, explain};
+use super::step::{self, Obstacle, Step, Wait};
+use super::switch::PAUSE;
+use super::{Move, TRIES, clients};
+use crate::common::facts::{Facts, Role};
+use crate::common::peer::PATIENCE;
+use crate::common::screen::bytes;
+use crate::common::waits::{CopyError, CopyWatch, Stall};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+/// Writes are made to wait once `to` is no more bytes behind than this.
+const BEHIND_MAX: u64 = 1 << 20;
+
+/// How long a replica may take to come so near.
+const NEAR_MAX: Duration = Duration::from_secs(600);
+
+/// A rewrite of the append-only file reports no progress. It gets the timeout, plus the time that
+/// the data takes at this rate.
+const REWRITE_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
+
+/// How long is waited for the old server's link after a switch.
+const FOLLOW_MAX: Duration = Duration::from_secs(30);
+
+/// How often both servers are asked.
+const POLL: Duration = Duration::from_millis(300);
+
+/// What the loop remembers between steps: the user's answers, and counters that bound its waits.
+struct State {
+    is_approved: bool,
+    // What else was agreed to: that `to` loses so many keys, and that `from` is detached.
+    may_lose: Option<u64>,
+    may_detach: bool,
+    // `from` may get what only `to` has executed.
+    may_spread: bool,
+    tries: u32,
+    attachments: u32,
+    // Since when the same thing is waited for.
+    waiting: Stall<&'static str>,
+    copy: CopyWatch,
+    // `to` takes writes, and has noted that.
+    is_noted: bool,
+    /// The eviction count of `from` at the start, until it has been compared.
+    evicted_at_source: Option<u64>,
+}
+
+impl State {
+    fn waited(&mut self, what: &'static str) -> Duration {
+        self.waiting.observe(what, Instant::now())
+    }
+}
+
+/// Whether the loop goes on after a step.
+#[derive(PartialEq, Eq)]
+enum Flow {
+    Continue,
+    Done,
+}
+
+impl Flow {
+    fn continue_if(is_agreed: bool) -> Flow {
+        if is_agreed {
+            Flow::Continue
+        } else {
+            Flow::Done
+        }
+    }
+}
+
+impl Move {
+    pub(super) fn run(mut self) -> Result<(), String> {
+        let [from, to] = self.look(Duration::ZERO)?;
+        for server in [&from, &to] {
+            self.screen.line(&describe(server));
+        }
+        if self.is_dry {
+            return self.rehearse(&from, &to);
+        }
+        if let Some(obstacle) = step::unfit(&from, &to) {
+            return Err(obstacle.to_string());
+        }
+        self.serving = [&from, &to]
+            .into_iter()
+            .find(|it| it.role == Role::Primary)
+            .cloned();
+        self.follow_successor([&from, &to])?;
+        let mut state = State {
+            is_approved: self.says_yes,
+            may_lose: None,
+            may_detach: false,
+            may_spread: false,
+            tries: 0,
+            attachments: 0,
+            waiting: Stall::new(),
+            copy: CopyWatch::new(self.timeout),
+            is_noted: false,
+            evicted_at_source: Some(from.memory.evicted_keys),
+        };
+        while self.take_step(&mut state)? == Flow::Continue {}
+        Ok(())
+    }
+
+    fn take_step(&mut self, state: &mut State) -> Result<Flow, String> {
+        if self.signals.have_come() {
+            return Err("interrupted. The same command goes on from here".to_owned());
+        }
+        let [from, to] = &self.look(PATIENCE)?;
+        let step = self.next_step(from, to)?;
+        self.keep_sentinels_out(&step, to.has_quorum)?;
+        self.preflight(&step, from, to)?;
+        match step {
+            Step::Stop(obstacle) => self.on_stop(&obstacle, from, to),
+            Step::Attach { loses } => self.on_attach(state, loses, from, to),
+            Step::Wait(wait) => self.on_wait(state, &wait, from, to),
+            Step::Switch { behind } => self.on_switch(state, behind, from, to),
+            Step::Join => self.on_join(state, from, to),
+            Step::Moved { is_linked } => self.on_moved(state, is_linked, from, to),
+        }
+    }
+
+    /// Shows progress, and sleeps until the next poll.
+    fn wait(&mut self, text: &str) -> Flow {
+        self.screen.progress(text);
+        sleep(POLL);
+        Flow::Continue
+    }
+
+    fn on_stop(&mut self, obstacle: &Obstacle, from: &Facts, to: &Facts) -> Result<Flow, String> {
+        if !(self.finishes && matches!(obstacle, Obstacle::Final { .. })) {
+            return Err(obstacle.to_string());
+        }
+        self.screen.line(&format!("{obstacle}."));
+        if from.has_gone_on() {
+            self.screen.line(&format!(
+                "It has executed writes since, which {} does not have. Keys that expire count, too.",
+                to.place
+            ));
+        }
+        Ok(Flow::Done)
+    }
+
+    fn on_attach(
+        &mut self,
+        state: &mut State,
+        loses: u64,
+        from: &Facts,
+        to: &Facts,
+    ) -> Result<Flow, String> {
+        if state
+            .may_lose
+            .is_none_or(|most| loses > most && !self.says_yes)
+        {
+            self.preflight_nodes(&Step::Attach { loses }, from, to)?;
+            self.say_left_behind()?;
+            self.say_watched();
+            state.may_lose = Some(loses);
+            let question = format!("Delete the {loses} keys of {}?", to.place);
+            return Ok(Flow::continue_if(loses == 0 || self.confirm(&question)?));
+        }
+        if state.attachments > TRIES {
+            return Err(format!(
+                "{} keeps leaving {}: something else changes its role",
+                to.place, from.place
+            ));
+        }
+        self.attach(to.keys_total() > 0)?;
+        state.attachments += 1;
+        state.copy = CopyWatch::new(self.timeout);
+        Ok(Flow::Continue)
+    }
+
+    fn on_wait(
+        &mut self,
+        state: &mut State,
+        wait: &Wait,
+        from: &Facts,
+        to: &Facts,
+    ) -> Result<Flow, String> {
+        let copying = state.copy.check(from, to, Instant::now());
+        copying.map_err(|error| self.give_up(error))?;
+        Ok(self.wait(&explain(wait, from, to)))
+    }
+
+    fn on_switch(
+        &mut self,
+        state: &mut State,
+        behind: u64,
+        from: &Facts,
+        to: &Facts,
+    ) -> Result<Flow, String> {
+        if behind > BEHIND_MAX {
+            if state.waited("near") > NEAR_MAX {
+                return Err(format!(
+                    "{} does not come near: there are too many writes",
+                    to.place
+                ));
+            }
+            return Ok(self.wait(&format!("{} is {} behind", to.place, bytes(behind))));
+        }
+        // Until it has done so, it would start with what it had before the copy.
+        if to.rewrites_log {
+            let seconds = to.memory_bytes / REWRITE_BYTES_PER_SECOND_MIN;
+            let limit = self.timeout + Duration::from_secs(seconds);
+            if state.waited("rewrite") > limit {
+                return Err(format!(
+                    "{} has not finished writing its append-only file after {} s",
+                    to.place,
+                    limit.as_secs()
+                ));
+            }
+            return Ok(self.wait(&format!("{} writes its append-only file", to.place)));
+        }
+        if !state.is_approved {
+            state.is_approved = self.approves_switch(from, to, behind)?;
+            return Ok(Flow::continue_if(state.is_approved));
+        }
+        self.try_switch(state, &Step::Switch { behind }, from, to)
+    }
+
+    fn on_join(&mut self, state: &mut State, from: &Facts, to: &Facts) -> Result<Flow, String> {
+        if to.has_gone_on() && !state.may_spread {
+            state.may_spread = self.says_who_is_used(from, to)?;
+            return Ok(Flow::continue_if(state.may_spread));
+        }
+        if !state.is_approved {
+            state.is_approved = self.approves_join(from, to)?;
+            return Ok(Flow::continue_if(state.is_approved));
+        }
+        self.try_switch(state, &Step::Join, from, to)
+    }
+
+    fn try_switch(
+        &mut self,
+        state: &mut State,
+        step: &Step,
+        from: &Facts,
+        to: &Facts,
+    ) -> Result<Flow, String> {
+        self.preflight_nodes(step, from, to)?;
+        let promotes = *step != Step::Join;
+        match self.hand_over(promotes, to) {
+            Ok(()) => {
+                self.serving = Some(to.clone());
+                let any = match to.has_quorum && !to.is_clustered {
+                    true => ", or any other node of that durable server,",
+                    false => "",
+                };
+                let text = format!("Clients should use {}{any} from now on.", to.place);
+                self.screen.line(&text);
+                state.copy = CopyWatch::new(self.timeout);
+            }
+            Err(reason) if state.tries + 1 < TRIES => {
+                state.tries += 1;
+                // If `to` takes writes by now, it was this run that said so.
+                state.may_spread |= promotes;
+                self.screen.line(&format!("Not switched: {reason}."));
+                sleep(POLL);
+            }
+            Err(reason) => return Err(reason),
+        }
+        Ok(Flow::Continue)
+    }
+
+    fn on_moved(
+        &mut self,
+        state: &mut State,
+        is_linked: bool,
+        from: &Facts,
+        to: &Facts,
+    ) -> Result<Flow, String> {
+        if !state.is_noted {
+            let before = state.evicted_at_source.take().unwrap_or(u64::MAX);
+            if let count @ 1.. = from.memory.evicted_keys.saturating_sub(before) {
+                self.screen.line(&format!(
+                    "Warning: {} evicted {count} keys during the move, because it was at its own \
+                     maxmemory. Neither server has them.",
+                    from.place
+                ));
+            }
+            self.note_role();
+            // If that fails, it ends by itself.
+            let _ = clients::end_left_pause(&mut self.from, &self.name, PAUSE);
+            state.is_noted = true;
+            return Ok(Flow::Continue);
+        }
+        if self.finishes && state.may_detach {
+            return self.finish().map(|()| Flow::Done);
+        }
+        if self.finishes {
+            state.may_detach = self.agrees_to_finish()?;
+            return Ok(Flow::continue_if(state.may_detach));
+        }
+        if !is_linked
+            && (from.is_copying() || to.keeps_waiting || state.waited("follow") < FOLLOW_MAX)
+        {
+            let copying = state.copy.check(to, from, Instant::now());
+            copying.map_err(|e| no_way_back(from, to, Some(&e.to_string())))?;
+            return Ok(self.wait(&format!("{} begins to follow {}", from.place, to.place)));
+        }
+        self.verify(from, to, is_linked)?;
+        match self.choose(from, to) {
+            Choice::Leave => return Ok(Flow::Done),
+            Choice::Finish => self.finishes = true,
+            Choice::Back => self.turn_back(state),
+        }
+        Ok(Flow::Continue)
+    }
+
+    /// Swaps the servers, so that the next steps move the clients back.
+    fn turn_back(&mut self, state: &mut State) {
+        std::mem::swap(&mut self.from, &mut self.to);
+        (self.is_back, self.replaces, self.evicted_before) = (!self.is_back, false, None);
+        (state.is_approved, state.is_noted, state.may_spread) = (true, false, false);
+        (state.tries, state.attachments) = (0, 0);
+        state.copy = CopyWatch::new(self.timeout);
+    }
+
+    /// `to` becomes a replica of `from`.
+    ///
+    /// `has_keys`: it had some that are given up. If it has got others since, it may refuse.
+    fn attach(&mut self, has_keys: bool) -> Result<(), String> {
+        let prepared = self.to.prepare_to_follow(&self.from);
+        let attached = prepared.and_then(|()| match has_keys {
+            true => self.to.follow_without_keys(&self.from.place),
+            false => self.to.follow(&self.from.place),
+        });
+        attached.map_err(|e| format!("{}: {e}", self.to.place))?;
+        // It was meant for what was there before.
+        self.replaces = false;
+        let text = format!("{} copies {}", self.to.place, self.from.place);
+        self.screen.line(&text);
+        Ok(())
+    }
+
+    /// Ends a copy that has failed, and returns the message for the user.
+    fn give_up(&mut self, error: CopyError) -> String {
+        // On the way back `to` is the old server. Clients that still use it must not write there.
+        let stops = matches!(error, CopyError::Futile(_)) && !self.is_back;
+        let outcome = match stops.then(|| self.to.abandon_copy()) {
+            Some(Ok(())) => "has stopped copying and lacks data".to_owned(),
+            Some(Err(trouble)) => format!("could not be stopped ({trouble}) and keeps trying"),
+            None => "keeps trying".to_owned(),
+        };
+        let (from, to) = (&self.from.place, &self.to.place);
+        format!("{error}. Clients still use {from}. {to} {outcome}")
+    }
+
+    /// Verifies the result of a switch.
+    ///
+    /// # Errors
+    /// Keys were evicted, or the way back is not established.
+    fn verify(&mut self, from: &Facts, to: &Facts, is_linked: bool) -> Result<(), String> {
+        self.check_evictions(to).map_err(|reason| {
+            format!(
+                "{reason}. Clients have moved there, and {} deletes these keys too",
+                from.place
+            )
+        })?;
+        match is_linked {
+            true => self.check_way_back(from, to),
+            false => Err(no_way_back(from, to, from.progress.link_error.as_deref())),
+        }
+    }
+}
+
+/// Clients have moved to `to`, but `from` does not follow it.
+fn no_way_back(from: &Facts, to: &Facts, reason: Option<&str>) -> String {
+    format!(
+        "clients use {to}, but {from} does not follow it: {}. Until it does, there is no way back",
+        reason.unwrap_or("its log says why"),
+        from = from.place,
+        to = to.place
+    )
+}
