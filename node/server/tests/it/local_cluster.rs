@@ -189,6 +189,60 @@ fn a_local_server_goes_on_without_its_primary_and_comes_back() {
 }
 
 /// The JSON line, which holds no escapes and no nesting but one list of flat objects.
+#[test]
+fn a_local_server_names_each_new_primary_and_restarts_killed_nodes_without_backoff() {
+    let parent = tempfile::tempdir().expect("a temporary directory");
+    let dir = parent.path().join("server");
+    std::fs::create_dir(&dir).expect("made");
+    let mut server = LocalServer::start(&dir, &base_port().to_string());
+    let output = || std::fs::read_to_string(dir.with_extension("err")).expect("its output");
+    // The last word before and the first word after the last occurrence of `text`.
+    let around = |text: &str| {
+        let output = output();
+        let (before, after) = output.rsplit_once(text).expect(text);
+        [before.rsplit(' ').next(), after.split(' ').next()]
+            .map(|it| it.expect("a word").to_owned())
+    };
+    const NEW_PRIMARY: &str = " is the primary now; kill -9 ";
+    for round in 1..=3 {
+        let [_, pid] = around(" kill -9 ");
+        let pid = pid.parse().ok().and_then(Pid::from_raw).expect("a process");
+        let reported = output().matches(NEW_PRIMARY).count();
+        kill_process(pid, Signal::KILL).expect("it runs");
+        server.wait("no new primary and restart", || {
+            output().matches(NEW_PRIMARY).count() > reported
+                && output().matches("was started again").count() == round
+        });
+        assert_eq!(
+            output().matches("started again in 3 s").count(),
+            round,
+            "{}",
+            output()
+        );
+        let [port, _] = around(NEW_PRIMARY);
+        let mut client = Client::connect(port.parse().expect("a port")).expect("it answers");
+        assert_eq!(
+            client.info("replication", "role").as_deref(),
+            Some("master")
+        );
+        server.wait("the killed node does not catch up", || {
+            client
+                .info("durability", "durability_voters_to_spare")
+                .as_deref()
+                == Some("1")
+        });
+    }
+
+    // A planned failover ends no process.
+    let [old, _] = around(NEW_PRIMARY);
+    let mut client = Client::connect(old.parse().expect("a port")).expect("it answers");
+    client.ok("FAILOVER");
+    server.wait("the planned failover is not reported", || {
+        around(NEW_PRIMARY)[0] != old
+    });
+    server.interrupt();
+}
+
 fn parse(line: &str) -> Vec<Node> {
     let list = line
         .strip_prefix("{\"nodes\":[{")

@@ -120,6 +120,15 @@ pub fn stop_all(processes: impl Iterator<Item = Process>, patience: Duration) ->
     }
 }
 
+/// Whether a process was killed or shut down, as opposed to having failed or crashed.
+pub fn was_stopped(status: ExitStatus) -> bool {
+    let signals = [Signal::KILL, Signal::TERM, Signal::INT, Signal::HUP];
+    status.success()
+        || signals
+            .iter()
+            .any(|it| status.signal() == Some(it.as_raw()))
+}
+
 /// How a process ended, for the user.
 pub fn describe(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {

@@ -13,6 +13,7 @@ mod form;
 mod node;
 mod options;
 mod plan;
+mod primary;
 mod server;
 mod view;
 
@@ -30,6 +31,7 @@ use crate::common::formation::Failure;
 use crate::common::process::{self, Process};
 use options::{Durability, Kind, Options, Request};
 use plan::{NodePlan, Shape};
+use primary::PrimaryWatch;
 
 /// How long a node has to end after it was asked to.
 const STOP_PATIENCE: Duration = Duration::from_secs(10);
@@ -270,13 +272,21 @@ impl LocalCluster {
             self.remember(true)?;
             self.progress.step("ready");
         }
-        match self.shape.kind {
-            Kind::Cluster => self.announce(),
-            Kind::Server => server::announce(self),
-        }
+        let mut watch = match self.shape.kind {
+            Kind::Cluster => {
+                self.announce();
+                None
+            }
+            Kind::Server => Some(PrimaryWatch::new(server::announce(self))),
+        };
         loop {
             self.check_interrupted()?;
             self.look_after_nodes()?;
+            if let Some((port, pid)) = watch.as_mut().and_then(|it| it.poll(&self.places)) {
+                self.progress.step(&format!(
+                    "the node on port {port} is the primary now; kill -9 {pid} ends it"
+                ));
+            }
             sleep(WATCH_INTERVAL);
         }
     }
@@ -392,6 +402,13 @@ impl LocalCluster {
             if let Some(status) = ended {
                 place.process = None;
                 let killed = status.as_ref().is_ok_and(|status| status.code().is_none());
+                // The backoff is for a node that keeps failing, not for one that is being tested.
+                if status
+                    .as_ref()
+                    .is_ok_and(|status| process::was_stopped(*status))
+                {
+                    place.failures = 0;
+                }
                 let how = status.map_or_else(|e| e.to_string(), process::describe);
                 let mut what = format!("the node on port {port} {how}");
                 if !killed && !place.told {

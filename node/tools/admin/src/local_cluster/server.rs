@@ -5,6 +5,7 @@ use std::io::Write;
 
 use super::node::connect;
 use super::plan::{NodePlan, SENTINEL_PORT_OFFSET};
+use super::primary::Primary;
 use super::view::Role;
 use super::{LocalCluster, form};
 use crate::common::formation::{Failure, Part};
@@ -62,8 +63,8 @@ pub fn come_up(cluster: &mut LocalCluster) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Tells the user how to use the server.
-pub fn announce(cluster: &LocalCluster) {
+/// Tells the user how to use the server. Returns the primary that it names.
+pub fn announce(cluster: &LocalCluster) -> Option<Primary> {
     let roles: Vec<(&NodePlan, u32, Role)> = cluster
         .places
         .iter()
@@ -102,4 +103,5 @@ pub fn announce(cluster: &LocalCluster) {
         let line = format!(r#"{{"address":"127.0.0.1:{port}","nodes":[{nodes}]}}"#);
         let _ = writeln!(out, "{line}").and_then(|()| out.flush());
     }
+    primary.map(|(node, pid, _)| (node.port, *pid))
 }

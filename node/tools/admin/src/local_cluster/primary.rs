@@ -1,0 +1,67 @@
+//! Reports each new primary of `holdfast local-server`.
+//!
+//! Constant polling would show up in the user's `MONITOR` and `CLIENT LIST`. So the nodes are only
+//! queried after one of them has logged something, started or ended, and until there is a primary.
+
+use super::{Place, node};
+use crate::common::formation::Part;
+use crate::common::process::Process;
+use std::time::{Duration, Instant};
+
+/// Delay between two rounds of queries.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Bounds a query, so that a suspended node does not delay restarts or Ctrl-C for long.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The port and process id of a primary.
+pub type Primary = (u16, u32);
+
+pub struct PrimaryWatch {
+    reported: Option<Primary>,
+    /// The process id and log length of each node when the primary was last confirmed.
+    confirmed_for: Vec<(Option<u32>, u64)>,
+    next_poll: Instant,
+}
+
+impl PrimaryWatch {
+    /// `reported`: the primary that the user already knows.
+    pub fn new(reported: Option<Primary>) -> PrimaryWatch {
+        PrimaryWatch {
+            reported,
+            confirmed_for: Vec::new(),
+            next_poll: Instant::now(),
+        }
+    }
+
+    /// Returns the primary if it has changed since it was last reported.
+    pub fn poll(&mut self, places: &[Place]) -> Option<Primary> {
+        if Instant::now() < self.next_poll {
+            return None;
+        }
+        let state = |place: &Place| {
+            let log_bytes = place.plan.log_file().metadata().map_or(0, |it| it.len());
+            (place.process.as_ref().map(Process::pid), log_bytes)
+        };
+        let states: Vec<_> = places.iter().map(state).collect();
+        let has_changed = states != self.confirmed_for;
+        let primary = has_changed.then(|| places.iter().find_map(as_primary));
+        self.next_poll = Instant::now() + POLL_INTERVAL;
+        let primary = primary.flatten()?;
+        self.confirmed_for = states;
+        (self.reported.replace(primary) != Some(primary)).then_some(primary)
+    }
+}
+
+/// The node, if it is the primary and holds the lease to serve.
+fn as_primary(place: &Place) -> Option<Primary> {
+    let process = place
+        .process
+        .as_ref()
+        .filter(|_| place.plan.part != Part::Witness)?;
+    let connection = node::target(&place.plan).connect_within(QUERY_TIMEOUT);
+    let info = connection.and_then(|mut it| it.info("durability")).ok()?;
+    let serves = info.get("durability_role") == Some("leader")
+        && info.get("durability_lease") == Some("valid");
+    serves.then_some((place.plan.port, process.pid()))
+}
