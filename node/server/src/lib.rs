@@ -1,35 +1,12 @@
 //! What the program does, by the name and the first word that it is called with.
 
+mod commands;
+mod generate;
+
 use holdfast_process::run::{self, Build};
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::process::ExitCode;
-
-const COMMANDS: [&str; 11] = [
-    "server",
-    "local-server",
-    "local-cluster",
-    "form",
-    "migrate",
-    "restore",
-    "make-durable",
-    "make-cluster",
-    "bench",
-    "check-rdb",
-    "check-aof",
-];
-
-const USAGE: &str = "usage: holdfast server [file.conf] [--directive value ...]
-       holdfast local-server [options]
-       holdfast local-cluster [options]
-       holdfast form <address>... [options]
-       holdfast migrate --from address --to address [options]
-       holdfast restore FILE... --to address [options]
-       holdfast make-durable [file.conf] [--directive value ...]
-       holdfast make-cluster --node address [options]
-       holdfast bench [options] [command]
-       holdfast check-rdb <rdb-file-name> [--format table|info|csv] [--stats] [--output <file>]
-       holdfast check-aof [--fix|--truncate-to-timestamp <time>] <file.manifest|file.aof>";
 
 /// Runs the program. Under the name `holdfast` it takes a command. Under any other name it is the
 /// server, as `holdfast-server`, `valkey-server` or a link of Redis's name, and takes directives;
@@ -48,16 +25,11 @@ pub fn main() -> ExitCode {
     let program = name.to_string_lossy();
     let first = args.next();
     let word = first.as_deref().and_then(OsStr::to_str).unwrap_or_default();
-    let is_command = COMMANDS.contains(&word);
-    if Path::new(&name).file_name() == Some("holdfast".as_ref()) {
-        return match is_command {
-            true => run(&program, word, args),
-            false => other(word),
-        };
-    }
-    match is_command && !Path::new(word).is_file() {
-        true => run(&program, word, args),
-        false => server(&program, first.into_iter().chain(args)),
+    let is_holdfast = Path::new(&name).file_name() == Some("holdfast".as_ref());
+    match commands::find(word) {
+        Some(tool) if is_holdfast || !Path::new(word).is_file() => (tool.run)(&program, args),
+        _ if !is_holdfast => server(&program, first.into_iter().chain(args)),
+        _ => other(first.into_iter().chain(args)),
     }
 }
 
@@ -73,34 +45,14 @@ fn end_with_reader() {
     }));
 }
 
-/// One of [`COMMANDS`].
-fn run(program: &str, command: &str, args: impl Iterator<Item = OsString>) -> ExitCode {
-    match command {
-        "local-server" => holdfast_admin::local_cluster::run_server(args),
-        "local-cluster" => holdfast_admin::local_cluster::run(args),
-        "form" => holdfast_admin::form::run(args),
-        "migrate" => holdfast_admin::migrate::run(args),
-        "restore" => holdfast_admin::restore::run(args),
-        "make-durable" => holdfast_admin::make_durable::run(args),
-        "make-cluster" => holdfast_admin::make_cluster::run(args),
-        "bench" => holdfast_bench::app::main(args),
-        "check-rdb" => holdfast_offline::check_rdb::run(args),
-        "check-aof" => holdfast_offline::check_aof::run(args),
-        _ => server(&format!("{program} {command}"), args),
-    }
-}
-
 /// Runs the server, or one of the commands that repair the files of a stopped server.
 fn server(program: &str, args: impl Iterator<Item = OsString>) -> ExitCode {
     let mut args = args.peekable();
-    let repair = match args.peek().and_then(|first| first.to_str()) {
-        Some("rebuild-shard") => holdfast_offline::rebuild::run,
-        Some("log-entry") => holdfast_offline::log_entry::run,
-        _ => return run::run(program, args, build()),
-    };
-    let args = args.skip(1).map(|arg| arg.to_string_lossy().into_owned());
-    holdfast_os::umask::keep_files_private();
-    repair(&args.collect::<Vec<_>>())
+    match args.peek().and_then(|first| first.to_str()) {
+        Some("rebuild-shard") => holdfast_offline::rebuild::run(args.skip(1)),
+        Some("log-entry") => holdfast_offline::log_entry::run(args.skip(1)),
+        _ => run::run(program, args, build()),
+    }
 }
 
 fn build() -> Build {
@@ -114,19 +66,22 @@ fn build() -> Build {
 }
 
 /// No command stands first.
-fn other(word: &str) -> ExitCode {
-    match word {
-        "--version" | "-v" => println!("{}", run::version(build())),
-        "--help" | "-h" => println!("{USAGE}"),
-        _ => {
-            if !word.is_empty() {
-                let meant = holdfast_admin::misspelt::nearest(word, &COMMANDS);
-                let hint = meant.map_or(String::new(), |it| format!(". Did you mean '{it}'?"));
-                eprintln!("holdfast: unknown command '{word}'{hint}");
-            }
-            eprintln!("{USAGE}");
-            return ExitCode::from(2);
+fn other(args: impl Iterator<Item = OsString>) -> ExitCode {
+    let mut args = args.peekable();
+    if args
+        .peek()
+        .is_some_and(|first| first == "--version" || first == "-v")
+    {
+        println!("{}", run::version(build()));
+        return ExitCode::SUCCESS;
+    }
+    // What remains is a request for help or a mistake, and clap reports both as errors.
+    let mut program = commands::program().no_binary_name(true);
+    match program.try_get_matches_from_mut(args) {
+        Err(error) => holdfast_args::report(&error),
+        Ok(_) => {
+            eprintln!("{}", program.render_help());
+            ExitCode::from(2)
         }
     }
-    ExitCode::SUCCESS
 }

@@ -445,3 +445,97 @@ fn a_durable_shard_is_backed_up_and_restored() {
         cluster.stop(restored);
     }
 }
+
+/// The exit code and standard output of `holdfast`.
+fn holdfast(args: &[&str]) -> (Option<i32>, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+    let output = command.args(args).output().expect("started");
+    (
+        output.status.code(),
+        String::from_utf8(output.stdout).expect("text"),
+    )
+}
+
+#[test]
+fn every_command_has_help_a_manual_page_and_completions() {
+    let (code, overview) = holdfast(&["--help"]);
+    assert_eq!(code, Some(0));
+    let lines = overview
+        .lines()
+        .skip_while(|line| *line != "Commands:")
+        .skip(1);
+    let names = lines.map_while(|line| line.split_whitespace().next());
+    let names: Vec<&str> = names.filter(|name| *name != "help").collect();
+    assert_eq!(names.len(), 15, "{overview}");
+
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    assert_eq!(
+        holdfast(&["man", "--dir", &dir.path().to_string_lossy()]).0,
+        Some(0)
+    );
+    let scripts = ["bash", "zsh", "fish"].map(|shell| holdfast(&["completions", shell]).1);
+    for name in names {
+        let (code, help) = holdfast(&["help", name]);
+        assert!(
+            code == Some(0) && help.contains(&format!("Usage: holdfast {name}")),
+            "{help}"
+        );
+        let page = std::fs::read_to_string(dir.path().join(format!("holdfast-{name}.1")));
+        assert_eq!(holdfast(&["man", name]), (Some(0), page.expect(name)));
+        assert!(scripts.iter().all(|script| script.contains(name)), "{name}");
+        if !["server", "check-rdb", "check-aof"].contains(&name) {
+            assert_eq!(holdfast(&[name, "--help"]), (Some(0), help));
+        }
+    }
+    for wrong in [
+        &[][..],
+        &["man", "nonsense"],
+        &["completions"],
+        &["restore", "--nonsense"],
+    ] {
+        assert_eq!(holdfast(wrong), (Some(2), String::new()), "{wrong:?}");
+    }
+}
+
+#[test]
+fn all_tools_that_connect_take_the_same_login_options() {
+    for name in ["form", "migrate", "restore", "make-cluster", "bench"] {
+        let (_, help) = holdfast(&[name, "--help"]);
+        for option in [
+            "--user",
+            "-a, --password",
+            "--tls",
+            "--cacert",
+            "--cert",
+            "--key",
+            "--sni",
+        ] {
+            assert!(help.contains(option), "{name} lacks {option}");
+        }
+    }
+    let mut cluster = Cluster::new();
+    let node = cluster.add_node(&["cluster-enabled no"]);
+    cluster.start(node);
+    let mut client = cluster.client(node);
+    client.ok("SET k v");
+    client.ok("SAVE");
+    client.ok("FLUSHDB");
+    client.ok("CONFIG SET requirepass -secret");
+    let (file, port) = (
+        cluster.dir().join("backup.rdb"),
+        cluster.port(node).to_string(),
+    );
+    std::fs::rename(cluster.node_dir(node).join("dump.rdb"), &file).expect("moved");
+    let login = ["--host", "127.0.0.1", "-p", &port, "-a", "-secret"];
+    for command in [
+        &["restore", &file.to_string_lossy()][..],
+        &["bench", "-q", "-n1", "INCR n"],
+    ] {
+        assert_eq!(
+            holdfast(&[command, &login].concat()).0,
+            Some(0),
+            "{command:?}"
+        );
+    }
+    assert_eq!(words(&client.run("MGET k n")), "v 1");
+}

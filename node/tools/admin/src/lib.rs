@@ -3,12 +3,10 @@
 // Links the value types that live in crates of their own.
 use holdfast_modules as _;
 
-mod command_line;
 mod common;
 pub mod form;
 pub mod local_cluster;
 pub mod make_cluster;
 pub mod make_durable;
 pub mod migrate;
-pub mod misspelt;
 pub mod restore;

@@ -4,10 +4,11 @@
 //! they may do so one after the other. So this command changes nothing: it says what clients will miss,
 //! and which node comes next. It verifies each restarted node before it names the next one.
 
-use crate::command_line::{Arguments, ServerOptions, TlsFiles};
+use crate::common::command_line::{NODE, environment, timeout_arg};
 use crate::common::peer::{Peer, Server, Trouble};
 use crate::common::screen::Screen;
-use crate::common::waits::{Stall, parse_timeout};
+use crate::common::waits::Stall;
+use holdfast_args::{Command, flag};
 use holdfast_client::{Info, NodeLine, Place, Reply};
 use holdfast_executor::config::durable_nodes;
 use holdfast_ids::SLOTS;
@@ -16,23 +17,10 @@ use std::process::ExitCode;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-const USAGE: &str = "\
-Usage: holdfast make-cluster --node HOST:PORT [options]
-
-Makes a durable server the first shard of a cluster, while clients use it: says what clients of a
-cluster will not find, then which node to restart next, until all are nodes of the cluster. It can be
-interrupted and started again.
-
-  --node HOST:PORT        any node of the durable server
-  --dry-run               only say what clients will not find
-  --timeout SECONDS       give up when one step takes longer than this (default: 900)
-
-  --node-user NAME        the user there, and --node-password. The variables HOLDFAST_NODE_USER and
-                          HOLDFAST_NODE_PASSWORD serve as well
-  --tls                   with --cacert FILE or --insecure; --cert FILE and --key FILE if the server
-                          wants a certificate; --sni NAME if its own has another name
-  --help                  this text
-";
+const DETAILS: &str = "\
+Clients can use the server meanwhile. Lists what clients of a cluster will not find, then names the \
+node to restart next, until all are nodes of the cluster. Run the same command again to resume after \
+an interruption.";
 
 const POLL: Duration = Duration::from_millis(500);
 
@@ -49,57 +37,33 @@ struct Options {
     timeout: Duration,
 }
 
-/// Reads the command line. `None`: it asks for [`USAGE`].
-fn parse(
-    args: impl IntoIterator<Item = OsString>,
-    variable: impl Fn(&str) -> Option<String>,
-) -> Result<Option<Options>, String> {
-    let (mut node, mut tls) = (ServerOptions::new("node"), TlsFiles::default());
-    let (mut dry_run, mut timeout) = (false, STEP_TIMEOUT);
-    let mut args = Arguments::new(args);
-    while let Some(option) = args.next()? {
-        if node.take(&option, &mut args)? || tls.take(&option, &mut args)? {
-            continue;
-        }
-        match option.as_str() {
-            "--timeout" => timeout = parse_timeout(&args.value()?)?,
-            _ if args.has_value() => {
-                return Err(format!("{option} takes no value, or is no option"));
-            }
-            "--tls" => node.secure = true,
-            "--dry-run" => dry_run = true,
-            "--help" | "-h" => return Ok(None),
-            _ => return Err(format!("unknown option '{option}'")),
-        }
-    }
-    let tls = tls.read(node.secure)?;
-    let node = node.server(tls.as_ref(), &variable)?;
-    Ok(Some(Options {
-        node,
-        dry_run,
-        timeout,
-    }))
+/// The definition of the command line.
+pub fn command() -> Command {
+    holdfast_args::command(
+        "make-cluster",
+        "Make a durable server the first shard of a cluster",
+        DETAILS,
+    )
+    .override_usage("holdfast make-cluster --node <HOST:PORT> [OPTIONS]")
+    .args(NODE.only_args("Any node of the durable server"))
+    .args([
+        flag("dry-run", "Only list what clients will not find"),
+        timeout_arg("Give up when one step takes longer than this", STEP_TIMEOUT),
+    ])
 }
 
 /// Runs the command with the arguments behind `make-cluster`. The exit code is 2 for a wrong command line.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let options = match parse(args, |name| std::env::var(name).ok()) {
-        Ok(Some(options)) => options,
-        Ok(None) => {
-            print!("{USAGE}");
-            return ExitCode::SUCCESS;
-        }
-        Err(reason) => {
-            eprintln!("holdfast make-cluster: {reason} (see --help)");
-            return ExitCode::from(2);
-        }
-    };
-    match lead_over(&options) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(reason) => {
-            eprintln!("holdfast make-cluster: {reason}");
-            ExitCode::FAILURE
-        }
+    let options = holdfast_args::parse(command(), args, |matches| {
+        Ok(Options {
+            node: NODE.only_server(matches, environment)?,
+            dry_run: matches.get_flag("dry-run"),
+            timeout: holdfast_args::value(matches, "timeout").unwrap_or(STEP_TIMEOUT),
+        })
+    });
+    match options {
+        Ok(options) => holdfast_args::finish("make-cluster", lead_over(&options)),
+        Err(error) => holdfast_args::report(&error),
     }
 }
 

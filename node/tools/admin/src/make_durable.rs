@@ -14,6 +14,7 @@ use crate::common::process;
 use crate::common::screen::bytes;
 use crate::common::waits::{CopyWatch, STALL_TIMEOUT};
 use helper::{Credentials, Helper, POLL};
+use holdfast_args::{Arg, Command, ValueHint};
 use holdfast_executor::config;
 use holdfast_executor::config::Config;
 use holdfast_os::locks::MAKING;
@@ -27,13 +28,9 @@ use std::process::ExitCode;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-const USAGE: &str = "\
-Usage: holdfast make-durable [file.conf] [--directive value ...]
-
-Makes a server without a cluster durable, with its data. Stop it first. The arguments are those that
-it was started with. It needs memory for two copies of the data, and room on the disk for three more.
-The old files go to 'before-durable' in its directory.
-";
+const DETAILS: &str = "\
+For a server without a cluster. Stop it first. The conversion needs memory for two copies of the data, \
+and disk space for three more. The old files are moved to 'before-durable' in its directory.";
 
 /// Where the old files go.
 const BEFORE: &str = "before-durable";
@@ -51,6 +48,23 @@ const INHERITED: [&str; 5] = [
 /// Keys that expire while one of the two is read make a difference that is none.
 const DIGESTS: usize = 10;
 
+/// The definition of the command line.
+pub fn command() -> Command {
+    let config = Arg::new("config")
+        .value_name("CONFIG")
+        .help("The configuration file and the directives that the server was started with")
+        .value_hint(ValueHint::FilePath)
+        .num_args(0..)
+        .allow_hyphen_values(true);
+    holdfast_args::command(
+        "make-durable",
+        "Convert a stopped server to a durable one, with its data",
+        DETAILS,
+    )
+    .override_usage("holdfast make-durable [file.conf] [--directive value ...]")
+    .arg(config)
+}
+
 /// Runs the command with the arguments behind it. To be called on the main thread, with which the
 /// two servers end.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
@@ -58,9 +72,10 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         .into_iter()
         .map(|arg| arg.to_string_lossy().into_owned())
         .collect();
-    if args.iter().any(|arg| arg == "--help" || arg == "-h") {
-        print!("{USAGE}");
-        return ExitCode::SUCCESS;
+    // The arguments have the server's syntax, so only a request for help goes to clap.
+    let help = args.iter().filter(|arg| *arg == "--help" || *arg == "-h");
+    if let Err(help) = holdfast_args::parse(command(), help, |_| Ok(())) {
+        return holdfast_args::report(&help);
     }
     holdfast_os::umask::keep_files_private();
     // The file may have been prepared for the durable server already.
@@ -76,13 +91,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let done = config::from_args(&args)
         .map_err(|error| error.to_string())
         .and_then(|config| make(&config));
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(reason) => {
-            eprintln!("holdfast make-durable: {reason}");
-            ExitCode::FAILURE
-        }
-    }
+    holdfast_args::finish("make-durable", done)
 }
 
 fn make(config: &Config) -> Result<(), String> {

@@ -13,7 +13,7 @@ use crate::compare::{self, Side};
 use crate::json::Json;
 use crate::live::{Live, Style};
 use crate::net::Target;
-use crate::options::{self, Options, Request, Sink};
+use crate::options::{self, Options, Sink};
 use crate::plan::Plan;
 use crate::report;
 use crate::run::{self, Watcher as _};
@@ -24,23 +24,10 @@ use crate::server::Identity;
 /// The exit code is 0 after a run (also one that the user interrupted), 1 after a failure and 2 for a wrong command line.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let options = match options::parse(args) {
-        Ok(Request::Run(options)) => options,
-        Ok(Request::Help) => {
-            print!("{}", options::usage());
-            return ExitCode::SUCCESS;
-        }
-        Err(error) => {
-            eprintln!("holdfast bench: {error}");
-            return ExitCode::from(2);
-        }
+        Ok(options) => options,
+        Err(error) => return holdfast_args::report(&error),
     };
-    match execute(&options) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            eprintln!("holdfast bench: {failure}");
-            ExitCode::FAILURE
-        }
-    }
+    holdfast_args::finish("bench", execute(&options))
 }
 
 fn execute(options: &Options) -> Result<(), Failure> {

@@ -11,6 +11,7 @@
 pub mod app;
 pub mod chart;
 mod clockwork;
+pub mod command_line;
 pub mod compare;
 mod connection;
 pub mod histogram;

@@ -1,90 +1,16 @@
-//! The command line of `holdfast bench`.
+//! The options of `holdfast bench`: validated, and converted to plans.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use holdfast_args::{ArgMatches, Error, value, values};
+use holdfast_client::options as connection;
+
+use crate::command_line::{command, normalize};
 use crate::net::{Address, Target};
 use crate::plan::{Load, Pace, Plan, Until, Work};
-use crate::random::Distribution;
-use crate::sizes::{self, Sizes};
-use crate::template;
-use crate::tls::{Tls, TlsOptions};
-
-/// What `holdfast bench --help` prints.
-pub const USAGE: &str = "\
-Usage: holdfast bench [options] [COMMAND [ARG ...]]
-
-Loads a server that speaks RESP, and tells how fast it answers. Without a command or --mix: GET and SET, 80 to 20.
-
-  holdfast bench -p 7000 --preload --mix get=80,set=20 -c 50 -P 16 --time 10s
-  holdfast bench --rate 50k --keys 1M --distribution zipf:0.99 SET key:__key__ __data__ EX 600
-  holdfast bench -p 7000 --compare 127.0.0.1:6379 --rounds 5
-
-Server
-  -h, --host HOST         (default 127.0.0.1)
-  -p, --port PORT         (default 6379)
-  -s, --socket PATH       a Unix socket
-  -a, --pass PASSWORD     and --user NAME; the variable HOLDFAST_BENCH_PASSWORD serves as well
-      --db N              database (default 0)
-  -3, --resp3             speak RESP3
-      --tls               with --cacert FILE or --insecure; --cert FILE and --key FILE if the
-                          server wants a certificate; --sni NAME if its own has another name
-      --cluster           a node of a cluster: every command goes to the primary of its slot
-
-Load
-  -c, --clients N         connections that send commands, to each primary (default 50)
-      --threads N         threads of the generator (default 1)
-  -P, --pipeline N        commands of a connection on their way at once (default 1)
-      --time TIME         how long to measure (default 10s)
-  -n, --requests N        measure exactly so many commands instead
-      --warm-up TIME      load before measuring (default 1s; 0 with -n, 200ms with --compare)
-      --rate N            open loop: N commands a second, whether or not the server keeps up;
-                          latency counts from when a command was due
-      --poisson           let them be due at random moments, as from independent users
-      --idle N            connections beside those that send nothing
-      --reconnect         open connections that break again instead of ending; what was on its
-                          way counts as errors
-
-Commands (one without quotes comes behind all options)
-      --mix A=N,B=N       commands by name with weights (see below)
-  -t, --tests A,B,C       one after the other instead; `all` for every one of them
-      --command LINE      a command line with placeholders; may be repeated
-      --ratio N:N         the weights of several --command
-  -r, --keys N            how many keys (default 100k)
-      --prefix TEXT       what named commands' keys begin with (default key:)
-      --distribution D    uniform, zipf:THETA, sequential, or hot:KEYS:COMMANDS in percent (hot:10:90)
-  -d, --data SIZE         length of values: 64, 16..1k, or with weights 32:80,4k:20 (default 64)
-      --ttl SECONDS       set it with strings: 60, or 60..600
-      --preload           fill what the named commands look for first
-      --preload-with LINE run this once for each key first (implies --preload)
-      --seed N            another seed, other keys and values (default 1)
-
-Placeholders
-  __key__ number of a key, 12 digits   __key/N__ divided by N   __again__ the one drawn last
-  __data__ a value   __data:SIZE__ of another size   __rand:N__ a number below N
-  __rand_int__ any key, 12 digits   __seq__ never twice   __ttl__ seconds
-
-Comparing
-      --compare ADDRESS   a second server (host:port or path): both are loaded in turns, A B A B
-      --rounds N          turns of each (default 5; --time then is 2s each)
-      --pid PID[,PID]     process of the server (and of the second), where it cannot be asked
-
-Output
-      --json [FILE]       all figures as JSON, to the output if there is no FILE
-      --svg FILE          charts: latency by percentile, throughput by time
-  -q, --quiet             no progress
-      --help              this text
-
-Names for --mix and --tests
-  ";
-
-/// What the command line asks for.
-#[derive(Clone, Debug)]
-pub enum Request {
-    Run(Box<Options>),
-    Help,
-}
+use crate::{sizes, template};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Sink {
@@ -112,363 +38,194 @@ pub struct Options {
     pub quiet: bool,
 }
 
-/// [`USAGE`] with the names.
-pub fn usage() -> String {
-    let names: Vec<&str> = crate::named::NAMED.iter().map(|n| n.name).collect();
-    format!("{USAGE}{}\n", names.join(", "))
-}
-
-#[derive(Default)]
-struct Raw {
-    host: Option<String>,
-    port: Option<u16>,
-    socket: Option<PathBuf>,
-    user: Option<String>,
-    password: Option<String>,
-    database: u32,
-    resp3: bool,
-    secure: bool,
-    tls: TlsOptions,
-    cert: Option<PathBuf>,
-    key: Option<PathBuf>,
-    cluster: bool,
-    time: Option<Duration>,
-    requests: Option<u64>,
-    warm_up: Option<Duration>,
-    rate: Option<f64>,
-    poisson: bool,
-    mix: Option<String>,
-    tests: Option<String>,
-    lines: Vec<String>,
-    ratio: Option<String>,
-    words: Vec<String>,
-}
-
-/// Reads the arguments behind `bench`. Both `--port 7000` and `--port=7000` are understood, and `-c50`.
+/// Parses the arguments that follow `bench`.
 ///
 /// # Errors
-/// A sentence for the user that names what is wrong.
-pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Request, String> {
-    let mut args = args
-        .into_iter()
-        .map(|a| {
-            a.into_string()
-                .map_err(|a| format!("{a:?} is not valid text"))
-        })
-        .collect::<Result<Vec<String>, String>>()?
-        .into_iter()
-        .peekable();
-    let mut raw = Raw::default();
-    let mut load = Load::default();
-    let mut work = Work::default();
-    let mut options = Options {
-        plans: Vec::new(),
-        compare: None,
-        rounds: 5,
-        pids: Vec::new(),
-        preload: false,
-        preload_with: None,
-        json: None,
-        svg: None,
-        quiet: false,
+/// The command line is invalid, or asks for help.
+pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Options, Error> {
+    let text = |arg: OsString| {
+        arg.into_string()
+            .map_err(|arg| format!("{arg:?} is not valid text"))
     };
-    let mut compare = None;
-    while let Some(arg) = args.next() {
-        if !arg.starts_with('-') && arg.contains(' ') && raw.words.is_empty() {
-            // A whole line, as one writes it in quotes.
-            raw.words = template::words(&arg)?;
-            continue;
-        }
-        if !arg.starts_with('-') || arg == "-" {
-            // The command, to the end.
-            raw.words.push(arg);
-            raw.words.extend(args.by_ref());
-            break;
-        }
-        let (name, inline) = split(&arg);
-        let mut value = || match inline {
-            Some(value) => Ok(value.to_owned()),
-            None => args
-                .next()
-                .ok_or_else(|| format!("{name} needs a value (see --help)")),
-        };
-        let of = |e: String| format!("{name}: {e}");
-        match name {
-            "--help" => return Ok(Request::Help),
-            "-h" | "--host" => raw.host = Some(value()?),
-            "-p" | "--port" => {
-                let text = value()?;
-                raw.port = Some(
-                    text.parse()
-                        .map_err(|_| of(format!("`{text}` is no port")))?,
-                );
-            }
-            "-s" | "--socket" => raw.socket = Some(value()?.into()),
-            "--user" => raw.user = Some(value()?),
-            "-a" | "--pass" => raw.password = Some(value()?),
-            "--db" => raw.database = small(&value()?).map_err(of)? as u32,
-            "-3" | "--resp3" => raw.resp3 = true,
-            "--tls" => raw.secure = true,
-            "--cacert" => raw.tls.ca = Some(value()?.into()),
-            "--cert" => raw.cert = Some(value()?.into()),
-            "--key" => raw.key = Some(value()?.into()),
-            "--sni" => raw.tls.name = Some(value()?),
-            "--insecure" => raw.tls.insecure = true,
-            "--cluster" => raw.cluster = true,
-            "-c" | "--clients" => load.clients = small(&value()?).map_err(of)?,
-            "--threads" => load.threads = small(&value()?).map_err(of)?,
-            "-P" | "--pipeline" => load.pipeline = small(&value()?).map_err(of)?,
-            "--time" => raw.time = Some(sizes::duration(&value()?).map_err(of)?),
-            "-n" | "--requests" => raw.requests = Some(sizes::count(&value()?).map_err(of)?),
-            "--warm-up" => raw.warm_up = Some(sizes::duration(&value()?).map_err(of)?),
-            "--rate" => raw.rate = Some(sizes::count(&value()?).map_err(of)? as f64),
-            "--poisson" => raw.poisson = true,
-            "--idle" => load.idle = sizes::count(&value()?).map_err(of)? as usize,
-            "--reconnect" => load.reconnect = true,
-            "--mix" => raw.mix = Some(value()?),
-            "-t" | "--tests" => raw.tests = Some(value()?),
-            "--command" => raw.lines.push(value()?),
-            "--ratio" => raw.ratio = Some(value()?),
-            "-r" | "--keys" => work.keys = sizes::count(&value()?).map_err(of)?,
-            "--prefix" => work.prefix = value()?,
-            "--distribution" => work.distribution = distribution(&value()?).map_err(of)?,
-            "-d" | "--data" => work.data = Sizes::parse(&value()?).map_err(of)?,
-            "--ttl" => work.ttl = Some(Sizes::parse(&value()?).map_err(of)?),
-            "--preload" => options.preload = true,
-            "--preload-with" => {
-                options.preload = true;
-                options.preload_with = Some(template::words(&value()?).map_err(of)?);
-            }
-            "--seed" => load.seed = sizes::count(&value()?).map_err(of)?,
-            "--compare" => compare = Some(Address::parse(&value()?).map_err(of)?),
-            "--rounds" => options.rounds = small(&value()?).map_err(of)?,
-            "--pid" => {
-                for pid in value()?.split(',') {
-                    let pid = pid.parse();
-                    options
-                        .pids
-                        .push(pid.map_err(|_| of("no process id".to_owned()))?);
-                }
-            }
-            "--json" => {
-                // Its value may be left out: what looks like another option, or nothing, is none.
-                let file = inline.map(str::to_owned).or_else(|| {
-                    args.next_if(|next| next == "-" || next.to_lowercase().ends_with(".json"))
-                });
-                options.json = Some(match file {
-                    Some(file) if file != "-" => Sink::File(file.into()),
-                    _ => Sink::Output,
-                });
-            }
-            "--svg" => options.svg = Some(value()?.into()),
-            "-q" | "--quiet" => options.quiet = true,
-            _ => return Err(format!("no option is called `{name}` (see --help)")),
-        }
-    }
-    check(raw, load, work, compare, options)
-}
-
-/// `--name=value`, or `-cvalue` of the options with one letter.
-fn split(arg: &str) -> (&str, Option<&str>) {
-    if arg.starts_with("--") {
-        return match arg.split_once('=') {
-            Some((name, value)) => (name, Some(value)),
-            None => (arg, None),
-        };
-    }
-    match arg.char_indices().nth(2) {
-        Some((at, _)) => (&arg[..at], Some(&arg[at..])),
-        None => (arg, None),
+    let command = command();
+    let args: Result<Vec<String>, String> = args.into_iter().map(text).collect();
+    match args.and_then(|args| normalize(&command, args)) {
+        Ok(args) => holdfast_args::parse(command, args, options),
+        Err(reason) => holdfast_args::parse(command, Vec::<String>::new(), |_| Err(reason)),
     }
 }
 
-fn small(text: &str) -> Result<usize, String> {
-    let number = sizes::count(text)?;
-    if number > 1_000_000 {
-        return Err(format!("`{text}` is too much"));
-    }
-    Ok(number as usize)
-}
-
-fn distribution(text: &str) -> Result<Distribution, String> {
-    let (name, rest) = text.split_once(':').unwrap_or((text, ""));
-    let number = |text: &str, most: f64| match text.parse::<f64>() {
-        Ok(value) if value >= 0.0 && value <= most => Ok(value),
-        _ => Err(format!("`{text}` is not from 0 to {most}")),
+fn options(matches: &ArgMatches) -> Result<Options, String> {
+    let target = target(matches)?;
+    let compare = value(matches, "compare").map(|address| target.at(address));
+    let load = load(matches, compare.is_some())?;
+    let plan = |work| Plan {
+        target: target.clone(),
+        cluster: matches.get_flag("cluster"),
+        load: load.clone(),
+        work,
     };
-    match name {
-        "uniform" => Ok(Distribution::Uniform),
-        "sequential" => Ok(Distribution::Sequential),
-        "zipf" if rest.is_empty() => Ok(Distribution::Zipf { theta: 0.99 }),
-        "zipf" => Ok(Distribution::Zipf {
-            theta: number(rest, 10.0)?,
-        }),
-        "hot" => {
-            let rest = if rest.is_empty() { "10:90" } else { rest };
-            let (keys, commands) = rest
-                .split_once(':')
-                .ok_or("hot:KEYS:COMMANDS, in percent")?;
-            Ok(Distribution::Hot {
-                keys: number(keys, 100.0)?,
-                commands: number(commands, 100.0)?,
-            })
-        }
-        _ => Err(format!(
-            "no distribution is called `{text}`; there are uniform, zipf:THETA, sequential and hot:KEYS:COMMANDS"
-        )),
-    }
-}
-
-fn check(
-    mut raw: Raw,
-    mut load: Load,
-    work: Work,
-    compare: Option<Address>,
-    mut options: Options,
-) -> Result<Request, String> {
-    if raw.socket.is_some() && (raw.host.is_some() || raw.port.is_some()) {
-        return Err("--socket and --host or --port name two servers".to_owned());
-    }
-    if raw.socket.is_some() && raw.cluster {
-        return Err("a cluster's nodes cannot be reached by --socket".to_owned());
-    }
-    raw.tls.own = match (raw.cert.take(), raw.key.take()) {
-        (Some(certificate), Some(key)) => Some((certificate, key)),
-        (None, None) => None,
-        _ => return Err("--cert and --key belong together".to_owned()),
-    };
-    if !raw.secure && raw.tls != TlsOptions::default() {
-        return Err("--cacert, --cert, --sni and --insecure need --tls".to_owned());
-    }
-    if raw.secure && raw.socket.is_some() {
-        return Err("TLS does not go through a Unix socket".to_owned());
-    }
-    let address = match raw.socket {
-        Some(path) => Address::Unix(path),
-        None => Address::Tcp(
-            raw.host.unwrap_or_else(|| "127.0.0.1".to_owned()),
-            raw.port.unwrap_or(6379),
-        ),
-    };
-    for (name, value) in [
-        ("--clients", load.clients),
-        ("--threads", load.threads),
-        ("--pipeline", load.pipeline),
-        ("--rounds", options.rounds),
-        ("--keys", work.keys.min(1) as usize),
-    ] {
-        if value == 0 {
-            return Err(format!("{name} must be at least 1"));
+    let mut pids = Vec::new();
+    for list in values::<String>(matches, "pid") {
+        for pid in list.split(',') {
+            pids.push(pid.parse().map_err(|_| "--pid: no process id")?);
         }
     }
-    if raw.rate == Some(0.0) {
-        return Err("--rate must be at least 1".to_owned());
+    if pids.len() > 1 + usize::from(compare.is_some()) {
+        return Err("--pid: there are more processes than servers".to_owned());
     }
-    if load.threads > 1024 || load.pipeline > 100_000 {
-        return Err("so many threads, or so deep a pipeline, are of no use".to_owned());
-    }
-    if raw.poisson && raw.rate.is_none() {
-        return Err("--poisson needs a --rate".to_owned());
-    }
-    if raw.time.is_some() && raw.requests.is_some() {
-        return Err("--time and --requests are two ends".to_owned());
-    }
-    if raw.time == Some(Duration::ZERO) || raw.requests == Some(0) {
-        return Err("there is nothing to measure in no time".to_owned());
-    }
-    load.pace = match raw.rate {
-        Some(rate) => Pace::Open {
-            rate,
-            random: raw.poisson,
-        },
-        None => Pace::Closed,
+    let preload_with: Option<Vec<String>> = value(matches, "preload-with");
+    let sink = |file: String| match file.as_str() {
+        "-" => Sink::Output,
+        _ => Sink::File(file.into()),
     };
-    let default_time = Duration::from_secs(if compare.is_some() { 2 } else { 10 });
-    load.until = match raw.requests {
-        Some(requests) => Until::Requests(requests),
-        None => Until::Time(raw.time.unwrap_or(default_time)),
+    Ok(Options {
+        plans: works(matches)?.into_iter().map(plan).collect(),
+        compare,
+        rounds: positive(matches, "rounds")?.unwrap_or(5),
+        pids,
+        preload: matches.get_flag("preload") || preload_with.is_some(),
+        preload_with,
+        json: value(matches, "json").map(sink),
+        svg: value::<String>(matches, "svg").map(PathBuf::from),
+        quiet: matches.get_flag("quiet"),
+    })
+}
+
+/// The value of a numeric option that must not be zero.
+fn positive<T>(matches: &ArgMatches, name: &str) -> Result<Option<T>, String>
+where
+    T: Clone + Default + PartialEq + Send + Sync + 'static,
+{
+    match value(matches, name) {
+        Some(zero) if zero == T::default() => Err(format!("--{name} must be at least 1")),
+        number => Ok(number),
+    }
+}
+
+fn target(matches: &ArgMatches) -> Result<Target, String> {
+    let address = match value::<String>(matches, "socket") {
+        None => connection::address(matches),
+        Some(_) if connection::has_address(matches) => {
+            return Err("--socket and --host or --port name two servers".to_owned());
+        }
+        Some(_) if matches.get_flag("cluster") => {
+            return Err("a cluster's nodes cannot be reached by --socket".to_owned());
+        }
+        Some(_) if matches.get_flag("tls") => {
+            return Err("TLS does not go through a Unix socket".to_owned());
+        }
+        Some(path) => Address::Unix(path.into()),
     };
-    load.warm_up = raw.warm_up.unwrap_or(match load.until {
-        Until::Requests(_) => Duration::ZERO,
-        Until::Time(_) if compare.is_some() => Duration::from_millis(200),
-        Until::Time(_) => Duration::from_secs(1),
-    });
-    let target = Target {
-        address,
-        user: raw.user,
-        password: raw
+    let target = connection::target(matches, address)?;
+    Ok(Target {
+        password: target
             .password
             .or_else(|| std::env::var("HOLDFAST_BENCH_PASSWORD").ok()),
-        database: raw.database,
-        resp3: raw.resp3,
-        tls: match raw.secure {
-            true => Some(Tls::new(&raw.tls)?),
-            false => None,
-        },
-    };
+        database: value::<usize>(matches, "db").unwrap_or(0) as u32,
+        resp3: matches.get_flag("resp3"),
+        ..target
+    })
+}
 
+fn load(matches: &ArgMatches, compares: bool) -> Result<Load, String> {
+    let pace = match (
+        positive::<u64>(matches, "rate")?,
+        matches.get_flag("poisson"),
+    ) {
+        (Some(rate), random) => Pace::Open {
+            rate: rate as f64,
+            random,
+        },
+        (None, true) => return Err("--poisson needs a --rate".to_owned()),
+        (None, false) => Pace::Closed,
+    };
+    let until = match (value(matches, "time"), value(matches, "requests")) {
+        (Some(_), Some(_)) => return Err("--time and --requests are two ends".to_owned()),
+        (Some(Duration::ZERO), None) | (None, Some(0)) => {
+            return Err("there is nothing to measure in no time".to_owned());
+        }
+        (Some(time), None) => Until::Time(time),
+        (None, Some(requests)) => Until::Requests(requests),
+        (None, None) => Until::Time(Duration::from_secs(if compares { 2 } else { 10 })),
+    };
+    let warm_up = value(matches, "warm-up").unwrap_or(match until {
+        Until::Requests(_) => Duration::ZERO,
+        Until::Time(_) if compares => Duration::from_millis(200),
+        Until::Time(_) => Duration::from_secs(1),
+    });
+    let default = Load::default();
+    let load = Load {
+        clients: positive(matches, "clients")?.unwrap_or(default.clients),
+        threads: positive(matches, "threads")?.unwrap_or(default.threads),
+        pipeline: positive(matches, "pipeline")?.unwrap_or(default.pipeline),
+        pace,
+        until,
+        warm_up,
+        idle: value::<u64>(matches, "idle").map_or(default.idle, |idle| idle as usize),
+        reconnect: matches.get_flag("reconnect"),
+        seed: value(matches, "seed").unwrap_or(default.seed),
+    };
+    match load.threads > 1024 || load.pipeline > 100_000 {
+        true => Err("so many threads, or so deep a pipeline, are of no use".to_owned()),
+        false => Ok(load),
+    }
+}
+
+/// One workload for each of `--tests`, or a single one.
+fn works(matches: &ArgMatches) -> Result<Vec<Work>, String> {
+    let [mix, tests, ratio] = ["mix", "tests", "ratio"].map(|name| value::<String>(matches, name));
+    let [lines, words] = ["command", "words"].map(|name| values::<String>(matches, name));
     let sources = [
-        raw.mix.is_some(),
-        raw.tests.is_some(),
-        !raw.lines.is_empty(),
-        !raw.words.is_empty(),
+        mix.is_some(),
+        tests.is_some(),
+        !lines.is_empty(),
+        !words.is_empty(),
     ];
     if sources.iter().filter(|s| **s).count() > 1 {
         return Err("one of --mix, --tests, --command and a command is enough".to_owned());
     }
-    if raw.ratio.is_some() && raw.lines.len() < 2 {
+    if ratio.is_some() && lines.len() < 2 {
         return Err("--ratio weighs several --command".to_owned());
     }
-    let by_hand = !raw.lines.is_empty() || !raw.words.is_empty();
-    let cluster = raw.cluster;
-    let mut works = Vec::new();
-    if let Some(tests) = raw.tests {
+    let by_hand = !lines.is_empty() || !words.is_empty();
+    if matches.get_flag("preload") && !matches.contains_id("preload-with") && by_hand {
+        return Err("--preload knows what named commands need only; see --preload-with".to_owned());
+    }
+    let (default, cluster) = (Work::default(), matches.get_flag("cluster"));
+    let mut work = Work {
+        commands: Vec::new(),
+        prefix: value(matches, "prefix").unwrap_or(default.prefix),
+        keys: positive(matches, "keys")?.unwrap_or(default.keys),
+        distribution: value(matches, "distribution").unwrap_or(default.distribution),
+        data: value(matches, "data").unwrap_or(default.data),
+        ttl: value(matches, "ttl"),
+    };
+    if let Some(tests) = tests {
         let names: Vec<&str> = match tests.as_str() {
             "all" => crate::named::NAMED.iter().map(|n| n.name).collect(),
             tests => tests.split(',').map(str::trim).collect(),
         };
-        for name in names {
+        let single = |name| {
             let mut one = work.clone();
-            one.add_named(name, 1, cluster)?;
-            works.push(one);
+            one.add_named(name, 1, cluster).map(|()| one)
+        };
+        return names.into_iter().map(single).collect();
+    }
+    if !lines.is_empty() {
+        for (line, weight) in lines.iter().zip(weights(ratio.as_deref(), lines.len())?) {
+            work.add_words(template::words(line)?, weight)?;
         }
+    } else if !words.is_empty() {
+        work.add_words(words, 1)?;
     } else {
-        let mut one = work;
-        if !raw.lines.is_empty() {
-            let weights = weights(raw.ratio.as_deref(), raw.lines.len())?;
-            for (line, weight) in raw.lines.iter().zip(weights) {
-                one.add_words(template::words(line)?, weight)?;
-            }
-        } else if !raw.words.is_empty() {
-            one.add_words(raw.words, 1)?;
-        } else {
-            let mix = raw.mix.as_deref().unwrap_or("get=80,set=20");
-            for part in mix.split(',') {
-                let (name, weight) = part.split_once('=').unwrap_or((part, "1"));
-                let weight = sizes::count(weight).map_err(|e| format!("--mix: {e}"))?;
-                one.add_named(name.trim(), weight, cluster)?;
-            }
+        for part in mix.as_deref().unwrap_or("get=80,set=20").split(',') {
+            let (name, weight) = part.split_once('=').unwrap_or((part, "1"));
+            let weight = sizes::count(weight).map_err(|e| format!("--mix: {e}"))?;
+            work.add_named(name.trim(), weight, cluster)?;
         }
-        works.push(one);
     }
-    if options.preload && options.preload_with.is_none() && by_hand {
-        return Err("--preload knows what named commands need only; see --preload-with".to_owned());
-    }
-    options.plans = works
-        .into_iter()
-        .map(|work| Plan {
-            target: target.clone(),
-            cluster,
-            load: load.clone(),
-            work,
-        })
-        .collect();
-    options.compare = compare.map(|address| target.at(address));
-    let most = 1 + usize::from(options.compare.is_some());
-    if options.pids.len() > most {
-        return Err("--pid: there are more processes than servers".to_owned());
-    }
-    Ok(Request::Run(Box::new(options)))
+    Ok(vec![work])
 }
 
 fn weights(ratio: Option<&str>, lines: usize) -> Result<Vec<u64>, String> {
@@ -492,15 +249,14 @@ fn weights(ratio: Option<&str>, lines: usize) -> Result<Vec<u64>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command_line::distribution;
+    use crate::random::Distribution;
 
     fn run(line: &str) -> Options {
-        match read(line) {
-            Ok(Request::Run(options)) => *options,
-            other => panic!("{line}: {other:?}"),
-        }
+        read(line).expect(line)
     }
 
-    fn read(line: &str) -> Result<Request, String> {
+    fn read(line: &str) -> Result<Options, Error> {
         parse(
             template::words(line)
                 .expect("words")
@@ -557,6 +313,13 @@ mod tests {
         assert_eq!(quoted.plans[0].work.commands[0].words, ["SET", "a", "b"]);
         let json = run("--json out.json PING");
         assert_eq!(json.json, Some(Sink::File("out.json".into())));
+        let negative = run("--prefix 'a b' --json -a=x INCRBY n -5");
+        assert_eq!(
+            negative.plans[0].work.commands[0].words,
+            ["INCRBY", "n", "-5"]
+        );
+        assert_eq!(negative.plans[0].work.prefix, "a b");
+        assert_eq!(negative.plans[0].target.password.as_deref(), Some("=x"));
         let tests = run("-t get,set,lpush");
         assert_eq!(tests.plans.len(), 3);
         let weighed = run("--command 'GET a' --command 'SET a b' --ratio 9:1");
@@ -579,8 +342,8 @@ mod tests {
     #[test]
     fn what_is_wrong_is_named() {
         for (line, part) in [
-            ("--nothing", "`--nothing`"),
-            ("-p", "-p needs"),
+            ("--nothing", "'--nothing'"),
+            ("-p", "value is required for '--port"),
             ("-p x", "no port"),
             ("-c 0", "--clients"),
             ("-r 0", "--keys"),
@@ -608,10 +371,10 @@ mod tests {
             ("-d 600m", "512 MiB"),
         ] {
             match read(line) {
-                Err(error) => assert!(error.contains(part), "{line}: {error}"),
+                Err(error) => assert!(error.to_string().contains(part), "{line}: {error}"),
                 Ok(_) => panic!("{line} was accepted"),
             }
         }
-        assert!(matches!(read("--help"), Ok(Request::Help)));
+        assert!(read("--help").is_err_and(|help| !help.use_stderr()));
     }
 }

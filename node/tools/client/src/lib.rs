@@ -15,6 +15,7 @@ mod connection;
 mod error;
 mod info;
 mod nodes;
+pub mod options;
 mod stream;
 mod target;
 pub mod tls;

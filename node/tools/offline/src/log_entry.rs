@@ -1,6 +1,7 @@
 //! `holdfast-server log-entry`: shows one entry of a stopped node's log, and leaves it out there if an operator says so.
 
 use crate::rebuild::Stopped;
+use holdfast_args::{Command, flag, option, value, value_parser};
 use holdfast_ids::ShardId;
 use holdfast_raft_log::disk::Disk;
 use holdfast_raft_log::{Committed, Skipped};
@@ -8,22 +9,15 @@ use holdfast_resp::{Limits, Parse, RequestParser};
 use holdfast_shard::entry::{Body, Entry, Level};
 use holdfast_shard::origin::Origin;
 use holdfast_shard::unit::{Piece, len_of};
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 const CONFIRMATION: &str = "--accept-data-loss";
 
-const USAGE: &str = "\
-Usage: holdfast-server log-entry --dir DIR --entry N [--shard ID] [--skip --accept-data-loss | --unskip]
-
-For a data node under 'durability quorum' that ends because it cannot apply an entry of its shard's log: the last line of
-its own log names the entry. Shows what is in it. The node must be stopped; DIR is its 'dir'.
-  --dir DIR            the node's directory
-  --entry N            which entry
-  --shard ID           which shard, if the directory has the logs of several
-  --skip               have this node leave the entry out from now on, with --accept-data-loss
-  --unskip             take that back
-";
+const DETAILS: &str = "\
+For a data node under 'durability quorum' that exits because it cannot apply an entry of its shard's \
+log. The last line of the node's output names the entry. The node must be stopped.";
 
 /// Commands that are shown of an entry.
 const SHOWN_COMMANDS: usize = 20;
@@ -31,62 +25,56 @@ const SHOWN_COMMANDS: usize = 20;
 const SHOWN_WORDS: usize = 12;
 const SHOWN_BYTES: usize = 60;
 
-#[derive(Default)]
 struct Options {
-    dir: Option<PathBuf>,
+    dir: PathBuf,
     shard: Option<ShardId>,
-    entry: Option<u64>,
+    entry: u64,
     skip: bool,
     unskip: bool,
     confirmed: bool,
 }
 
-fn options(args: &[String]) -> Result<Options, String> {
-    let mut found = Options::default();
-    let mut args = args.iter();
-    while let Some(arg) = args.next() {
-        let mut value = || args.next().ok_or(format!("{arg}: a value is missing"));
-        match arg.as_str() {
-            "--dir" => found.dir = Some(PathBuf::from(value()?)),
-            "--shard" => {
-                let id = value()?.parse();
-                found.shard = Some(id.map_err(|e| format!("--shard: {e}"))?);
-            }
-            "--entry" => {
-                let number = value()?.parse();
-                found.entry = Some(number.map_err(|e| format!("--entry: {e}"))?);
-            }
-            "--skip" => found.skip = true,
-            "--unskip" => found.unskip = true,
-            CONFIRMATION => found.confirmed = true,
-            other => return Err(format!("unknown argument '{other}'")),
-        }
-    }
-    if found.skip && found.unskip {
-        return Err("--skip and --unskip exclude each other".into());
-    }
-    Ok(found)
+/// The definition of the command line.
+pub fn command() -> Command {
+    holdfast_args::command(
+        "log-entry",
+        "Show or skip one entry of a stopped node's log",
+        DETAILS,
+    )
+    .args(Stopped::args())
+    .args([
+        option("entry", "N", "The index of the entry")
+            .value_parser(value_parser!(u64))
+            .required(true),
+        flag(
+            "skip",
+            "Make this node skip the entry from now on. Needs --accept-data-loss",
+        ),
+        flag("unskip", "Undo --skip").conflicts_with("skip"),
+        flag("accept-data-loss", "Confirm --skip"),
+    ])
 }
 
 /// Runs the command with the arguments behind its name.
-pub fn run(args: &[String]) -> ExitCode {
-    if args.iter().any(|arg| arg == "-h" || arg == "--help") {
-        print!("{USAGE}");
-        return ExitCode::SUCCESS;
-    }
-    let wanted = options(args).and_then(|options| {
-        let dir = options.dir.clone().ok_or("--dir is missing")?;
-        let entry = options.entry.ok_or("--entry is missing")?;
-        Ok((options, dir, entry))
+pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
+    let parsed = holdfast_args::parse(command(), args, |matches| {
+        Ok(Options {
+            dir: value::<String>(matches, "dir")
+                .ok_or("--dir is missing")?
+                .into(),
+            shard: value(matches, "shard"),
+            entry: value(matches, "entry").ok_or("--entry is missing")?,
+            skip: matches.get_flag("skip"),
+            unskip: matches.get_flag("unskip"),
+            confirmed: matches.get_flag("accept-data-loss"),
+        })
     });
-    let (options, dir, entry) = match wanted {
-        Ok(wanted) => wanted,
-        Err(error) => {
-            eprintln!("{error}\n\n{USAGE}");
-            return ExitCode::from(2);
-        }
+    let options = match parsed {
+        Ok(options) => options,
+        Err(error) => return holdfast_args::report(&error),
     };
-    match work(&options, &dir, entry) {
+    holdfast_os::umask::keep_files_private();
+    match work(&options, &options.dir, options.entry) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(3),
         Err(error) => {

@@ -1,28 +1,23 @@
 //! `holdfast-server rebuild-shard`: when a majority of a shard's voters is gone for good.
 
+use holdfast_args::{Arg, Command, flag, option, value};
 use holdfast_control::survivor;
 use holdfast_executor::config::Config;
 use holdfast_ids::{JobId, ShardId};
 use holdfast_raft_log::disk::{Disk, StdDisk};
 use holdfast_raft_log::{EntryId, Role, Survivor};
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
 const CONFIRMATION: &str = "--accept-data-loss";
 
-const USAGE: &str = "\
-Usage: holdfast-server rebuild-shard --dir DIR [--shard ID] [--accept-data-loss]
-
-For a shard under 'durability quorum' that has lost a majority of its voters for good. Turns one data node that is left
-into the only voter of its shard, with all the data that it has. The node must be stopped; DIR is its 'dir'.
-
-Without --accept-data-loss it only says what it finds, and changes nothing.
-  --dir DIR            the node's directory
-  --shard ID           which shard, if the directory has the logs of several
-  --accept-data-loss   do it
-";
+const DETAILS: &str = "\
+For a shard under 'durability quorum' that has permanently lost a majority of its voters. Makes one \
+remaining data node the only voter of its shard, with all the data that it has. The node must be \
+stopped. Without --accept-data-loss, the command only reports what it finds.";
 
 struct Options {
     dir: PathBuf,
@@ -30,45 +25,33 @@ struct Options {
     confirmed: bool,
 }
 
-fn options(args: &[String]) -> Result<Options, String> {
-    let (mut dir, mut shard, mut confirmed) = (None, None, false);
-    let mut args = args.iter();
-    while let Some(arg) = args.next() {
-        let mut value = || args.next().ok_or(format!("{arg}: a value is missing"));
-        match arg.as_str() {
-            "--dir" => dir = Some(PathBuf::from(value()?)),
-            "--shard" => {
-                let id = value()?.parse();
-                shard = Some(id.map_err(|e| format!("--shard: {e}"))?);
-            }
-            CONFIRMATION => confirmed = true,
-            other => return Err(format!("unknown argument '{other}'")),
-        }
-    }
-    let dir = dir.ok_or("--dir is missing")?;
-    Ok(Options {
-        dir,
-        shard,
-        confirmed,
-    })
+/// The definition of the command line.
+pub fn command() -> Command {
+    holdfast_args::command(
+        "rebuild-shard",
+        "Make a surviving node the only voter of its shard",
+        DETAILS,
+    )
+    .args(Stopped::args())
+    .arg(flag("accept-data-loss", "Rebuild the shard"))
 }
 
 /// Runs the command with the arguments behind its name.
-pub fn run(args: &[String]) -> ExitCode {
-    if args
-        .iter()
-        .any(|arg| ["-h", "--help"].contains(&arg.as_str()))
-    {
-        print!("{USAGE}");
-        return ExitCode::SUCCESS;
-    }
-    let options = match options(args) {
+pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
+    let parsed = holdfast_args::parse(command(), args, |matches| {
+        Ok(Options {
+            dir: value::<String>(matches, "dir")
+                .ok_or("--dir is missing")?
+                .into(),
+            shard: value(matches, "shard"),
+            confirmed: matches.get_flag("accept-data-loss"),
+        })
+    });
+    let options = match parsed {
         Ok(options) => options,
-        Err(error) => {
-            eprintln!("{error}\n\n{USAGE}");
-            return ExitCode::from(2);
-        }
+        Err(error) => return holdfast_args::report(&error),
     };
+    holdfast_os::umask::keep_files_private();
     match work(&options) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(3),
@@ -90,6 +73,20 @@ pub(crate) struct Stopped {
 }
 
 impl Stopped {
+    /// `--dir` and `--shard`, which select the log that [`Stopped::open`] opens.
+    pub fn args() -> [Arg; 2] {
+        let shard = |text: &str| text.parse::<ShardId>().map_err(|error| error.to_string());
+        [
+            option("dir", "DIR", "The 'dir' of the stopped node").required(true),
+            option(
+                "shard",
+                "ID",
+                "The shard, if the directory has the logs of several",
+            )
+            .value_parser(shard),
+        ]
+    }
+
     /// Opens the directory of a node under `durability quorum`.
     ///
     /// # Errors

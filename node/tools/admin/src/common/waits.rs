@@ -49,17 +49,6 @@ impl Progress {
     }
 }
 
-/// Reads the value of `--timeout`.
-///
-/// # Errors
-/// It is not a positive number of seconds.
-pub fn parse_timeout(text: &str) -> Result<Duration, String> {
-    match text.parse::<u32>() {
-        Ok(seconds @ 1..) => Ok(Duration::from_secs(seconds.into())),
-        _ => Err(format!("--timeout: '{text}' is not a number of seconds")),
-    }
-}
-
 /// Measures how long an observed state has stayed the same.
 #[derive(Debug)]
 pub struct Stall<T>(Option<(T, Instant)>);

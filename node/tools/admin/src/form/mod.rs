@@ -4,35 +4,25 @@
 
 mod options;
 
+use crate::common::command_line::environment;
 use crate::common::formation::{self, Failure, Node, Part, Watch};
 use crate::common::peer::Peer;
-use options::{Options, Request};
+use options::Options;
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Instant;
+
+pub use options::command;
 
 /// Runs the command with the arguments behind `form`.
 ///
 /// The exit code is 0 if the cluster is complete, 1 if it is not, and 2 for a wrong command line.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let options = match options::parse(args, |name| std::env::var(name).ok()) {
-        Ok(Request::Run(options)) => *options,
-        Ok(Request::Help) => {
-            print!("{}", options::USAGE);
-            return ExitCode::SUCCESS;
-        }
-        Err(reason) => {
-            eprintln!("holdfast form: {reason} (see --help)");
-            return ExitCode::from(2);
-        }
+    let options = match options::parse(args, environment) {
+        Ok(options) => options,
+        Err(error) => return holdfast_args::report(&error),
     };
-    match form(options) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(reason) => {
-            eprintln!("holdfast form: {reason}");
-            ExitCode::FAILURE
-        }
-    }
+    holdfast_args::finish("form", form(options))
 }
 
 /// Prints each step with the time that has passed.

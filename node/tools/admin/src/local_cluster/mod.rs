@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::formation::Failure;
 use crate::common::process::{self, Process};
-use options::{Durability, Kind, Options, Request};
+use options::{Durability, Kind, Options};
 use plan::{NodePlan, Shape};
 use primary::PrimaryWatch;
 
@@ -49,6 +49,16 @@ const STEADY: Duration = Duration::from_secs(30);
 /// How often the children and the signals are looked at.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The command line of `holdfast local-cluster`.
+pub fn command() -> holdfast_args::Command {
+    Kind::Cluster.definition()
+}
+
+/// The command line of `holdfast local-server`.
+pub fn server_command() -> holdfast_args::Command {
+    Kind::Server.definition()
+}
+
 /// Runs `holdfast local-cluster` with the arguments behind it until it is interrupted.
 ///
 /// The exit code is 0 after Ctrl-C, 1 after a failure and 2 for a wrong command line.
@@ -65,15 +75,8 @@ pub fn run_server(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 fn run_kind(kind: Kind, args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let command = kind.command();
     let options = match options::parse(kind, args) {
-        Ok(Request::Run(options)) => options,
-        Ok(Request::Help) => {
-            print!("{}", kind.usage());
-            return ExitCode::SUCCESS;
-        }
-        Err(reason) => {
-            eprintln!("holdfast {command}: {reason}\n\n{}", kind.usage());
-            return ExitCode::from(2);
-        }
+        Ok(options) => options,
+        Err(error) => return holdfast_args::report(&error),
     };
     holdfast_os::umask::keep_files_private();
     match LocalCluster::prepare(options).and_then(LocalCluster::run) {

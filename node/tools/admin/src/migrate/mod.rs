@@ -85,15 +85,18 @@ mod step;
 mod successor;
 mod switch;
 
+use crate::common::command_line::environment;
 use crate::common::facts::Facts;
 use crate::common::peer::{Peer, Trouble};
 use crate::common::screen::{Screen, Signals};
 use holdfast_client::Place;
-use options::{Options, Request};
+use options::Options;
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Duration;
 use step::Step;
+
+pub use options::command;
 
 /// How often a switch is tried, and within it a command that is not answered.
 const TRIES: u32 = 3;
@@ -103,31 +106,13 @@ const TRIES: u32 = 3;
 /// The exit code is 0 if all that was asked for is done or the user wants no more, 1 after a
 /// failure and 2 for a wrong command line.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let options = match options::parse(args, |name| std::env::var(name).ok()) {
-        Ok(Request::Run(options)) => *options,
-        Ok(Request::Help) => {
-            print!("{}", options::USAGE);
-            return ExitCode::SUCCESS;
-        }
-        Err(reason) => {
-            eprintln!("holdfast migrate: {reason} (see --help)");
-            return ExitCode::from(2);
-        }
+    let options = match options::parse(args, environment) {
+        Ok(options) => options,
+        Err(error) => return holdfast_args::report(&error),
     };
-    let signals = match Signals::new() {
-        Ok(signals) => signals,
-        Err(error) => {
-            eprintln!("holdfast migrate: cannot handle signals: {error}");
-            return ExitCode::FAILURE;
-        }
-    };
-    match Move::new(options, signals).run() {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(reason) => {
-            eprintln!("holdfast migrate: {reason}");
-            ExitCode::FAILURE
-        }
-    }
+    let signals = Signals::new().map_err(|error| format!("cannot handle signals: {error}"));
+    let outcome = signals.and_then(|signals| Move::new(options, signals).run());
+    holdfast_args::finish("migrate", outcome)
 }
 
 /// A move under way. Errors are sentences for the user.

@@ -1,41 +1,62 @@
 //! The command line of `holdfast migrate`.
 
-use crate::command_line::{Arguments, ServerOptions, TlsFiles};
+use crate::common::command_line::{Environment, FROM, TO, timeout_arg};
 use crate::common::peer::Server;
-use crate::common::waits::{STALL_TIMEOUT, parse_timeout};
+use crate::common::waits::STALL_TIMEOUT;
+use holdfast_args::{Command, Error, flag, value};
+use holdfast_client::options;
 use std::ffi::OsString;
 use std::time::Duration;
 
-/// What `holdfast migrate --help` prints.
-pub const USAGE: &str = "\
-Usage: holdfast migrate --from ADDRESS --to ADDRESS [options]
+const DETAILS: &str = "\
+Moves the data and the clients of a running Redis (6.2 to 7.4) or Valkey (7.2 to 9.1) server to a \
+running Holdfast server, while clients write. It asks before the switch. The old server then follows \
+the new one, so that going back loses nothing. Run the same command again to resume an interrupted \
+move. The servers reach each other at the given addresses.";
 
-Moves the data and the clients of a running Redis (6.2 to 7.4) or Valkey (7.2 to 9.1) server to a
-running Holdfast server, while clients write. It asks before the switch. The old server then follows
-the new one, so that going back loses nothing. The same command goes on where one was interrupted.
-
-  --from HOST:PORT        the old server
-  --to HOST:PORT          the new one; the servers reach each other by these addresses
-  --dry-run               say what would happen and what would not come along, and change nothing
-  --replace               delete what the new server has
-  --yes                   do not ask
-  --back                  move the clients back to the old server
-  --finish                detach the old server: the move is final (with --back: detach the new one)
-  --ignore-clients        detach it although clients connect to it, such as monitoring tools
-  --no-compare            switch without comparing the two copies
-  --no-appendonly         switch though only the old server has an append-only file
-  --ignore-maxmemory      switch although a node evicts keys, or the data exceeds maxmemory.
-                          Evicted keys are lost on both servers
-  --timeout SECONDS       give up when the copy makes no progress for this long (default: 300)
-
-  --from-user NAME        who we are there, and --from-password; --to-user and --to-password.
-                          The variables HOLDFAST_FROM_USER, HOLDFAST_FROM_PASSWORD, HOLDFAST_TO_USER
-                          and HOLDFAST_TO_PASSWORD serve as well
-  --tls                   both addresses speak TLS; --from-tls or --to-tls: one of them. With
-                          --cacert FILE or --insecure; --cert FILE and --key FILE if a server wants
-                          a certificate; --sni NAME if their own have another name
-  --help                  this text
-";
+/// The definition of the command line.
+pub fn command() -> Command {
+    holdfast_args::command(
+        "migrate",
+        "Move a running Redis or Valkey server to Holdfast",
+        DETAILS,
+    )
+    .override_usage("holdfast migrate --from <HOST:PORT> --to <HOST:PORT> [OPTIONS]")
+    .args(options::login_args())
+    .args(FROM.args("The old server"))
+    .args(TO.args("The new server"))
+    .args([
+        flag(
+            "dry-run",
+            "Show the next step and what is not copied, and change nothing",
+        ),
+        flag("replace", "Delete the data of the new server"),
+        flag("yes", "Do not ask for confirmation").short('y'),
+        flag("back", "Move the clients back to the old server"),
+        flag(
+            "finish",
+            "Detach the old server, which makes the move final. With --back: detach the new one",
+        ),
+        flag(
+            "ignore-clients",
+            "Detach it although clients, such as monitoring tools, connect to it",
+        ),
+        flag("no-compare", "Switch without comparing the two copies"),
+        flag(
+            "no-appendonly",
+            "Switch although only the old server has an append-only file",
+        ),
+        flag(
+            "ignore-maxmemory",
+            "Switch although a node can evict keys, or the data exceeds maxmemory. Evicted keys \
+                 are lost on both servers",
+        ),
+        timeout_arg(
+            "Give up when the copy makes no progress for this long",
+            STALL_TIMEOUT,
+        ),
+    ])
+}
 
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -53,126 +74,91 @@ pub struct Options {
     pub timeout: Duration,
 }
 
-/// What the command line asks for.
-#[derive(Clone, Debug)]
-pub enum Request {
-    Run(Box<Options>),
-    /// Print [`USAGE`].
-    Help,
-}
-
-/// Reads the arguments behind `migrate`. `variable` looks up a variable of the environment.
+/// Parses the arguments that follow the command's name.
 ///
 /// # Errors
-/// A sentence for the user that names what is wrong.
-pub fn parse(
-    args: impl IntoIterator<Item = OsString>,
-    variable: impl Fn(&str) -> Option<String>,
-) -> Result<Request, String> {
-    let (mut from, mut to) = (ServerOptions::new("from"), ServerOptions::new("to"));
-    let mut tls = TlsFiles::default();
-    let [mut dry_run, mut replace, mut yes, mut back, mut finish] = [false; 5];
-    let (mut compare, mut needs_log, mut ignore_clients) = (true, true, false);
-    let (mut ignore_maxmemory, mut timeout) = (false, STALL_TIMEOUT);
-    let mut args = Arguments::new(args);
-    while let Some(option) = args.next()? {
-        if from.take(&option, &mut args)?
-            || to.take(&option, &mut args)?
-            || tls.take(&option, &mut args)?
-        {
-            continue;
+/// The command line is invalid, or asks for help.
+pub fn parse(args: impl IntoIterator<Item = OsString>, env: Environment) -> Result<Options, Error> {
+    holdfast_args::parse(command(), args, |matches| {
+        let tls = options::tls(matches, FROM.is_secure(matches) || TO.is_secure(matches))?;
+        let from = FROM.server(matches, tls.as_ref(), env)?;
+        let to = TO.server(matches, tls.as_ref(), env)?;
+        if from.place == to.place {
+            return Err("--from and --to are one server".to_owned());
         }
-        match option.as_str() {
-            "--timeout" => timeout = parse_timeout(&args.value()?)?,
-            _ if args.has_value() => {
-                return Err(format!("{option} takes no value, or is no option"));
-            }
-            "--tls" => (from.secure, to.secure) = (true, true),
-            "--dry-run" => dry_run = true,
-            "--replace" => replace = true,
-            "--yes" | "-y" => yes = true,
-            "--back" => back = true,
-            "--finish" => finish = true,
-            "--ignore-clients" => ignore_clients = true,
-            "--ignore-maxmemory" => ignore_maxmemory = true,
-            "--no-compare" => compare = false,
-            "--no-appendonly" => needs_log = false,
-            "--help" | "-h" => return Ok(Request::Help),
-            _ => return Err(format!("unknown option '{option}'")),
-        }
-    }
-    let tls = tls.read(from.secure || to.secure)?;
-    let from = from.server(tls.as_ref(), &variable)?;
-    let to = to.server(tls.as_ref(), &variable)?;
-    if from.place == to.place {
-        return Err("--from and --to are one server".to_owned());
-    }
-    if from.target.address.is_local() != to.target.address.is_local() {
-        return Err(
+        if from.target.address.is_local() != to.target.address.is_local() {
+            return Err(
             "one of the addresses is of this machine only: give the one by which the other server reaches it"
                 .to_owned(),
         );
-    }
-    Ok(Request::Run(Box::new(Options {
-        from,
-        to,
-        dry_run,
-        replace,
-        yes,
-        back,
-        finish,
-        ignore_clients,
-        compare,
-        needs_log,
-        ignore_maxmemory,
-        timeout,
-    })))
+        }
+        Ok(Options {
+            from,
+            to,
+            dry_run: matches.get_flag("dry-run"),
+            replace: matches.get_flag("replace"),
+            yes: matches.get_flag("yes"),
+            back: matches.get_flag("back"),
+            finish: matches.get_flag("finish"),
+            ignore_clients: matches.get_flag("ignore-clients"),
+            compare: !matches.get_flag("no-compare"),
+            needs_log: !matches.get_flag("no-appendonly"),
+            ignore_maxmemory: matches.get_flag("ignore-maxmemory"),
+            timeout: value(matches, "timeout").unwrap_or(STALL_TIMEOUT),
+        })
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn read(line: &str) -> Result<Request, String> {
+    fn read(line: &str) -> Result<Options, Error> {
         let variable = |name: &str| (name == "HOLDFAST_TO_PASSWORD").then(|| "secret".to_owned());
         parse(line.split_whitespace().map(OsString::from), variable)
     }
 
     #[test]
     fn options_in_all_their_forms() {
-        let options = match read(
+        let options = read(
             "--from 10.0.0.1:6379 --to=10.0.0.2:7000 --from-user ann --from-password x --yes --back",
-        ) {
-            Ok(Request::Run(options)) => options,
-            other => panic!("{other:?}"),
-        };
+        ).expect("valid");
         assert_eq!(options.from.place.to_string(), "10.0.0.1:6379");
         assert_eq!(options.from.target.user.as_deref(), Some("ann"));
         assert_eq!(options.from.target.password.as_deref(), Some("x"));
         assert_eq!(options.to.target.password.as_deref(), Some("secret"));
         assert!(options.yes && options.back && options.compare && options.needs_log);
         assert!(!options.finish && !options.replace && !options.dry_run);
-        assert!(matches!(read("--help"), Ok(Request::Help)));
+        assert!(read("--help").is_err_and(|help| !help.use_stderr()));
+    }
+
+    #[test]
+    fn a_servers_own_option_overrides_the_common_one() {
+        let line = "--from 1 --to 3 --to 2 --user ann -a common --from-password -own";
+        let Options { from, to, .. } = read(line).expect("valid");
+        assert_eq!(from.target.password.as_deref(), Some("-own"));
+        assert_eq!(to.target.password.as_deref(), Some("common"));
+        assert_eq!((to.target.user.as_deref(), to.place.port), (Some("ann"), 2));
     }
 
     #[test]
     fn what_is_wrong_is_named() {
         for (line, part) in [
-            ("--from 1", "--to"),
-            ("--to 1", "--from"),
-            ("--from", "needs a value"),
-            ("--from 1 --to x", "--to:"),
+            ("--from 1", "--to is missing"),
+            ("--to 1", "--from is missing"),
+            ("--from", "value is required"),
+            ("--from 1 --to x", "'x' for '--to"),
             ("--from 1 --to /socket", "host and a port"),
             ("--from 7000 --to 127.0.0.1:7000", "one server"),
             ("--from 7000 --to 10.0.0.1:7000", "this machine only"),
             ("--from 1 --to 2 --speed 9", "'--speed'"),
-            ("--from 1 --to 2 --yes=1", "no value"),
+            ("--from 1 --to 2 --yes=1", "unexpected value"),
             ("--from 1 --to 2 --insecure", "--tls"),
             ("--from 1 --to 2 --tls", "--cacert"),
             ("--from 1 --to 2 --tls --insecure --cert a", "together"),
         ] {
             match read(line) {
-                Err(error) => assert!(error.contains(part), "{line}: {error}"),
+                Err(error) => assert!(error.to_string().contains(part), "{line}: {error}"),
                 Ok(_) => panic!("{line} was accepted"),
             }
         }

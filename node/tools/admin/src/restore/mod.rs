@@ -21,6 +21,7 @@ mod sender;
 mod source;
 mod tally;
 
+use crate::common::command_line::environment;
 use crate::common::facts::{Facts, Role, Software};
 use crate::common::peer::{PATIENCE, Peer, Trouble};
 use crate::common::screen::Screen;
@@ -29,7 +30,7 @@ use definitions::Definitions;
 use holdfast_engine::catalog::Kind;
 use holdfast_rdb::{DumpCodec, RdbVersion};
 use inventory::Inventory;
-use options::{Options, Request};
+use options::Options;
 use primaries::Primaries;
 use queue::Queue;
 use selection::Selection;
@@ -40,6 +41,8 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tally::Tally;
+
+pub use options::command;
 
 /// Batches that are sent at the same time.
 const CONNECTIONS: usize = 4;
@@ -58,16 +61,9 @@ const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
 /// The exit code is 0 if all data of the files is in the server, 1 if some is not, and 2 for a wrong
 /// command line.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let options = match options::parse(args, |name| std::env::var(name).ok()) {
-        Ok(Request::Run(options)) => *options,
-        Ok(Request::Help) => {
-            print!("{}", options::USAGE);
-            return ExitCode::SUCCESS;
-        }
-        Err(reason) => {
-            eprintln!("holdfast restore: {reason} (see --help)");
-            return ExitCode::from(2);
-        }
+    let options = match options::parse(args, environment) {
+        Ok(options) => options,
+        Err(error) => return holdfast_args::report(&error),
     };
     let prepared = Restore::prepare(options);
     let prepared = prepared.map_err(|reason| format!("{reason}. Nothing was restored"));

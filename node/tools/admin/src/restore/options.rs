@@ -1,31 +1,50 @@
 //! The command line of `holdfast restore`.
 
-use crate::command_line::{Arguments, ServerOptions, TlsFiles};
+use crate::common::command_line::{Environment, TO};
 use crate::common::peer::Server;
+use holdfast_args::{Arg, ArgAction, Command, Error, flag, value_parser, values};
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-/// What `holdfast restore --help` prints.
-pub const USAGE: &str = "\
-Usage: holdfast restore FILE... --to HOST:PORT [options]
+const DETAILS: &str = "\
+Loads the keys, functions and search indexes of RDB files (Redis, Valkey, Holdfast) into a running \
+server or cluster, which clients can use meanwhile. The files and the server are checked before \
+anything changes. Run the same command again to resume an interrupted restore.";
 
-Puts the keys and functions of RDB files (Redis, Valkey, Holdfast) into a running server or cluster,
-which clients can use meanwhile. A directory stands for the backup in it, such as that of a cluster.
-The files and the server are checked before anything changes. If it is interrupted, run the same
-command again.
-
-  --to HOST:PORT          the server, or any node of the cluster
-  --replace               overwrite keys that are there; without it they stay as they are
-  --dry-run               run the checks, say what would be restored, and change nothing
-  --damaged               restore what comes before the damage in a broken file
-  --ignore-maxmemory      restore although the keys exceed maxmemory, and accept evictions
-
-  --to-user NAME          the user there, and --to-password. The variables HOLDFAST_TO_USER and
-                          HOLDFAST_TO_PASSWORD serve as well
-  --tls                   with --cacert FILE or --insecure; --cert FILE and --key FILE if the server
-                          wants a certificate; --sni NAME if its own has another name
-  --help                  this text
-";
+/// The definition of the command line.
+pub fn command() -> Command {
+    let files = Arg::new("files")
+        .value_name("FILE")
+        .help("RDB files, or directories that hold a backup, such as that of a cluster")
+        .value_parser(value_parser!(PathBuf))
+        .action(ArgAction::Append);
+    holdfast_args::command(
+        "restore",
+        "Load RDB files into a running server or cluster",
+        DETAILS,
+    )
+    .override_usage("holdfast restore <FILE>... --to <HOST:PORT> [OPTIONS]")
+    .args(TO.only_args("The server, or any node of the cluster"))
+    .args([
+        files,
+        flag(
+            "replace",
+            "Overwrite existing keys and definitions, which are kept by default",
+        ),
+        flag(
+            "dry-run",
+            "Run the checks, show what would be restored, and change nothing",
+        ),
+        flag(
+            "damaged",
+            "Restore what precedes the damage in a corrupt file",
+        ),
+        flag(
+            "ignore-maxmemory",
+            "Restore although the keys exceed maxmemory, and accept evictions",
+        ),
+    ])
+}
 
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -37,80 +56,53 @@ pub struct Options {
     pub ignore_maxmemory: bool,
 }
 
-/// What the command line asks for.
-#[derive(Clone, Debug)]
-pub enum Request {
-    Run(Box<Options>),
-    /// Print [`USAGE`].
-    Help,
-}
-
-/// Reads the arguments behind `restore`. `variable` looks up a variable of the environment.
+/// Parses the arguments that follow the command's name.
 ///
 /// # Errors
-/// A sentence for the user that names what is wrong.
-pub fn parse(
-    args: impl IntoIterator<Item = OsString>,
-    variable: impl Fn(&str) -> Option<String>,
-) -> Result<Request, String> {
-    let (mut to, mut tls) = (ServerOptions::new("to"), TlsFiles::default());
-    let [mut replace, mut dry_run, mut damaged, mut ignore_maxmemory] = [false; 4];
-    let mut files = Vec::new();
-    let mut args = Arguments::new(args);
-    while let Some(option) = args.next()? {
-        if to.take(&option, &mut args)? || tls.take(&option, &mut args)? {
-            continue;
+/// The command line is invalid, or asks for help.
+pub fn parse(args: impl IntoIterator<Item = OsString>, env: Environment) -> Result<Options, Error> {
+    holdfast_args::parse(command(), args, |matches| {
+        let files = values(matches, "files");
+        if files.is_empty() {
+            return Err("which file? Give an RDB file, or a folder with such files".to_owned());
         }
-        match option.as_str() {
-            _ if args.has_value() => {
-                return Err(format!("{option} takes no value, or is no option"));
-            }
-            "--tls" => to.secure = true,
-            "--replace" => replace = true,
-            "--dry-run" => dry_run = true,
-            "--ignore-maxmemory" => ignore_maxmemory = true,
-            "--damaged" => damaged = true,
-            "--help" | "-h" => return Ok(Request::Help),
-            file if !file.starts_with('-') => files.push(PathBuf::from(file)),
-            _ => return Err(format!("unknown option '{option}'")),
-        }
-    }
-    if files.is_empty() {
-        return Err("which file? Give an RDB file, or a folder with such files".to_owned());
-    }
-    let tls = tls.read(to.secure)?;
-    let to = to.server(tls.as_ref(), &variable)?;
-    Ok(Request::Run(Box::new(Options {
-        files,
-        to,
-        replace,
-        dry_run,
-        damaged,
-        ignore_maxmemory,
-    })))
+        Ok(Options {
+            files,
+            to: TO.only_server(matches, env)?,
+            replace: matches.get_flag("replace"),
+            dry_run: matches.get_flag("dry-run"),
+            damaged: matches.get_flag("damaged"),
+            ignore_maxmemory: matches.get_flag("ignore-maxmemory"),
+        })
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn read(line: &str) -> Result<Request, String> {
+    fn read(line: &str) -> Result<Options, Error> {
         let variable = |name: &str| (name == "HOLDFAST_TO_PASSWORD").then(|| "secret".to_owned());
         parse(line.split_whitespace().map(OsString::from), variable)
     }
 
     #[test]
     fn files_and_options_in_any_order() {
-        let options = match read("a=1.rdb --to=10.0.0.2:7000 --replace b.rdb --to-user ann") {
-            Ok(Request::Run(options)) => options,
-            other => panic!("{other:?}"),
-        };
+        let options =
+            read("a=1.rdb --to=10.0.0.2:7000 --replace b.rdb --to-user ann").expect("valid");
         assert_eq!(options.files, ["a=1.rdb", "b.rdb"].map(PathBuf::from));
         assert_eq!(options.to.place.to_string(), "10.0.0.2:7000");
         assert_eq!(options.to.target.user.as_deref(), Some("ann"));
         assert_eq!(options.to.target.password.as_deref(), Some("secret"));
         assert!(options.replace && !options.dry_run && !options.damaged);
-        assert!(matches!(read("--help"), Ok(Request::Help)));
+        assert!(read("--help").is_err_and(|help| !help.use_stderr()));
+    }
+
+    #[test]
+    fn the_common_options_name_the_server() {
+        let to = read("a --host db -p 7000 --pass x").expect("valid").to;
+        assert_eq!(to.place.to_string(), "db:7000");
+        assert_eq!(to.target.password.as_deref(), Some("x"));
     }
 
     #[test]
@@ -118,14 +110,15 @@ mod tests {
         for (line, part) in [
             ("--to 7000", "which file"),
             ("a", "--to is missing"),
-            ("a --to", "needs a value"),
-            ("a --to x", "--to:"),
+            ("a --to", "value is required"),
+            ("a --to x", "'x' for '--to"),
+            ("a --to 7000 -p 7001", "cannot be used with"),
             ("a --to 7000 --speed", "'--speed'"),
-            ("a --to 7000 --replace=1", "no value"),
+            ("a --to 7000 --replace=1", "unexpected value"),
             ("a --to 7000 --insecure", "--tls"),
         ] {
             match read(line) {
-                Err(error) => assert!(error.contains(part), "{line}: {error}"),
+                Err(error) => assert!(error.to_string().contains(part), "{line}: {error}"),
                 Ok(_) => panic!("{line} was accepted"),
             }
         }

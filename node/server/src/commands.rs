@@ -1,0 +1,123 @@
+//! The table of commands. Dispatch, help, shell completions and manual pages derive from it.
+
+use crate::generate;
+use holdfast_admin::{form, local_cluster, make_cluster, make_durable, migrate, restore};
+use holdfast_args::{Arg, Command, ValueHint, flag, option};
+use holdfast_offline::{check_aof, check_rdb, log_entry, rebuild};
+use std::env::ArgsOs;
+use std::process::ExitCode;
+
+/// One command of `holdfast`.
+pub struct Tool {
+    name: &'static str,
+    definition: fn() -> Command,
+    /// Takes the name of the program, and the arguments that follow the command's name.
+    pub run: fn(&str, ArgsOs) -> ExitCode,
+}
+
+const fn tool(
+    name: &'static str,
+    definition: fn() -> Command,
+    run: fn(&str, ArgsOs) -> ExitCode,
+) -> Tool {
+    Tool {
+        name,
+        definition,
+        run,
+    }
+}
+
+#[rustfmt::skip]
+static TOOLS: [Tool; 15] = [
+    tool("server", server, |program, args| crate::server(&format!("{program} server"), args)),
+    tool("local-server", local_cluster::server_command, |_, args| local_cluster::run_server(args)),
+    tool("local-cluster", local_cluster::command, |_, args| local_cluster::run(args)),
+    tool("form", form::command, |_, args| form::run(args)),
+    tool("migrate", migrate::command, |_, args| migrate::run(args)),
+    tool("restore", restore::command, |_, args| restore::run(args)),
+    tool("make-durable", make_durable::command, |_, args| make_durable::run(args)),
+    tool("make-cluster", make_cluster::command, |_, args| make_cluster::run(args)),
+    tool("bench", holdfast_bench::command_line::command, |_, args| holdfast_bench::app::main(args)),
+    tool("check-rdb", check_rdb, |_, args| check_rdb::run(args)),
+    tool("check-aof", check_aof, |_, args| check_aof::run(args)),
+    tool("rebuild-shard", rebuild::command, |_, args| rebuild::run(args)),
+    tool("log-entry", log_entry::command, |_, args| log_entry::run(args)),
+    tool("completions", generate::completions_command, |_, args| generate::completions(args)),
+    tool("man", generate::man_command, |_, args| generate::man(args)),
+];
+
+const SYNOPSIS: &str = "\
+Common forms:
+  holdfast server [file.conf] [--directive value ...]
+  holdfast migrate --from HOST:PORT --to HOST:PORT
+  holdfast restore FILE... --to HOST:PORT
+  holdfast make-cluster --node HOST:PORT
+  holdfast check-rdb FILE [--format table|info|csv] [--stats] [--output FILE]
+  holdfast check-aof [--fix | --truncate-to-timestamp TIME] FILE
+
+Run 'holdfast help COMMAND' for the options of a command.";
+
+pub fn find(name: &str) -> Option<&'static Tool> {
+    TOOLS.iter().find(|tool| tool.name == name)
+}
+
+/// The definition of the whole command line.
+pub fn program() -> Command {
+    Command::new("holdfast")
+        .bin_name("holdfast")
+        .about(env!("CARGO_PKG_DESCRIPTION"))
+        .after_help(SYNOPSIS)
+        .arg_required_else_help(true)
+        .arg(flag("version", "Print the version").short('v'))
+        .subcommands(TOOLS.iter().map(|tool| (tool.definition)()))
+}
+
+// The next three commands parse their arguments themselves, as Valkey's programs do. Their
+// definitions only serve help, completions and manual pages.
+
+fn file(help: &'static str) -> Arg {
+    Arg::new("file")
+        .value_name("FILE")
+        .value_hint(ValueHint::FilePath)
+        .help(help)
+}
+
+fn server() -> Command {
+    let details = "Takes the same configuration file and directives as valkey-server.";
+    holdfast_args::command("server", "Run a server", details)
+        .override_usage("holdfast server [file.conf] [--directive value ...]")
+        .arg(file("The configuration file"))
+}
+
+fn check_rdb() -> Command {
+    holdfast_args::command(
+        "check-rdb",
+        "Check an RDB file",
+        "Takes the same arguments as valkey-check-rdb.",
+    )
+    .override_usage("holdfast check-rdb <FILE> [OPTIONS]")
+    .args([
+        file("The RDB file").required(true),
+        flag("stats", "Print statistics about the keys"),
+        option("format", "FORMAT", "The format of the statistics")
+            .value_parser(["table", "info", "csv"]),
+        option("output", "FILE", "Write the statistics to this file"),
+    ])
+}
+
+fn check_aof() -> Command {
+    holdfast_args::command(
+        "check-aof",
+        "Check or repair an append-only file",
+        "Takes the same arguments as valkey-check-aof.",
+    )
+    .args([
+        file("The manifest, or a single append-only file").required(true),
+        flag("fix", "Truncate the file at the first error"),
+        option(
+            "truncate-to-timestamp",
+            "TIME",
+            "Remove the commands after this Unix time",
+        ),
+    ])
+}
