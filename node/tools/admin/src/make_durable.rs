@@ -8,12 +8,13 @@ mod helper;
 mod in_use;
 mod old_files;
 
-use crate::local_cluster::process;
-use crate::migrate::bytes;
-use crate::migrate::facts::{Facts, Link, Role};
-use crate::migrate::peer::Trouble;
-use crate::migrate::waits::{CopyWatch, STALL_TIMEOUT};
+use crate::common::facts::{Facts, Link, Role};
+use crate::common::peer::Trouble;
+use crate::common::process;
+use crate::common::screen::bytes;
+use crate::common::waits::{CopyWatch, STALL_TIMEOUT};
 use helper::{Credentials, Helper, POLL};
+use holdfast_args::{Arg, Command, ValueHint};
 use holdfast_executor::config;
 use holdfast_executor::config::Config;
 use holdfast_os::locks::MAKING;
@@ -27,13 +28,9 @@ use std::process::ExitCode;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-const USAGE: &str = "\
-Usage: holdfast make-durable [file.conf] [--directive value ...]
-
-Makes a server without a cluster durable, with its data. Stop it first. The arguments are those that
-it was started with. It needs memory for two copies of the data, and room on the disk for three more.
-The old files go to 'before-durable' in its directory.
-";
+const DETAILS: &str = "\
+For a server without a cluster. Stop it first. The conversion needs memory for two copies of the data, \
+and disk space for three more. The old files are moved to 'before-durable' in its directory.";
 
 /// Where the old files go.
 const BEFORE: &str = "before-durable";
@@ -51,6 +48,23 @@ const INHERITED: [&str; 5] = [
 /// Keys that expire while one of the two is read make a difference that is none.
 const DIGESTS: usize = 10;
 
+/// The definition of the command line.
+pub fn command() -> Command {
+    let config = Arg::new("config")
+        .value_name("CONFIG")
+        .help("The configuration file and the directives that the server was started with")
+        .value_hint(ValueHint::FilePath)
+        .num_args(0..)
+        .allow_hyphen_values(true);
+    holdfast_args::command(
+        "make-durable",
+        "Convert a stopped server to a durable one, with its data",
+        DETAILS,
+    )
+    .override_usage("holdfast make-durable [file.conf] [--directive value ...]")
+    .arg(config)
+}
+
 /// Runs the command with the arguments behind it. To be called on the main thread, with which the
 /// two servers end.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
@@ -58,9 +72,10 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         .into_iter()
         .map(|arg| arg.to_string_lossy().into_owned())
         .collect();
-    if args.iter().any(|arg| arg == "--help" || arg == "-h") {
-        print!("{USAGE}");
-        return ExitCode::SUCCESS;
+    // The arguments have the server's syntax, so only a request for help goes to clap.
+    let help = args.iter().filter(|arg| *arg == "--help" || *arg == "-h");
+    if let Err(help) = holdfast_args::parse(command(), help, |_| Ok(())) {
+        return holdfast_args::report(&help);
     }
     holdfast_os::umask::keep_files_private();
     // The file may have been prepared for the durable server already.
@@ -76,13 +91,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let done = config::from_args(&args)
         .map_err(|error| error.to_string())
         .and_then(|config| make(&config));
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(reason) => {
-            eprintln!("holdfast make-durable: {reason}");
-            ExitCode::FAILURE
-        }
-    }
+    holdfast_args::finish("make-durable", done)
 }
 
 fn make(config: &Config) -> Result<(), String> {
@@ -152,8 +161,9 @@ fn convert(config: &Config, files: &OldFiles, making: &Path) -> Result<u64, Stri
         let directives = [own, &inherited].concat();
         Helper::start(what, making.join(log), &credentials, &directives)
     };
+    let kind = if files.has_log { "append-only" } else { "RDB" };
     println!(
-        "Loading the old files, last written {} s ago.",
+        "Loading the {kind} file, last written {} s ago.",
         files.age_s()
     );
     let copies = making.join("old");
@@ -176,6 +186,28 @@ fn convert(config: &Config, files: &OldFiles, making: &Path) -> Result<u64, Stri
             path.display()
         );
     }
+    // A server that was still logging when it saved has the same data in both files.
+    if let Some((path, lead_s)) = files.newer_rdb() {
+        let newer = format!(
+            "{} was written {lead_s} s after the append-only file",
+            path.display()
+        );
+        println!("{newer}. Comparing the two.");
+        let directives = [
+            ("dir", &*copies.to_string_lossy()),
+            ("dbfilename", config.get("dbfilename")),
+        ];
+        let mut saved = start("the server with the RDB file", "rdb.log", &directives)?;
+        if compare(&mut old, &mut saved)?.is_none() {
+            return Err(format!(
+                "{newer}, and their data differs: it has {} keys, the append-only file {}. If the \
+                 server last ran with 'appendonly no', move the append-only file away. Otherwise \
+                 move the RDB file away",
+                saved.facts()?.keys_total(),
+                old.facts()?.keys_total()
+            ));
+        }
+    }
     check_memory(config, &old.facts()?)?;
     let directives = [
         ("dir", &*making.to_string_lossy()),
@@ -189,6 +221,7 @@ fn convert(config: &Config, files: &OldFiles, making: &Path) -> Result<u64, Stri
     wait_for_copy(&mut old, &mut new)?;
     println!("Comparing.");
     let keys = compare(&mut old, &mut new)?;
+    let keys = keys.ok_or("the copy differs from the old data, which is unchanged")?;
     new.call_when_ready(&["REPLICAOF", "NO", "ONE"])?;
     match process::stop_all([new.process, old.process].into_iter(), STOP_TIMEOUT) {
         0 => Ok(keys),
@@ -239,8 +272,9 @@ fn wait_for_copy(old: &mut Helper, new: &mut Helper) -> Result<(), String> {
     }
 }
 
-/// Compares the keys and function libraries of both servers. Returns the number of keys.
-fn compare(old: &mut Helper, new: &mut Helper) -> Result<u64, String> {
+/// Compares the keys and function libraries of both servers. Returns the number of keys if they are
+/// equal.
+fn compare(old: &mut Helper, new: &mut Helper) -> Result<Option<u64>, String> {
     let digest = |helper: &mut Helper| {
         let digest = helper
             .peer
@@ -250,9 +284,9 @@ fn compare(old: &mut Helper, new: &mut Helper) -> Result<u64, String> {
     for _ in 0..DIGESTS {
         let (from, to) = (old.facts()?, new.facts()?);
         if from.libraries == to.libraries && digest(old)? == digest(new)? {
-            return Ok(to.keys_total());
+            return Ok(Some(to.keys_total()));
         }
         sleep(POLL);
     }
-    Err("the copy differs from the old data, which is unchanged".into())
+    Ok(None)
 }

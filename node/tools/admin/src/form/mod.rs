@@ -1,41 +1,28 @@
 //! `holdfast form`: makes one cluster of nodes that run.
 //!
-//! [`steps`] does the work, also for `holdfast local-cluster`.
+//! [`formation`] does the work, also for `holdfast local-cluster`.
 
 mod options;
-pub(crate) mod steps;
 
-use crate::local_cluster::Failure;
-use crate::local_cluster::plan::Part;
-use crate::migrate::peer::Peer;
-use options::{Options, Request};
+use crate::common::command_line::environment;
+use crate::common::formation::{self, Failure, Node, Part, Watch};
+use crate::common::peer::Peer;
+use options::Options;
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Instant;
-use steps::{Node, Watch};
+
+pub use options::command;
 
 /// Runs the command with the arguments behind `form`.
 ///
 /// The exit code is 0 if the cluster is complete, 1 if it is not, and 2 for a wrong command line.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let options = match options::parse(args, |name| std::env::var(name).ok()) {
-        Ok(Request::Run(options)) => *options,
-        Ok(Request::Help) => {
-            print!("{}", options::USAGE);
-            return ExitCode::SUCCESS;
-        }
-        Err(reason) => {
-            eprintln!("holdfast form: {reason} (see --help)");
-            return ExitCode::from(2);
-        }
+    let options = match options::parse(args, environment) {
+        Ok(options) => options,
+        Err(error) => return holdfast_args::report(&error),
     };
-    match form(options) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(reason) => {
-            eprintln!("holdfast form: {reason}");
-            ExitCode::FAILURE
-        }
-    }
+    holdfast_args::finish("form", form(options))
 }
 
 /// Prints each step with the time that has passed.
@@ -59,7 +46,7 @@ fn form(options: Options) -> Result<(), Failure> {
         part: Part::Witness,
     };
     let mut nodes: Vec<Node> = options.nodes.into_iter().map(unknown).collect();
-    steps::await_all(&mut nodes, &mut watch)?;
+    formation::await_all(&mut nodes, &mut watch)?;
     let (mut data, mut witnesses) = (Vec::new(), Vec::new());
     for mut node in nodes {
         match is_witness(&mut node.peer).map_err(Failure::Said)? {
@@ -77,8 +64,8 @@ fn form(options: Options) -> Result<(), Failure> {
     }
     let first = data[0].peer.place.clone();
     data.extend(witnesses);
-    steps::form(&mut data, shards, &mut watch)?;
-    steps::await_state(&mut data, &mut watch)?;
+    formation::form(&mut data, shards, &mut watch)?;
+    formation::await_state(&mut data, &mut watch)?;
     let (host, port) = (&first.host, first.port);
     watch.step(&format!("ready: valkey-cli -c -h {host} -p {port}"));
     Ok(())

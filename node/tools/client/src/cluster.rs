@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use holdfast_resp::reply::Reply;
 
-use crate::Failure;
-use crate::net::{Address, Target};
+use crate::{Address, ClientError, Target};
 
 /// Slots of a cluster.
 pub const SLOTS: usize = 16384;
@@ -42,11 +41,11 @@ impl Topology {
     ///
     /// # Errors
     /// It cannot be asked, or is in no cluster.
-    pub fn ask(target: &Target) -> Result<Topology, Failure> {
+    pub fn ask(target: &Target) -> Result<Topology, ClientError> {
         let reply = target.connect()?.call(&["CLUSTER", "SLOTS"])?;
         let topology = Topology::read(&reply, &target.address)?;
         if topology.nodes.is_empty() {
-            return Err(Failure::new(format!(
+            return Err(ClientError::Refused(format!(
                 "no slot of the cluster at {} is served",
                 target.address
             )));
@@ -55,12 +54,12 @@ impl Topology {
     }
 
     /// From what `CLUSTER SLOTS` answered at `asked`.
-    fn read(reply: &Reply, asked: &Address) -> Result<Topology, Failure> {
-        let wrong = || Failure::new("the reply to CLUSTER SLOTS makes no sense");
+    fn read(reply: &Reply, asked: &Address) -> Result<Topology, ClientError> {
+        let wrong = || ClientError::Garbled("CLUSTER SLOTS".to_owned());
         let ranges = match reply {
             Reply::Array(ranges) => ranges,
             Reply::Error(text) => {
-                return Err(Failure::new(format!(
+                return Err(ClientError::Refused(format!(
                     "CLUSTER SLOTS: {}",
                     String::from_utf8_lossy(text)
                 )));
