@@ -4,6 +4,7 @@
 //! `cargo sim-test --test witness` runs it; `SEED=n` chooses the run.
 #![cfg(madsim)]
 
+#[path = "it/common/mod.rs"]
 mod common;
 
 use std::net::SocketAddr;

@@ -10,8 +10,7 @@
 //! All of it takes some three minutes. The files are on the workspace's disk. Prints tables, and
 //! writes `append_only.svg`: all ratios.
 
-mod support;
-
+use holdfast_benchmarks as support;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 

@@ -11,8 +11,7 @@
 //!
 //! Prints tables, and writes `cluster.svg`: all ratios.
 
-mod support;
-
+use holdfast_benchmarks as support;
 use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::Duration;

@@ -4,39 +4,24 @@
 //!
 //! `KILLS` (20) changes the length. Every acknowledged write is read back in the end.
 
-mod support;
+use std::time::Duration;
 
-use std::time::{Duration, Instant};
-
-use support::harness::cluster::PATIENCE;
-use support::harness::{Cluster, Load};
-use support::{chart, ms, percentile, setting};
+use holdfast_benchmarks::chart::{self, Series};
+use holdfast_benchmarks::failover::Shard;
+use holdfast_benchmarks::{ms, percentile, setting};
 
 fn main() {
     let kills = setting("KILLS", 20);
-    let mut cluster = Cluster::in_dir(&support::output_dir());
-    let [a, b, _] = cluster.add_durable_shard();
+    let mut shard = Shard::holdfast();
     let mut gaps: Vec<Duration> = Vec::new();
     let mut refused = 0;
     let mut written = 0;
     for kill in 1..=kills {
-        let load = Load::start_fast(&cluster, &format!("round{kill}"), 8);
-        load.wait_for(2000, PATIENCE);
-        let primary = cluster.primary_of(0);
-        let at = Instant::now();
-        cluster.kill(primary);
-        load.wait_for(1000, PATIENCE);
-        std::thread::sleep(Duration::from_millis(500));
-        let report = load.finish();
-        let gap = report.gap_around(at).expect("writes before and after");
+        let (gap, report) = shard.kill_primary();
         println!("kill {kill:>2}: {}", ms(gap));
         gaps.push(gap);
-        cluster.start(primary);
-        cluster.wait("both data nodes to be level", |c| {
-            c.client(a).ask("DEBUG DIGEST") == c.client(b).ask("DEBUG DIGEST")
-        });
         refused += report.refused();
-        written += report.assert_nothing_lost(&mut cluster.router());
+        written += report.assert_nothing_lost(&mut shard.cluster.router());
     }
     let in_order: Vec<f64> = gaps.iter().map(|g| g.as_secs_f64() * 1000.0).collect();
     gaps.sort();
@@ -45,11 +30,17 @@ fn main() {
         ms(percentile(&gaps, 50.0)),
         ms(percentile(&gaps, 100.0)),
     );
-    let path = chart::points(
+    let groups: Vec<String> = (1..=kills).map(|kill| kill.to_string()).collect();
+    let series = Series {
+        name: "holdfast".into(),
+        values: in_order,
+    };
+    let path = chart::bars(
         "failover",
         "Last acknowledged write to the next, kill -9 of the primary",
         "ms",
-        &in_order,
+        &groups,
+        &[series],
     );
     println!("chart: {}", path.display());
 }

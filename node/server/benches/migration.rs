@@ -5,8 +5,7 @@
 //! `KEYS` (1000000), `SLOTS` (1000) and `WRITERS` (8) change the size. Every acknowledged write is
 //! read back in the end. With `WRITERS=0` nobody writes, and the rate of keys is measured.
 
-mod support;
-
+use holdfast_benchmarks as support;
 use std::time::{Duration, Instant};
 
 use support::harness::client::encode;

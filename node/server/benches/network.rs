@@ -10,14 +10,12 @@
 //! was built without TLS.
 //! Prints tables, and writes `network.svg`: all ratios.
 
-mod support;
-
+use holdfast_benchmarks as support;
 use std::path::PathBuf;
 use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
-use holdfast_bench::chart::{self, Axis, Panel, Series, Values};
 use holdfast_bench::compare::{self, Comparison, Figure, Side, Spread};
 use holdfast_bench::net::{self, Link, Target};
 use holdfast_bench::plan::{Load, Plan, Until, Work};
@@ -26,6 +24,8 @@ use holdfast_bench::run::{self, Unwatched, Watcher};
 use holdfast_bench::server::{self, Cpu, Identity};
 use holdfast_bench::tls::{Tls, TlsOptions};
 use rustix::process::{Pid, Signal, kill_process};
+use support::chart::{self, Series};
+use support::figures::NAMES;
 use support::harness::cluster::free_port;
 use support::harness::{Cluster, NodeRef};
 use support::loads::{local, work};
@@ -62,7 +62,7 @@ struct Pair {
 impl Pair {
     fn start(config: &[&str]) -> Pair {
         let mut cluster = Cluster::in_dir(&support::output_dir());
-        let mut lines = vec!["cluster-enabled no", "save \"\"", "appendonly no"];
+        let mut lines = support::STANDALONE.to_vec();
         lines.extend_from_slice(config);
         let ours = cluster.add_node(&lines);
         let theirs = cluster.add_program(valkey_server(), &lines, false);
@@ -188,8 +188,6 @@ impl Drop for Turns {
     }
 }
 
-const NAMES: [&str; 2] = ["holdfast", "valkey"];
-
 fn load(clients: usize, pipeline: usize) -> Load {
     Load {
         clients,
@@ -263,34 +261,17 @@ impl Ratios {
         if self.names.is_empty() {
             return;
         }
-        let series = |name: &str, values: &[f64]| Series {
+        let series = [
+            ("replies per second", &self.throughput),
+            ("server CPU per command", &self.cpu),
+            ("p99.9", &self.p999),
+        ];
+        let series = series.map(|(name, values)| Series {
             name: name.to_owned(),
-            points: values
-                .iter()
-                .enumerate()
-                .map(|(n, v)| (n as f64, *v))
-                .collect(),
-        };
-        // The charts below each other have room for a few names each.
-        let panels: Vec<Panel> = (0..self.names.len())
-            .step_by(4)
-            .map(|from| {
-                let to = (from + 4).min(self.names.len());
-                Panel {
-                    title: "Holdfast beside Valkey: ratios".to_owned(),
-                    values: Values::Numbers(""),
-                    axis: Axis::Groups(self.names[from..to].to_vec()),
-                    series: vec![
-                        series("replies a second", &self.throughput[from..to]),
-                        series("server CPU a command", &self.cpu[from..to]),
-                        series("p99.9", &self.p999[from..to]),
-                    ],
-                    logarithmic: false,
-                }
-            })
-            .collect();
-        let path = support::output_dir().join("network.svg");
-        std::fs::write(&path, chart::draw(&panels)).expect("written");
+            values: values.clone(),
+        });
+        let title = "Holdfast compared with Valkey: ratios";
+        let path = chart::bars("network", title, "", &self.names, &series);
         println!("\nchart: {}", path.display());
     }
 }

@@ -8,22 +8,15 @@
 //! `CLIENTS` (50), `SECONDS` (5) and `ROUNDS` (3) change the load. `THREADS=1` also says what each thread took for a
 //! command in the last round: microseconds of processor time, and how often it slept and was woken up again.
 
-mod support;
-
+use holdfast_benchmarks as support;
 use std::time::Duration;
 
-use support::generator::{self, Figures, Spec};
+use support::durable::{key, measured, set};
+use support::generator::{Figures, Spec};
 use support::harness::client::encode;
 use support::harness::{Cluster, NodeRef};
-use support::process::{cpu_time, threads};
-use support::{ms, percentile, setting};
-
-const VALUE: [u8; 100] = [b'x'; 100];
-const KEYS: u64 = 100_000;
-
-fn key(n: u64) -> String {
-    format!("key:{}", n.wrapping_mul(0x9E37_79B9_7F4A_7C15) % KEYS)
-}
+use support::process::threads;
+use support::{median_by, ms, percentile, setting};
 
 struct Run {
     figures: Figures,
@@ -39,20 +32,13 @@ impl Run {
 
 fn run(cluster: &Cluster, data: [NodeRef; 2], at: NodeRef, spec: &Spec) -> Run {
     let pids = data.map(|node| cluster.pid(node));
-    let used = || pids.map(cpu_time).iter().sum::<Duration>();
-    let (before, then) = (used(), pids.map(threads));
-    let figures = generator::run(spec);
-    let sent = figures.sent.max(1) as f64;
-    let micros = |time: Duration| time.as_secs_f64() * 1e6 / sent;
-    let cpu = micros(used() - before);
+    let then = pids.map(threads);
+    let (figures, cpu) = measured(&pids, spec);
     if setting("THREADS", 0) != 0 {
         for ((node, pid), then) in data.into_iter().zip(pids).zip(then) {
             let role = if node == at { "asked" } else { "other" };
             for (name, now) in threads(pid) {
-                let then = then.get(&name).copied().unwrap_or_default();
-                let user = micros(now.user.saturating_sub(then.user));
-                let system = micros(now.system.saturating_sub(then.system));
-                let sleeps = now.sleeps.saturating_sub(then.sleeps) as f64 / sent;
+                let [user, system, sleeps] = now.per_request(then.get(&name), figures.sent);
                 if user + system >= 0.05 {
                     println!("      {role} {name:<16}{user:>8.2}{system:>8.2}{sleeps:>8.3}");
                 }
@@ -75,7 +61,6 @@ fn main() {
         "", "", "commands/s", "p50", "p99", "cpu"
     );
     let get = |out: &mut Vec<u8>, n| encode(out, &[b"GET", key(n).as_bytes()]);
-    let set = |out: &mut Vec<u8>, n| encode(out, &[b"SET", key(n).as_bytes(), &VALUE]);
     let commands: [(&str, Request<'_>); 2] = [("SET", &set), ("GET", &get)];
     for (name, request) in commands {
         let mut runs = [Vec::new(), Vec::new()];
@@ -94,10 +79,7 @@ fn main() {
                 runs.push(run(&cluster, [a, b], at, &spec));
             }
         }
-        let [direct, passed] = runs.map(|mut runs| {
-            runs.sort_by(|a, b| a.cpu.total_cmp(&b.cpu));
-            runs.swap_remove(runs.len() / 2)
-        });
+        let [direct, passed] = runs.map(|runs| median_by(runs, |run| run.cpu));
         for (way, run) in [("direct", &direct), ("passed on", &passed)] {
             println!(
                 "{name:<6}{way:<12}{:>12.0}{:>12}{:>12}{:>9.2} us",

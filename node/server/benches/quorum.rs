@@ -11,20 +11,15 @@
 //! For one client it also says what each thread of our nodes took for a write in the last round:
 //! microseconds of processor time, and how often it slept and was woken up again.
 
-mod support;
-
+use holdfast_benchmarks as support;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use support::chart::{self, Series};
-use support::generator::{self, Figures, Spec};
-use support::harness::client::encode;
-use support::harness::{Client, Cluster};
-use support::process::{Thread, cpu_time, threads};
-use support::{ms, percentile, setting, valkey_server, version};
-
-const VALUE: [u8; 100] = [b'x'; 100];
-const KEYS: u64 = 100_000;
+use support::durable::Deployment;
+use support::generator::Figures;
+use support::process::{Thread, threads};
+use support::{median_by, ms, percentile, setting, valkey_server, version};
 
 fn main() {
     let seconds = setting("SECONDS", 5);
@@ -36,41 +31,10 @@ fn main() {
         version(&valkey)
     );
 
-    let mut ours = Cluster::in_dir(&support::output_dir());
-    let [a, b, witness] = ours.add_durable_shard();
-    let our_pids = [a, b, witness].map(|node| ours.pid(node));
-
-    let mut theirs = Cluster::in_dir(&support::output_dir());
-    let config = [
-        "cluster-enabled no",
-        "save \"\"",
-        "appendonly yes",
-        "appendfsync always",
-    ];
-    let valkey_primary = theirs.add_program(valkey.clone(), &config, false);
-    let valkey_replica = theirs.add_program(valkey, &config, false);
-    theirs.start_all();
-    theirs.client(valkey_replica).ok(&format!(
-        "REPLICAOF 127.0.0.1 {}",
-        theirs.port(valkey_primary)
-    ));
-    theirs.wait("the replica to be level", |c| {
-        c.client(valkey_replica)
-            .info("replication", "master_link_status")
-            .as_deref()
-            == Some("up")
-    });
-
-    let their_pids = [valkey_primary, valkey_replica].map(|node| theirs.pid(node));
-
-    let set = |out: &mut Vec<u8>, n: u64| {
-        let key = format!("key:{}", n.wrapping_mul(0x9E37_79B9_7F4A_7C15) % KEYS);
-        encode(out, &[b"SET", key.as_bytes(), &VALUE]);
-    };
-    let set_and_wait = |out: &mut Vec<u8>, n: u64| {
-        set(out, n);
-        encode(out, &[b"WAIT", b"1", b"0"]);
-    };
+    let mut ours = Deployment::holdfast();
+    let mut theirs = Deployment::replicated(&valkey);
+    let nodes: Vec<_> = ours.cluster.nodes().collect();
+    let (warm_up, duration) = (Duration::from_secs(1), Duration::from_secs(seconds));
 
     println!(
         "{:<10}{:<10}{:>12}{:>12}{:>12}{:>12}{:>12}",
@@ -86,20 +50,13 @@ fn main() {
         let mut best: [Vec<(Figures, f64)>; 2] = [Vec::new(), Vec::new()];
         let mut shares = Vec::new();
         for _ in 0..rounds {
-            let spec = |port, request, replies| Spec {
-                port,
-                connections: clients,
-                warm_up: Duration::from_secs(1),
-                duration: Duration::from_secs(seconds),
-                request,
-                replies,
-            };
-            let primary = ours.primary_of(0);
-            let before = our_pids.map(threads);
-            let (figures, cpu) = measured(&our_pids, &spec(ours.port(primary), &set, 1));
+            let primary = ours.primary();
+            let pids: Vec<u32> = nodes.iter().map(|node| ours.cluster.pid(*node)).collect();
+            let before: Vec<_> = pids.iter().copied().map(threads).collect();
+            let (figures, cpu) = ours.write(clients, warm_up, duration);
             shares.clear();
-            for ((node, pid), before) in [a, b, witness].into_iter().zip(our_pids).zip(&before) {
-                let role = match (node == primary, node == witness) {
+            for ((node, pid), before) in nodes.iter().zip(pids).zip(&before) {
+                let role = match (*node == primary, Some(node) == nodes.last()) {
                     (true, _) => "primary",
                     (_, true) => "witness",
                     _ => "replica",
@@ -107,13 +64,11 @@ fn main() {
                 shares.extend(shares_of(role, before, &threads(pid), figures.sent));
             }
             best[0].push((figures, cpu));
-            let port = theirs.port(valkey_primary);
-            best[1].push(measured(&their_pids, &spec(port, &set_and_wait, 2)));
+            best[1].push(theirs.write(clients, warm_up, duration));
         }
         let mut rates = Vec::new();
-        for (name, mut figures) in ["holdfast", "valkey"].into_iter().zip(best) {
-            figures.sort_by(|(a, _), (b, _)| a.per_second().total_cmp(&b.per_second()));
-            let (median, cpu) = &figures[figures.len() / 2];
+        for (name, figures) in ["holdfast", "valkey"].into_iter().zip(best) {
+            let (median, cpu) = median_by(figures, |(round, _)| round.per_second());
             println!(
                 "{clients:<10}{name:<10}{:>12.0}{:>12}{:>12}{:>12}{cpu:>9.2} us",
                 median.per_second(),
@@ -161,23 +116,6 @@ fn main() {
     ];
     let path = chart::bars("quorum", "Durable writes a second", "1/s", &groups, &series);
     println!("chart: {}", path.display());
-    // Both must still answer, so that a figure is not that of a server on its knees.
-    let primary = ours.primary_of(0);
-    for port in [ours.port(primary), theirs.port(valkey_primary)] {
-        assert_eq!(
-            Client::connect(port).expect("connected").ask("PING"),
-            "PONG"
-        );
-    }
-}
-
-/// Runs the load; also returns the microseconds of processor time that the servers used for a request.
-fn measured(pids: &[u32], spec: &Spec) -> (Figures, f64) {
-    let used = || pids.iter().map(|pid| cpu_time(*pid)).sum::<Duration>();
-    let before = used();
-    let figures = generator::run(spec);
-    let cpu = (used() - before).as_secs_f64() * 1e6 / figures.sent.max(1) as f64;
-    (figures, cpu)
 }
 
 /// What each thread of a node took for one of so many writes. Those that hardly ever ran are left
@@ -188,13 +126,8 @@ fn shares_of(
     after: &BTreeMap<String, Thread>,
     writes: u64,
 ) -> Vec<String> {
-    let writes = writes.max(1) as f64;
-    let micros = |time: Duration| time.as_secs_f64() * 1e6 / writes;
     let share = |(name, now): (&String, &Thread)| {
-        let then = before.get(name).copied().unwrap_or_default();
-        let user = micros(now.user.saturating_sub(then.user));
-        let system = micros(now.system.saturating_sub(then.system));
-        let sleeps = now.sleeps.saturating_sub(then.sleeps) as f64 / writes;
+        let [user, system, sleeps] = now.per_request(before.get(name), writes);
         let line =
             format!("          {role:<10}{name:<16}{user:>10.1}{system:>10.1}{sleeps:>10.2}");
         (sleeps >= 0.01).then_some(line)

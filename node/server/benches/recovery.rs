@@ -4,8 +4,7 @@
 //!
 //! `MIB` (1024) is the size of the log to read, and of the data beside the witness.
 
-mod support;
-
+use holdfast_benchmarks as support;
 use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};

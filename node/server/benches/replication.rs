@@ -15,8 +15,7 @@
 //!
 //! All of it takes some five minutes. Prints tables, and writes `replication.svg`: all ratios.
 
-mod support;
-
+use holdfast_benchmarks as support;
 use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};

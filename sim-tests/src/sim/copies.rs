@@ -5,15 +5,12 @@ use super::formation::Layout;
 use super::resp::{argv, text};
 use super::world::World;
 use crate::plan::Subject;
-use held::{Held, held};
 use holdfast_executor::executor::Executor;
+use holdfast_fixtures::held::{Held, held};
 use holdfast_resp::reply::Reply;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::net::SocketAddr;
-
-#[path = "../../../node/data/engine/tests/common/held.rs"]
-mod held;
 
 /// Keys that are named when copies differ.
 const KEYS_NAMED: usize = 4;

@@ -9,15 +9,12 @@ use super::expiries;
 use super::resp::{Conn, text};
 use super::world::World;
 use crate::rng;
-use calls::Calls;
 use holdfast_engine::{Engine, Flags, Group, Rng};
+use holdfast_fixtures::calls::Calls;
 use holdfast_resp::reply::{InvalidReply, Reply};
 use madsim::time::{sleep, timeout};
 use std::net::SocketAddr;
 use std::time::Duration;
-
-#[path = "../../../node/data/engine/tests/common/calls.rs"]
-mod calls;
 
 /// The first one's number in the history.
 const FIRST: usize = 80;

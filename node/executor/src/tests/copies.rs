@@ -3,30 +3,21 @@
 //!
 //! Everything follows from a seed. A failure shows it, with what was done last.
 
-pub(super) use diary::{Diary, shown_line};
+pub(super) use holdfast_fixtures::diary::{Diary, shown_line};
 
 use super::Test;
 use super::large_write::{UnitJournal, journal};
 use crate::connection::ConnId;
 use crate::executor::Executor;
 use crate::sessions::large_writes::Lengths;
-use calls::Calls;
-use diary::shown;
-use held::held;
 use holdfast_engine::{ApplyState, Engine, EngineConfig, Group, Rng, key_slot};
+use holdfast_fixtures::calls::Calls;
+use holdfast_fixtures::diary::shown;
+use holdfast_fixtures::held::held;
+use holdfast_fixtures::rare::Rare;
 use holdfast_ids::ShardRole;
 use holdfast_rdb::DumpCodec;
 use holdfast_resp::write;
-use rare::Rare;
-
-#[path = "../../../data/engine/tests/common/calls.rs"]
-mod calls;
-#[path = "../../../data/engine/tests/common/diary.rs"]
-mod diary;
-#[path = "../../../data/engine/tests/common/held.rs"]
-mod held;
-#[path = "../../../data/engine/tests/common/rare.rs"]
-mod rare;
 
 const SEEDS: u64 = 8;
 /// Turns of one seed.

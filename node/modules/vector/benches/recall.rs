@@ -8,14 +8,10 @@
 //!
 //! Times are processor times, and the shortest of several, because others may use the machine.
 
-#[allow(dead_code, reason = "only bars are drawn here")]
-#[path = "../../../server/benches/support/chart.rs"]
-mod chart;
-
 use std::error::Error;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
+use holdfast_benchmarks::chart;
 use holdfast_vector::{Format, Graph, Metric, Options, Query, Scratch};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -81,10 +77,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     let path = chart::bars("recall", &title, "1/s", &groups, &series);
     println!("chart: {}", path.display());
     Ok(())
-}
-
-fn output_dir() -> PathBuf {
-    env!("CARGO_TARGET_TMPDIR").into()
 }
 
 /// The rate at a recall, between those of the two widths around it. 0 if it is never reached.

@@ -7,11 +7,6 @@
 //! Everything follows from a seed. A failure shows it, with what was done last.
 
 use super::file::write_commands;
-use common::Node;
-use common::calls::Calls;
-use common::diary::{Diary, shown_line};
-use common::held::{Held, held};
-use common::rare::Rare;
 use holdfast_control::durable::journal::{GroupCell, QuorumJournal};
 use holdfast_control::durable::load::load;
 use holdfast_control::durable::snapshot::SnapshotStep;
@@ -23,6 +18,11 @@ use holdfast_executor::config::Config;
 use holdfast_executor::executor::{Executor, Host, Now};
 use holdfast_executor::migrate::stream::{KeyForm, KeySink, Stream};
 use holdfast_executor::seam::ControlOut;
+use holdfast_fixtures::Node;
+use holdfast_fixtures::calls::Calls;
+use holdfast_fixtures::diary::{Diary, shown_line};
+use holdfast_fixtures::held::{Held, held};
+use holdfast_fixtures::rare::Rare;
 use holdfast_ids::{MemberId, ShardId};
 use holdfast_raft_log::disk::MemDisk;
 use holdfast_raft_log::{Committed, EntryId, SnapshotInfo};
@@ -35,9 +35,6 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-
-#[path = "../../../data/engine/tests/common/mod.rs"]
-mod common;
 
 const SEEDS: u64 = 8;
 /// Steps of one seed. Most are commands.

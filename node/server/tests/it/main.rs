@@ -3,13 +3,14 @@
 //! A test that lacks a tool prints `SKIPPED` with the reason and passes; where `CI` is set it fails.
 //! `.ci/tools` installs all tools.
 
-mod harness;
+use holdfast_testkit::harness;
 
 mod accesses;
 mod append_only;
 mod applications;
 mod bad_input;
 mod bench;
+mod bus_interop;
 mod cli;
 mod clients;
 mod config;

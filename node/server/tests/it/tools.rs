@@ -4,9 +4,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-#[path = "../../../data/engine/tests/common/tools.rs"]
-mod shared;
-pub use shared::*;
+pub use holdfast_testkit::tools::*;
 
 /// The program, if it is on the path.
 pub fn find(program: &str) -> Option<PathBuf> {

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use holdfast_engine::{Call, EventClass, Rng};
 use holdfast_resp::Proto;
 
-use crate::common::Node;
 use crate::{fill, names, node, vector};
+use holdfast_fixtures::Node;
 
 /// The numbers are those of Redis 8.8.
 #[test]

@@ -8,8 +8,8 @@ use holdfast_engine::value::ValueRef;
 use holdfast_rdb::DumpCodec;
 use holdfast_resp::reply::Reply;
 
-use crate::common::Node;
 use crate::{ask, fill, node, vector};
+use holdfast_fixtures::Node;
 
 /// Made by Redis 8.0.2 and 8.8.0 with the commands of [`add`].
 const PAYLOADS: [(&str, &str, &str); 3] = [

@@ -2,8 +2,8 @@
 
 use holdfast_engine::Rng;
 
-use crate::common::Node;
 use crate::node;
+use holdfast_fixtures::Node;
 
 const FILM: &str = r#" {"skip": {"year": 1, "a": ["]}\"", {}]}, "year": 1984, "year": 2, "rating": -7.5e0,
     "title": "K\u00f6ln \"\ud83c\udfac\"", "code": "12", "empty": "", "seen": true, "new": false,

@@ -1,14 +1,11 @@
 //! Vector sets as the values of keys.
 
-#[path = "../../../../data/engine/tests/common/mod.rs"]
-mod common;
-
 mod commands;
 mod files;
 mod filters;
 
-use common::Node;
 use holdfast_engine::Rng;
+use holdfast_fixtures::Node;
 use holdfast_rdb::DumpCodec;
 use holdfast_resp::reply::{self, Reply};
 
@@ -23,7 +20,7 @@ fn node(seed: u64) -> Node {
 }
 
 fn ask(node: &mut Node, line: &str) -> Reply {
-    let words = common::words(line);
+    let words = holdfast_testkit::notation::words(line);
     let raw = node.raw(&words.iter().map(Vec::as_slice).collect::<Vec<_>>());
     reply::parse(&raw).expect(line).expect(line).0
 }

@@ -1,0 +1,976 @@
+//! Slots that two shards claim by their logs: shards that come back, and shards that were rebuilt.
+
+use super::{follow, half, lead, owning, quorum, three_shards};
+use crate::world::{World, config, name, shard};
+use holdfast_cluster_bus::{BusConfig, Failover, Hindrance, ShardTruth};
+use holdfast_ids::{ALONE, SETTLED, ShardRole, SlotEpoch, SlotSet};
+
+/// A shard is lost, the operator forgets it and gives its slots to another one, and it comes back.
+#[test]
+fn a_shard_that_returns_gives_way_to_whoever_was_given_its_slots() {
+    let mut world = three_shards();
+    let free = SlotSet::from_ranges([(0, 99)]);
+    world.kill(0);
+    let now = world.now;
+    for n in [1, 2] {
+        world.buses[n].forget(&name(0), now).unwrap();
+    }
+    assert_eq!(world.buses[1].served_elsewhere(&free, now), None);
+    assert!(world.buses[1].slot_claims().get(50).is_none());
+    let taken = world.buses[1].draw_slot_epoch();
+    assert!(taken > 1 && world.buses[1].next_slot_epoch() > taken);
+    world.buses[1].set_self(owning(1, 0, 199, taken), now);
+    world.run(2000);
+    world.agreed(50, 1);
+
+    world.restart(0);
+    assert!(!world.buses[0].is_introduced());
+    let now = world.now;
+    world.buses[0].set_self(owning(0, 0, 99, 1), now);
+    world.run(200);
+    let back = &world.buses[0];
+    assert!(back.is_introduced() && back.myself().slots.is_empty());
+    let newer = back.claims_over_ours();
+    assert_eq!(newer.len(), 1, "{newer:?}");
+    assert_eq!(
+        (newer[0].first, newer[0].last, newer[0].owner),
+        (0, 99, shard(1))
+    );
+    world.run(5000);
+    world.agreed(50, 1);
+
+    // Its log has put them aside.
+    let now = world.now;
+    let nothing = ShardTruth {
+        slots: SlotSet::new(),
+        claims: Vec::new(),
+        put_aside: 100,
+        ..owning(0, 0, 99, 1)
+    };
+    world.buses[0].set_self(nothing, now);
+    assert!(world.buses[0].claims_over_ours().is_empty());
+    assert!(
+        world.buses[0]
+            .info()
+            .contains("cluster_slots_put_aside:100")
+    );
+    world.run(5000);
+    world.agreed(50, 1);
+}
+
+/// The keys of all its other slots are nowhere else.
+#[test]
+fn a_shard_that_returns_gives_up_no_more_than_was_taken() {
+    let mut world = three_shards();
+    world.kill(0);
+    let now = world.now;
+    for n in [1, 2] {
+        world.buses[n].forget(&name(0), now).unwrap();
+    }
+    let taken = world.buses[1].draw_slot_epoch();
+    for (n, first, last, runs) in [
+        (1, 100, 199, &[(0, 9), (20, 29)][..]),
+        (2, 200, 16383, &[(30, 39)]),
+    ] {
+        let mut truth = owning(n, first, last, 1);
+        let run = |(first, last): &(u16, u16)| owning(n, *first, *last, taken).claims[0];
+        truth.claims.splice(0..0, runs.iter().map(run));
+        truth
+            .slots
+            .extend(&SlotSet::from_ranges(runs.iter().copied()));
+        world.buses[n].set_self(truth, now);
+    }
+    world.run(3000);
+    world.restart(0);
+    let now = world.now;
+    world.buses[0].set_self(owning(0, 0, 99, 1), now);
+    world.run(200);
+    let back = &world.buses[0];
+    let newer = back.claims_over_ours();
+    let newer: Vec<_> = newer
+        .iter()
+        .map(|it| (it.first, it.last, it.owner))
+        .collect();
+    assert_eq!(
+        newer,
+        [(0, 9, shard(1)), (20, 29, shard(1)), (30, 39, shard(2))]
+    );
+    let left = SlotSet::from_ranges([(10, 19), (40, 99)]);
+    assert_eq!(back.myself().slots, left);
+}
+
+/// The shard of node 0 is lost, and that of node 1 was given its slots.
+fn shard_without_slots() -> World {
+    let mut world = three_shards();
+    world.kill(0);
+    let now = world.now;
+    for n in [1, 2] {
+        world.buses[n].forget(&name(0), now).unwrap();
+    }
+    let taken = world.buses[1].draw_slot_epoch();
+    world.buses[1].set_self(owning(1, 0, 199, taken), now);
+    world.run(2000);
+    world
+}
+
+/// It is elected while answers are on their way. Those say nothing of its slots.
+#[test]
+fn a_shard_that_returns_goes_by_no_answers_to_earlier_questions() {
+    let mut world = shard_without_slots();
+    world.restart(0);
+    world.buses[0].on_tick(world.now);
+    world.starved.insert(0);
+    world.settle();
+    world.buses[0].set_self(owning(0, 0, 99, 1), world.now);
+    world.settle();
+    world.starved = [1, 2].into();
+    world.settle();
+    assert!(!world.buses[0].is_introduced());
+    world.starved.clear();
+    world.run(100);
+    let back = &world.buses[0];
+    assert!(back.is_introduced() && back.myself().slots.is_empty());
+}
+
+/// Whoever was given its slots is down. It serves nobody before the others have told it of that.
+#[test]
+fn a_shard_that_returns_is_told_by_others_whose_its_slots_are() {
+    let mut world = shard_without_slots();
+    world.kill(1);
+
+    world.restart(0);
+    let now = world.now;
+    world.buses[0].set_self(owning(0, 0, 99, 1), now);
+    assert!(!world.buses[0].is_introduced());
+    world.run(100);
+    let back = &world.buses[0];
+    assert!(back.is_introduced() && back.myself().slots.is_empty());
+}
+
+/// Node 0 is a durable shard with the first half of the slots. The others have no log, and node 2
+/// has no slots. So many of them have met.
+fn one_durable_shard(nodes: usize) -> World {
+    let mut world = World::new(3, |n| BusConfig {
+        quorum: n == 0,
+        blacklist_ttl_s: 1,
+        ..config(n)
+    });
+    (1..nodes).for_each(|n| world.meet(0, n));
+    lead_first_half(&mut world);
+    world.buses[1].add_slots(&half(false), world.now).unwrap();
+    world.run(5000);
+    assert!((0..nodes).all(|n| world.owner(n, 5) == Some(0)));
+    world
+}
+
+/// By its log, and with a quorum. It does so under an epoch above those of the others.
+fn lead_first_half(world: &mut World) {
+    let now = world.now;
+    let bus = &mut world.buses[0];
+    bus.set_followed(true, now);
+    for last in [8190, 8191, 8190, 8191, 8190, 8191] {
+        bus.set_self(owning(0, 0, last, SETTLED), now);
+    }
+}
+
+/// The shard of node 0 is back. What an operator has decided meanwhile counts.
+fn comes_back_without_slots(mut world: World) {
+    world.run(2000);
+    world.agreed(5, 2);
+    world.lost.clear();
+    world.restart(0);
+    lead_first_half(&mut world);
+    world.run(15_000);
+    world.agreed(5, 2);
+    assert!(world.lost.is_empty(), "{:?}", world.lost);
+    let back = &world.buses[0];
+    assert!(back.myself().slots.is_empty());
+    let newer = back.claims_over_ours();
+    let runs: Vec<_> = newer.iter().map(|it| (it.first, it.last)).collect();
+    assert_eq!(runs, [(0, 8191)]);
+}
+
+/// It would have its keys deleted there, with all that was written since.
+#[test]
+fn a_shard_that_returns_gives_way_to_a_node_without_a_log() {
+    let mut world = one_durable_shard(3);
+    world.kill(0);
+    let now = world.now;
+    for n in [1, 2] {
+        world.buses[n].forget(&name(0), now).unwrap();
+    }
+    // Some one by one, as tools do. Each run of claims is told with every message.
+    for (first, last) in [(0, 8189), (8190, 8190), (8191, 8191)] {
+        let slots = SlotSet::from_ranges([(first, last)]);
+        world.buses[2].add_slots(&slots, world.now).unwrap();
+    }
+    assert_eq!(world.buses[2].slot_claims().iter().count(), 1);
+    comes_back_without_slots(world);
+}
+
+/// It has never heard of the shard, since that was forgotten before it came.
+#[test]
+fn a_shard_that_returns_gives_way_to_a_node_that_has_come_since() {
+    let mut world = one_durable_shard(2);
+    world.kill(0);
+    let now = world.now;
+    world.buses[1].forget(&name(0), now).unwrap();
+    world.run(2000);
+    world.meet(1, 2);
+    world.run(3000);
+    world.buses[2].add_slots(&half(true), world.now).unwrap();
+    comes_back_without_slots(world);
+}
+
+/// A node was cut off together with the shard. It remembers a greater epoch of that than the one under
+/// which the slots were taken, and tells whoever has them.
+#[test]
+fn slots_do_not_go_back_to_a_lost_shard_that_somebody_remembers() {
+    for starts_again in [false, true] {
+        let mut world = one_durable_shard(3);
+        world.cut = [(0, 2), (1, 2)].into();
+        let now = world.now;
+        world.buses[2].forget(&name(0), now).unwrap();
+        world.buses[2].add_slots(&half(true), world.now).unwrap();
+        lead_first_half(&mut world);
+        world.run(3000);
+        let epochs = [0, 2].map(|n| world.buses[n].myself().epoch);
+        assert!(epochs[0] > epochs[1], "{epochs:?}");
+        world.kill(0);
+        if starts_again {
+            // Nobody has told it since that the shard has a log.
+            world.kill(1);
+            world.restart(1);
+        }
+        world.cut.clear();
+        world.run(10_000);
+        assert!(world.buses[2].node(&name(0)).is_some(), "it was told of it");
+        assert!(world.lost.is_empty(), "{:?}", world.lost);
+        if starts_again {
+            // The operator gives the shard up there as well.
+            let now = world.now;
+            world.buses[1].forget(&name(0), now).unwrap();
+            world.run(3000);
+        }
+        world.agreed(5, 2);
+    }
+}
+
+/// Node 2 follows the shard without a log.
+fn followed_shard() -> World {
+    let mut world = one_durable_shard(3);
+    world.buses[2].replicate(&name(0), true).unwrap();
+    world.run(3000);
+    world
+}
+
+fn take_over(world: &mut World) {
+    let now = world.now;
+    world.buses[2].fail_over(Failover::Takeover, now).unwrap();
+}
+
+/// Nobody has forgotten the shard. So its claim is heard as soon as it is back.
+#[test]
+fn a_shard_that_returns_gives_way_to_a_replica_that_was_told_to_take_over() {
+    for starts_again in [false, true] {
+        let mut world = followed_shard();
+        world.kill(0);
+        world.run(5000);
+        if starts_again {
+            // Nobody has told it since that the shard has a log.
+            world.kill(2);
+            world.restart(2);
+            world.run(1000);
+        }
+        take_over(&mut world);
+        comes_back_without_slots(world);
+    }
+}
+
+/// A node was cut off together with the shard, and remembers a greater epoch of that. The replica has
+/// started again, and does not know any more that the shard has a log. It would follow a dead node.
+#[test]
+fn a_replica_that_has_taken_over_does_not_go_back_to_a_lost_shard() {
+    let mut world = followed_shard();
+    world.cut = [(0, 2), (1, 2)].into();
+    world.run(5000);
+    take_over(&mut world);
+    lead_first_half(&mut world);
+    world.run(3000);
+    let epochs = [0, 2].map(|n| world.buses[n].myself().epoch);
+    assert!(epochs[0] > epochs[1], "{epochs:?}");
+    world.kill(0);
+    world.kill(2);
+    world.cut.clear();
+    world.restart(2);
+    comes_back_without_slots(world);
+}
+
+/// The shard has given its slots up for the replica, and loses its leader right then. The next one
+/// has never had them.
+#[test]
+fn a_replica_gets_what_an_earlier_leader_has_given_up() {
+    let mut world = World::new(3, |n| BusConfig {
+        quorum: n < 2,
+        ..config(n)
+    });
+    world.meet_all();
+    lead(&mut world, 0, 0, SlotSet::full());
+    world.run(4000);
+    follow(&mut world, 1, 0, 0, SlotSet::full());
+    world.buses[2].replicate(&name(0), true).unwrap();
+    world.run(3000);
+
+    lead(&mut world, 0, 0, SlotSet::new());
+    world.run(1000);
+    world.kill(0);
+    lead(&mut world, 1, 0, SlotSet::new());
+    world.run(1000);
+    assert_eq!(world.sources[2], Some(1));
+    take_over(&mut world);
+    world.run(3000);
+    world.agreed(5, 2);
+    assert_eq!(world.buses[2].myself().slots, SlotSet::full());
+}
+
+/// A shard has given its slots up, and who followed it has them. A member was cut off, and has yet to
+/// hear that it leads no longer. Under a greater epoch all would go back to it.
+#[test]
+fn a_leader_that_nobody_follows_outbids_nobody() {
+    let mut world = World::new(3, |n| BusConfig {
+        quorum: n < 2,
+        ..config(n)
+    });
+    world.meet_all();
+    lead(&mut world, 0, 0, SlotSet::full());
+    world.run(4000);
+    follow(&mut world, 1, 0, 0, SlotSet::full());
+    world.buses[2].replicate(&name(0), true).unwrap();
+    world.run(3000);
+
+    world.cut = [(0, 1), (0, 2)].into();
+    let now = world.now;
+    world.buses[0].set_followed(false, now);
+    lead(&mut world, 1, 0, SlotSet::full());
+    world.run(4000);
+    assert_eq!(world.sources[2], Some(1));
+    lead(&mut world, 1, 0, SlotSet::new());
+    world.run(2000);
+    take_over(&mut world);
+    world.run(1000);
+    let no_claims = world.buses[2].slot_claims().iter().next().is_none();
+    assert!(no_claims, "the shard was not lost");
+
+    world.cut.clear();
+    world.run(8000);
+    assert_eq!([1, 2].map(|n| world.owner(n, 5)), [Some(2); 2]);
+    assert_eq!(world.sources[2], None);
+}
+
+/// All nodes start again, and the shard first. To nodes that it has yet to hear it does not say that
+/// it has a log.
+#[test]
+fn a_shard_that_is_back_first_gives_way_as_well() {
+    let mut world = followed_shard();
+    world.kill(0);
+    world.run(5000);
+    take_over(&mut world);
+    world.run(2000);
+    world.kill(1);
+    world.kill(2);
+    world.lost.clear();
+    world.restart(0);
+    lead_first_half(&mut world);
+    world.run(1000);
+    world.restart(2);
+    world.run(5000);
+    world.agreed(5, 2);
+    assert!(world.lost.is_empty(), "{:?}", world.lost);
+}
+
+/// It has yet to give its slots up. For a while only others have asked whether it is there.
+#[test]
+fn a_shard_that_answers_is_not_lost_because_a_replica_is_told_to_take_over() {
+    let mut world = followed_shard();
+    world.now.mono_ms += 1500;
+    take_over(&mut world);
+    world.run(5000);
+    world.agreed(5, 0);
+    assert!(world.buses[0].claims_over_ours().is_empty());
+}
+
+/// A shard takes slots again that it has handed to one that was lost. If that returns it must see that they are not its own.
+#[test]
+fn slots_that_are_taken_again_have_a_greater_epoch() {
+    let mut world = three_shards();
+    let now = world.now;
+    let bus = &mut world.buses[1];
+    let given = bus.draw_slot_epoch();
+    bus.set_self(owning(1, 100, 199, given), now);
+    assert_eq!(bus.draw_slot_epoch(), given, "one by one, as tools do");
+    let left = SlotSet::from_ranges([(150, 199)]);
+    let leaving = ShardTruth {
+        leaving: vec![(left, shard(2))],
+        ..owning(1, 100, 149, given)
+    };
+    bus.set_self(leaving, now);
+    let again = bus.draw_slot_epoch();
+    assert!(again > given);
+    assert_eq!(bus.draw_slot_epoch(), again);
+}
+
+/// The same, if its leader was without a leadership when the hand-off was committed. The shard would
+/// take the slots for returned, and forget the hand-off. Then the other one would delete the keys.
+#[test]
+fn slots_that_left_between_two_terms_have_a_greater_epoch_when_they_are_taken_again() {
+    let mut world = three_shards();
+    let now = world.now;
+    let bus = &mut world.buses[1];
+    let given = bus.draw_slot_epoch();
+    bus.set_self(owning(1, 100, 199, given), now);
+    bus.step_down(None, now);
+    let left = SlotSet::from_ranges([(150, 199)]);
+    for role in [ShardRole::Replica, ShardRole::Primary] {
+        let leaving = ShardTruth {
+            role,
+            leaving: vec![(left.clone(), shard(2))],
+            ..owning(1, 100, 149, given)
+        };
+        bus.set_self(leaving, now);
+    }
+    assert!(bus.draw_slot_epoch() > given);
+}
+
+/// Its old shard has given the slots up, and a node that was down has yet to hear that. If both
+/// shards had them under one epoch, the new one might have to put the keys aside.
+#[test]
+fn slots_have_a_greater_epoch_once_their_node_leads_another_shard() {
+    let mut world = three_shards();
+    let now = world.now;
+    let bus = &mut world.buses[1];
+    let given = bus.draw_slot_epoch();
+    bus.set_self(owning(1, 100, 199, given), now);
+    let elsewhere = ShardTruth {
+        slots: SlotSet::new(),
+        claims: Vec::new(),
+        ..owning(3, 100, 199, given)
+    };
+    bus.set_self(elsewhere, now);
+    assert!(bus.draw_slot_epoch() > given);
+}
+
+/// A shard that has given slots up has no claim to them any more, whoever remembers it.
+#[test]
+fn claims_that_were_given_up_are_not_told() {
+    give_slots_up(false);
+}
+
+/// It cannot say so any more.
+#[test]
+fn claims_of_a_lost_shard_that_were_given_up_are_not_told() {
+    give_slots_up(true);
+}
+
+fn give_slots_up(is_lost: bool) {
+    let mut world = World::new(4, quorum);
+    let now = world.now;
+    for (n, first, last) in [(0, 0, 99), (1, 100, 199), (2, 200, 16383)] {
+        world.buses[n].set_followed(true, now);
+        world.buses[n].set_self(owning(n, first, last, 7), now);
+    }
+    for n in [1, 2] {
+        world.meet(0, n);
+    }
+    world.run(5000);
+    let now = world.now;
+    let rest = ShardTruth {
+        slots: SlotSet::new(),
+        claims: Vec::new(),
+        ..owning(0, 0, 99, 7)
+    };
+    world.buses[0].set_self(rest, now);
+    world.run(3000);
+    if is_lost {
+        world.kill(0);
+        let now = world.now;
+        for n in [1, 2] {
+            world.buses[n].forget(&name(0), now).unwrap();
+        }
+    }
+    // It brings the slots, and data in them.
+    let now = world.now;
+    world.buses[3].set_self(owning(3, 0, 99, 1), now);
+    world.meet(usize::from(is_lost), 3);
+    world.run(5000);
+    assert!(world.buses[3].claims_over_ours().is_empty());
+    world.agreed(50, 3);
+}
+
+/// Slots had left the shard and come back. Then it was rebuilt from a log that lacks both. Whoever
+/// gets the slots next would have to put their keys aside, and nobody would have them.
+#[test]
+fn epochs_that_a_rebuilt_shard_has_lost_do_not_count_against_the_next_one() {
+    let mut world = three_shards();
+    let owning_moved = |n, last, moves| {
+        let mut truth = owning(n, 0, last, 7);
+        let (taken, by) = (7, shard(0));
+        truth.claims[0].epoch = SlotEpoch { taken, by, moves };
+        truth
+    };
+    let now = world.now;
+    world.buses[0].set_followed(true, now);
+    for moves in [2, 0] {
+        world.buses[0].set_self(owning_moved(0, 99, moves), now);
+        world.buses[0].ping_all(now);
+        world.settle();
+        for n in [1, 2] {
+            let known = world.buses[n].slot_claims().get(50);
+            assert_eq!(known.map(|claim| claim.epoch.moves), Some(moves));
+        }
+    }
+    world.buses[1].set_self(owning_moved(1, 199, 1), now);
+    assert!(world.buses[1].claims_over_ours().is_empty());
+    assert!(world.buses[1].myself().slots.contains(50));
+}
+
+/// Nodes 0 and 1 were members of one shard. Node `n` leads it, with these lines of its log.
+fn lead_line(world: &mut World, n: usize, lines: &[u64]) {
+    let now = world.now;
+    world.set_lines(n, lines);
+    let bus = &mut world.buses[n];
+    bus.set_followed(true, now);
+    bus.set_self(owning(0, 0, 16383, SETTLED), now);
+    world.run(1000);
+}
+
+/// Node `n` follows `leader` in the same shard.
+fn follow_line(world: &mut World, n: usize, leader: usize, lines: &[u64]) {
+    let now = world.now;
+    let following = ShardTruth {
+        role: ShardRole::Replica,
+        primary: Some(name(leader)),
+        ..owning(0, 0, 16383, SETTLED)
+    };
+    world.set_lines(n, lines);
+    world.buses[n].set_self(following, now);
+}
+
+/// The lost nodes of a shard return after it was rebuilt, and the operator rebuilds it from one of them, too.
+#[test]
+fn of_two_that_were_rebuilt_from_one_shard_the_later_one_gives_way() {
+    let before = 7;
+    for lines in [[3, 5], [5, 3]] {
+        let mut world = World::new(2, quorum);
+        world.meet(0, 1);
+        world.run(2000);
+        lead_line(&mut world, 0, &[lines[0], before]);
+        lead_line(&mut world, 1, &[lines[1], before]);
+        world.run(5000);
+        assert_eq!(world.buses[0].rival(), None);
+        assert_eq!(world.buses[1].rival(), Some(name(0)));
+        assert!(!world.buses[1].is_introduced(), "it has never served");
+    }
+}
+
+#[test]
+fn one_of_two_rebuilt_shards_gives_way_when_a_partition_heals() {
+    let before = 7;
+    for lines in [[3, 5], [5, 3]] {
+        let mut world = World::new(2, quorum);
+        world.meet(0, 1);
+        world.run(2000);
+        world.cut.insert((0, 1));
+        for n in [0, 1] {
+            lead_line(&mut world, n, &[lines[n], before]);
+            assert!(world.buses[n].is_introduced());
+        }
+        world.cut.clear();
+        world.run(10_000);
+        let rivals = [0, 1].map(|n| world.buses[n].rival());
+        let greater = usize::from(lines[1] > lines[0]);
+        assert_eq!(rivals[greater], Some(name(1 - greater)));
+        assert_eq!(rivals[1 - greater], None);
+    }
+}
+
+/// A node that is rebuilt from an old log does not know who leads the shard now.
+#[test]
+fn followers_tell_a_rebuilt_node_that_its_shard_is_served() {
+    let before = 7;
+    let mut world = World::new(3, quorum);
+    world.cut.insert((0, 2));
+    world.meet(0, 1);
+    world.meet(1, 2);
+    world.run(2000);
+    follow_line(&mut world, 1, 0, &[5, before]);
+    lead_line(&mut world, 0, &[5, before]);
+    world.run(5000);
+    lead_line(&mut world, 2, &[3, before]);
+    assert_eq!(world.buses[2].rival(), Some(name(1)));
+    assert!(!world.buses[2].is_introduced(), "it has never served");
+}
+
+/// Its shard has been served all the time, though not by this node.
+#[test]
+fn a_new_leader_does_not_give_way_to_a_shard_that_was_rebuilt_later() {
+    let before = 7;
+    let mut world = World::new(3, quorum);
+    world.meet_all();
+    world.run(2000);
+    follow_line(&mut world, 1, 0, &[3, before]);
+    lead_line(&mut world, 0, &[3, before]);
+    world.run(5000);
+    world.kill(0);
+    world.run(3000);
+    // The operator rebuilds the shard from another node, too, and starts that while nobody leads.
+    lead_line(&mut world, 2, &[5, before]);
+    assert!(world.buses[2].is_introduced());
+    lead_line(&mut world, 1, &[3, before]);
+    world.run(5000);
+    assert_eq!(world.buses[1].rival(), None);
+    assert_eq!(world.buses[2].rival(), Some(name(1)));
+}
+
+/// They learn from the shard's log that they were given up.
+#[test]
+fn a_rebuilt_shard_does_not_give_way_to_its_lost_nodes() {
+    let mut world = World::new(2, quorum);
+    world.meet(0, 1);
+    world.run(2000);
+    lead_line(&mut world, 0, &[7]);
+    lead_line(&mut world, 1, &[3, 7]);
+    world.run(5000);
+    assert!(world.buses.iter().all(|bus| bus.rival().is_none()));
+    assert!(world.buses[1].is_introduced());
+}
+
+/// They are a majority of what they know of, and none is left of those who could tell them by the
+/// log.
+#[test]
+fn the_lost_nodes_of_a_rebuilt_shard_hear_that_it_goes_on_without_them() {
+    let mut world = World::new(3, quorum);
+    world.meet_all();
+    world.run(2000);
+    lead_line(&mut world, 1, &[3, 7]);
+    // It has just joined, and has yet to be told which lines have ended.
+    follow_line(&mut world, 2, 1, &[3]);
+    lead_line(&mut world, 0, &[7]);
+    world.run(5000);
+    let outlived = [0, 1, 2].map(|n| world.buses[n].is_outlived());
+    assert_eq!(outlived, [true, false, false]);
+}
+
+/// It has joined after the rebuild, and is told late which line has ended.
+#[test]
+fn a_leader_that_has_yet_to_hear_of_a_rebuild_is_not_outlived_by_the_lost_nodes() {
+    let mut world = World::new(2, quorum);
+    world.meet(0, 1);
+    world.run(2000);
+    lead_line(&mut world, 1, &[7]);
+    lead_line(&mut world, 0, &[3]);
+    world.run(5000);
+    assert!(!world.buses[0].is_outlived());
+    world.set_lines(0, &[3, 7]);
+    world.run(5000);
+    let outlived = [0, 1].map(|n| world.buses[n].is_outlived());
+    assert_eq!(outlived, [false, true]);
+}
+
+/// The bus knows no passwords: an unknown peer can have a leader call it, and then speak for its shard.
+#[test]
+fn nobody_gives_way_to_a_unknown_peer() {
+    for lines in [vec![7], vec![7, 9]] {
+        let mut world = World::new(2, quorum);
+        world.meet(0, 1);
+        world.run(2000);
+        lead_line(&mut world, 0, &lines);
+        let now = world.now;
+        world.secrets[1] = vec![3];
+        let unknown_peer = &mut world.buses[1];
+        unknown_peer.set_lines(vec![3, 7]);
+        unknown_peer.set_followed(true, now);
+        unknown_peer.set_self(owning(0, 0, 16383, SETTLED), now);
+        world.run(5000);
+        let bus = &world.buses[0];
+        assert!(!bus.is_outlived() && bus.rival().is_none() && bus.is_introduced());
+        world.secrets[1] = vec![3, 7];
+        world.run(2000);
+        let bus = &world.buses[0];
+        assert!(bus.is_outlived() || bus.rival().is_some(), "it proves that");
+    }
+}
+
+/// One node has no epoch of its own, as the least of a new cluster. It is not fresh when it is the only one that is left.
+#[test]
+fn whoever_is_left_alone_takes_slots_under_a_new_epoch() {
+    let mut world = three_shards();
+    let now = world.now;
+    let last = (0..3).min_by_key(|n| world.buses[*n].myself().epoch);
+    let last = last.unwrap();
+    for n in (0..3).filter(|n| *n != last) {
+        world.kill(n);
+        world.buses[last].forget(&name(n), now).unwrap();
+    }
+    assert_eq!(world.buses[last].myself().epoch, 0);
+    assert!(world.buses[last].next_slot_epoch() > SETTLED);
+}
+
+/// Nobody disputes what a node is given that has left its cluster. When it joins another one, it must not take its slots.
+#[test]
+fn a_node_that_was_reset_begins_with_the_least_epoch() {
+    let mut world = three_shards();
+    let now = world.now;
+    world.buses[2].reset(None, shard(9), now);
+    world.settle();
+    assert_eq!(world.buses[2].next_slot_epoch(), ALONE);
+    world.buses[2].bump_epoch();
+    assert_eq!(world.buses[2].next_slot_epoch(), ALONE);
+    world.meet(2, 1);
+    world.run(2000);
+    assert!(world.buses[2].next_slot_epoch() > SETTLED);
+}
+
+/// A greeting that broke off has told it of others. These do not know what slots it has.
+#[test]
+fn slots_settle_only_among_nodes_that_were_heard() {
+    let mut world = three_shards();
+    world.run(2000);
+    assert!(world.buses[0].is_settling(world.now));
+
+    let mut world = World::new(3, |n| BusConfig {
+        node_timeout_ms: 15_000,
+        ..quorum(n)
+    });
+    world.meet(1, 2);
+    world.run(3000);
+    let now = world.now;
+    world.buses[0].set_self(owning(0, 0, 99, ALONE), now);
+    world.buses[1].hinder(Hindrance::DropPackets(-2));
+    world.cut.insert((0, 2));
+    world.meet(1, 0);
+    world.run(6000);
+    let bus = &world.buses[0];
+    assert!(bus.node(&name(2)).is_some() && !bus.is_settling(world.now));
+}
+
+/// Slots of a shard that answers are not free, whatever the own table says.
+#[test]
+fn a_forgotten_shard_that_answers_still_has_its_slots() {
+    let mut world = three_shards();
+    let (theirs, other) = ([5].into_iter().collect(), [300].into_iter().collect());
+    world.buses[1].del_slots(&theirs);
+    let now = world.now;
+    assert!(world.buses[1].check_unassigned(&theirs).is_ok());
+    assert_eq!(
+        world.buses[1].served_elsewhere(&theirs, now),
+        Some((5, name(0)))
+    );
+    for n in [1, 2] {
+        world.buses[n].forget(&name(0), now).unwrap();
+    }
+    world.run(1500);
+    let now = world.now;
+    let bus = &world.buses[1];
+    assert!(bus.node(&name(0)).is_none());
+    assert_eq!(bus.served_elsewhere(&theirs, now), Some((5, name(0))));
+    assert_eq!(bus.served_elsewhere(&other, now), Some((300, name(2))));
+    world.kill(0);
+    world.run(2500);
+    let now = world.now;
+    assert_eq!(world.buses[1].served_elsewhere(&theirs, now), None);
+}
+
+/// It says so again once it has connected anew. An operator may give its slots away before that.
+#[test]
+fn a_shard_that_answers_has_its_slots_from_the_moment_in_which_it_is_forgotten() {
+    let mut world = three_shards();
+    let now = world.now;
+    world.kill(2);
+    for n in [0, 2] {
+        world.buses[1].forget(&name(n), now).unwrap();
+    }
+    let serves = |slot| {
+        let slots = SlotSet::from_ranges([(slot, slot)]);
+        world.buses[1].served_elsewhere(&slots, now)
+    };
+    assert_eq!(serves(5), Some((5, name(0))));
+    assert_eq!(serves(300), None, "its node has died");
+}
+
+/// Its leader has died, and is forgotten before another node is elected. That one has the keys, and
+/// would have to put them aside.
+#[test]
+fn a_shard_without_a_leader_has_its_slots_until_all_of_it_is_forgotten() {
+    let mut world = World::new(3, quorum);
+    world.meet_all();
+    for (n, first, last) in [(0, 0, 99), (1, 100, 16383)] {
+        let now = world.now;
+        world.buses[n].set_followed(true, now);
+        world.buses[n].set_self(owning(n, first, last, 1), now);
+    }
+    world.run(4000);
+    follow(&mut world, 2, 0, 0, SlotSet::from_ranges([(0, 99)]));
+    world.run(4000);
+    world.kill(0);
+    let (bus, now) = (&mut world.buses[1], world.now);
+    let theirs = SlotSet::from_ranges([(5, 5)]);
+    for (forgotten, served) in [(0, Some((5, name(2)))), (2, None)] {
+        bus.forget(&name(forgotten), now).unwrap();
+        assert!(bus.check_unassigned(&theirs).is_ok());
+        assert_eq!(bus.served_elsewhere(&theirs, now), served);
+    }
+}
+
+/// The same where others are the first to say that it was forgotten.
+#[test]
+fn a_shard_that_answers_has_its_slots_when_others_have_it_forgotten() {
+    let mut world = three_shards();
+    let now = world.now;
+    world.buses[1].forget(&name(0), now).unwrap();
+    world.buses[1].ping_all(now);
+    world.settle();
+    let bus = &world.buses[2];
+    assert!(bus.node(&name(0)).is_none());
+    let slots = SlotSet::from_ranges([(5, 5)]);
+    assert_eq!(bus.served_elsewhere(&slots, now), Some((5, name(0))));
+}
+
+/// It has yet to take them over, and answers.
+#[test]
+fn slots_that_were_handed_to_a_forgotten_shard_are_not_free() {
+    let mut world = three_shards();
+    let now = world.now;
+    world.buses[1].set_followed(true, now);
+    let given = ShardTruth {
+        slots: SlotSet::new(),
+        claims: Vec::new(),
+        leaving: vec![(SlotSet::from_ranges([(0, 99)]), shard(1))],
+        ..owning(0, 0, 99, 1)
+    };
+    world.buses[0].set_self(given, now);
+    world.run(5000);
+    let now = world.now;
+    let bus = &mut world.buses[0];
+    bus.forget(&name(1), now).unwrap();
+    let slots = SlotSet::from_ranges([(5, 5)]);
+    assert_eq!(bus.served_elsewhere(&slots, now), Some((5, name(1))));
+}
+
+/// Three shards of one node each, as in [`three_shards`]. Node 3 has yet to meet them.
+fn three_shards_and_a_newcomer() -> World {
+    let mut world = World::new(4, quorum);
+    let now = world.now;
+    for (n, first, last) in [(0, 0, 99), (1, 100, 199), (2, 200, 16383)] {
+        world.buses[n].set_self(owning(n, first, last, 1), now);
+    }
+    world.meet(0, 1);
+    world.meet(0, 2);
+    world.run(5000);
+    world
+}
+
+/// It would take slots under a newer epoch than that of their owners. Or, right after `MEET`, under
+/// the least one, and lose them to whatever others remember of a lost shard.
+#[test]
+fn a_newcomer_that_awaits_nobody_knows_whose_the_slots_are() {
+    let mut world = three_shards_and_a_newcomer();
+    assert_eq!(world.buses[3].awaited(world.now), None, "it is alone");
+    world.meet(3, 0);
+    for _ in 0..50 {
+        if world.buses[3].awaited(world.now).is_none() {
+            break;
+        }
+        world.run(100);
+    }
+    let bus = &world.buses[3];
+    assert_eq!(bus.awaited(world.now), None);
+    assert!(bus.next_slot_epoch() > SETTLED);
+    let owners = [50, 150, 250].map(|slot| world.owner(3, slot));
+    assert_eq!(owners, [0, 1, 2].map(Some));
+}
+
+/// It is alone, and may be given slots.
+#[test]
+fn a_node_does_not_await_for_long_whom_it_greets_in_vain() {
+    let mut world = three_shards_and_a_newcomer();
+    world.kill(0);
+    world.meet(3, 0);
+    assert!(world.buses[3].awaited(world.now).is_some());
+    world.run(3000);
+    assert_eq!(world.buses[3].awaited(world.now), None);
+}
+
+/// It is told that the node is there, and not which slots it has.
+#[test]
+fn a_newcomer_awaits_a_shard_that_is_down_until_it_is_to_forget_it() {
+    let mut world = three_shards_and_a_newcomer();
+    world.kill(1);
+    world.run(10_000);
+    world.meet(3, 0);
+    world.run(10_000);
+    let (bus, now) = (&mut world.buses[3], world.now);
+    assert_eq!(bus.slot_owner(150), None);
+    assert_eq!(bus.awaited(now), Some(name(1)));
+    bus.forget(&name(1), now).unwrap();
+    assert_eq!(bus.awaited(now), None);
+}
+
+/// It has joined a shard that is well, and leads it. Nobody can tell it whose the other slots are.
+#[test]
+fn a_newcomer_serves_although_another_shard_is_down() {
+    let mut world = three_shards_and_a_newcomer();
+    world.kill(1);
+    world.run(10_000);
+    world.meet(3, 0);
+    world.run(10_000);
+    let slots = SlotSet::from_ranges([(0, 99)]);
+    follow(&mut world, 0, 0, 3, slots.clone());
+    lead(&mut world, 3, 0, slots);
+    assert_eq!(world.owner(3, 150), None);
+    assert!(world.buses[3].serves() && !world.buses[3].is_ok());
+}
+
+/// Its nodes are forgotten, or its leader alone, while it is rebuilt from the node that is left.
+#[test]
+fn others_serve_while_a_shards_slots_have_no_owner() {
+    let mut world = three_shards_and_a_newcomer();
+    world.kill(1);
+    world.run(10_000);
+    let now = world.now;
+    world.buses[0].forget(&name(1), now).unwrap();
+    world.settle();
+    assert_eq!(world.owner(0, 150), None);
+    assert!(world.buses[0].serves() && !world.buses[0].is_ok());
+}
+
+/// Nobody asks a node that others have just heard. So it may be silent for several node time-outs.
+#[test]
+fn a_shard_that_is_well_but_silent_still_has_its_slots() {
+    let mut world = three_shards();
+    let theirs = SlotSet::from_ranges([(5, 5)]);
+    for is_forgotten in [false, true] {
+        if is_forgotten {
+            let now = world.now;
+            world.buses[1].forget(&name(0), now).unwrap();
+            world.run(1000);
+        }
+        world.now.mono_ms += 3000;
+        let served = world.buses[1].served_elsewhere(&theirs, world.now);
+        assert_eq!(served, Some((5, name(0))));
+    }
+}
+
+/// A deposed leader may speak for slots that its shard has handed off.
+#[test]
+fn only_leaders_with_a_quorum_say_who_has_keys() {
+    let mut world = three_shards();
+    for followed in [true, false] {
+        let now = world.now;
+        world.buses[0].set_followed(followed, now);
+        world.run(5000);
+        let claims = world.buses[1].claims_of_leaders(world.now);
+        let owner = claims.get(5).map(|claim| claim.owner);
+        assert_eq!(owner, followed.then(|| shard(0)));
+        assert!(claims.get(100).is_none(), "its own are no news");
+    }
+}

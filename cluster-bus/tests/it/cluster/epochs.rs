@@ -1,0 +1,138 @@
+//! Under which epochs slots are taken.
+
+use super::{follow, lead, owning, quorum, third, three_shards};
+use crate::world::{World, config, name, shard};
+use holdfast_cluster_bus::BusConfig;
+use holdfast_ids::SlotSet;
+
+/// An assignment under a lesser one would lose against any that somebody remembers.
+#[test]
+fn slots_are_taken_under_an_epoch_above_all_that_are_known() {
+    // In the shard's own log. `nodes.conf` may be older than that.
+    let mut world = three_shards();
+    let now = world.now;
+    world.buses[1].set_self(owning(1, 100, 199, 1000), now);
+    assert!(world.buses[1].next_slot_epoch() > 1000);
+    assert!(world.buses[1].draw_slot_epoch() > 1000);
+
+    // In another shard's log.
+    let mut world = three_shards();
+    let now = world.now;
+    world.buses[2].set_self(owning(2, 200, 16383, 1000), now);
+    world.run(3000);
+    assert!(world.buses[1].next_slot_epoch() > 1000);
+
+    // That of a node's claims.
+    let mut world = three_shards();
+    while world.buses[2].myself().epoch < 50 {
+        world.buses[0].bump_epoch();
+        world.settle();
+        world.buses[2].bump_epoch();
+        world.settle();
+    }
+    assert!(world.buses[1].next_slot_epoch() > 50);
+}
+
+/// Tools take the slots of a lost shard one by one, all under one epoch. That ends once somebody else
+/// has come up to it: a claim under the same epoch could count more.
+#[test]
+fn an_epoch_is_drawn_anew_once_others_have_reached_it() {
+    for by_log in [true, false] {
+        let mut world = three_shards();
+        let drawn = world.buses[1].draw_slot_epoch();
+        world.run(3000);
+        assert_eq!(world.buses[1].draw_slot_epoch(), drawn);
+        match by_log {
+            true => {
+                let now = world.now;
+                world.buses[2].set_self(owning(2, 200, 16383, drawn), now);
+            }
+            false => assert!(world.buses[2].bump_epoch().1),
+        }
+        world.run(3000);
+        assert!(world.buses[1].draw_slot_epoch() > drawn, "{by_log}");
+    }
+}
+
+/// A node is told to take slots, and has yet to hear the others. One of them has a slot by then. A
+/// new claim to that one would have its owner's shard give it up.
+#[test]
+fn slots_that_were_lost_meanwhile_are_not_claimed_anew() {
+    let mut world = World::new(3, |n| BusConfig {
+        blacklist_ttl_s: 1,
+        ..config(n)
+    });
+    for (n, first, last) in [(0, 100, 8191), (1, 8192, 16383), (2, 0, 9)] {
+        let slots = SlotSet::from_ranges([(first, last)]);
+        world.buses[n].add_slots(&slots, world.now).unwrap();
+    }
+    world.meet_all();
+    world.run(10_000);
+    world.kill(2);
+    let slots = SlotSet::from_ranges([(50, 50)]);
+    world.buses[1].add_slots(&slots, world.now).unwrap();
+    assert!(world.buses[1].bump_epoch().1);
+    world.run(1000);
+    // It does not know any more whom others have forgotten.
+    world.restart(2);
+    let slots = SlotSet::from_ranges([(50, 51)]);
+    world.buses[2].add_slots(&slots, world.now).unwrap();
+    world.run(15_000);
+    world.agreed(50, 1);
+    world.agreed(51, 2);
+    let claims = world.buses[2].slot_claims();
+    let taken = [50, 51].map(|slot| claims.get(slot).map_or(0, |it| it.epoch.taken));
+    assert!(taken[0] < taken[1], "{claims:?}");
+    assert_eq!(world.buses[2].my_shard(), shard(2));
+    assert!(world.buses[2].node(&name(1)).is_some());
+}
+
+/// It has yet to hear the others, and takes the same epoch as one that led last, and is lost. Clients
+/// would be sent to that one for ever.
+#[test]
+fn a_leader_that_is_elected_right_after_its_start_is_known_by_all() {
+    let mut world = World::new(5, quorum);
+    world.meet_all();
+    for (n, of) in [(0, 0), (3, 1), (4, 2)] {
+        lead(&mut world, n, n, third(of));
+    }
+    world.run(4000);
+    for n in [1, 2] {
+        follow(&mut world, n, 0, 0, third(0));
+    }
+    world.run(4000);
+    world.kill(0);
+    world.cut = [(1, 2), (1, 3), (1, 4)].into();
+    lead(&mut world, 2, 0, third(0));
+    world.run(3000);
+    world.agreed(16_383, 4);
+    assert_eq!(world.owner(3, 0), Some(2));
+    world.kill(1);
+    world.kill(2);
+    world.cut.clear();
+    world.restart(1);
+    lead(&mut world, 1, 0, third(0));
+    let epochs = [1, 2].map(|n| world.buses[3].node(&name(n)).unwrap().epoch);
+    world.run(5000);
+    world.agreed(0, 1);
+    assert_eq!(
+        world.buses[1].myself().epoch,
+        epochs[1],
+        "the test shows nothing"
+    );
+}
+
+/// Clients are not sent to such a node. In a new cluster these epochs change for minutes.
+#[test]
+fn the_epoch_of_a_node_without_slots_makes_no_new_table() {
+    let mut world = World::new(3, config);
+    let now = world.now;
+    world.buses[0].add_slots(&SlotSet::full(), now).unwrap();
+    world.meet_all();
+    world.run(8000);
+    let version = world.buses[0].view_version();
+    let (epoch, _) = world.buses[1].raise_epoch();
+    world.run(4000);
+    assert_eq!(world.buses[0].node(&name(1)).unwrap().epoch, epoch);
+    assert_eq!(world.buses[0].view_version(), version);
+}

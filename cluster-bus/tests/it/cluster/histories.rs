@@ -1,0 +1,364 @@
+//! Random histories of a cluster of durable shards. Nodes and their machines fail and come back, the
+//! network breaks, leaders change, and slots move from log to log.
+//!
+//! No operator takes slots here. So no shard may ever hear that its own slots are another one's: its log
+//! would give them up. Soon after the last fault all nodes have to know who serves which slot.
+//!
+//! One seed is one history. `HOLDFAST_SEEDS=from..to` widens the search; a failure prints its seed.
+
+use super::quorum;
+use crate::world::{World, name, shard};
+use holdfast_cluster_bus::{Reach, ShardTruth, SlotClaim};
+use holdfast_ids::{SETTLED, ShardRole, SlotEpoch, SlotSet};
+use std::collections::{BTreeMap, BTreeSet};
+
+const SHARDS: usize = 3;
+const MEMBERS: usize = 3;
+const NODES: usize = SHARDS * MEMBERS;
+/// Slots move in runs. Each shard begins with two.
+const RUNS: usize = 2 * SHARDS;
+/// After so long without a quorum behind its leader a shard elects another one.
+const ELECTION_MS: u64 = 700;
+
+fn run_of(run: usize) -> (u16, u16) {
+    let at = |run: usize| (run * 16_384 / RUNS) as u16;
+    (at(run), at(run + 1) - 1)
+}
+
+/// A shard's log, which has a majority of its members' disks.
+#[derive(Clone, Debug, Default)]
+struct Log {
+    owned: BTreeMap<usize, SlotEpoch>,
+    /// Runs that were handed off, and to which shard, until that says that it has them.
+    leaving: BTreeMap<usize, usize>,
+    leader: Option<usize>,
+    /// Since when no quorum has followed the leader.
+    lost_at: Option<u64>,
+}
+
+struct History {
+    world: World,
+    seed: u64,
+    logs: Vec<Log>,
+    /// Nodes that have yet to read what their log says by now.
+    behind: BTreeSet<usize>,
+}
+
+impl History {
+    fn new(seed: u64) -> History {
+        let mut logs = vec![Log::default(); SHARDS];
+        for run in 0..RUNS {
+            let owner = run / 2;
+            let (taken, by, moves) = (SETTLED, shard(owner * MEMBERS), 0);
+            let epoch = SlotEpoch { taken, by, moves };
+            logs[owner].owned.insert(run, epoch);
+            logs[owner].leader = Some(owner * MEMBERS);
+        }
+        let mut it = History {
+            world: World::new(NODES, quorum),
+            seed,
+            logs,
+            behind: (0..NODES).collect(),
+        };
+        it.world.meet_all();
+        it.run(12_000);
+        it.check_all();
+        it
+    }
+
+    fn below(&mut self, n: usize) -> usize {
+        // SplitMix64.
+        self.seed = self.seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let z = (self.seed ^ (self.seed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        ((z ^ (z >> 31)) % n as u64) as usize
+    }
+
+    /// What has happened is printed if the test fails.
+    fn note(&self, what: &str) {
+        println!("{}: {what}", self.world.now.mono_ms);
+    }
+
+    /// Has a node read its log.
+    fn tell(&mut self, n: usize) {
+        let (of, now) = (n / MEMBERS, self.world.now);
+        let log = &self.logs[of];
+        let slots = |runs: &mut dyn Iterator<Item = usize>| SlotSet::from_ranges(runs.map(run_of));
+        let claims = log.owned.iter().map(|(run, epoch)| SlotClaim {
+            first: run_of(*run).0,
+            last: run_of(*run).1,
+            epoch: *epoch,
+            owner: shard(of * MEMBERS),
+        });
+        let leaving = log.leaving.iter().map(|(run, to)| {
+            let run = slots(&mut [*run].into_iter());
+            (run, shard(to * MEMBERS))
+        });
+        let (role, primary) = match log.leader {
+            Some(leader) if leader == n => (ShardRole::Primary, None),
+            leader => (ShardRole::Replica, leader.map(name)),
+        };
+        let truth = ShardTruth {
+            shard: shard(of * MEMBERS),
+            role,
+            primary,
+            slots: slots(&mut log.owned.keys().copied()),
+            leaving: leaving.collect(),
+            claims: claims.collect(),
+            put_aside: 0,
+        };
+        let members = (of * MEMBERS..(of + 1) * MEMBERS).map(name).collect();
+        let bus = &mut self.world.buses[n];
+        bus.set_members(members);
+        bus.set_self(truth, now);
+        let epoch = self.world.buses[n].myself().epoch;
+        self.note(&format!(
+            "{n} reads its log, epoch {epoch}: {:?}",
+            self.logs[of]
+        ));
+        self.behind.remove(&n);
+    }
+
+    fn members(&self, of: usize) -> impl Iterator<Item = usize> + '_ {
+        let members = of * MEMBERS..(of + 1) * MEMBERS;
+        members.filter(|n| !self.world.dead.contains(n))
+    }
+
+    /// Whether a node reaches a majority of its shard.
+    fn has_quorum(&self, n: usize) -> bool {
+        let of = n / MEMBERS;
+        let reached = self
+            .members(of)
+            .filter(|other| self.world.reachable(n, *other));
+        reached.count() > MEMBERS / 2
+    }
+
+    /// All members of a shard read something new in their log, some of them later.
+    fn commit(&mut self, of: usize) {
+        let members: Vec<usize> = self.members(of).collect();
+        for n in members {
+            match self.logs[of].leader == Some(n) || self.below(3) > 0 {
+                true => self.tell(n),
+                false => drop(self.behind.insert(n)),
+            }
+        }
+    }
+
+    fn tend_leader(&mut self, of: usize) {
+        let now = self.world.now;
+        let leader = self.logs[of].leader;
+        let is_followed = leader.is_some_and(|n| self.has_quorum(n));
+        if let Some(n) = leader.filter(|n| !self.world.dead.contains(n)) {
+            self.world.buses[n].set_followed(is_followed, now);
+        }
+        if is_followed {
+            self.logs[of].lost_at = None;
+            return;
+        }
+        let since = *self.logs[of].lost_at.get_or_insert(now.mono_ms);
+        let next = self
+            .members(of)
+            .find(|n| Some(*n) != leader && self.has_quorum(*n));
+        if let Some(next) = next.filter(|_| now.mono_ms - since >= ELECTION_MS) {
+            self.elect(of, next);
+        }
+    }
+
+    fn elect(&mut self, of: usize, next: usize) {
+        self.note(&format!("{next} is elected"));
+        let now = self.world.now;
+        self.logs[of].leader = Some(next);
+        self.logs[of].lost_at = None;
+        self.world.buses[next].set_followed(true, now);
+        self.tell(next);
+        let members: Vec<usize> = self.members(of).filter(|n| *n != next).collect();
+        for n in members {
+            self.world.buses[n].set_followed(false, now);
+            // A node that is cut off reads nothing, and goes on by its own account.
+            if self.world.reachable(n, next) {
+                self.world.buses[n].step_down(Some(name(next)), now);
+            }
+            self.behind.insert(n);
+        }
+    }
+
+    fn run(&mut self, ms: u64) {
+        for _ in 0..ms / 100 {
+            (0..SHARDS).for_each(|of| self.tend_leader(of));
+            for n in self.behind.clone() {
+                let leader = self.logs[n / MEMBERS].leader;
+                let is_sent = leader.is_some_and(|leader| self.world.reachable(n, leader));
+                if is_sent && self.below(3) == 0 {
+                    self.tell(n);
+                }
+            }
+            self.world.run(100);
+            for of in 0..SHARDS {
+                self.check_leader(of);
+            }
+        }
+    }
+
+    /// A shard's own slots are never in doubt.
+    fn check_leader(&self, of: usize) {
+        let Some(leader) = self.logs[of].leader.filter(|n| self.has_quorum(*n)) else {
+            return;
+        };
+        let bus = &self.world.buses[leader];
+        let newer = bus.claims_over_ours();
+        assert!(newer.is_empty(), "shard {of} would give up {newer:?}");
+        if self.behind.contains(&leader) {
+            return;
+        }
+        for run in self.logs[of].owned.keys() {
+            let (first, last) = run_of(*run);
+            let text = || bus.describe_all(Reach::default(), self.world.now);
+            for slot in [first, last] {
+                assert_eq!(self.world.owner(leader, slot), Some(leader), "{}", text());
+            }
+        }
+    }
+
+    /// The next step of some move.
+    fn move_slots(&mut self) {
+        let (of, to) = (self.below(SHARDS), self.below(SHARDS));
+        let leader = |of: usize| self.logs[of].leader.filter(|n| self.has_quorum(*n));
+        let (Some(source), Some(target)) = (leader(of), leader(to)) else {
+            return;
+        };
+        let is_leaving = self.logs[of]
+            .leaving
+            .iter()
+            .next()
+            .map(|(run, to)| (*run, *to));
+        match is_leaving {
+            None if of != to && self.logs[of].owned.len() > 1 => {
+                let (run, epoch) = self.logs[of].owned.pop_first().unwrap();
+                self.logs[of].leaving.insert(run, to);
+                let slots = SlotSet::from_ranges([run_of(run)]);
+                self.world.buses[source].hand_over(&slots, &name(target));
+                self.commit(of);
+                // The target adopts them under this one.
+                let moves = epoch.moves + 1;
+                self.adopting(to, run, SlotEpoch { moves, ..epoch });
+            }
+            Some((run, to)) if self.logs[to].owned.contains_key(&run) => {
+                self.logs[of].leaving.remove(&run);
+                self.commit(of);
+            }
+            _ => {}
+        }
+        self.world.settle();
+    }
+
+    /// The target hears of the hand-off at once, or a little later. It needs a leader with a quorum.
+    fn adopting(&mut self, to: usize, run: usize, epoch: SlotEpoch) {
+        let ms = [0, 0, 300, 2000][self.below(4)];
+        self.run(ms);
+        while !self.logs[to].leader.is_some_and(|n| self.has_quorum(n)) {
+            self.world.cut.clear();
+            for n in self.world.dead.clone() {
+                self.restart(n);
+            }
+            self.run(100);
+        }
+        self.logs[to].owned.insert(run, epoch);
+        self.commit(to);
+    }
+
+    fn step(&mut self) {
+        let (n, other) = (self.below(NODES), self.below(NODES));
+        let is_dead = self.world.dead.contains(&n);
+        match self.below(20) {
+            0 | 1 if !is_dead => {
+                self.note(&format!("{n} dies"));
+                match self.below(2) {
+                    0 => self.world.kill(n),
+                    _ => self.world.power_off(n),
+                }
+            }
+            2..6 if is_dead => self.restart(n),
+            6 if n != other => {
+                self.world.cut.insert((n.min(other), n.max(other)));
+            }
+            7 => {
+                // Two sides that do not hear each other.
+                let side: Vec<bool> = (0..NODES).map(|_| self.below(3) == 0).collect();
+                let pairs = (0..NODES).flat_map(|a| (a + 1..NODES).map(move |b| (a, b)));
+                self.world.cut = pairs.filter(|(a, b)| side[*a] != side[*b]).collect();
+            }
+            8..11 => self.world.cut.clear(),
+            11..16 => self.move_slots(),
+            // As planned.
+            16 | 17 if !is_dead && self.has_quorum(n) => {
+                let of = n / MEMBERS;
+                if self.logs[of].leader != Some(n) {
+                    self.elect(of, n);
+                }
+            }
+            _ => {}
+        }
+        self.note(&format!("cut: {:?}", self.world.cut));
+        let ms = [100, 300, 1000, 3000, 6000][self.below(5)];
+        self.run(ms);
+    }
+
+    fn restart(&mut self, n: usize) {
+        self.note(&format!("{n} is back"));
+        self.world.restart(n);
+        self.behind.insert(n);
+        // It leads no longer, whatever the others have noticed.
+        let log = &mut self.logs[n / MEMBERS];
+        log.leader = log.leader.filter(|leader| *leader != n);
+    }
+
+    fn check_all(&mut self) {
+        let world = &self.world;
+        let texts = world
+            .buses
+            .iter()
+            .map(|bus| bus.describe_all(Reach::default(), world.now));
+        let text = texts.collect::<Vec<_>>().join("\n");
+        for (n, bus) in world.buses.iter().enumerate() {
+            assert!(
+                bus.is_ok() && bus.is_well(),
+                "node {n} is not well:\n{text}"
+            );
+        }
+        println!("{text}");
+        for log in &self.logs {
+            let leader = log.leader.unwrap();
+            for run in log.owned.keys() {
+                let (first, last) = run_of(*run);
+                world.agreed(first, leader);
+                world.agreed(last, leader);
+            }
+        }
+    }
+}
+
+fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
+    let parse = |text: String| {
+        let (from, to) = text.split_once("..")?;
+        Some(from.parse().ok()?..to.parse().ok()?)
+    };
+    let given = std::env::var("HOLDFAST_SEEDS").ok().and_then(parse);
+    given.unwrap_or(default)
+}
+
+#[test]
+fn durable_shards_keep_their_slots_through_any_history() {
+    for seed in seeds(0..4) {
+        println!("seed {seed}");
+        let mut history = History::new(seed);
+        for _ in 0..60 {
+            history.step();
+        }
+        history.world.cut.clear();
+        for n in history.world.dead.clone() {
+            history.restart(n);
+        }
+        history.run(20_000);
+        history.check_all();
+    }
+}

@@ -1,0 +1,774 @@
+//! Durable shards: who leads them, and who is believed to.
+
+use super::{follow, half, lead, quorum, set_self, third, three_shards, two_quorum_shards};
+use crate::world::{World, config, name, shard};
+use holdfast_cluster_bus::{Bus, BusConfig, DownReason, Hindrance, Reach};
+use holdfast_ids::{ShardRole, SlotSet};
+
+#[test]
+fn a_new_leader_is_followed_at_once() {
+    let mut world = two_quorum_shards();
+    let seen = world.buses[3].node(&name(1)).unwrap();
+    assert!(seen.replica && seen.primary == Some(name(0)) && seen.shard == shard(0) && seen.quorum);
+    world.kill(0);
+    set_self(&mut world, 1, 0, ShardRole::Primary, half(true));
+    // No tick has passed: the news has been sent, not gossiped.
+    world.agreed(0, 1);
+    assert!(world.buses[3].myself().replica);
+
+    // The old leader comes back, with its old nodes.conf and claim.
+    world.restart(0);
+    world.run(3000);
+    world.agreed(0, 1);
+    follow(&mut world, 0, 0, 1, half(true));
+    world.run(1000);
+    for n in [1, 2, 3] {
+        let old = world.buses[n].node(&name(0)).unwrap();
+        assert!(
+            old.replica && old.primary == Some(name(1)) && old.slots.is_empty(),
+            "node {n}"
+        );
+    }
+    assert!(
+        world.lost.is_empty(),
+        "under quorum the bus never has keys deleted"
+    );
+}
+
+/// Clients that read from replicas are sent there from then on, whichever node they ask.
+#[test]
+fn all_hear_at_once_that_a_replica_has_its_data() {
+    let mut world = two_quorum_shards();
+    for offset in [1, 0, 1] {
+        world.offsets[1] = offset;
+        world.run(100);
+        for n in [0, 2, 3] {
+            let seen = world.buses[n].node(&name(1)).unwrap();
+            assert_eq!(seen.offset, offset, "node {n}");
+        }
+    }
+}
+
+#[test]
+fn a_replica_asks_its_leader_for_the_leadership() {
+    let mut world = two_quorum_shards();
+    assert!(world.buses[1].request_failover());
+    assert!(!world.buses[0].request_failover(), "it has no primary");
+    world.settle();
+    assert_eq!(world.failovers, [(0, name(1))]);
+}
+
+/// The log says who leads before the bus does. So the old leader first speaks under an old epoch.
+#[test]
+fn an_old_leader_is_a_replica_for_all_as_soon_as_the_new_one_is_heard() {
+    let mut world = two_quorum_shards();
+    world.buses[0].bump_epoch();
+    world.run(2000);
+    follow(&mut world, 0, 0, 1, half(true));
+    set_self(&mut world, 1, 0, ShardRole::Primary, half(true));
+    // No tick has passed.
+    for n in [1, 2, 3] {
+        let old = world.buses[n].node(&name(0)).unwrap();
+        assert!(old.replica && old.primary == Some(name(1)), "node {n}");
+    }
+}
+
+/// To sync `nodes.conf` takes many milliseconds. Clients would be sent to the old leader meanwhile.
+#[test]
+fn nobody_waits_for_a_disk_to_hear_who_leads_a_durable_shard() {
+    let mut world = two_quorum_shards();
+    let saves = |world: &World, n: usize| {
+        let begin = format!("{n} Persist ");
+        let mut log = world.log.iter().flatten();
+        log.any(|line| line.starts_with(&begin))
+    };
+    world.log = Some(Vec::new());
+    follow(&mut world, 0, 0, 1, half(true));
+    set_self(&mut world, 1, 0, ShardRole::Primary, half(true));
+    world.agreed(0, 1);
+    assert!((0..4).all(|n| !saves(&world, n)));
+    world.run(100);
+    assert!((0..4).all(|n| saves(&world, n)));
+}
+
+/// Before it ends it waits for that. All others hear it at the same time.
+#[test]
+fn an_old_leader_knows_when_the_new_one_has_told_the_others() {
+    let mut world = two_quorum_shards();
+    assert!(!world.buses[0].has_heard_leader(), "it leads itself");
+    follow(&mut world, 0, 0, 1, half(true));
+    assert!(!world.buses[0].has_heard_leader());
+    set_self(&mut world, 1, 0, ShardRole::Primary, half(true));
+    assert!(world.buses[0].has_heard_leader());
+}
+
+/// The executor, which tells what the log owns, may be busy for long.
+#[test]
+fn an_old_leader_follows_the_new_one_before_the_log_has_spoken() {
+    let mut world = two_quorum_shards();
+    let now = world.now;
+    world.buses[0].step_down(None, now);
+    assert!(!world.buses[0].myself().replica, "nobody leads");
+    world.buses[0].step_down(Some(name(1)), now);
+    assert_eq!(world.buses[0].myself().primary, Some(name(1)));
+}
+
+/// Members know from the log who leads. Whoever has just joined, or led before, says so later.
+#[test]
+fn a_member_is_listed_as_a_replica_before_it_says_so() {
+    let mut world = two_quorum_shards();
+    world.cut.insert((0, 1));
+    set_self(&mut world, 1, 0, ShardRole::Primary, half(true));
+    let flags = |world: &World| {
+        let line = world.buses[1]
+            .describe(&name(0), Reach::default(), world.now)
+            .unwrap();
+        line.split(' ').nth(2).unwrap().to_owned()
+    };
+    assert_eq!(flags(&world), "master");
+    world.buses[1].set_members([name(0), name(1)].into());
+    assert_eq!(flags(&world), "slave");
+    let old = world.buses[1].node(&name(0)).unwrap();
+    assert!(old.replica && old.primary == Some(name(1)));
+}
+
+/// The new leader has not heard yet that the old one follows it; the request itself says so.
+#[test]
+fn an_old_leader_may_ask_for_the_leadership_at_once() {
+    let mut world = two_quorum_shards();
+    let now = world.now;
+    let mut truth = world.buses[0].truth().unwrap().clone();
+    world.buses[1].set_self(truth.clone(), now);
+    (truth.role, truth.primary) = (ShardRole::Replica, Some(name(1)));
+    world.buses[0].set_self(truth, now);
+    assert!(world.buses[0].request_failover());
+    world.settle();
+    assert_eq!(world.failovers, [(1, name(0))]);
+}
+
+#[test]
+fn a_new_leader_wins_even_if_the_old_one_had_a_greater_epoch() {
+    let mut world = two_quorum_shards();
+    // The old leader has moved far ahead, unheard by its follower.
+    world.cut.insert((0, 1));
+    world.run(100);
+    for _ in 0..5 {
+        let now = world.now;
+        let mut truth = world.buses[0].truth().unwrap().clone();
+        truth.slots = SlotSet::from_ranges([(0, 8190)]);
+        world.buses[0].set_self(truth.clone(), now);
+        truth.slots = half(true);
+        world.buses[0].set_self(truth, now);
+        world.settle();
+    }
+    world.cut.insert((1, 2));
+    world.cut.insert((1, 3));
+    world.kill(0);
+    set_self(&mut world, 1, 0, ShardRole::Primary, half(true));
+    world.cut.clear();
+    world.run(8000);
+    world.agreed(0, 1);
+}
+
+/// Node 0 leads a durable shard that is about to take the place of a primary without a log.
+#[test]
+fn a_shard_knows_when_others_may_have_elected_somebody() {
+    let mut world = World::new(4, |n| BusConfig {
+        quorum: n == 0,
+        ..config(n)
+    });
+    for n in 1..4 {
+        let slots = third(n as u16 - 1);
+        world.buses[n].add_slots(&slots, world.now).unwrap();
+    }
+    world.meet_all();
+    lead(&mut world, 0, 0, SlotSet::new());
+    world.run(12_000);
+    let hears = |world: &mut World| {
+        let now = world.now;
+        world.buses[0].ping_all(now);
+        world.settle();
+        world.buses[0].hears_elections(now.mono_ms, now)
+    };
+    assert!(hears(&mut world));
+    world.cut = [(0, 3), (1, 3)].into();
+    world.run(100);
+    assert!(hears(&mut world), "one alone elects nobody");
+
+    // Long before it suspects them.
+    world.cut = [(0, 2), (0, 3), (1, 2), (1, 3)].into();
+    world.run(100);
+    assert!(!hears(&mut world));
+    let suspects = |world: &World| {
+        let nodes = world.buses[0].nodes().into_iter();
+        nodes.filter(|node| node.suspect).count()
+    };
+    world.run(8000);
+    assert_eq!(suspects(&world), 2);
+    world.cut.clear();
+    for _ in 0..100 {
+        if suspects(&world) < 2 {
+            break;
+        }
+        world.run(100);
+    }
+    assert!(!hears(&mut world), "somebody may have been elected");
+    world.run(8000);
+    assert!(hears(&mut world));
+
+    // It is suspended before anybody can answer.
+    world.cut = [(0, 2), (0, 3), (1, 2), (1, 3)].into();
+    world.run(100);
+    for (suspended_ms, is_absence) in [(1500, false), (20_000, true)] {
+        let asked = world.now;
+        world.buses[0].ping_all(asked);
+        world.now.mono_ms += suspended_ms;
+        let now = world.now;
+        if is_absence {
+            world.buses[0].on_absence(now);
+        }
+        world.buses[0].on_tick(now);
+        assert!(!world.buses[0].hears_elections(asked.mono_ms, now));
+    }
+}
+
+/// They may have been deposed, and others may have elected somebody together with their successors.
+#[test]
+fn a_shard_does_not_go_by_leaders_whom_nobody_follows() {
+    let mut world = World::new(4, |n| if n < 3 { quorum(n) } else { config(n) });
+    world.buses[3].add_slots(&third(2), world.now).unwrap();
+    world.meet_all();
+    lead(&mut world, 0, 0, SlotSet::new());
+    for n in [1, 2] {
+        lead(&mut world, n, n, third(n as u16 - 1));
+    }
+    world.run(12_000);
+    for followed in [true, false] {
+        let now = world.now;
+        for n in [1, 2] {
+            world.buses[n].set_followed(followed, now);
+        }
+        world.buses[0].ping_all(now);
+        world.settle();
+        let hears = world.buses[0].hears_elections(now.mono_ms, now);
+        assert_eq!(hears, followed);
+    }
+}
+
+/// Shards 0 and 2 have logs, and two members each. Node 4 is a primary without a log, and node 5 is
+/// its replica. One of these is cut off together with the two leaders. The shards go on with new
+/// ones.
+fn cut_off_with_leaders(node: usize) -> World {
+    let mut world = World::new(6, |n| if n < 4 { quorum(n) } else { config(n) });
+    world.buses[4].add_slots(&third(2), world.now).unwrap();
+    world.meet_all();
+    for n in [0, 2] {
+        lead(&mut world, n, n, third(n as u16 / 2));
+    }
+    world.run(12_000);
+    for n in [0, 2] {
+        follow(&mut world, n + 1, n, n, third(n as u16 / 2));
+    }
+    world.buses[5].replicate(&name(4), true).unwrap();
+    world.settle();
+    world.offsets[4] = 100;
+    world.run(12_000);
+    assert!(world.buses[4].serves());
+
+    for here in [0, 2, node] {
+        for there in [1, 3, 9 - node] {
+            world.cut.insert((here.min(there), here.max(there)));
+        }
+    }
+    for n in [0, 2] {
+        let now = world.now;
+        world.buses[n].set_followed(false, now);
+        lead(&mut world, n + 1, n, third(n as u16 / 2));
+    }
+    world.run(30_000);
+    world
+}
+
+/// The primary is well, and reaches the new ones. When all meet again, what it has acknowledged
+/// since would be lost.
+#[test]
+fn leaders_whom_nobody_follows_elect_nobody() {
+    let world = cut_off_with_leaders(5);
+    assert!(world.buses[5].myself().replica);
+    assert!(world.buses[4].serves());
+}
+
+/// The new ones have elected its replica.
+#[test]
+fn a_primary_that_reaches_such_leaders_only_serves_nobody() {
+    let world = cut_off_with_leaders(4);
+    assert_eq!(world.owner(1, 16_383), Some(5));
+    assert!(!world.buses[4].serves());
+}
+
+#[test]
+fn a_witness_is_a_node_without_slots() {
+    let mut world = World::new(2, |n| BusConfig {
+        witness: n == 1,
+        ..quorum(n)
+    });
+    world.meet_all();
+    set_self(&mut world, 0, 0, ShardRole::Primary, SlotSet::full());
+    set_self(&mut world, 1, 0, ShardRole::Witness, SlotSet::full());
+    world.run(5000);
+    let seen = world.buses[0].node(&name(1)).unwrap();
+    assert!(seen.witness && !seen.replica && seen.slots.is_empty() && seen.shard != shard(0));
+    assert!(world.buses[1].is_ok());
+    world.kill(1);
+    world.run(8000);
+    assert!(world.buses[0].is_ok());
+}
+
+/// Tools send to every master what changes data, and a witness refuses that.
+#[test]
+fn a_witness_is_never_listed_as_a_master() {
+    let mut world = World::new(3, |n| BusConfig {
+        witness: n == 2,
+        ..quorum(n)
+    });
+    let flags = |world: &World, by: usize, of: usize| {
+        let line = world.buses[by].describe(&name(of), Reach::default(), world.now)?;
+        line.split(' ').nth(2).map(str::to_owned)
+    };
+    let is_master = |flags: Option<String>| flags.is_some_and(|flags| flags.contains("master"));
+    // Node 0 meets the witness, and node 1 is told of it.
+    world.meet_all();
+    for _ in 0..30 {
+        world.run(100);
+        assert!(!is_master(flags(&world, 0, 2)) && !is_master(flags(&world, 1, 2)));
+        // Who has data is listed as soon as its name is known.
+        assert!(flags(&world, 0, 1).is_none_or(|flags| flags == "master"));
+    }
+    // `nodes.conf` does not say who is a witness.
+    world.kill(0);
+    world.restart(0);
+    for _ in 0..30 {
+        assert!(!is_master(flags(&world, 0, 2)));
+        world.run(100);
+    }
+    for by in [0, 1] {
+        assert_eq!(flags(&world, by, 2).as_deref(), Some("slave"));
+        assert_eq!(flags(&world, by, 1 - by).as_deref(), Some("master"));
+    }
+}
+
+/// It has said nothing since the start of the node that is asked.
+#[test]
+fn a_dead_node_without_slots_is_listed_as_failed() {
+    let mut world = World::new(4, config);
+    for n in 0..3 {
+        let slots = third(n as u16);
+        world.buses[n].add_slots(&slots, world.now).unwrap();
+    }
+    world.meet_all();
+    world.run(8000);
+    world.kill(3);
+    world.run(8000);
+    world.kill(0);
+    world.restart(0);
+    world.run(1000);
+    let line = world.buses[0]
+        .describe(&name(3), Reach::default(), world.now)
+        .unwrap();
+    assert_eq!(line.split(' ').nth(2), Some("master,fail"));
+    assert!(!world.buses[0].node(&name(3)).unwrap().undeclared);
+}
+
+/// It has started again in between. Some clients connect to no node that says `cluster_state:fail`.
+#[test]
+fn a_node_that_was_removed_and_has_joined_again_is_well() {
+    let mut world = two_quorum_shards();
+    set_self(&mut world, 1, 0, ShardRole::Removed, half(true));
+    assert!(world.buses[1].myself().failed);
+    world.kill(1);
+    // Earlier builds wrote that it has failed.
+    let written = world.disks[1].replace("myself,slave ", "myself,slave,fail ");
+    assert_ne!(written, world.disks[1]);
+    world.disks[1] = written;
+    world.restart(1);
+    world.kill(0);
+    lead(&mut world, 1, 0, half(true));
+    world.run(1000);
+    assert!(!world.buses[1].myself().failed && world.buses[1].is_ok());
+}
+
+/// What it says of slots is as old as its data. Clients would be sent to it.
+#[test]
+fn a_leader_that_was_removed_claims_no_slots() {
+    let mut world = two_quorum_shards();
+    set_self(&mut world, 0, 0, ShardRole::Removed, half(true));
+    assert!(world.buses[0].myself().slots.is_empty());
+    set_self(&mut world, 1, 0, ShardRole::Primary, half(true));
+    world.run(3000);
+    world.agreed(0, 1);
+}
+
+/// Nobody is left who could find that it has failed.
+#[test]
+fn the_only_shard_is_down_without_its_primary() {
+    let mut world = World::new(3, |n| BusConfig {
+        witness: n == 2,
+        ..quorum(n)
+    });
+    world.meet_all();
+    lead(&mut world, 0, 0, SlotSet::full());
+    set_self(&mut world, 2, 0, ShardRole::Witness, SlotSet::full());
+    world.run(4000);
+    follow(&mut world, 1, 0, 0, SlotSet::full());
+    world.run(4000);
+    world.kill(0);
+    world.run(1500);
+    let left = |world: &World, is: fn(&Bus) -> bool| world.buses[1..].iter().all(is);
+    assert!(left(&world, Bus::is_ok), "a successor may be elected soon");
+    world.run(4000);
+    for bus in &world.buses[1..] {
+        assert!(bus.info().contains("cluster_state:fail\r\n"));
+        assert!(!bus.node(&name(0)).unwrap().failed, "it is a suspect only");
+    }
+    assert!(left(&world, Bus::serves), "the log decides who serves");
+    lead(&mut world, 1, 0, SlotSet::full());
+    world.run(1000);
+    assert!(left(&world, Bus::is_ok));
+}
+
+#[test]
+fn a_witness_that_leads_for_a_moment_is_nobodys_primary() {
+    let mut world = World::new(3, |n| BusConfig {
+        witness: n == 2,
+        ..quorum(n)
+    });
+    world.meet_all();
+    set_self(&mut world, 0, 0, ShardRole::Primary, SlotSet::full());
+    set_self(&mut world, 2, 0, ShardRole::Witness, SlotSet::full());
+    world.run(4000);
+    follow(&mut world, 1, 0, 0, SlotSet::full());
+    world.run(4000);
+    world.kill(0);
+    follow(&mut world, 1, 0, 2, SlotSet::full());
+    world.run(1000);
+    for n in [1, 2] {
+        let seen = |of| world.buses[n].node(&name(of)).unwrap();
+        assert_eq!(seen(1).primary, Some(name(0)), "as seen by {n}");
+        assert_eq!((seen(1).shard, seen(2).shard), (shard(0), shard(2)));
+    }
+    // What is heard before the log has spoken does not name this node's shard.
+    world.kill(1);
+    world.restart(1);
+    world.run(1000);
+    assert_eq!(world.buses[1].my_shard(), shard(0));
+    set_self(&mut world, 1, 0, ShardRole::Primary, SlotSet::full());
+    world.run(1000);
+    let seen = world.buses[2].node(&name(1)).unwrap();
+    assert_eq!((seen.replica, seen.shard), (false, shard(0)));
+}
+
+/// A node that comes back alone, or with a cluster that comes back as a whole, serves at once.
+#[test]
+fn nobody_waits_for_nodes_that_do_not_answer() {
+    let mut world = three_shards();
+    for n in 0..3 {
+        world.kill(n);
+    }
+    world.restart(0);
+    world.run(100);
+    assert!(!world.buses[0].is_introduced(), "it has yet to be elected");
+    lead(&mut world, 0, 0, third(0));
+    world.run(100);
+    assert!(
+        world.buses[0].is_introduced(),
+        "the others refuse connections"
+    );
+    world.kill(0);
+    // Here nothing comes back at all.
+    for n in 1..3 {
+        world.restart(n);
+        world.cut.insert((0, n));
+    }
+    world.restart(0);
+    lead(&mut world, 0, 0, third(0));
+    world.run(400);
+    assert!(!world.buses[0].is_introduced());
+    world.run(200);
+    assert!(world.buses[0].is_introduced());
+}
+
+/// Shard 0 is nodes 0 and 1, shard 2 nodes 2 and 3, shard 4 nodes 4 and 5; the first of each leads.
+fn three_quorum_shards() -> World {
+    let mut world = World::new(6, quorum);
+    world.meet_all();
+    for n in [0, 2, 4] {
+        lead(&mut world, n, n, third(n as u16 / 2));
+    }
+    world.run(4000);
+    for n in [0, 2, 4] {
+        follow(&mut world, n + 1, n, n, third(n as u16 / 2));
+    }
+    world.run(4000);
+    for n in 0..6 {
+        assert!(world.buses[n].is_ok() && world.buses[n].serves());
+    }
+    world.agreed(16383, 4);
+    world
+}
+
+/// It was removed from its shard and has joined it again, which others hear of by a word that they do not take.
+#[test]
+fn a_forgotten_node_is_taken_back_once_it_has_to_lead_its_shard() {
+    let mut world = three_quorum_shards();
+    let now = world.now;
+    for n in [0, 2, 3, 4, 5] {
+        world.buses[n].forget(&name(1), now).unwrap();
+    }
+    world.run(3000);
+    assert!((2..6).all(|n| world.buses[n].node(&name(1)).is_none()));
+    world.kill(0);
+    lead(&mut world, 1, 0, third(0));
+    world.cut.insert((1, 5));
+    world.run(4000);
+    // That another node goes on to say that it was forgotten changes nothing.
+    for _ in 0..50 {
+        world.run(100);
+        assert!((2..5).all(|n| world.owner(n, 0) == Some(1)));
+    }
+    world.cut.clear();
+    world.run(4000);
+    world.agreed(0, 1);
+    assert!((1..6).all(|n| world.buses[n].is_ok()));
+}
+
+/// Whether each slot has an owner, as far as a node knows.
+fn is_covered(bus: &Bus) -> bool {
+    bus.down_reason() != Some(DownReason::NotCovered)
+}
+
+/// Its shard has kept it. The old leader lives on, so that nobody sees a shard without one.
+#[test]
+fn a_shard_is_covered_while_others_have_forgotten_its_new_leader() {
+    let mut world = three_quorum_shards();
+    for bus in &mut world.buses[..2] {
+        bus.set_members([name(0), name(1)].into());
+    }
+    let now = world.now;
+    world.buses[2].forget(&name(1), now).unwrap();
+    // Soon it greets the others again.
+    world.run(1500);
+    assert!(world.buses[2].node(&name(1)).is_none());
+    let now = world.now;
+    world.buses[0].set_followed(false, now);
+    follow(&mut world, 0, 0, 1, third(0));
+    lead(&mut world, 1, 0, third(0));
+    for _ in 0..700 {
+        world.run(100);
+        assert!(world.buses.iter().all(is_covered));
+    }
+    world.agreed(0, 1);
+}
+
+/// It has come from another shard, which one node has yet to hear. The old leader lives on, or is
+/// started again. The first word that it says then does not name its shard.
+#[test]
+fn a_shard_is_covered_while_its_new_leader_is_taken_for_a_node_of_another_one() {
+    for starts_again in [false, true] {
+        let mut world = three_quorum_shards();
+        world.cut.insert((2, 5));
+        follow(&mut world, 5, 0, 0, third(0));
+        world.run(1000);
+        let now = world.now;
+        world.buses[0].set_followed(false, now);
+        follow(&mut world, 0, 0, 5, third(0));
+        lead(&mut world, 5, 0, third(0));
+        if starts_again {
+            world.run(1000);
+            world.kill(0);
+            world.restart(0);
+            follow(&mut world, 0, 0, 5, third(0));
+        }
+        for _ in 0..100 {
+            world.run(100);
+            assert!(world.buses.iter().all(is_covered));
+        }
+        world.cut.clear();
+        world.run(8000);
+        world.agreed(0, 5);
+    }
+}
+
+#[test]
+fn a_primary_with_a_quorum_behind_it_is_believed_as_soon_as_it_is_heard() {
+    let mut world = three_quorum_shards();
+    // Shard 4 is alone on its side, and there its replica takes over.
+    let sides = (0..4).flat_map(|a| [(a, 4), (a, 5)]);
+    world.cut = sides.collect();
+    world.run(1000);
+    world.kill(4);
+    lead(&mut world, 5, 4, third(2));
+    world.run(6000);
+    for n in 0..4 {
+        let bus = &world.buses[n];
+        assert!(!bus.is_ok() && bus.node(&name(4)).unwrap().failed, "{n}");
+        assert!(bus.serves(), "what its own quorum holds it serves");
+        assert!(bus.node(&name(5)).unwrap().failed);
+    }
+    assert!(world.buses[5].serves());
+    world.cut.clear();
+    // In this time every connection that hangs is made anew.
+    for _ in 0..22 {
+        world.run(100);
+        for bus in &world.buses[..4] {
+            let node = bus.node(&name(5)).unwrap();
+            assert!(!node.connected || !node.failed);
+        }
+    }
+    for n in [0, 1, 2, 3, 5] {
+        let bus = &world.buses[n];
+        let text = bus.describe_all(Reach::default(), world.now);
+        assert!(!bus.node(&name(5)).unwrap().failed && bus.is_ok(), "{text}");
+    }
+    world.agreed(16383, 5);
+}
+
+/// In a large cluster a node is pinged once in many time-outs.
+fn end_pings(world: &mut World) {
+    for (n, bus) in world.buses.iter_mut().enumerate() {
+        bus.hinder(Hindrance::NoRandomPing(true));
+        bus.reconfigure(BusConfig {
+            ping_interval_ms: Some(3_600_000),
+            ..quorum(n)
+        });
+    }
+    world.run(300);
+}
+
+/// A primary without a log may write on until it hears that others can elect its replica.
+#[test]
+fn a_leader_tells_all_nodes_that_it_has_lost_its_quorum() {
+    let mut world = three_quorum_shards();
+    end_pings(&mut world);
+    for (followed, ms) in [(false, 6000), (true, 300)] {
+        let now = world.now;
+        world.buses[4].set_followed(followed, now);
+        world.run(ms);
+        let are_well = [0, 1, 2, 3].map(|n| world.buses[n].is_well());
+        assert_eq!(are_well, [followed; 4]);
+    }
+}
+
+/// It lacks its quorum too briefly to tell all nodes, and one happens to hear of it. That one must
+/// not rely on others, who say only that the leader answers.
+#[test]
+fn a_leader_that_has_lost_its_quorum_is_asked_whether_it_has_it_again() {
+    let mut world = three_quorum_shards();
+    end_pings(&mut world);
+    for (n, ms) in [(0, 1700), (1, 100)] {
+        world.buses[n].reconfigure(BusConfig {
+            ping_interval_ms: Some(ms),
+            ..quorum(n)
+        });
+    }
+    world.run(3000);
+    let now = world.now;
+    world.buses[4].set_followed(false, now);
+    world.buses[4].ping(&name(0), now);
+    world.settle();
+    world.buses[4].set_followed(true, now);
+    for _ in 0..50 {
+        world.run(100);
+        assert!(world.buses[0].is_well());
+    }
+}
+
+/// It may be so busy when it is elected that it has yet to look at its followers' answers.
+#[test]
+fn a_new_leader_tells_all_nodes_that_a_quorum_follows_it() {
+    let mut world = three_quorum_shards();
+    end_pings(&mut world);
+    follow(&mut world, 4, 4, 5, third(2));
+    set_self(&mut world, 5, 4, ShardRole::Primary, third(2));
+    world.run(200);
+    let now = world.now;
+    world.buses[5].set_followed(true, now);
+    world.run(6000);
+    assert!(world.buses[..4].iter().all(Bus::is_well));
+}
+
+/// Whoever watches the cluster may ask any node. Clients of other shards are served all the same,
+/// and some of them, such as ioredis, connect to no node whose `cluster_state` is `fail`.
+#[test]
+fn all_nodes_say_that_a_shard_has_lost_its_quorum() {
+    let mut world = three_quorum_shards();
+    let are_well = |world: &World| [0, 1, 2, 3].map(|n| world.buses[n].is_well());
+    assert_eq!(are_well(&world), [true; 4]);
+    let now = world.now;
+    world.buses[4].set_followed(false, now);
+    world.run(1500);
+    assert_eq!(are_well(&world), [true; 4], "it may be an election");
+    world.run(4000);
+    assert_eq!(are_well(&world), [false; 4]);
+    let info = world.buses[0].info();
+    assert!(info.contains("cluster_state:ok\r\n"), "{info}");
+    let unserved = format!("cluster_slots_fail:{}\r\n", third(2).len());
+    assert!(info.contains(&unserved), "{info}");
+    assert!(world.buses[..4].iter().all(Bus::serves));
+    world.buses[0].reconfigure(BusConfig {
+        require_full_coverage: false,
+        ..quorum(0)
+    });
+    assert!(world.buses[0].is_well(), "parts of it are enough");
+    let now = world.now;
+    world.buses[4].set_followed(true, now);
+    world.run(300);
+    assert_eq!(are_well(&world), [true; 4]);
+}
+
+#[test]
+fn a_failure_report_about_a_primary_that_is_heard_is_not_believed() {
+    for followed in [true, false] {
+        let mut world = three_quorum_shards();
+        let now = world.now;
+        world.buses[4].set_followed(followed, now);
+        world.run(3000);
+        // Two of three primaries cannot reach the third; the replica of one of them can.
+        world.cut = [(0, 4), (2, 4)].into();
+        world.run(5000);
+        assert!(world.buses[0].node(&name(4)).unwrap().failed);
+        // Without a quorum behind it, it counts as any other.
+        assert_eq!(world.buses[1].node(&name(4)).unwrap().failed, !followed);
+    }
+}
+
+#[test]
+fn a_shard_hears_who_has_followed_a_primary_that_it_cannot_reach() {
+    let mut world = three_quorum_shards();
+    world.cut = [(0, 4), (0, 5), (1, 4), (1, 5)].into();
+    world.kill(4);
+    lead(&mut world, 5, 4, third(2));
+    world.run(6000);
+    world.agreed(16383, 5);
+    let epoch = world.buses[0].myself().epoch;
+    world.run(10_000);
+    assert!(world.buses[0].is_ok());
+    assert_eq!(
+        world.buses[0].myself().epoch,
+        epoch,
+        "the news is no dispute about its own slots"
+    );
+}
+
+/// A witness gives a shard up when its data nodes have gone to others, not when they are silent.
+#[test]
+fn only_a_node_that_answers_is_of_another_shard() {
+    let mut world = two_quorum_shards();
+    let is_elsewhere = |world: &World| world.buses[2].is_elsewhere(&name(0), &shard(0));
+    let now = world.now;
+    world.buses[0].reset(None, shard(7), now);
+    assert!(!is_elsewhere(&world), "nobody has heard of it");
+    world.run(3000);
+    assert!(is_elsewhere(&world));
+    world.kill(0);
+    assert!(!is_elsewhere(&world), "it may go back unheard");
+}

@@ -1,0 +1,442 @@
+//! Single messages: votes, updates, what clients publish, and what no node would send.
+
+use super::{lead, quorum, third, three_shards, two_quorum_shards};
+use crate::world::{World, config, name, shard};
+use holdfast_cluster_bus::wire::{
+    Body, DropReason, Extensions, ForgottenNode, Gossip, HeaderOut, HoldfastInfo, Membership,
+    MessageType, decode, encode_bare, encode_ping, encode_update, flags, mflags,
+};
+use holdfast_cluster_bus::{Action, Bus, Hindrance, Now, Reach};
+use holdfast_ids::{NodeId, SlotSet};
+
+/// A message as another node would send it.
+fn forged<'a>(from: usize, slots: &'a SlotSet) -> HeaderOut<'a> {
+    HeaderOut {
+        sender: name(from),
+        port: 7000 + from as u16,
+        other_port: 0,
+        bus_port: 17000 + from as u16,
+        current_epoch: 100,
+        config_epoch: 100,
+        offset: 1,
+        slots,
+        replica_of: None,
+        address: "127.0.0.1",
+        flags: flags::PRIMARY | flags::MYSELF,
+        state: 0,
+        mflags: 0,
+        membership: Membership::Cluster,
+    }
+}
+
+fn drain(bus: &mut Bus, now: Now) -> Vec<Action> {
+    std::iter::from_fn(|| bus.poll_action(now)).collect()
+}
+
+fn is_vote(action: &Action) -> bool {
+    match action {
+        Action::Send { packet, .. } => {
+            decode(packet).unwrap().body.message_type() == MessageType::FailoverAuthAck
+        }
+        _ => false,
+    }
+}
+
+#[test]
+fn a_vote_is_on_disk_before_it_is_sent_and_given_once_an_epoch() {
+    let mut world = World::settled(4, config);
+    let now = world.now;
+    // Node 3 becomes a replica of node 2, which fails.
+    let slots = SlotSet::from_bitmap(&{
+        let mut bitmap = Vec::new();
+        world.buses[2].myself().slots.write_bitmap(&mut bitmap);
+        bitmap.try_into().unwrap()
+    });
+    let epoch = world.buses[2].myself().epoch;
+    let link = world.buses[0].on_accepted("127.0.0.1", "127.0.0.1", now);
+    let replica = HeaderOut {
+        replica_of: Some(name(2)),
+        flags: flags::REPLICA,
+        current_epoch: epoch + 10,
+        config_epoch: epoch,
+        ..forged(3, &slots)
+    };
+    let bus = &mut world.buses[0];
+    bus.on_packet(
+        link,
+        &encode_ping(MessageType::Ping, &replica, &[], None),
+        now,
+    )
+    .unwrap();
+    drain(bus, now);
+    let request = encode_bare(MessageType::FailoverAuthRequest, &replica);
+    bus.on_packet(link, &request, now).unwrap();
+    assert!(!drain(bus, now).iter().any(is_vote), "its primary is up");
+
+    let bus = &mut world.buses[0];
+    let none = SlotSet::new();
+    let teller = forged(1, &none);
+    let teller = HeaderOut {
+        current_epoch: epoch + 10,
+        config_epoch: 0,
+        replica_of: Some(name(2)),
+        ..teller
+    };
+    let other = bus.on_accepted("127.0.0.1", "127.0.0.1", now);
+    bus.on_packet(
+        other,
+        &holdfast_cluster_bus::wire::encode_fail(&teller, &name(2)),
+        now,
+    )
+    .unwrap();
+    drain(bus, now);
+    bus.on_packet(link, &request, now).unwrap();
+    let actions = drain(bus, now);
+    let vote = actions.iter().position(is_vote).expect("a vote");
+    let saved = actions.iter().position(|action| {
+        matches!(action, Action::Persist { text, sync: true }
+        if text.contains(&format!("lastVoteEpoch {}", epoch + 10)))
+    });
+    assert!(saved.expect("it is persisted") < vote);
+    bus.on_packet(link, &request, now).unwrap();
+    assert!(!drain(bus, now).iter().any(is_vote), "once an epoch");
+}
+
+/// A Valkey follows a durable primary by itself once its last slot has gone there.
+#[test]
+fn nobody_votes_for_a_replica_of_which_the_shards_log_does_not_know() {
+    let mut world = World::new(4, |n| if n == 3 { config(n) } else { quorum(n) });
+    world.meet_all();
+    for n in 0..3 {
+        lead(&mut world, n, n, third(n as u16));
+    }
+    world.run(5000);
+    let now = world.now;
+    let bus = &mut world.buses[0];
+    let slots = third(2);
+    let replica = HeaderOut {
+        replica_of: Some(name(2)),
+        flags: flags::REPLICA,
+        config_epoch: bus.node(&name(2)).unwrap().epoch,
+        // It does not wait for a failure: `CLUSTER FAILOVER FORCE`.
+        mflags: mflags::FORCE_ACK,
+        ..forged(3, &slots)
+    };
+    let link = bus.on_accepted("127.0.0.1", "127.0.0.1", now);
+    let ping = encode_ping(MessageType::Ping, &replica, &[], None);
+    bus.on_packet(link, &ping, now).unwrap();
+    assert_eq!(bus.node(&name(3)).unwrap().primary, Some(name(2)));
+    let request = encode_bare(MessageType::FailoverAuthRequest, &replica);
+    bus.on_packet(link, &request, now).unwrap();
+    assert!(!drain(bus, now).iter().any(is_vote));
+}
+
+#[test]
+fn an_update_corrects_a_stale_claim() {
+    let mut world = World::settled(3, config);
+    let now = world.now;
+    let bus = &mut world.buses[0];
+    let link = bus.on_accepted("127.0.0.1", "127.0.0.1", now);
+    let none = SlotSet::new();
+    let claim = SlotSet::from_ranges([(0, 3)]);
+    let sender = HeaderOut {
+        slots: &none,
+        current_epoch: 50,
+        config_epoch: 1,
+        ..forged(1, &none)
+    };
+    bus.on_packet(link, &encode_update(&sender, &name(2), 50, &claim), now)
+        .unwrap();
+    drain(bus, now);
+    assert_eq!(world.owner(0, 2), Some(2));
+    let lost = SlotSet::from_ranges([(0, 3)]);
+    assert!(!world.buses[0].myself().slots.intersects(&lost));
+}
+
+#[test]
+fn foreign_bytes_change_nothing() {
+    let mut world = World::settled(3, config);
+    let before = world.buses[0].describe_all(Reach::default(), world.now);
+    let now = world.now;
+    let link = world.buses[0].on_accepted("10.9.9.9", "127.0.0.1", now);
+    let all = SlotSet::full();
+    let unknown_peer = HeaderOut {
+        sender: name(100),
+        ..forged(1, &all)
+    };
+    for packet in [
+        encode_ping(MessageType::Ping, &unknown_peer, &[], None),
+        encode_update(&unknown_peer, &name(1), 1000, &all),
+        encode_bare(MessageType::FailoverAuthRequest, &unknown_peer),
+    ] {
+        assert!(world.buses[0].on_packet(link, &packet, now).is_err());
+    }
+    for noise in [&b"GET / HTTP/1.0\r\n\r\n"[..], &[0; 5000], b"RCmb"] {
+        assert!(world.buses[0].on_packet(link, noise, now).is_err());
+    }
+    assert_eq!(
+        world.buses[0].describe_all(Reach::default(), world.now),
+        before
+    );
+    assert_eq!(world.buses[0].stats().dropped.iter().sum::<u64>(), 6);
+}
+
+/// `CLUSTER INFO` shows that a greeting is repeated.
+#[test]
+fn a_message_that_is_dropped_has_been_received() {
+    let mut world = World::new(2, config);
+    let meet = MessageType::Meet;
+    world.buses[1].hinder(Hindrance::DropPackets(meet as i64));
+    world.buses[1].hinder(Hindrance::CloseOnDrop(true));
+    world.meet(0, 1);
+    world.run(1000);
+    let received = |world: &World| world.buses[1].stats().received[meet as usize];
+    assert!(received(&world) > 2);
+    assert_eq!(world.buses[1].node_count(), 1);
+    world.buses[1].hinder(Hindrance::DropPackets(-1));
+    world.run(1000);
+    assert_eq!(world.buses[1].node_count(), 2);
+    let sent = world.buses[0].stats().sent[meet as usize];
+    assert_eq!(received(&world), sent);
+}
+
+/// Nothing could ever come after the last epoch.
+#[test]
+fn epochs_far_above_all_others_are_not_believed() {
+    let mut world = three_shards();
+    let now = world.now;
+    let before = world.buses[1].next_slot_epoch();
+    let slots = SlotSet::new();
+    for (current_epoch, config_epoch) in [(u64::MAX, 1), (1, u64::MAX)] {
+        let foe = HeaderOut {
+            current_epoch,
+            config_epoch,
+            ..forged(0, &slots)
+        };
+        let link = world.buses[1].on_accepted("127.0.0.1", "127.0.0.1", now);
+        let packet = encode_ping(MessageType::Ping, &foe, &[], None);
+        let taken = world.buses[1].on_packet(link, &packet, now);
+        assert_eq!(taken, Err(DropReason::EpochTooHigh));
+    }
+    assert_eq!(world.buses[1].next_slot_epoch(), before);
+}
+
+/// An unknown peer raises the epochs of one node, in small steps or at once. The others would take that
+/// node for failed for good.
+#[test]
+fn a_node_is_heard_whose_epochs_a_unknown_peer_has_raised() {
+    let mut world = three_shards();
+    let (now, none) = (world.now, SlotSet::new());
+    let latest = now.unix_ms << 20;
+    let link = world.buses[1].on_accepted("127.0.0.1", "127.0.0.1", now);
+    for current_epoch in [1 << 32, 2 << 32, 3 << 32, latest] {
+        let foe = HeaderOut {
+            current_epoch,
+            config_epoch: 0,
+            ..forged(0, &none)
+        };
+        let packet = encode_bare(MessageType::FailoverAuthRequest, &foe);
+        world.buses[1].on_packet(link, &packet, now).unwrap();
+    }
+    world.run(10_000);
+    for bus in &world.buses {
+        assert!(bus.next_slot_epoch() > latest);
+        assert!(bus.nodes().iter().all(|node| !node.failed && !node.suspect));
+    }
+}
+
+/// It may have data, and slots that others could claim for ever under the last epoch.
+#[test]
+fn a_node_that_is_alone_does_not_believe_in_the_last_epoch() {
+    let mut world = World::new(1, quorum);
+    let (now, none) = (world.now, SlotSet::new());
+    let bus = &mut world.buses[0];
+    let link = bus.on_accepted("127.0.0.1", "127.0.0.1", now);
+    let foe = HeaderOut {
+        current_epoch: u64::MAX,
+        ..forged(1, &none)
+    };
+    let packet = encode_ping(MessageType::Meet, &foe, &[], None);
+    let taken = bus.on_packet(link, &packet, now);
+    assert_eq!(taken, Err(DropReason::EpochTooHigh));
+}
+
+/// Anybody can connect and speak for a node. A leader that is told that its shard was rebuilt
+/// without it would serve nothing any more, or stop.
+#[test]
+fn a_leader_does_not_end_for_whoever_connects_to_it() {
+    for lines in [vec![7], vec![7, 9]] {
+        let mut world = two_quorum_shards();
+        let now = world.now;
+        let bus = &mut world.buses[0];
+        bus.set_lines(lines);
+        let none = SlotSet::new();
+        let said = Extensions {
+            shard: Some(shard(0)),
+            holdfast: Some(HoldfastInfo {
+                quorum: true,
+                followed: true,
+                ..HoldfastInfo::default()
+            }),
+            line: 3,
+            ..Extensions::default()
+        };
+        let link = bus.on_accepted("127.0.0.1", "127.0.0.1", now);
+        let packet = encode_ping(MessageType::Ping, &forged(2, &none), &[], Some(&said));
+        bus.on_packet(link, &packet, now).unwrap();
+        assert!(!bus.is_outlived() && bus.rival().is_none());
+    }
+}
+
+/// What others tell of a primary.
+fn told(node: NodeId) -> Gossip<'static> {
+    Gossip {
+        node,
+        ping_sent_s: 0,
+        pong_received_s: 0,
+        address: "127.0.0.1",
+        port: 7002,
+        bus_port: 17002,
+        flags: flags::PRIMARY,
+        other_port: 0,
+    }
+}
+
+fn forgotten(nodes: impl IntoIterator<Item = NodeId>, ttl_s: u64) -> Extensions {
+    let nodes = nodes.into_iter();
+    Extensions {
+        forgotten: nodes.map(|node| ForgottenNode { node, ttl_s }).collect(),
+        ..Extensions::default()
+    }
+}
+
+/// An unknown peer can say that on the cluster bus. An operator who has the nodes meet again would see
+/// them part at once, for as long as one of them remembers it.
+#[test]
+fn no_node_is_forgotten_for_long_by_anothers_word() {
+    let mut world = World::settled(3, config);
+    let (now, none) = (world.now, SlotSet::new());
+    let bus = &mut world.buses[0];
+    let link = bus.on_accepted("127.0.0.1", "127.0.0.1", now);
+    let gone = forgotten([name(2)], u64::MAX);
+    let packet = encode_ping(MessageType::Ping, &forged(1, &none), &[], Some(&gone));
+    bus.on_packet(link, &packet, now).unwrap();
+    assert!(bus.node(&name(2)).is_none());
+
+    let news = [told(name(2))];
+    let packet = encode_ping(MessageType::Ping, &forged(1, &none), &news, None);
+    for (after_ms, is_known) in [(59_000, false), (61_000, true)] {
+        let later = Now {
+            mono_ms: now.mono_ms + after_ms,
+            unix_ms: now.unix_ms + after_ms,
+        };
+        bus.on_packet(link, &packet, later).unwrap();
+        assert_eq!(bus.node(&name(2)).is_some(), is_known);
+    }
+}
+
+/// Each message names them. Others would not hear this node any more if it were too long.
+#[test]
+fn others_have_only_so_many_nodes_forgotten() {
+    const AT_ONCE: u32 = 2000;
+
+    let mut world = World::settled(2, config);
+    let (now, none) = (world.now, SlotSet::new());
+    let bus = &mut world.buses[0];
+    let link = bus.on_accepted("127.0.0.1", "127.0.0.1", now);
+    for round in 0..3 {
+        let names = (0..AT_ONCE).map(|n| {
+            let mut bytes = [0xee; 20];
+            bytes[..4].copy_from_slice(&(round * AT_ONCE + n).to_be_bytes());
+            NodeId(bytes)
+        });
+        let names: Vec<NodeId> = names.collect();
+        let news: Vec<Gossip> = names.iter().map(|id| told(*id)).collect();
+        let gone = forgotten(names, 60);
+        let packet = encode_ping(MessageType::Ping, &forged(1, &none), &news, Some(&gone));
+        bus.on_packet(link, &packet, now).unwrap();
+    }
+    drain(bus, now);
+    let packet = encode_ping(MessageType::Ping, &forged(1, &none), &[], None);
+    bus.on_packet(link, &packet, now).unwrap();
+    let count = |action: &Action| match action {
+        Action::Send { packet, .. } => match decode(packet).unwrap().body {
+            Body::Pong(body) => Some(body.extensions.forgotten.len()),
+            _ => None,
+        },
+        _ => None,
+    };
+    let named = drain(bus, now).iter().find_map(count);
+    assert_eq!(named, Some(4096));
+}
+
+/// Valkey announces any text. Such a node is where its own messages come from.
+#[test]
+fn a_node_that_announces_no_proper_address_is_found() {
+    let mut world = World::settled(2, config);
+    let (now, none) = (world.now, SlotSet::new());
+    let bus = &mut world.buses[0];
+    let told = Gossip {
+        address: "[::1]",
+        ..told(name(2))
+    };
+    let link = bus.on_accepted("127.0.0.1", "127.0.0.1", now);
+    let packet = encode_ping(MessageType::Ping, &forged(1, &none), &[told], None);
+    bus.on_packet(link, &packet, now).unwrap();
+    assert_eq!(bus.node(&name(2)).unwrap().ip, "");
+
+    let link = bus.on_accepted("127.0.0.1", "127.0.0.1", now);
+    let from = HeaderOut {
+        address: "[::1]",
+        ..forged(2, &none)
+    };
+    let packet = encode_ping(MessageType::Ping, &from, &[], None);
+    bus.on_packet(link, &packet, now).unwrap();
+    let found = bus.node(&name(2)).unwrap();
+    assert_eq!((found.ip.as_str(), found.failed), ("127.0.0.1", false));
+}
+
+#[test]
+fn published_messages_reach_all_nodes_or_the_shard() {
+    let mut world = two_quorum_shards();
+    world.buses[0].publish(false, b"news", b"to all");
+    world.buses[0].publish(true, b"{x}news", b"to the shard");
+    world.settle();
+    let heard = |text: &[u8]| -> Vec<usize> {
+        let mut nodes: Vec<usize> = world
+            .published
+            .iter()
+            .filter(|(_, m)| m == text)
+            .map(|(n, _)| *n)
+            .collect();
+        nodes.sort_unstable();
+        nodes
+    };
+    assert_eq!(heard(b"to all"), [1, 2, 3]);
+    assert_eq!(heard(b"to the shard"), [1]);
+}
+
+/// Valkey before 8.0 does not read the short form.
+#[test]
+fn an_old_server_gets_published_messages_with_a_full_header() {
+    let mut world = World::settled(2, config);
+    let (now, none) = (world.now, SlotSet::new());
+    for (light, has_header) in [(flags::LIGHT_PUBLISH, false), (0, true)] {
+        let bus = &mut world.buses[0];
+        let from = forged(1, &none);
+        let from = HeaderOut {
+            flags: from.flags | light,
+            ..from
+        };
+        let link = bus.on_accepted("127.0.0.1", "127.0.0.1", now);
+        let packet = encode_ping(MessageType::Ping, &from, &[], None);
+        bus.on_packet(link, &packet, now).unwrap();
+        drain(bus, now);
+        bus.publish(false, b"news", b"text");
+        let sent = drain(bus, now);
+        let [Action::Send { packet, .. }] = &sent[..] else {
+            panic!("{sent:?}");
+        };
+        assert_eq!(decode(packet).unwrap().header.is_some(), has_header);
+    }
+}

@@ -1,0 +1,627 @@
+//! Nodes find each other, fail, come back, and are forgotten. What `nodes.conf` says of them.
+
+use super::two_quorum_shards;
+use crate::world::{World, config, name, shard};
+use holdfast_cluster_bus::wire::{MessageType, flags};
+use holdfast_cluster_bus::{Action, Bus, BusConfig, Hindrance, NodesConf, Now, Reach};
+use std::collections::BTreeSet;
+
+#[test]
+fn five_nodes_that_one_of_them_meets_know_each_other() {
+    let world = World::settled(5, config);
+    let epochs: BTreeSet<u64> = world.buses.iter().map(|bus| bus.myself().epoch).collect();
+    assert_eq!(epochs.len(), 5, "collisions are resolved");
+    for (n, bus) in world.buses.iter().enumerate() {
+        assert_eq!(bus.node_count(), 5);
+        for (m, other) in world.buses.iter().enumerate() {
+            let seen = bus.node(&name(m)).unwrap();
+            assert_eq!(
+                (seen.shard, seen.epoch, &seen.slots),
+                (shard(m), other.myself().epoch, &other.myself().slots)
+            );
+            assert!(seen.connected && !seen.handshake, "{n} {m}");
+        }
+        assert!(bus.link_views().len() == 8, "both directions");
+    }
+}
+
+#[test]
+fn thirty_nodes_find_each_other() {
+    let mut world = World::new(30, config);
+    world.meet_all();
+    world.run(6000);
+    for bus in &world.buses {
+        assert_eq!(bus.node_count(), 30);
+        assert!(
+            bus.nodes()
+                .iter()
+                .all(|node| node.connected && !node.handshake)
+        );
+    }
+}
+
+/// The node that was met goes to the others of whom it was told.
+#[test]
+fn a_greeting_that_both_sides_give_up_is_made_up_for() {
+    let mut world = World::new(3, config);
+    world.meet(1, 2);
+    world.run(3000);
+    world.buses[1].hinder(Hindrance::DropPackets(-2));
+    world.buses[2].hinder(Hindrance::DropPackets(MessageType::Meet as i64));
+    world.meet(1, 0);
+    world.run(4000);
+    let knows = |world: &World, n: usize, other| world.buses[n].node(&name(other)).is_some();
+    assert!(knows(&world, 0, 2) && !knows(&world, 1, 0) && !knows(&world, 2, 0));
+    for n in [1, 2] {
+        world.buses[n].hinder(Hindrance::DropPackets(-1));
+    }
+    world.run(10_000);
+    for bus in &world.buses {
+        let is_well = bus.nodes().iter().all(|node| node.connected);
+        assert!(is_well && bus.node_count() == 3);
+    }
+}
+
+/// Each greeting is answered on a connection of its own, so the node never seems to be silent.
+#[test]
+fn a_link_that_is_half_open_is_made_anew_though_somebody_goes_on_to_greet() {
+    let mut world = World::settled(3, config);
+    assert_eq!(world.links(0, 1), 2);
+    world.half_open(0, 1);
+    for _ in 0..12 {
+        world.run(500);
+        world.meet(0, 1);
+    }
+    world.run(500);
+    assert_eq!(world.links(0, 1), 2);
+}
+
+/// Operators have all links made anew in this way, as in Valkey.
+#[test]
+fn a_limit_below_what_a_link_takes_closes_all_of_them() {
+    let mut world = World::settled(3, config);
+    world.buses[0].reconfigure(BusConfig {
+        link_sendbuf_limit: 1,
+        ..config(0)
+    });
+    world.run(100);
+    assert_eq!(world.buses[0].stats().links_over_limit, 4);
+    world.buses[0].reconfigure(config(0));
+    world.run(1000);
+    assert_eq!(world.buses[0].link_views().len(), 4);
+}
+
+/// Two nodes whose `tls-cluster` differs can make no new link. A node may get its `tls-port` by the
+/// same command.
+#[test]
+fn links_stay_while_tls_is_turned_on_at_one_node_after_the_other() {
+    for had_port in [true, false] {
+        let with = |n: usize, tls: bool| BusConfig {
+            tls_port: match tls || had_port {
+                true => 8000 + n as u16,
+                false => 0,
+            },
+            tls,
+            ..config(n)
+        };
+        let mut world = World::settled(3, |n| with(n, false));
+        world.log = Some(Vec::new());
+        for changed in 0..3 {
+            world.buses[changed].reconfigure(with(changed, true));
+            world.run(8000);
+            for bus in &world.buses {
+                for n in 0..3 {
+                    let node = bus.node(&name(n)).unwrap();
+                    let expected = with(n, n <= changed);
+                    let expected = (expected.port, expected.tls_port);
+                    assert_eq!((node.port, node.tls_port), expected);
+                }
+            }
+        }
+        let log = world.log.take().unwrap();
+        let made = log.iter().find(|action| action.contains(" Connect {"));
+        assert_eq!(made, None);
+    }
+}
+
+#[test]
+fn a_dead_primary_fails_by_majority_and_comes_back() {
+    let mut world = World::settled(5, config);
+    world.kill(4);
+    world.run(2000);
+    assert!(world.buses[0].is_ok(), "not before the time-out");
+    world.run(4000);
+    for bus in &world.buses[..4] {
+        assert!(bus.node(&name(4)).unwrap().failed && !bus.is_ok());
+        assert!(
+            bus.info().contains("cluster_slots_fail:3280\r\n"),
+            "{}",
+            bus.info()
+        );
+    }
+    world.restart(4);
+    world.run(8000);
+    for bus in &world.buses {
+        assert!(
+            bus.is_ok(),
+            "{}",
+            bus.describe_all(Reach::default(), world.now)
+        );
+    }
+    world.agreed(16383, 4);
+}
+
+#[test]
+fn one_suspicion_is_no_failure_and_a_minority_is_down() {
+    let mut world = World::settled(5, config);
+    for n in 1..5 {
+        world.cut.insert((0, n));
+    }
+    world.run(6000);
+    assert!(!world.buses[0].is_ok(), "the one that is alone");
+    assert!(
+        world.buses[0].nodes().iter().all(|node| !node.failed),
+        "it has no majority to call anyone failed"
+    );
+    assert!(world.buses[1].node(&name(0)).unwrap().failed);
+    world.cut.clear();
+    world.run(10_000);
+    assert!(world.buses.iter().all(Bus::is_ok));
+}
+
+/// Monitoring and tools go by it.
+#[test]
+fn cluster_info_counts_slots_and_nodes_by_their_state() {
+    let mut world = World::settled(5, config);
+    world.kill(4);
+    world.run(6000);
+    // One more, that all others reach.
+    world.cut.insert((0, 3));
+    world.run(4000);
+    let epochs = world.buses.iter().map(|bus| bus.myself().epoch);
+    let (newest, mine) = (epochs.max().unwrap(), world.buses[0].myself().epoch);
+    let info = world.buses[0].info();
+    let (counts, stats) = info.split_at(info.find("cluster_stats_").unwrap());
+    let expect = format!(
+        "cluster_state:fail cluster_slots_assigned:16384 cluster_slots_ok:9828 \
+         cluster_slots_pfail:3276 cluster_slots_fail:3280 cluster_nodes_pfail:1 \
+         cluster_nodes_fail:1 cluster_voting_nodes_pfail:1 cluster_voting_nodes_fail:1 \
+         cluster_known_nodes:5 cluster_size:5 cluster_current_epoch:{newest} \
+         cluster_my_epoch:{mine} "
+    );
+    assert_eq!(counts.replace("\r\n", " "), expect);
+    let names = stats.lines().filter_map(|line| line.split_once(':'));
+    let (messages, bytes): (Vec<_>, Vec<_>) =
+        names.partition(|(name, _)| name.starts_with("cluster_stats_messages_"));
+    assert!(messages.iter().all(|(_, count)| *count != "0"), "{stats}");
+    let bytes: Vec<&str> = bytes.into_iter().map(|(name, _)| name).collect();
+    let expect = [
+        "cluster_stats_bytes_sent",
+        "cluster_stats_bytes_received",
+        "cluster_stats_pubsub_bytes_sent",
+        "cluster_stats_pubsub_bytes_received",
+        "cluster_stats_module_bytes_sent",
+        "cluster_stats_module_bytes_received",
+        "total_cluster_links_buffer_limit_exceeded",
+    ];
+    assert_eq!(bytes, expect);
+}
+
+/// Its replica may have taken over meanwhile.
+#[test]
+fn a_primary_that_nobody_has_heard_is_down_for_a_moment() {
+    let mut world = World::settled(3, config);
+    let now = world.now;
+    world.buses[0].on_absence(now);
+    for _ in 0..15 {
+        world.run(100);
+        assert!(!world.buses[0].serves() && world.buses[1].serves());
+    }
+    world.run(1000);
+    assert!(world.buses[0].serves());
+}
+
+/// They have had the time to elect its replica. Clients may still reach it.
+#[test]
+fn a_primary_that_was_absent_serves_nobody_before_it_hears_the_others() {
+    let mut world = World::settled(3, config);
+    world.buses[0].reconfigure(BusConfig {
+        node_timeout_ms: 15_000,
+        ..config(0)
+    });
+    world.cut = [(0, 1), (0, 2)].into();
+    world.now.mono_ms += 15_000;
+    let now = world.now;
+    world.buses[0].on_absence(now);
+    for _ in 0..100 {
+        world.run(100);
+        assert!(!world.buses[0].serves());
+    }
+}
+
+/// The next pings may be half a node time-out away. Clients would wait for so long.
+#[test]
+fn a_primary_that_was_absent_asks_the_others_at_once() {
+    let mut world = World::settled(3, |n| BusConfig {
+        node_timeout_ms: 60_000,
+        ..config(n)
+    });
+    for bus in &mut world.buses {
+        bus.hinder(Hindrance::NoRandomPing(true));
+    }
+    world.run(1000);
+    let now = world.now;
+    world.buses[0].on_absence(now);
+    world.run(5500);
+    assert!(world.buses[0].serves());
+}
+
+/// It is stopped now and then, each time for less than a node time-out. The others do not wait for
+/// it.
+#[test]
+fn a_primary_that_is_cut_off_goes_by_the_clock() {
+    let mut world = World::settled(3, config);
+    world.cut = [(0, 1), (0, 2)].into();
+    for _ in 0..3 {
+        world.starved.insert(0);
+        world.run(1500);
+        world.starved.clear();
+        world.run(100);
+    }
+    assert!(!world.buses[0].serves());
+    let suspects = world.buses[0].nodes().iter().any(|node| node.suspect);
+    assert!(!suspects, "it knows too little of them");
+}
+
+/// Nobody else can have its slots. Its executor may have been told meanwhile to serve nobody.
+#[test]
+fn a_primary_that_is_alone_goes_on_at_once() {
+    let mut world = World::settled(1, config);
+    world.log = Some(Vec::new());
+    let now = world.now;
+    world.buses[0].on_absence(now);
+    world.settle();
+    assert!(world.buses[0].serves());
+    let log = world.log.take().unwrap();
+    assert!(log.iter().any(|it| it == "0 ViewChanged"), "{log:?}");
+}
+
+/// Somebody whom it calls failed may be well again, and all would believe it.
+#[test]
+fn a_node_that_was_absent_does_not_say_what_it_was_about_to() {
+    let mut world = World::settled(3, config);
+    let now = world.now;
+    world.buses[0].publish(false, b"channel", b"old");
+    world.buses[0].on_absence(now);
+    world.run(1000);
+    assert!(world.published.is_empty());
+}
+
+#[test]
+fn a_starved_node_suspects_nobody() {
+    let mut world = World::settled(5, config);
+    world.starved.insert(0);
+    // Shorter than what makes the others suspect it, then so long that they do.
+    for ms in [1500, 20_000] {
+        world.run(ms);
+        world.starved.remove(&0);
+        // Its timer fires before it has read anything.
+        let now = world.now;
+        world.buses[0].on_tick(now);
+        for n in 1..5 {
+            let node = world.buses[0].node(&name(n)).unwrap();
+            assert!(!node.suspect && !node.failed, "{n} after {ms} ms");
+        }
+        world.run(8000);
+        for bus in &world.buses {
+            assert!(
+                bus.is_ok(),
+                "{}",
+                bus.describe_all(Reach::default(), world.now)
+            );
+        }
+        world.starved.insert(0);
+    }
+    world.starved.clear();
+    // Others are still found out.
+    world.kill(3);
+    world.run(6000);
+    assert!(world.buses[0].node(&name(3)).unwrap().failed);
+}
+
+/// A forgotten node that runs asks to be taken in again, but not before a node time-out is over.
+/// From then on it is known now and then, until another node says that it was forgotten. Who knows
+/// it at one moment depends on when pings are sent. By the end of this time all have forgotten it.
+const UNTIL_IT_ASKS_MS: u64 = 2000;
+
+#[test]
+fn a_forgotten_node_stays_away_for_a_while() {
+    let mut world = World::settled(4, config);
+    let now = world.now;
+    world.buses[0].forget(&name(3), now).unwrap();
+    let knows = |world: &World, n: usize| world.buses[n].node(&name(3)).is_some();
+    for _ in 0..UNTIL_IT_ASKS_MS / 100 {
+        world.run(100);
+        assert!(!knows(&world, 0), "whatever the others tell of it");
+    }
+    // The others learn it by an extension.
+    assert!(!knows(&world, 1) && !knows(&world, 2));
+    // It asks again and again, and nobody keeps it.
+    let mut known_ms = [0; 3];
+    for _ in 0..100 {
+        world.run(100);
+        for (n, ms) in known_ms.iter_mut().enumerate() {
+            *ms = if knows(&world, n) { *ms + 100 } else { 0 };
+            assert!(*ms < 2000, "node {n} keeps it");
+        }
+    }
+    world.kill(3);
+    world.run(61_000);
+    let now = world.now;
+    assert!(
+        world.buses[0].forget(&name(3), now).is_err(),
+        "nothing is remembered of it"
+    );
+}
+
+/// Its shard reaches it where the bus says that it is.
+#[test]
+fn a_shard_keeps_a_member_that_others_were_told_to_forget() {
+    let mut world = two_quorum_shards();
+    world.buses[0].set_members([name(0), name(1)].into());
+    let now = world.now;
+    world.buses[2].forget(&name(1), now).unwrap();
+    let knows = |world: &World, n: usize| world.buses[n].node(&name(1)).is_some();
+    for _ in 0..UNTIL_IT_ASKS_MS / 100 {
+        world.run(100);
+        assert!(knows(&world, 0) && !knows(&world, 2));
+    }
+    assert!(!knows(&world, 3));
+    for _ in 0..50 {
+        world.run(100);
+        assert!(knows(&world, 0));
+    }
+    // The others hear of it again once they may, and nobody goes on to say that it was forgotten.
+    world.run(70_000);
+    for _ in 0..50 {
+        world.run(100);
+        assert!((0..4).all(|n| knows(&world, n)));
+    }
+    // Its shard has removed it.
+    world.buses[0].set_members([name(0)].into());
+    let now = world.now;
+    world.buses[2].forget(&name(1), now).unwrap();
+    world.run(UNTIL_IT_ASKS_MS);
+    assert!(!knows(&world, 0));
+}
+
+#[test]
+fn reset_makes_a_node_new() {
+    let mut world = World::settled(3, config);
+    let now = world.now;
+    world.buses[2].reset(Some(name(9)), shard(9), now);
+    world.settle();
+    assert_eq!(world.buses[2].node_count(), 1);
+    let me = world.buses[2].myself();
+    assert_eq!(
+        (me.id, me.shard, me.epoch, me.slots.is_empty()),
+        (name(9), shard(9), 0, true)
+    );
+    world.run(5000);
+    assert!(
+        world.buses[0].node(&name(9)).is_none(),
+        "a node that was reset is not taken back under its new name"
+    );
+    assert!(world.buses[0].node(&name(2)).unwrap().failed);
+}
+
+/// What it knew of its old cluster would count in the next one: votes, claims, keys that may go.
+#[test]
+fn nothing_of_the_old_cluster_outlives_a_reset() {
+    let cfg = |n| BusConfig {
+        announce_ip: "127.0.0.1".into(),
+        ..config(n)
+    };
+    let mut world = World::settled(3, cfg);
+    let now = world.now;
+    let slot = |slot| [slot].into_iter().collect();
+    world.buses[2].grant(&slot(16_000), &name(1));
+    assert!(world.buses[1].take_granted(&slot(16_000), now));
+    world.run(3000);
+    world.buses[2].draw_slot_epoch();
+    assert!(world.buses[2].set_importing(5, &name(0)));
+    assert!(world.buses[2].set_migrating(16_001, &name(0)));
+    let bus = &mut world.buses[2];
+    assert!(bus.nodes_conf(now).contains(" slotsVacated "));
+    bus.reset(Some(name(9)), shard(9), now);
+    let new = Bus::new(cfg(2), name(9), shard(9), 1, now);
+    assert_eq!(bus.nodes_conf(now), new.nodes_conf(now));
+}
+
+/// Under that one's greater epoch nobody would believe the node any more, not even that it follows
+/// its successor. It would get no votes.
+#[test]
+fn whoever_has_a_nodes_address_now_does_not_speak_for_it() {
+    let mut world = World::settled(3, config);
+    let seen = |world: &World| world.buses[0].node(&name(2)).unwrap();
+    let epoch = seen(&world).epoch;
+    let now = world.now;
+    world.buses[2].reset(Some(name(9)), shard(9), now);
+    world.buses[2].set_config_epoch(100).unwrap();
+    world.run(1000);
+    assert!(seen(&world).failed, "another node was found there");
+    assert_eq!(seen(&world).epoch, epoch);
+}
+
+/// It starts again, and has missed that another node has moved. If it told the others of a
+/// failure, the replica of that node would take over.
+#[test]
+fn who_looks_at_an_old_address_tells_nobody_of_a_failure() {
+    let mut world = World::settled(4, config);
+    world.kill(0);
+    // Node 2 is there by now.
+    world.disks[0] = world.disks[0].replace("7001@17001", "7002@17002");
+    world.cut.insert((0, 1));
+    world.restart(0);
+    world.run(500);
+    let seen = |n: usize| world.buses[n].node(&name(1)).unwrap();
+    assert!(!seen(0).connected);
+    assert_eq!([2, 3].map(|n| seen(n).failed), [false, false]);
+    world.cut.clear();
+    world.run(3000);
+    assert!(!world.buses[0].node(&name(1)).unwrap().failed, "found");
+    world.run(7000);
+    for bus in &world.buses {
+        assert!(
+            bus.is_ok(),
+            "{}",
+            bus.describe_all(Reach::default(), world.now)
+        );
+    }
+}
+
+/// Clients that ask it for the cluster's nodes would be sent to its old address.
+#[test]
+fn a_node_that_comes_back_elsewhere_learns_its_own_address() {
+    let mut world = World::settled(3, config);
+    let ip_after_restart = |world: &mut World| {
+        world.kill(0);
+        world.restart(0);
+        world.run(6000);
+        world.buses[0].myself().ip
+    };
+    // Somebody comes by another network.
+    world.networks.insert((1, 0), "10.0.0.1");
+    assert_eq!(ip_after_restart(&mut world), "127.0.0.1");
+    world.networks.insert((2, 0), "10.0.0.1");
+    assert_eq!(ip_after_restart(&mut world), "10.0.0.1");
+    // Clients of other machines could not use that one.
+    world.networks.clear();
+    assert_eq!(ip_after_restart(&mut world), "10.0.0.1");
+
+    // An announced address is taken back.
+    world.buses[0].reconfigure(BusConfig {
+        announce_ip: "10.0.0.2".into(),
+        ..config(0)
+    });
+    assert_eq!(world.buses[0].myself().ip, "10.0.0.2");
+    world.buses[0].reconfigure(config(0));
+    world.run(4000);
+    assert_eq!(world.buses[0].myself().ip, "127.0.0.1");
+}
+
+#[test]
+fn the_same_seed_does_the_same() {
+    let run = || {
+        let mut world = World::new(4, config);
+        world.log = Some(Vec::new());
+        world.meet_all();
+        world.run(3000);
+        world.kill(3);
+        world.run(5000);
+        world.log.unwrap()
+    };
+    assert_eq!(run(), run());
+}
+
+#[test]
+fn nodes_conf_of_valkey_and_back() {
+    let text = include_str!("golden/nodes-valkey-9.1.2.conf");
+    let conf = NodesConf::parse(text).unwrap();
+    assert_eq!(conf.current_epoch, 8);
+    let now = Now {
+        mono_ms: 5000,
+        unix_ms: 1_795_213_840_000,
+    };
+    let bus = Bus::restore(
+        BusConfig {
+            announce_ip: "127.0.0.1".into(),
+            ..config(0)
+        },
+        &conf,
+        1,
+        now,
+    );
+    assert_eq!(
+        bus.my_id().to_string(),
+        "e27ab0642835a025b72c35eda2b207e413d2db80"
+    );
+    let mut again = NodesConf::parse(&bus.nodes_conf(now)).unwrap();
+    // The settings of the node that reads it are newer than the file.
+    for node in again
+        .nodes
+        .iter_mut()
+        .filter(|node| node.flags & flags::MYSELF != 0)
+    {
+        (node.port, node.bus_port) = (21311, 31311);
+        node.hostname = "node0.example".into();
+        node.human_nodename = "human0".into();
+    }
+    assert_eq!(again, conf);
+
+    for (text, line, what) in [
+        ("", 0, "not exactly one node is flagged as myself"),
+        ("vars currentEpoch", 1, "a variable without a value"),
+        ("abc", 1, "fewer than eight fields"),
+        (
+            "x 127.0.0.1:1@2 myself - 0 0 0 connected",
+            1,
+            "bad node id: one has 40 digits and lower-case letters",
+        ),
+    ] {
+        let error = NodesConf::parse(text).unwrap_err();
+        assert_eq!((error.line, error.what), (line, what));
+    }
+    let line = |rest: &str| format!("{} 127.0.0.1:1@2,,shard-id={} {rest}\n", name(0), shard(0));
+    assert!(NodesConf::parse(&line("myself,master - 0 0 0 connected 0-16384")).is_err());
+    assert!(NodesConf::parse(&line("myself,master - 0 0 0 connected [5->-zz]")).is_err());
+    let open = format!(
+        "myself,master - 0 0 3 connected 1 5-9 [5->-{}] [77-<-{}]",
+        name(1),
+        name(2)
+    );
+    let conf = NodesConf::parse(&line(&open)).unwrap();
+    assert_eq!(
+        (conf.migrating, conf.importing),
+        (vec![(5, name(1))], vec![(77, name(2))])
+    );
+}
+
+/// Whoever has its address now may say nothing. Its shard cannot elect anybody before it is found.
+#[test]
+fn a_node_with_a_host_name_is_soon_looked_for_there() {
+    let line = |n: usize, flags: &str| {
+        let place = format!("10.0.0.{n}:1@2,node{n}.example,shard-id={}", shard(n));
+        format!("{} {place} {flags} - 0 0 0 connected\n", name(n))
+    };
+    let text = line(0, "myself,master") + &line(1, "master");
+    let conf = NodesConf::parse(&text).unwrap();
+    let cfg = BusConfig {
+        node_timeout_ms: 16_000,
+        ..config(0)
+    };
+    let mut now = Now {
+        mono_ms: 1_000_000,
+        unix_ms: 1_700_000_000_000,
+    };
+    let mut bus = Bus::restore(cfg, &conf, 1, now);
+    let mut tried = Vec::new();
+    for _ in 0..2 {
+        now.mono_ms += 5000;
+        bus.on_tick(now);
+        while let Some(action) = bus.poll_action(now) {
+            if let Action::Connect {
+                link,
+                host,
+                limit_ms,
+                ..
+            } = action
+            {
+                tried.push((host, limit_ms));
+                bus.on_disconnected(link, now);
+            }
+        }
+    }
+    let places = ["10.0.0.1", "node1.example"].map(|host| (host.to_owned(), 4000));
+    assert_eq!(tried, places);
+}

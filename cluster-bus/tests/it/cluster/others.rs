@@ -1,0 +1,61 @@
+//! What nodes of other shards are heard to have. Keys that are put aside go on the strength of it.
+
+use super::{owning, quorum};
+use crate::world::{World, name, shard};
+use holdfast_ids::ShardRole;
+
+/// Nodes 0 and 1 are one shard. This is what its log says to each of them.
+fn read_log(world: &mut World, n: usize) {
+    let mut truth = owning(0, 0, 99, 3);
+    if n == 1 {
+        (truth.role, truth.primary) = (ShardRole::Replica, Some(name(0)));
+    }
+    let now = world.now;
+    world.buses[n].set_self(truth, now);
+    world.buses[n].set_followed(n == 0, now);
+}
+
+/// Links break, the leader is cut off, starts again, or is without a quorum for a moment. If any of the shard's nodes
+/// answers, one of them stands for what the shard has.
+#[test]
+fn a_shard_that_answers_never_seems_to_have_lost_its_slots() {
+    let mut world = World::new(3, quorum);
+    read_log(&mut world, 0);
+    read_log(&mut world, 1);
+    let now = world.now;
+    world.buses[2].set_self(owning(2, 100, 16383, 3), now);
+    world.meet_all();
+    world.run(5000);
+    let mut random = 1u64;
+    let mut heard = [0; 3];
+    for step in 0..3000 {
+        random = random.wrapping_mul(6364136223846793005).wrapping_add(1);
+        let (event, n) = ((random >> 33) % 60, (random >> 50) as usize % 2);
+        match event {
+            0 => world.half_open(n, 2),
+            1 | 2 => drop(world.cut.insert((n, 2))),
+            3..6 => world.cut.clear(),
+            6 if !world.dead.contains(&n) => world.kill(n),
+            7..12 if world.dead.contains(&n) => {
+                world.restart(n);
+                read_log(&mut world, n);
+            }
+            12..14 if !world.dead.contains(&0) => {
+                let now = world.now;
+                world.buses[0].set_followed(event == 12, now);
+            }
+            _ => {}
+        }
+        world.run(100);
+        let others = world.buses[2].other_nodes(world.now);
+        let its = others
+            .iter()
+            .filter(|it| [name(0), name(1)].contains(&it.id));
+        let count = its.clone().count();
+        heard[count] += 1;
+        let mut claims = its.flat_map(|it| &it.claims);
+        let is_whole = claims.any(|it| (it.first, it.last, it.owner) == (0, 99, shard(0)));
+        assert!(count == 0 || is_whole, "{step}: {others:?}");
+    }
+    assert!(heard.iter().all(|steps| *steps > 100), "{heard:?}");
+}

@@ -1,0 +1,783 @@
+//! Who has a slot after it was moved, added or given up.
+
+use super::{follow, half, quorum, set_self, third, two_quorum_shards};
+use crate::world::{World, config, name, shard};
+use holdfast_cluster_bus::{Action, Bus, BusConfig, Reach, ShardTruth};
+use holdfast_ids::{ShardRole, SlotSet};
+
+#[test]
+fn the_greater_epoch_takes_slots_under_async() {
+    let mut world = World::settled(3, config);
+    // Node 1 takes slots of node 0 as `SETSLOT … NODE` does at the end of a migration.
+    for slot in 0..10 {
+        assert!(world.buses[1].set_importing(slot, &name(0)));
+        world.buses[1].assign_slot(slot, &name(1));
+    }
+    world.settle();
+    world.run(1000);
+    world.agreed(5, 1);
+    world.agreed(10, 0);
+    let lost: SlotSet = world
+        .lost
+        .iter()
+        .filter(|(n, _)| *n == 0)
+        .flat_map(|(_, slots)| slots.iter())
+        .collect();
+    assert_eq!(lost, SlotSet::from_ranges([(0, 9)]));
+}
+
+/// Tools tell every primary where a slot has gone, and wait for each. To sync a file takes long.
+#[test]
+fn what_a_node_has_heard_already_is_not_saved_again() {
+    let mut world = World::settled(3, config);
+    assert!(world.buses[1].set_importing(5, &name(0)));
+    world.buses[1].assign_slot(5, &name(1));
+    world.run(1000);
+    world.agreed(5, 1);
+    let now = world.now;
+    for bus in &mut world.buses {
+        bus.assign_slot(5, &name(1));
+        assert!(bus.poll_action(now).is_none());
+    }
+
+    // It is between two others, and can wait for the next tick.
+    let bus = &mut world.buses[2];
+    bus.assign_slot(6, &name(1));
+    let actions: Vec<Action> = std::iter::from_fn(|| bus.poll_action(now)).collect();
+    let saves = |action: &Action| matches!(action, Action::Persist { .. });
+    assert!(!actions.is_empty() && !actions.iter().any(saves));
+    bus.on_tick(now);
+    assert!(bus.poll_action(now).as_ref().is_some_and(saves));
+}
+
+/// Keys leave as soon as both sides have answered. Either may be killed right after that.
+#[test]
+fn nodes_remember_open_slots_from_their_answer_on() {
+    let mut world = World::settled(3, config);
+    assert!(world.buses[0].set_migrating(5, &name(1)));
+    assert!(world.buses[1].set_importing(5, &name(0)));
+    world.settle();
+    for n in [0, 1] {
+        world.kill(n);
+        world.restart(n);
+    }
+    assert!(world.buses[0].migrating().contains_key(&5));
+    assert!(world.buses[1].importing().contains_key(&5));
+    world.buses[0].set_stable(5);
+    world.settle();
+    world.kill(0);
+    world.restart(0);
+    assert!(world.buses[0].migrating().is_empty());
+}
+
+/// They are deleted once `nodes.conf` says who has the slots. The process may end in between, or start
+/// from an older file. Nobody would tell it again, and no migration brings slots to where keys are.
+#[test]
+fn keys_of_lost_slots_are_deleted_at_the_next_start_as_well() {
+    let mut world = World::settled(3, config);
+    for slot in [5, 6, 7] {
+        assert!(world.buses[1].set_importing(slot, &name(0)));
+        world.buses[1].assign_slot(slot, &name(1));
+    }
+    world.run(1000);
+    // One comes back. Of another one, keys do.
+    assert!(world.buses[0].set_importing(6, &name(1)));
+    world.buses[0].assign_slot(6, &name(0));
+    assert!(world.buses[0].set_importing(7, &name(1)));
+    world.buses[0].set_stable(7);
+    world.run(1000);
+    world.lost.clear();
+    world.kill(0);
+    world.restart(0);
+    // Once it has heard the others.
+    world.run(1000);
+    assert!(world.lost.is_empty(), "{:?}", world.lost);
+    world.run(4000);
+    assert_eq!(world.lost, [(0, SlotSet::from_ranges([(5, 5)]))]);
+}
+
+/// Whoever had the slot is lost for good. This node may start from a file with the last copies.
+/// They stay if an operator gives the slot to another node, too.
+#[test]
+fn keys_of_lost_slots_stay_if_nobody_has_them_any_more() {
+    let mut world = World::settled(3, config);
+    assert!(world.buses[1].set_importing(5, &name(0)));
+    world.buses[1].assign_slot(5, &name(1));
+    world.run(1000);
+    world.kill(1);
+    let now = world.now;
+    for n in [0, 2] {
+        world.buses[n].forget(&name(1), now).unwrap();
+    }
+    world.run(1000);
+    world.lost.clear();
+    world.kill(0);
+    world.restart(0);
+    world.run(5000);
+    let slot = SlotSet::from_ranges([(5, 5)]);
+    world.buses[2].add_slots(&slot, world.now).unwrap();
+    world.run(3000);
+    world.agreed(5, 2);
+    assert!(world.lost.is_empty(), "{:?}", world.lost);
+}
+
+/// `SETSLOT … IMPORTING` says from whom a slot is to come. That node has never had this one.
+#[test]
+fn a_slot_does_not_come_from_a_node_without_it() {
+    let mut world = World::settled(3, config);
+    assert!(world.buses[2].set_importing(5, &name(1)));
+    // Its slots change.
+    assert!(world.buses[1].set_importing(7, &name(0)));
+    world.buses[1].assign_slot(7, &name(1));
+    world.run(3000);
+    world.agreed(7, 1);
+    world.agreed(5, 0);
+
+    // The slot was its own, and the end of the move was missed here.
+    assert!(world.buses[2].set_importing(6001, &name(1)));
+    world.buses[1].assign_slot(6001, &name(2));
+    world.run(3000);
+    world.agreed(6001, 2);
+}
+
+/// Slots move both ways at once. Each side takes an epoch for what comes to it before it hears the other's claim.
+#[test]
+fn granted_slots_change_their_owner_whatever_the_epochs_are() {
+    let mut world = World::settled(3, config);
+    let one = |slot| SlotSet::from_ranges([(slot, slot)]);
+    // Slots of node 0, of node 1 and of node 2.
+    let [mine, theirs, third] = [5, 6000, 16000].map(one);
+    world.buses[0].grant(&mine, &name(1));
+    world.buses[1].grant(&theirs, &name(0));
+    world.buses[2].grant(&third, &name(0));
+    let now = world.now;
+    assert!(world.buses[1].take_granted(&mine, now));
+    assert!(world.buses[0].take_granted(&theirs, now));
+    assert!(world.buses[0].take_granted(&third, now));
+    world.settle();
+    world.run(3000);
+    world.agreed(5, 1);
+    world.agreed(6000, 0);
+    world.agreed(16000, 0);
+    let mut lost = world.lost.clone();
+    lost.sort_by_key(|(node, _)| *node);
+    assert_eq!(lost, [(0, mine.clone()), (1, theirs), (2, third)]);
+
+    // A slot may go back, and return, at any time.
+    for (from, to) in [(1, 0), (0, 1), (1, 0)] {
+        let now = world.now;
+        world.buses[from].grant(&mine, &name(to));
+        assert!(world.buses[to].take_granted(&mine, now));
+        world.settle();
+        world.agreed(5, to);
+    }
+}
+
+/// Slots move by hand both ways at once. Two nodes take one epoch then, and one of them the next.
+/// That one has yet to hear that a slot of its own has gone. Who has it now would delete the keys.
+#[test]
+fn a_slot_that_has_come_by_hand_does_not_go_back_for_an_epoch() {
+    let mut world = World::settled(3, config);
+    world.buses[2].bump_epoch();
+    world.run(1000);
+    assert!(world.buses[1].set_importing(5, &name(0)));
+    assert!(world.buses[0].set_importing(16000, &name(2)));
+    world.buses[1].assign_slot(5, &name(1));
+    world.buses[0].assign_slot(16000, &name(0));
+    let epochs = [0, 1].map(|n| world.buses[n].myself().epoch);
+    assert_eq!(epochs[0], epochs[1]);
+    world.run(3000);
+    world.agreed(5, 1);
+    world.agreed(16000, 0);
+    assert!(world.lost.iter().all(|(n, _)| *n != 1), "{:?}", world.lost);
+}
+
+/// `valkey-cli --cluster fix` adds a half-moved slot where most of its keys are. Then it tells the
+/// old owner, and has it send the others.
+#[test]
+fn keys_that_a_tool_is_about_to_move_are_not_deleted() {
+    let mut world = World::settled(3, config);
+    world.buses[2].bump_epoch();
+    assert!(world.buses[1].set_importing(5, &name(0)));
+    assert!(world.buses[0].set_migrating(5, &name(1)));
+    world.run(1000);
+
+    let slot = SlotSet::from_ranges([(5, 5)]);
+    world.buses[1].set_stable(5);
+    world.buses[1].del_slots(&slot);
+    world.buses[1].add_slots(&slot, world.now).unwrap();
+    assert!(world.buses[1].raise_epoch().1);
+    world.settle();
+    world.buses[0].del_slots(&slot);
+    world.buses[0].assign_slot(5, &name(1));
+    assert!(world.buses[0].set_importing(5, &name(1)));
+    world.run(5000);
+    world.agreed(5, 1);
+    assert!(world.lost.is_empty(), "{:?}", world.lost);
+}
+
+/// A replica may have taken the place of a node that was cut off. A new epoch would end that.
+#[test]
+fn nobody_takes_granted_slots_in_a_minority_or_right_after_that() {
+    let mut world = World::settled(5, config);
+    for (a, b) in [(0, 2), (0, 3), (0, 4), (1, 2), (1, 3), (1, 4)] {
+        world.cut.insert((a, b));
+    }
+    world.run(5000);
+    let slot = SlotSet::from_ranges([(5, 5)]);
+    let takes = |world: &mut World| {
+        let (epoch, now) = (world.buses[1].myself().epoch, world.now);
+        world.buses[0].grant(&slot, &name(1));
+        let taken = world.buses[1].take_granted(&slot, now);
+        assert_eq!(world.buses[1].myself().epoch > epoch, taken);
+        taken
+    };
+    assert!(!takes(&mut world));
+
+    // Some of the others answer. One that does not yet may have its place.
+    world.cut.clear();
+    while !world.buses[1].reaches_majority() {
+        world.run(100);
+    }
+    assert!(!takes(&mut world));
+    world.run(10_000);
+    world.agreed(5, 0);
+
+    assert!(takes(&mut world));
+    world.run(10_000);
+    world.agreed(5, 1);
+}
+
+/// Its replica may have taken its place while it was down.
+#[test]
+fn nobody_takes_granted_slots_right_after_a_start() {
+    let mut world = World::settled(3, config);
+    world.kill(1);
+    world.run(1000);
+    world.restart(1);
+    world.run(1000);
+    let slot = SlotSet::from_ranges([(5, 5)]);
+    world.buses[0].grant(&slot, &name(1));
+    for takes in [false, true] {
+        let now = world.now;
+        assert_eq!(world.buses[1].take_granted(&slot, now), takes);
+        world.run(5000);
+    }
+    world.agreed(5, 1);
+}
+
+/// It has yet to find out that the others do not answer.
+#[test]
+fn nobody_takes_granted_slots_before_a_majority_is_heard() {
+    let mut world = World::settled(5, config);
+    world.kill(1);
+    world.cut = [(1, 2), (1, 3), (1, 4)].into();
+    world.restart(1);
+    world.run(3000);
+    let slot = SlotSet::from_ranges([(5, 5)]);
+    world.buses[0].grant(&slot, &name(1));
+    for takes in [false, true] {
+        let now = world.now;
+        assert_eq!(world.buses[1].surely_leads(now), takes);
+        assert_eq!(world.buses[1].take_granted(&slot, now), takes);
+        world.cut.clear();
+        world.run(10_000);
+    }
+    world.agreed(5, 1);
+}
+
+/// Its replica may have been elected. A slot that has come by hand has to wait, though its old owner
+/// claims it again.
+#[test]
+fn a_node_that_is_back_hears_the_others_before_it_takes_a_new_epoch() {
+    let mut world = World::settled(3, config);
+    world.cut = [(0, 1), (0, 2)].into();
+    assert!(world.buses[0].set_importing(8000, &name(1)));
+    world.buses[0].assign_slot(8000, &name(0));
+    for n in [2, 1] {
+        assert!(world.buses[n].bump_epoch().1);
+        world.settle();
+    }
+    let now = world.now;
+    world.buses[0].on_absence(now);
+    world.cut.clear();
+    let epoch = |world: &World| world.buses[0].myself().epoch;
+    let before = epoch(&world);
+    for _ in 0..15 {
+        world.run(100);
+        assert_eq!(epoch(&world), before);
+    }
+    world.run(8000);
+    assert!(epoch(&world) > before);
+    world.agreed(8000, 0);
+}
+
+/// Slots go to it as soon as it has met the others.
+#[test]
+fn a_new_node_has_missed_no_elections() {
+    let mut world = World::new(4, config);
+    let thirds = [(0, 5999), (6000, 11_999), (12_000, 16_383)];
+    for (n, slots) in thirds.into_iter().enumerate() {
+        let slots = SlotSet::from_ranges([slots]);
+        world.buses[n].add_slots(&slots, world.now).unwrap();
+    }
+    for n in 1..3 {
+        world.meet(0, n);
+    }
+    world.run(10_000);
+    world.meet(0, 3);
+    while world.buses[3].size() < 3 {
+        world.run(100);
+    }
+    let (slot, now) = (SlotSet::from_ranges([(5, 5)]), world.now);
+    world.buses[0].grant(&slot, &name(3));
+    assert!(world.buses[3].take_granted(&slot, now));
+    world.run(5000);
+    world.agreed(5, 3);
+}
+
+/// Two nodes hear of each other from a third one only, and too late for those that wait for it.
+#[test]
+fn a_slot_goes_back_to_a_node_that_cannot_be_heard() {
+    let mut world = World::settled(3, config);
+    world.cut.insert((0, 1));
+    let slot = SlotSet::from_ranges([(5, 5)]);
+    for (from, to) in [(0, 1), (1, 0)] {
+        let now = world.now;
+        world.buses[from].grant(&slot, &name(to));
+        assert!(world.buses[to].take_granted(&slot, now));
+        world.buses[from].end_grant(&slot);
+        world.run(5000);
+        world.agreed(5, to);
+    }
+}
+
+/// The same for a slot that is moved by hand. The second time nobody tells the old owner.
+#[test]
+fn a_slot_that_came_by_hand_goes_back_to_a_node_that_cannot_be_heard() {
+    let mut world = World::settled(3, config);
+    world.cut.insert((0, 1));
+    for (from, to) in [(0, 1), (1, 0)] {
+        assert!(world.buses[to].set_importing(5, &name(from)));
+        assert!(world.buses[from].set_migrating(5, &name(to)));
+        world.buses[to].assign_slot(5, &name(to));
+        if from == 0 {
+            world.buses[from].assign_slot(5, &name(to));
+        }
+        world.run(5000);
+        world.agreed(5, to);
+    }
+}
+
+#[test]
+fn no_epoch_takes_a_slot_from_a_quorum_shard() {
+    let mut world = World::new(3, |n| if n == 2 { config(n) } else { quorum(n) });
+    world.meet_all();
+    set_self(&mut world, 0, 0, ShardRole::Primary, half(true));
+    set_self(&mut world, 1, 1, ShardRole::Primary, half(false));
+    world.run(5000);
+    // An async node (or a Valkey) takes the slot by force, under an epoch greater than all.
+    world.buses[2].set_importing(7, &name(0));
+    world.buses[2].assign_slot(7, &name(2));
+    let before = world.buses[0].myself().epoch;
+    world.settle();
+    assert_eq!(world.owner(0, 7), Some(0), "at no time");
+    world.run(3000);
+    world.agreed(7, 0);
+    assert!(world.buses[0].myself().epoch > before);
+}
+
+/// A durable shard gives slots only to those that have one.
+#[test]
+fn a_node_that_has_started_does_not_know_who_has_a_log() {
+    let mut world = World::new(3, |n| if n == 2 { config(n) } else { quorum(n) });
+    world.meet_all();
+    world.run(5000);
+    let known = |world: &World| [1, 2].map(|n| world.buses[0].has_log(&name(n)));
+    assert_eq!(known(&world), [Some(true), Some(false)]);
+    world.kill(0);
+    world.run(100);
+    world.restart(0);
+    assert_eq!(known(&world), [None, None]);
+    world.run(500);
+    assert_eq!(known(&world), [Some(true), Some(false)]);
+}
+
+/// A slot was to come to a durable node by hand, and went elsewhere while that was down.
+#[test]
+fn a_durable_node_takes_no_slot_before_it_has_read_its_log() {
+    let mut world = World::settled(3, |n| if n == 0 { quorum(n) } else { config(n) });
+    assert!(world.buses[0].set_importing(6000, &name(1)));
+    world.run(200);
+    world.kill(0);
+    assert!(world.buses[2].set_importing(6000, &name(1)));
+    world.buses[2].assign_slot(6000, &name(2));
+    world.run(1000);
+    world.restart(0);
+    world.run(5000);
+    world.agreed(6000, 2);
+    assert!(world.lost.iter().all(|(n, _)| *n != 2), "{:?}", world.lost);
+}
+
+/// A slot was to come to a node without a log, and another one got it while that was down. Its new
+/// owner would delete the keys.
+#[test]
+fn a_node_that_has_just_started_takes_no_slot_that_went_elsewhere() {
+    // The last node has no slots. If nobody else gets this one, it goes to the node after all.
+    for (target, successor) in [(0, 2), (3, 2), (0, 0), (3, 3)] {
+        let mut world = World::new(4, config);
+        for n in 0..3 {
+            world.buses[n]
+                .add_slots(&third(n as u16), world.now)
+                .unwrap();
+        }
+        world.meet_all();
+        world.run(10_000);
+        assert!(world.buses[target].set_importing(6000, &name(1)));
+        world.run(200);
+        world.kill(target);
+        if successor == target {
+            world.buses[1].assign_slot(6000, &name(target));
+        } else {
+            assert!(world.buses[successor].set_importing(6000, &name(1)));
+            world.buses[successor].assign_slot(6000, &name(successor));
+        }
+        world.run(1000);
+        world.restart(target);
+        world.run(10_000);
+        world.agreed(6000, successor);
+        assert!(world.lost.iter().all(|(n, _)| *n != 2), "{:?}", world.lost);
+    }
+}
+
+/// The first nodes are those of a shard with the first half of the slots. It is given up for lost, and
+/// the last node gets its slots. As with `ADDSLOTS` on a Valkey, it keeps its epoch.
+fn give_up_shard(world: &mut World, nodes: usize) {
+    let now = world.now;
+    for lost in 0..nodes {
+        world.kill(lost);
+        for bus in &mut world.buses[nodes..] {
+            bus.forget(&name(lost), now).unwrap();
+        }
+    }
+    let successor = world.buses.last_mut().unwrap();
+    let id = successor.my_id();
+    half(true)
+        .iter()
+        .for_each(|slot| successor.assign_slot(slot, &id));
+    world.run(2000);
+}
+
+/// A node was away while another one was given up for lost. It remembers who had the slots.
+#[test]
+fn added_slots_are_not_lost_to_what_somebody_remembers_of_a_forgotten_node() {
+    add_slots_of_a_lost_node(false);
+}
+
+/// Whoever gets the slots has just started, and waits for those who may have them. They do not answer.
+#[test]
+fn slots_that_are_added_right_after_a_start_are_not_lost_either() {
+    add_slots_of_a_lost_node(true);
+}
+
+fn add_slots_of_a_lost_node(starts_again: bool) {
+    let mut world = World::new(3, |n| BusConfig {
+        blacklist_ttl_s: 1,
+        ..config(n)
+    });
+    world.buses[0].add_slots(&half(true), world.now).unwrap();
+    world.buses[1].add_slots(&half(false), world.now).unwrap();
+    world.meet_all();
+    world.run(8000);
+    let (epoch, _) = world.buses[0].bump_epoch();
+    assert!(epoch > world.buses[2].myself().epoch);
+    world.run(4000);
+    world.agreed(5, 0);
+
+    world.kill(0);
+    world.kill(1);
+    if starts_again {
+        world.kill(2);
+        world.restart(2);
+    }
+    let now = world.now;
+    world.buses[2].forget(&name(0), now).unwrap();
+    world.buses[2].add_slots(&half(true), world.now).unwrap();
+    world.run(3000);
+    world.restart(1);
+    world.run(15_000);
+    let knows = |n: usize| world.buses[n].node(&name(0)).is_some();
+    assert!(knows(1) && knows(2), "node 1 has told of it");
+    world.agreed(5, 2);
+    assert!(world.lost.is_empty(), "{:?}", world.lost);
+}
+
+/// A new node is told to take a slot. It knows the newest epoch already, and not yet whose the slot is.
+/// Its owner would delete the keys.
+#[test]
+fn a_new_node_does_not_outbid_an_owner_that_it_has_yet_to_hear() {
+    let mut world = World::new(4, config);
+    for n in 0..3 {
+        world.buses[n]
+            .add_slots(&third(n as u16), world.now)
+            .unwrap();
+    }
+    for n in 1..3 {
+        world.meet(0, n);
+    }
+    world.run(10_000);
+    world.cut.insert((1, 3));
+    world.meet(0, 3);
+    while world.owner(3, 16_000).is_none() {
+        world.run(100);
+    }
+    assert_eq!(world.owner(3, 6000), None);
+    let slot = SlotSet::from_ranges([(6000, 6000)]);
+    world.buses[3].add_slots(&slot, world.now).unwrap();
+    world.run(5000);
+    world.agreed(6000, 1);
+    assert!(world.lost.iter().all(|(n, _)| *n != 1), "{:?}", world.lost);
+}
+
+/// Three primaries share the slots. Node 1 has died, and node 3 has come since.
+fn newcomer_while_one_is_down() -> World {
+    let mut world = World::new(4, |n| BusConfig {
+        blacklist_ttl_s: 1,
+        ..config(n)
+    });
+    for n in 0..3 {
+        world.buses[n]
+            .add_slots(&third(n as u16), world.now)
+            .unwrap();
+    }
+    (1..3).for_each(|n| world.meet(0, n));
+    world.run(10_000);
+    world.kill(1);
+    world.run(5000);
+    world.meet(0, 3);
+    world.run(5000);
+    assert!(world.buses[3].node(&name(1)).is_some(), "it was told");
+    assert_eq!(world.owner(3, 6000), None);
+    world
+}
+
+/// They look free there. Their owner would delete the keys when it is back.
+#[test]
+fn a_new_node_takes_no_slots_of_one_that_is_down() {
+    let mut world = newcomer_while_one_is_down();
+    let slot = SlotSet::from_ranges([(6000, 6000)]);
+    world.buses[3].add_slots(&slot, world.now).unwrap();
+    world.run(10_000);
+    world.restart(1);
+    world.run(10_000);
+    world.agreed(6000, 1);
+    assert!(world.lost.iter().all(|(n, _)| *n != 1), "{:?}", world.lost);
+}
+
+/// A lost shard was forgotten, and the new node got its slots. It takes an epoch for them although
+/// it has yet to hear the other one. The lost shard would take them back otherwise.
+#[test]
+fn a_new_node_keeps_added_slots_although_another_one_stays_down() {
+    let mut world = newcomer_while_one_is_down();
+    world.kill(0);
+    let now = world.now;
+    for n in [2, 3] {
+        world.buses[n].forget(&name(0), now).unwrap();
+    }
+    world.buses[3].add_slots(&third(0), now).unwrap();
+    world.run(5000);
+    world.restart(0);
+    world.run(15_000);
+    world.agreed(5, 3);
+}
+
+/// A shard was given up for lost. A node without a log got its slots. Then one of its nodes is started.
+#[test]
+fn a_durable_node_without_a_quorum_takes_nobodys_slots() {
+    let mut world = World::new(3, |n| BusConfig {
+        quorum: n == 0,
+        blacklist_ttl_s: 1,
+        ..config(n)
+    });
+    world.meet_all();
+    set_self(&mut world, 0, 0, ShardRole::Primary, half(true));
+    world.buses[1].add_slots(&half(false), world.now).unwrap();
+    world.run(5000);
+    world.agreed(5, 0);
+    let epochs = [0, 2].map(|n| world.buses[n].myself().epoch);
+    assert!(epochs[0] > epochs[1], "{epochs:?}");
+
+    give_up_shard(&mut world, 1);
+    world.restart(0);
+    set_self(&mut world, 0, 0, ShardRole::Replica, half(true));
+    world.run(15_000);
+    assert!(world.buses[2].node(&name(0)).is_some(), "it is known again");
+    assert_eq!([1, 2].map(|n| world.owner(n, 5)), [Some(2); 2]);
+}
+
+/// The same with a node that has not led. It remembers what its lost leader had, and under which epoch.
+#[test]
+fn a_durable_node_takes_no_slots_for_a_leader_that_it_has_not_heard() {
+    let mut world = World::new(4, |n| BusConfig {
+        quorum: n < 2,
+        blacklist_ttl_s: 1,
+        ..config(n)
+    });
+    world.meet_all();
+    set_self(&mut world, 0, 0, ShardRole::Primary, half(true));
+    world.buses[2].add_slots(&half(false), world.now).unwrap();
+    world.run(4000);
+    follow(&mut world, 1, 0, 0, half(true));
+    world.run(4000);
+    world.agreed(5, 0);
+    let epochs = [0, 3].map(|n| world.buses[n].myself().epoch);
+    assert!(epochs[0] > epochs[1], "{epochs:?}");
+
+    give_up_shard(&mut world, 2);
+    world.restart(1);
+    set_self(&mut world, 1, 0, ShardRole::Replica, half(true));
+    world.run(15_000);
+    assert!(world.buses[3].node(&name(0)).is_some(), "it has told of it");
+    assert_eq!([2, 3].map(|n| world.owner(n, 5)), [Some(3); 2]);
+}
+
+#[test]
+fn slots_handed_over_by_the_log_move_at_once() {
+    let mut world = two_quorum_shards();
+    let moved = SlotSet::from_ranges([(0, 99)]);
+    let (mut source, mut target) = (half(true), half(false));
+    source.subtract(&moved);
+    target.extend(&moved);
+    // The source's log decides first; its clients are sent to the target from then on.
+    world.buses[0].hand_over(&moved, &name(2));
+    set_self(&mut world, 0, 0, ShardRole::Primary, source.clone());
+    assert_eq!(world.owner(0, 50), Some(2));
+    assert!(world.buses.iter().all(Bus::is_ok));
+    set_self(&mut world, 2, 2, ShardRole::Primary, target);
+    assert_eq!((world.owner(2, 50), world.owner(3, 50)), (Some(2), Some(2)));
+    // The followers' logs come a moment later.
+    follow(&mut world, 1, 0, 0, source);
+    world.run(5000);
+    world.agreed(50, 2);
+    world.agreed(100, 0);
+}
+
+#[test]
+fn handed_off_slots_are_answered_for_until_their_new_owner_claims_them() {
+    let mut world = two_quorum_shards();
+    let moved = SlotSet::from_ranges([(0, 99)]);
+    let (mut source, mut target) = (half(true), half(false));
+    source.subtract(&moved);
+    target.extend(&moved);
+    // The source's epoch is far ahead of what the target will take.
+    world.cut.insert((0, 2));
+    world.cut.insert((0, 3));
+    let now = world.now;
+    let truth = |slots: &SlotSet, leaving| ShardTruth {
+        shard: shard(0),
+        role: ShardRole::Primary,
+        primary: None,
+        slots: slots.clone(),
+        leaving,
+        claims: Vec::new(),
+        put_aside: 0,
+    };
+    for _ in 0..20 {
+        world.buses[0].set_self(truth(&source, Vec::new()), now);
+        world.buses[0].set_self(truth(&half(true), Vec::new()), now);
+    }
+    world.settle();
+    let epoch = world.buses[0].myself().epoch;
+    world.buses[0].set_self(truth(&source, vec![(moved.clone(), shard(2))]), now);
+    world.settle();
+    assert_eq!(world.owner(0, 50), Some(0));
+    assert!(world.buses[0].is_ok(), "no slot is nobody's");
+    let handed = world.buses[0].handed_to(&half(true));
+    assert!(handed.is_some_and(|(slot, _)| slot == 0), "{handed:?}");
+    assert_eq!(world.buses[0].handed_to(&source), None);
+    set_self(&mut world, 2, 2, ShardRole::Primary, target);
+    // Whoever has heard of the source's epoch tells the target, which then goes above it.
+    world.cut.clear();
+    world.run(5000);
+    assert_eq!(world.owner(0, 50), Some(2));
+    assert_eq!(
+        world.buses[0].myself().epoch,
+        epoch,
+        "the source does not fight for them"
+    );
+    follow(&mut world, 1, 0, 0, source);
+    world.run(8000);
+    world.agreed(50, 2);
+    world.agreed(100, 0);
+}
+
+/// Its other keys are at the target's shard, whoever leads that.
+#[test]
+fn a_slot_stays_open_when_the_node_that_it_was_opened_for_is_forgotten() {
+    let mut world = two_quorum_shards();
+    let open = [(50, name(2))];
+    world.buses[0].set_open_slots(&open, &[]);
+    set_self(&mut world, 3, 2, ShardRole::Primary, half(false));
+    follow(&mut world, 2, 2, 3, half(false));
+    world.run(4000);
+    let now = world.now;
+    world.buses[0].forget(&name(2), now).unwrap();
+    world.buses[0].set_open_slots(&open, &[]);
+    assert_eq!(world.buses[0].migrating(), [(50, name(3))].into());
+}
+
+/// The whole shard is forgotten that a slot was moving to. The log has the slot open still, and
+/// `valkey-cli --cluster fix` closes only what it is shown.
+#[test]
+fn an_open_slot_is_shown_though_the_other_shard_is_forgotten() {
+    let mut world = two_quorum_shards();
+    let now = world.now;
+    world.buses[0].set_open_slots(&[(50, name(2))], &[]);
+    for n in [2, 3] {
+        world.buses[0].forget(&name(n), now).unwrap();
+    }
+    assert!(world.buses[0].migrating().is_empty());
+    let mark = format!(" [50->-{}]", name(2));
+    let is_shown = |bus: &Bus| bus.describe_all(Reach::default(), now).contains(&mark);
+    assert!(is_shown(&world.buses[0]));
+    world.run(100);
+    assert!(world.buses[0].migrating().is_empty());
+    // A start would take the node for a known one.
+    assert!(!world.buses[0].nodes_conf(now).contains(&mark));
+    world.buses[0].set_stable(50);
+    assert!(!is_shown(&world.buses[0]));
+}
+
+/// The log has had the slot open all the time, and its keys are at that shard.
+#[test]
+fn a_slot_is_open_again_when_the_other_shard_is_met_again() {
+    let mut world = two_quorum_shards();
+    let open = [(50, name(2))];
+    world.buses[0].set_open_slots(&open, &[]);
+    let now = world.now;
+    for n in [2, 3] {
+        world.buses[0].forget(&name(n), now).unwrap();
+    }
+    world.run(100);
+    assert!(world.buses[0].migrating().is_empty());
+    world.run(61_000);
+    world.meet(0, 2);
+    world.run(5000);
+    assert_eq!(world.buses[0].migrating(), open.into());
+}
+
+/// The old leader gave it up, and then its leadership: nobody claims the slot, and the new leader can take it again.
+#[test]
+fn a_slot_that_was_given_up_is_free_after_a_failover() {
+    let mut world = two_quorum_shards();
+    let given_up: SlotSet = [0].into_iter().collect();
+    let mut slots = half(true);
+    slots.subtract(&given_up);
+    set_self(&mut world, 0, 0, ShardRole::Primary, slots.clone());
+    world.run(2000);
+    assert!(world.buses[1].check_unassigned(&given_up).is_err());
+    follow(&mut world, 0, 0, 1, slots.clone());
+    set_self(&mut world, 1, 0, ShardRole::Primary, slots);
+    assert_eq!(world.buses[1].check_unassigned(&given_up), Ok(()));
+    assert_eq!(world.owner(1, 1), Some(1));
+}

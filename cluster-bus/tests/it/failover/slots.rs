@@ -1,0 +1,398 @@
+//! Slots that move while a replica takes over: who has them then, and whose keys stay.
+
+use super::{cluster, follows, hear_ping, keeps_keys, lead, seen, take_over};
+use crate::world::{World, config, name};
+use holdfast_cluster_bus::BusConfig;
+use holdfast_ids::SlotSet;
+
+/// Node 0 gives its first ten slots to node 1. Its replicas, the last nodes, hear from it that they
+/// are gone, and from nobody where they are.
+fn slots_given_away(primaries: usize, replicas: usize) -> (World, SlotSet) {
+    let mut world = cluster(primaries, &vec![0; replicas], config);
+    let slots = SlotSet::from_ranges([(0, 9)]);
+    let cut = (primaries..primaries + replicas).map(|replica| (1, replica));
+    world.cut.extend(cut);
+    world.buses[0].grant(&slots, &name(1));
+    let now = world.now;
+    assert!(world.buses[1].take_granted(&slots, now));
+    world.settle();
+    // As for other slots that come to it.
+    assert!(world.buses[0].bump_epoch().1);
+    world.run(1000);
+    assert_eq!(world.owner(0, 0), Some(1));
+    assert_eq!(world.owner(primaries, 0), Some(0));
+    world.lost.clear();
+    (world, slots)
+}
+
+/// The replica is a primary now, and hears of node 1 again.
+fn stay_where_they_went(mut world: World, slots: &SlotSet) {
+    let successor = world.buses.len() - 1;
+    assert!(!world.buses[successor].myself().replica);
+    assert!(!world.buses[successor].myself().slots.intersects(slots));
+    world.cut.clear();
+    world.run(5000);
+    world.agreed(0, 1);
+    world.agreed(10, successor);
+    assert!(world.lost.iter().all(|(n, _)| *n != 1), "the only keys");
+    let left = (successor, slots.clone());
+    assert!(
+        world.lost.contains(&left),
+        "what its primary had not deleted yet"
+    );
+}
+
+/// Their new owner would give them up for the greater epoch, and delete their keys.
+#[test]
+fn a_takeover_leaves_out_slots_that_were_given_away() {
+    let (mut world, slots) = slots_given_away(3, 1);
+    take_over(&mut world, 3);
+    world.run(1000);
+    stay_where_they_went(world, &slots);
+}
+
+#[test]
+fn so_does_an_election() {
+    let (mut world, slots) = slots_given_away(5, 1);
+    world.kill(0);
+    world.run(8000);
+    stay_where_they_went(world, &slots);
+}
+
+/// What the new primary has left out is left with the old one, which is dead.
+#[test]
+fn other_replicas_follow_a_successor_that_leaves_slots_out() {
+    let (mut world, _) = slots_given_away(5, 2);
+    world.kill(0);
+    world.run(8000);
+    assert_eq!(world.sources[5..], [None, Some(5)]);
+    world.cut.clear();
+    world.run(10_000);
+    world.agreed(0, 1);
+    world.agreed(10, 5);
+    follows(&world, 6, 5);
+}
+
+/// The way back from a durable shard: it gives its slots up, and whoever has followed it takes them.
+#[test]
+fn a_takeover_brings_what_a_durable_shard_has_given_up() {
+    let mut world = World::new(2, |n| BusConfig {
+        quorum: n == 0,
+        ..config(n)
+    });
+    lead(&mut world, 0, SlotSet::full());
+    world.meet_all();
+    world.run(5000);
+    world.buses[1].replicate(&name(0), true).unwrap();
+    world.settle();
+    world.offsets[0] = 100;
+    world.run(3000);
+    assert_eq!(world.sources[1], Some(0));
+
+    lead(&mut world, 0, SlotSet::new());
+    world.run(1000);
+    take_over(&mut world, 1);
+    world.run(3000);
+    world.agreed(0, 1);
+    world.agreed(16_383, 1);
+}
+
+/// It had heard of the others before its primary closed them.
+#[test]
+fn a_replica_has_open_what_its_primarys_file_says() {
+    let mut world = cluster(3, &[0], config);
+    let replica = &mut world.buses[3];
+    assert!(replica.set_migrating(0, &name(1)));
+    assert!(replica.set_importing(6000, &name(1)));
+    replica.set_open_slots(&[], &[(6001, name(1))]);
+    assert!(replica.migrating().is_empty());
+    assert_eq!(replica.importing(), [(6001, name(1))].into());
+}
+
+/// Nobody else has their keys any more.
+#[test]
+fn a_takeover_keeps_keys_of_slots_that_have_just_come() {
+    let mut world = cluster(3, &[0], config);
+    let slots = SlotSet::from_ranges([(6000, 6000)]);
+    world.buses[1].grant(&slots, &name(0));
+    // The replica does not hear of it. It has all that its primary has.
+    world.cut.insert((0, 3));
+    let now = world.now;
+    assert!(world.buses[0].take_granted(&slots, now));
+    world.run(1500);
+    assert_eq!(world.owner(3, 6000), Some(1));
+    world.kill(0);
+    take_over(&mut world, 3);
+    world.run(1000);
+    let dropped = |(n, lost): &(usize, SlotSet)| *n == 3 && lost.intersects(&slots);
+    assert!(!world.lost.iter().any(dropped));
+}
+
+/// The same, and the slot had left this shard before. So `nodes.conf` said that its keys may go.
+#[test]
+fn the_next_start_after_a_takeover_keeps_them_as_well() {
+    let mut world = cluster(3, &[0], config);
+    let slots = SlotSet::from_ranges([(5, 5)]);
+    world.buses[0].grant(&slots, &name(1));
+    let now = world.now;
+    assert!(world.buses[1].take_granted(&slots, now));
+    world.run(1500);
+    world.agreed(5, 1);
+    world.buses[1].grant(&slots, &name(0));
+    world.cut.insert((0, 3));
+    let now = world.now;
+    assert!(world.buses[0].take_granted(&slots, now));
+    world.run(1500);
+    assert_eq!(world.owner(3, 5), Some(1));
+    world.kill(0);
+    take_over(&mut world, 3);
+    world.run(1000);
+
+    world.kill(3);
+    world.restart(3);
+    world.run(5000);
+    let dropped = |(n, lost): &(usize, SlotSet)| *n == 3 && lost.intersects(&slots);
+    assert!(!world.lost.iter().any(dropped));
+}
+
+/// An operator has given a move by hand up half way. The keys that have come are nowhere else.
+#[test]
+fn a_takeover_keeps_keys_that_have_come_by_hand() {
+    let mut world = cluster(3, &[0], config);
+    // The primary has told its replica.
+    for node in [0, 3] {
+        assert!(world.buses[node].set_importing(8000, &name(1)));
+        world.buses[node].set_stable(8000);
+    }
+    take_over(&mut world, 3);
+    world.run(5000);
+    world.agreed(0, 3);
+    world.agreed(8000, 1);
+    keeps_keys(&world, 3);
+}
+
+/// A primary tells its replica of a slot before it takes it, and fails in between. The keys that
+/// have come by hand are nowhere else. The replica may have yet to hear that another node has it,
+/// or has started again since.
+#[test]
+fn a_takeover_keeps_keys_of_a_slot_that_was_about_to_be_taken() {
+    for (hears_owner, starts_again) in [(true, false), (false, false), (true, true)] {
+        let mut world = cluster(3, &[0], config);
+        for node in [0, 3] {
+            assert!(world.buses[node].set_importing(8000, &name(1)));
+        }
+        if !hears_owner {
+            world.cut.insert((1, 3));
+        }
+        world.buses[3].assign_slot(8000, &name(0));
+        if starts_again {
+            world.settle();
+            world.kill(3);
+            world.restart(3);
+        }
+        world.run(1500);
+        take_over(&mut world, 3);
+        world.cut.clear();
+        world.run(10_000);
+        world.agreed(0, 3);
+        world.agreed(8000, 1);
+        keeps_keys(&world, 3);
+    }
+}
+
+/// The primary has taken the slot, and fails before its replica has heard that. The old owner has
+/// given it up. So nobody else would serve it, and the keys are nowhere else.
+#[test]
+fn a_takeover_brings_a_slot_that_has_just_come_by_hand() {
+    let mut world = cluster(3, &[0], config);
+    world.buses[0].bump_epoch();
+    world.run(1000);
+    // The primary has told its replica, and waits for others.
+    for node in [0, 3] {
+        assert!(world.buses[node].set_importing(8000, &name(1)));
+    }
+    world.buses[3].assign_slot(8000, &name(0));
+    world.run(5000);
+    assert_eq!(world.owner(3, 8000), Some(1));
+
+    world.cut.insert((0, 3));
+    world.buses[0].assign_slot(8000, &name(0));
+    world.settle();
+    assert_eq!(world.owner(1, 8000), Some(0));
+    world.kill(0);
+    take_over(&mut world, 3);
+    world.run(10_000);
+    world.agreed(0, 3);
+    world.agreed(8000, 3);
+    keeps_keys(&world, 3);
+}
+
+/// The replica hears from its primary that keys come by hand. It hears late from others that the
+/// slot had left before.
+#[test]
+fn a_takeover_keeps_keys_of_a_slot_that_comes_back_by_hand() {
+    let (mut world, _) = slots_given_away(3, 1);
+    for node in [0, 3] {
+        assert!(world.buses[node].set_importing(5, &name(1)));
+    }
+    world.cut.clear();
+    world.run(5000);
+    assert_eq!(world.owner(3, 5), Some(1));
+    take_over(&mut world, 3);
+    world.run(5000);
+    world.agreed(5, 1);
+    world.agreed(10, 3);
+    let dropped = |(n, lost): &(usize, SlotSet)| *n == 3 && lost.contains(5);
+    assert!(!world.lost.iter().any(dropped), "{:?}", world.lost);
+}
+
+/// The first slot of a shard comes by hand. Its primary has told its replica, and has yet to take
+/// it.
+#[test]
+fn a_replica_stays_with_a_primary_that_was_about_to_take_its_first_slot() {
+    let mut world = World::new(5, config);
+    for (n, slots) in [(0, 5999), (6000, 11_999), (12_000, 16_383)]
+        .into_iter()
+        .enumerate()
+    {
+        let slots = SlotSet::from_ranges([slots]);
+        world.buses[n].add_slots(&slots, world.now).unwrap();
+    }
+    world.meet_all();
+    world.run(12_000);
+    world.buses[4].replicate(&name(3), true).unwrap();
+    world.run(3000);
+    follows(&world, 4, 3);
+
+    for node in [3, 4] {
+        assert!(world.buses[node].set_importing(5, &name(0)));
+    }
+    world.buses[4].assign_slot(5, &name(3));
+    world.run(3000);
+    world.agreed(5, 0);
+    follows(&world, 4, 3);
+}
+
+/// Redis, and Valkey before 8.0, do not tell their replicas which slots come to them by hand. The
+/// keys that have come are nowhere else. One of the slots was the shard's before. The other one's
+/// owner has given it up, and an operator adds it elsewhere.
+#[test]
+fn a_takeover_from_an_old_server_keeps_all_keys() {
+    let mut world = cluster(3, &[0], config);
+    let [left, given_up] = [5, 8000].map(|slot| SlotSet::from_ranges([(slot, slot)]));
+    world.buses[0].grant(&left, &name(1));
+    let now = world.now;
+    assert!(world.buses[1].take_granted(&left, now));
+    world.buses[1].del_slots(&given_up);
+    world.run(5000);
+
+    let old = seen(&world, 3, 0);
+    hear_ping(&mut world, 3, &old, old.epoch);
+    take_over(&mut world, 3);
+    world.run(1000);
+    world.buses[2].del_slots(&given_up);
+    world.buses[2].add_slots(&given_up, world.now).unwrap();
+    world.run(5000);
+    world.agreed(0, 3);
+    world.agreed(5, 1);
+    world.agreed(8000, 2);
+    keeps_keys(&world, 3);
+}
+
+/// Slots move both ways at once. So the one who gives a slot away has a newer epoch than the one who
+/// gets it, and fails before others hear that it has the slot no more. Its replica would claim it. The
+/// new owner would delete the only keys.
+#[test]
+fn a_slot_does_not_go_back_to_the_replica_of_who_gave_it_away() {
+    let mut world = cluster(3, &[0], config);
+    let one = |slot| SlotSet::from_ranges([(slot, slot)]);
+    world.cut = [(0, 1)].into();
+    for slot in [16_000, 16_001] {
+        let now = world.now;
+        world.buses[2].grant(&one(slot), &name(0));
+        assert!(world.buses[0].take_granted(&one(slot), now));
+        world.settle();
+    }
+    world.cut = [(1, 2), (1, 3)].into();
+    world.buses[0].grant(&one(5), &name(1));
+    let now = world.now;
+    assert!(world.buses[1].take_granted(&one(5), now));
+    let epochs = [0, 1].map(|n| world.buses[n].myself().epoch);
+    assert!(epochs[0] > epochs[1], "{epochs:?}");
+    world.settle();
+    assert_eq!(world.owner(0, 5), Some(1));
+    assert_eq!(world.owner(3, 5), Some(0));
+
+    world.kill(0);
+    world.cut.clear();
+    world.run(20_000);
+    world.agreed(5, 1);
+    world.agreed(6, 3);
+    assert!(world.lost.iter().all(|(n, _)| *n != 1), "the only keys");
+}
+
+/// Node 2 does not hear that node 1 has taken a slot of node 0. Then node 0's epoch grows beyond node 1's.
+fn a_missed_migration() -> World {
+    let mut world = cluster(3, &[1], config);
+    world.cut.insert((1, 2));
+    assert!(world.buses[1].set_importing(0, &name(0)));
+    world.buses[1].assign_slot(0, &name(1));
+    world.settle();
+    assert_eq!(world.owner(0, 0), Some(1));
+    assert!(world.buses[0].bump_epoch().1);
+    world.settle();
+    assert_eq!(world.owner(2, 0), Some(0));
+    world
+}
+
+#[test]
+fn a_slot_that_its_owner_gave_away_goes_to_whoever_claims_it() {
+    let mut world = a_missed_migration();
+    world.cut.clear();
+    world.run(3000);
+    world.agreed(0, 1);
+    world.agreed(1, 0);
+}
+
+/// Without that vote the shard would never have a primary again.
+#[test]
+fn who_has_missed_a_migration_votes_for_the_new_owners_replica() {
+    let mut world = a_missed_migration();
+    world.kill(1);
+    world.run(8000);
+    world.agreed(0, 3);
+    world.agreed(8000, 3);
+}
+
+/// Its job has failed, and the writes to the slot go on here.
+#[test]
+fn a_grant_counts_until_it_ends() {
+    let mut world = cluster(3, &[], config);
+    assert!(world.buses[0].bump_epoch().1 && world.buses[0].myself().epoch > 0);
+    world.run(1000);
+    let slots = SlotSet::from_ranges([(5, 6)]);
+    world.buses[0].grant(&slots, &name(1));
+    let one = SlotSet::from_ranges([(5, 5)]);
+    world.buses[0].end_grant(&one);
+    let mut claimed = seen(&world, 0, 1);
+    assert!(claimed.epoch < world.buses[0].myself().epoch);
+    claimed.slots.extend(&slots);
+    hear_ping(&mut world, 0, &claimed, claimed.epoch);
+    assert_eq!([5, 6].map(|slot| world.owner(0, slot)), [Some(0), Some(1)]);
+}
+
+/// The former primary had no other slot left, and its message is late. It follows its successor
+/// afterwards, so nobody else would have the keys.
+#[test]
+fn a_successor_deletes_no_keys_on_the_word_of_its_own_shard() {
+    let mut world = cluster(3, &[0], config);
+    let mut old = seen(&world, 3, 0);
+    take_over(&mut world, 3);
+    world.run(3000);
+    old.slots = SlotSet::from_ranges([(5, 5)]);
+    old.epoch = world.buses[3].myself().epoch + 1;
+    hear_ping(&mut world, 3, &old, old.epoch);
+    world.settle();
+    assert_eq!(world.owner(3, 5), Some(0));
+    keeps_keys(&world, 3);
+}

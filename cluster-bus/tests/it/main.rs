@@ -1,0 +1,7 @@
+//! Integration tests of the cluster bus.
+
+mod cluster;
+mod failover;
+mod owned;
+mod wire;
+mod world;

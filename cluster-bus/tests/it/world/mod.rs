@@ -1,0 +1,403 @@
+//! Some buses, a network without delays between them, and one clock.
+
+// No file of tests uses all of it.
+
+use holdfast_cluster_bus::wire::{MessageType, decode, type_of};
+use holdfast_cluster_bus::{Action, Bus, BusConfig, LinkId, NodesConf, Now, Reach};
+use holdfast_ids::{NodeId, ShardId, SlotSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+pub struct World {
+    pub now: Now,
+    pub buses: Vec<Bus>,
+    /// By how much a node's time of day is ahead, in milliseconds.
+    pub ahead_ms: BTreeMap<usize, u64>,
+    /// Nodes whose process does not run.
+    pub dead: BTreeSet<usize>,
+    /// Pairs that cannot reach each other; the smaller first.
+    pub cut: BTreeSet<(usize, usize)>,
+    /// Nodes whose process gets no processor time: what is sent to them waits.
+    pub starved: BTreeSet<usize>,
+    /// Which node is at each address. Those differ in their ports only.
+    places: Vec<usize>,
+    /// By which address one node comes to another, if that is not 127.0.0.1.
+    pub networks: BTreeMap<(usize, usize), &'static str>,
+    /// The other end of a connection's end.
+    ends: BTreeMap<(usize, LinkId), (usize, LinkId)>,
+    /// What each node has written last.
+    pub disks: Vec<String>,
+    /// What of that outlives a power failure.
+    synced: Vec<String>,
+    /// In which epochs each node has voted.
+    votes: BTreeSet<(usize, u64)>,
+    pub lost: Vec<(usize, SlotSet)>,
+    pub published: Vec<(usize, Vec<u8>)>,
+    pub failovers: Vec<(usize, NodeId)>,
+    /// Whose data each node's executor copies.
+    pub sources: Vec<Option<usize>>,
+    /// The end of the stream that each node has.
+    pub offsets: Vec<u64>,
+    /// When each node has heard its primary's stream last.
+    heard: Vec<Option<u64>>,
+    /// Nodes that their primary's stream does not reach.
+    pub lagging: BTreeSet<usize>,
+    /// Nodes whose writes wait.
+    pub paused: BTreeSet<usize>,
+    /// Lines of its shard's log whose secrets a node knows, the present one first.
+    pub secrets: Vec<Vec<u64>>,
+    /// Every action, in order, if a test wants them.
+    pub log: Option<Vec<String>>,
+    packets: VecDeque<(usize, LinkId, bytes::Bytes)>,
+}
+
+pub fn config(n: usize) -> BusConfig {
+    BusConfig {
+        node_timeout_ms: 2000,
+        port: 7000 + n as u16,
+        bus_port: 17000 + n as u16,
+        ..BusConfig::default()
+    }
+}
+
+pub fn name(n: usize) -> NodeId {
+    NodeId([n as u8 + 1; 20])
+}
+
+pub fn shard(n: usize) -> ShardId {
+    ShardId([n as u8 + 0x81; 20])
+}
+
+impl World {
+    pub fn new(nodes: usize, cfg: impl Fn(usize) -> BusConfig) -> World {
+        let now = Now {
+            mono_ms: 1_000_000,
+            unix_ms: 1_700_000_000_000,
+        };
+        World {
+            now,
+            buses: (0..nodes)
+                .map(|n| Bus::new(cfg(n), name(n), shard(n), n as u64 * 77, now))
+                .collect(),
+            ahead_ms: BTreeMap::new(),
+            dead: BTreeSet::new(),
+            cut: BTreeSet::new(),
+            starved: BTreeSet::new(),
+            places: (0..nodes).collect(),
+            networks: BTreeMap::new(),
+            ends: BTreeMap::new(),
+            disks: vec![String::new(); nodes],
+            synced: vec![String::new(); nodes],
+            votes: BTreeSet::new(),
+            lost: Vec::new(),
+            published: Vec::new(),
+            failovers: Vec::new(),
+            sources: vec![None; nodes],
+            offsets: vec![0; nodes],
+            heard: vec![None; nodes],
+            lagging: BTreeSet::new(),
+            paused: BTreeSet::new(),
+            secrets: vec![Vec::new(); nodes],
+            log: None,
+            packets: VecDeque::new(),
+        }
+    }
+
+    /// A cluster of primaries that share the slots evenly, already settled.
+    pub fn settled(nodes: usize, cfg: impl Fn(usize) -> BusConfig) -> World {
+        let mut world = World::new(nodes, cfg);
+        for n in 0..nodes {
+            let per = 16384 / nodes;
+            let end = if n + 1 == nodes {
+                16383
+            } else {
+                (n + 1) * per - 1
+            };
+            let slots = SlotSet::from_ranges([((n * per) as u16, end as u16)]);
+            world.buses[n].add_slots(&slots, world.now).unwrap();
+        }
+        world.meet_all();
+        world.run(8000);
+        for bus in &world.buses {
+            assert!(
+                bus.is_ok(),
+                "{}",
+                bus.describe_all(Reach::default(), world.now)
+            );
+        }
+        world
+    }
+
+    pub fn meet_all(&mut self) {
+        for n in 1..self.buses.len() {
+            self.meet(0, n);
+        }
+    }
+
+    pub fn meet(&mut self, a: usize, b: usize) {
+        let (now, port) = (self.now, 7000 + b as u16);
+        let met = self.buses[a].meet("127.0.0.1", port, port + 10000, now);
+        met.unwrap();
+    }
+
+    pub fn reachable(&self, a: usize, b: usize) -> bool {
+        !self.dead.contains(&a)
+            && !self.dead.contains(&b)
+            && !self.cut.contains(&(a.min(b), a.max(b)))
+    }
+
+    /// The time by a node's clocks.
+    fn time_of(&self, n: usize) -> Now {
+        Now {
+            unix_ms: self.now.unix_ms + self.ahead_ms.get(&n).copied().unwrap_or(0),
+            ..self.now
+        }
+    }
+
+    /// Lets so many milliseconds pass.
+    pub fn run(&mut self, ms: u64) {
+        for _ in 0..ms / 100 {
+            self.now.mono_ms += 100;
+            self.now.unix_ms += 100;
+            for n in 0..self.buses.len() {
+                if !self.dead.contains(&n) && !self.starved.contains(&n) {
+                    self.replicate(n);
+                    let now = self.time_of(n);
+                    self.buses[n].on_tick(now);
+                }
+            }
+            self.settle();
+            for n in 0..self.buses.len() {
+                self.ask_for_line(n);
+            }
+        }
+    }
+
+    pub fn set_lines(&mut self, n: usize, lines: &[u64]) {
+        self.secrets[n] = lines.to_vec();
+        self.buses[n].set_lines(lines.to_vec());
+    }
+
+    /// Whoever speaks of another line proves it by a secret that both know.
+    fn ask_for_line(&mut self, n: usize) {
+        let Some(node) = self.buses[n].other_line_at() else {
+            return;
+        };
+        let other = (0..self.buses.len()).find(|k| name(*k) == node);
+        let other = other.filter(|k| self.reachable(n, *k));
+        let theirs = other.map(|k| &self.secrets[k][..]).unwrap_or_default();
+        let is_proven = theirs.iter().any(|line| self.secrets[n].contains(line));
+        let line = theirs.first().copied().filter(|_| is_proven);
+        let ours = self.secrets[n][0];
+        self.buses[n].on_line_proven(ours, node, line);
+    }
+
+    /// A primary executes something; a replica takes what its primary has. The bus is told.
+    fn replicate(&mut self, n: usize) {
+        let now = self.now;
+        let Some(primary) = self.sources[n] else {
+            return self.buses[n].set_offset(self.offsets[n]);
+        };
+        let is_sent = self.reachable(n, primary) && self.sources[primary].is_none();
+        let is_linked = is_sent && !self.lagging.contains(&n);
+        if is_linked {
+            (self.offsets[n], self.heard[n]) = (self.offsets[primary], Some(now.mono_ms));
+        }
+        let silent_ms = self.heard[n].map(|at| now.mono_ms - at);
+        self.buses[n].set_linked(is_linked);
+        self.buses[n].set_replica_state(self.offsets[n], silent_ms, now);
+    }
+
+    /// A client writes to a node. False if it is no primary, or has its clients wait.
+    pub fn write(&mut self, n: usize) -> bool {
+        let takes = self.sources[n].is_none() && !self.paused.contains(&n);
+        self.offsets[n] += u64::from(takes);
+        takes
+    }
+
+    /// Carries everything out that has no time of its own to wait for.
+    pub fn settle(&mut self) {
+        for n in 0..self.buses.len() {
+            self.carry_out(n);
+        }
+        let mut unread = VecDeque::new();
+        while let Some((n, link, packet)) = self.packets.pop_front() {
+            if let Some((to, _)) = self.ends.get(&(n, link))
+                && self.starved.contains(to)
+            {
+                unread.push_back((n, link, packet));
+                continue;
+            }
+            if let Some((to, end)) = self.ends.get(&(n, link)).copied()
+                && self.reachable(n, to)
+            {
+                let now = self.time_of(to);
+                // A message from a node that is not known yet is dropped, and that is no fault.
+                let _ = self.buses[to].on_packet(end, &packet, now);
+                self.carry_out(to);
+            }
+        }
+        self.packets = unread;
+    }
+
+    fn carry_out(&mut self, n: usize) {
+        if self.dead.contains(&n) {
+            return;
+        }
+        let now = self.time_of(n);
+        while let Some(action) = self.buses[n].poll_action(now) {
+            if let Some(log) = &mut self.log {
+                log.push(format!("{n} {action:?}"));
+            }
+            match action {
+                Action::Connect { link, port, .. } => {
+                    let to = self.places[usize::from(port) - 17000];
+                    let now = self.now;
+                    if self.reachable(n, to) {
+                        let local = self.networks.get(&(n, to)).copied();
+                        let local = local.unwrap_or("127.0.0.1");
+                        let end = self.buses[to].on_accepted("127.0.0.1", local, now);
+                        self.ends.insert((n, link), (to, end));
+                        self.ends.insert((to, end), (n, link));
+                        self.buses[n].on_connected(link, "127.0.0.1", "127.0.0.1", now);
+                    } else if self.dead.contains(&to) {
+                        self.buses[n].on_disconnected(link, now);
+                    }
+                }
+                Action::Send { link, packet } => {
+                    self.note_vote(n, &packet);
+                    self.packets.push_back((n, link, packet));
+                }
+                Action::Close { link } => self.hang_up(n, link),
+                Action::Persist { text, sync } => {
+                    if sync {
+                        self.synced[n].clone_from(&text);
+                    }
+                    self.disks[n] = text;
+                }
+                Action::ViewChanged => {}
+                Action::FailoverRequested { replica } => self.failovers.push((n, replica)),
+                Action::Publish { message, .. } => self.published.push((n, message.to_vec())),
+                Action::SlotsLost { slots } => self.lost.push((n, slots)),
+                Action::FollowPrimary {
+                    port, is_foreign, ..
+                } => {
+                    self.sources[n] = Some(self.places[usize::from(port) - 7000]);
+                    if is_foreign {
+                        (self.offsets[n], self.heard[n]) = (0, None);
+                    }
+                }
+                Action::StopFollowing { drop_data } => {
+                    self.sources[n] = None;
+                    if drop_data {
+                        self.offsets[n] = 0;
+                    }
+                }
+                Action::PauseWrites { pause, .. } => {
+                    self.paused.insert(n);
+                    let (offset, now) = (self.offsets[n], self.now);
+                    self.buses[n].on_writes_paused(pause, offset, now);
+                }
+                Action::ResumeWrites => {
+                    self.paused.remove(&n);
+                }
+            }
+        }
+    }
+
+    /// Two primaries of one epoch would each have a majority if nodes voted twice in it, also after
+    /// a power failure.
+    fn note_vote(&mut self, n: usize, packet: &[u8]) {
+        if type_of(packet) != Some(MessageType::FailoverAuthAck) {
+            return;
+        }
+        let header = decode(packet).unwrap().header.unwrap();
+        let epoch = header.current_epoch;
+        assert!(self.votes.insert((n, epoch)), "{n} votes twice in {epoch}");
+        let last = NodesConf::parse(&self.synced[n]).unwrap().last_vote_epoch;
+        assert_eq!(last, epoch, "{n} may forget its vote");
+    }
+
+    fn hang_up(&mut self, n: usize, link: LinkId) {
+        if let Some((to, end)) = self.ends.remove(&(n, link)) {
+            self.ends.remove(&(to, end));
+            let now = self.now;
+            self.buses[to].on_disconnected(end, now);
+        }
+    }
+
+    /// The connections between two nodes lose everything from now on, and neither is told.
+    pub fn half_open(&mut self, a: usize, b: usize) {
+        let pair = [(a, b), (b, a)];
+        self.ends
+            .retain(|(from, _), (to, _)| !pair.contains(&(*from, *to)));
+    }
+
+    /// How many connections there are between two nodes that carry something.
+    pub fn links(&self, a: usize, b: usize) -> usize {
+        let ends = self.ends.iter();
+        ends.filter(|((from, _), (to, _))| (*from, *to) == (a, b))
+            .count()
+    }
+
+    pub fn kill(&mut self, n: usize) {
+        self.dead.insert(n);
+        let links: Vec<_> = self
+            .ends
+            .keys()
+            .filter(|(node, _)| *node == n)
+            .copied()
+            .collect();
+        for (node, link) in links {
+            self.hang_up(node, link);
+        }
+    }
+
+    /// Kills a node, and its disk has no more than was synced.
+    pub fn power_off(&mut self, n: usize) {
+        self.kill(n);
+        self.disks[n].clone_from(&self.synced[n]);
+    }
+
+    /// Gives two killed nodes each other's address.
+    pub fn swap(&mut self, a: usize, b: usize) {
+        let [of_a, of_b] = [a, b].map(|n| self.buses[n].config().clone());
+        let place = |cfg: &BusConfig| usize::from(cfg.port) - 7000;
+        self.places.swap(place(&of_a), place(&of_b));
+        let at = |own: &BusConfig, other: &BusConfig| BusConfig {
+            port: other.port,
+            bus_port: other.bus_port,
+            ..own.clone()
+        };
+        self.buses[a].reconfigure(at(&of_a, &of_b));
+        self.buses[b].reconfigure(at(&of_b, &of_a));
+    }
+
+    /// Starts a killed node again from what it has written.
+    pub fn restart(&mut self, n: usize) {
+        let conf = NodesConf::parse(&self.disks[n]).unwrap();
+        let cfg = self.buses[n].config().clone();
+        self.buses[n] = Bus::restore(cfg, &conf, self.now.mono_ms, self.now);
+        // What a node copies is in nobody's file but the bus's.
+        (self.sources[n], self.heard[n]) = (None, None);
+        self.paused.remove(&n);
+        self.dead.remove(&n);
+    }
+
+    /// Whom node `n` takes for the owner of a slot.
+    pub fn owner(&self, n: usize, slot: u16) -> Option<usize> {
+        let id = self.buses[n].slot_owner(slot)?;
+        (0..self.buses.len()).find(|other| name(*other) == id)
+    }
+
+    /// All living nodes agree on this owner.
+    pub fn agreed(&self, slot: u16, owner: usize) {
+        for n in (0..self.buses.len()).filter(|n| !self.dead.contains(n)) {
+            assert_eq!(
+                self.owner(n, slot),
+                Some(owner),
+                "node {n}:\n{}",
+                self.buses[n].describe_all(Reach::default(), self.now)
+            );
+        }
+    }
+}

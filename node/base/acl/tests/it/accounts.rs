@@ -1,0 +1,259 @@
+//! How users log in, where they come from, and what becomes of those who are logged in when users change.
+
+use crate::common::{Table, set, shown};
+use holdfast_acl::{
+    Context, Denied, Event, Log, PasswordHash, RuleError, UserId, Users, Why, is_name,
+};
+
+/// Which of the passwords `a`, `b` and the empty one let the user in.
+fn accepted(users: &Users) -> String {
+    let accepts = |password: &&str| users.authenticate(b"u", password.as_bytes()).is_some();
+    let known = ["a", "b", ""].into_iter().filter(accepts);
+    known.map(|word| format!("<{word}>")).collect()
+}
+
+#[test]
+fn each_rule_of_passwords_lets_in_and_keeps_out() {
+    let table = Table::new();
+    let hash = PasswordHash::of(b"a").to_hex();
+    for (rules, expect) in [
+        ("on", ""),
+        ("on >a", "<a>"),
+        ("on >a >b", "<a><b>"),
+        ("on >a >b <a", "<b>"),
+        ("on >a >a <a", ""),
+        ("on #HASH", "<a>"),
+        ("on >a !HASH >b", "<b>"),
+        ("on nopass", "<a><b><>"),
+        ("on nopass >a", "<a>"),
+        ("on >a nopass", "<a><b><>"),
+        ("on nopass resetpass", ""),
+        ("on >a resetpass", ""),
+        ("on >a resetpass >b", "<b>"),
+        ("on nopass off", ""),
+        ("on >a off", ""),
+        ("on >a off on", "<a>"),
+        ("on >a reset", ""),
+        ("on nopass reset on", ""),
+        ("on >a reset on", ""),
+        ("on > >a", "<a><>"),
+    ] {
+        let rules = rules.replace("HASH", &hash);
+        let mut users = Users::new(&table, false);
+        set(&mut users, &table, &rules).expect(&rules);
+        assert_eq!(accepted(&users), expect, "{rules}");
+        let (_, user) = users.find(b"u").expect("the user");
+        let is_open = user.is_enabled() && user.needs_no_password();
+        assert_eq!(is_open, expect == "<a><b><>", "{rules}");
+        // The same in steps, and from a file.
+        let mut steps = Users::new(&table, false);
+        for rule in rules.split(' ') {
+            set(&mut steps, &table, rule).expect(rule);
+        }
+        assert_eq!(accepted(&steps), expect, "{rules}, one by one");
+        let mut loaded = Users::new(&table, false);
+        let file = users.describe();
+        loaded.load(&table, "f", &file).expect("its own text");
+        assert_eq!(accepted(&loaded), expect, "{rules}, loaded");
+    }
+}
+
+#[test]
+fn the_password_of_the_configuration_is_the_default_users_only_one() {
+    let table = Table::new();
+    let mut users = Users::new(&table, false);
+    let lets_in = |users: &Users, password: &str| {
+        let user = users.authenticate(b"default", password.as_bytes());
+        user == Some(UserId::DEFAULT)
+    };
+    assert!(lets_in(&users, "any"));
+    for password in ["a", "b"] {
+        users.set_default_password(&table, password.as_bytes());
+        let accepted = ["a", "b", ""].map(|other| lets_in(&users, other));
+        assert_eq!(accepted, [password == "a", password == "b", false]);
+    }
+    users.set_default_password(&table, b"");
+    assert!(lets_in(&users, "any"));
+    assert!(users.default_user().is_unrestricted());
+}
+
+/// A file has spaces between its rules: what contains one would be read as something else.
+#[test]
+fn nothing_with_a_space_is_taken() {
+    let table = Table::new();
+    for space in [b' ', b'\t', b'\n', 0x0b, 0x0c, b'\r', 0] {
+        let name = [b'a', space, b'b'];
+        assert!(!is_name(&name));
+        let configured = Users::new(&table, false).configure(&table, &[&name, b"on"]);
+        assert!(configured.is_err(), "{space}");
+        for prefix in ["~", "%R~", "%W~", "&"] {
+            let mut users = Users::new(&table, false);
+            let rule = [prefix.as_bytes(), &name].concat();
+            let error = users.set(&table, b"u", &[&rule]).expect_err(prefix);
+            assert!(error.ends_with(b"Syntax error"), "{prefix} {space}");
+        }
+    }
+    assert!(is_name(b"a-b.c"));
+}
+
+#[test]
+fn a_configured_user_is_judged_word_by_word() {
+    let table = Table::new();
+    let mut users = Users::new(&table, false);
+    let configure = |users: &mut Users, line: &str| {
+        let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+        let configured = users.configure(&table, &words);
+        configured.map_err(|(text, word)| (text, String::from_utf8(word).expect("text")))
+    };
+    let wrong = |text: &str, word: &str| Err((text.to_string(), word.to_string()));
+    assert_eq!(
+        configure(&mut users, "u on nopass (+get ~b) +set ~a"),
+        Ok(())
+    );
+    assert_eq!(
+        shown(&users),
+        "on nopass ~a resetchannels -@all +set (~b resetchannels -@all +get)"
+    );
+    let twice = RuleError::DuplicateUser.text();
+    assert_eq!(configure(&mut users, "u off"), wrong(twice, "u"));
+    let syntax = RuleError::Syntax.text();
+    assert_eq!(configure(&mut users, "v on x"), wrong(syntax, "x"));
+    let open = "Unmatched parenthesis in acl selector";
+    assert_eq!(configure(&mut users, "v on (+get"), wrong(open, "(+get"));
+    assert!(users.find(b"v").is_none());
+    assert!(users.configure(&table, &[]).is_err());
+    // The default user is there already, and may be described all the same.
+    assert_eq!(configure(&mut users, "default on >a ~* +@all"), Ok(()));
+    assert_eq!(users.authenticate(b"default", b"b"), None);
+}
+
+/// `acl-pubsub-default` is for users and selectors that are made from then on, and for `reset`.
+#[test]
+fn new_users_have_the_channels_that_the_configuration_says() {
+    let table = Table::new();
+    let mut users = Users::new(&table, true);
+    let channels = |users: &mut Users, rules: &str| {
+        set(users, &table, rules).expect(rules);
+        shown(users)
+    };
+    assert_eq!(
+        channels(&mut users, "(+get)"),
+        "off &* -@all (&* -@all +get)"
+    );
+    users.set_all_channels(false);
+    assert_eq!(channels(&mut users, "on"), "on &* -@all (&* -@all +get)");
+    assert_eq!(channels(&mut users, "reset"), "off resetchannels -@all");
+}
+
+#[test]
+fn a_file_ends_the_connections_of_those_who_are_not_in_it() {
+    let table = Table::new();
+    let mut users = Users::new(&table, false);
+    for name in ["a", "b", "c"] {
+        let set = users.set(&table, name.as_bytes(), &[b"on", b"&x", b"&y"]);
+        set.expect("rules");
+    }
+    let id = |users: &Users, name: &[u8]| users.find(name).map(|(id, _)| id);
+    let before = [&b"a"[..], b"b", b"c"].map(|name| id(&users, name).expect("a user"));
+    let file = b"user a on &x &y\nuser b on &x\nuser d on\n";
+    let consequences = users.load(&table, "f", file).expect("a file");
+    assert_eq!(consequences.gone, [before[2]], "only c is gone");
+    let narrowed: Vec<_> = consequences.narrowed.iter().map(|n| n.user).collect();
+    assert_eq!(narrowed, [before[1]], "only b may listen to less");
+    assert!(consequences.narrowed[0].covers(b"x", false));
+    assert!(!consequences.narrowed[0].covers(b"y", false));
+    assert_eq!(
+        id(&users, b"a"),
+        Some(before[0]),
+        "who is logged in stays it"
+    );
+    assert_eq!(id(&users, b"b"), Some(before[1]));
+    assert_eq!(id(&users, b"c"), None);
+    // The default user is not in the file: it is as in the beginning.
+    assert!(users.default_user().is_unrestricted());
+    assert_eq!(users.authenticate(b"default", b""), Some(UserId::DEFAULT));
+}
+
+/// While nobody is restricted nothing is checked.
+#[test]
+fn one_restricted_user_is_enough_to_check_everybody() {
+    let table = Table::new();
+    let mut users = Users::new(&table, false);
+    assert!(users.is_plain());
+    set(&mut users, &table, "on nopass +@all ~* &*").expect("rules");
+    assert!(users.is_plain());
+    let (id, _) = users.find(b"u").expect("the user");
+    let may = |users: &Users, id| {
+        table.with_request(0, "get a", |request| users.check(id, request).is_ok())
+    };
+    for rule in ["-get", "-ping", "resetkeys", "resetchannels", "resetdbs"] {
+        let Ok(_) = set(&mut users, &table, rule) else {
+            // The engine does not know all commands.
+            continue;
+        };
+        assert!(!users.is_plain(), "{rule}");
+        set(&mut users, &table, "+@all ~* &* alldbs").expect("rules");
+        assert!(users.is_plain(), "after {rule}");
+    }
+    set(&mut users, &table, "-get").expect("rules");
+    assert!(!may(&users, id) && may(&users, UserId::DEFAULT));
+    assert_eq!(users.delete(b"u"), Some(id));
+    assert!(users.is_plain());
+    users.set(&table, b"other", &[b"on"]).expect("rules");
+    assert!(!may(&users, id), "whose user is gone may do nothing");
+}
+
+fn event(object: &str) -> Event {
+    Event {
+        why: Why::Command(Denied::Key),
+        context: Context::TopLevel,
+        object: object.as_bytes().into(),
+        user: b"u"[..].into(),
+        client: "id=1".into(),
+    }
+}
+
+#[test]
+fn the_log_has_what_is_alike_together_and_the_latest_first() {
+    let mut log = Log::default();
+    let shown = |log: &Log| {
+        let entries = log.entries().map(|e| {
+            let object = String::from_utf8_lossy(&e.event.object).into_owned();
+            (object, e.count, e.id, e.created_ms, e.updated_ms)
+        });
+        entries.collect::<Vec<_>>()
+    };
+    let entry = |object: &str, count, id, created, updated| {
+        (object.to_string(), count, id, created, updated)
+    };
+    log.add(event("a"), 1000, 5);
+    log.add(event("b"), 2000, 5);
+    log.add(event("a"), 61_000, 5);
+    let (a, b) = (entry("a", 2, 0, 1000, 61_000), entry("b", 1, 1, 2000, 2000));
+    assert_eq!(shown(&log), [a.clone(), b.clone()]);
+    // More than a minute later it is another one.
+    log.add(event("b"), 62_001, 5);
+    assert_eq!(shown(&log), [entry("b", 1, 2, 62_001, 62_001), a, b]);
+    let mut others = [event("b"), event("b"), event("b"), event("b")];
+    others[0].why = Why::Command(Denied::Command);
+    others[1].context = Context::Lua;
+    others[2].user = b"v"[..].into();
+    others[3].client = "id=2".into();
+    for other in others {
+        log.add(other, 62_001, 50);
+    }
+    let counts: Vec<u64> = log.entries().map(|e| e.count).collect();
+    assert_eq!(
+        counts,
+        [2, 1, 1, 1, 2, 1],
+        "another client makes no difference"
+    );
+    log.add(event("c"), 62_001, 3);
+    assert_eq!(log.entries().len(), 3);
+    log.clear();
+    assert_eq!(log.entries().len(), 0);
+    log.add(event("c"), 62_001, 0);
+    assert_eq!(log.entries().len(), 0);
+    log.add(event("c"), 62_001, 5);
+    assert_eq!(log.entries().next().map(|e| e.id), Some(7));
+}

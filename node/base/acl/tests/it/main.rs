@@ -1,0 +1,6 @@
+//! Integration tests of users and permissions.
+
+mod accounts;
+mod common;
+mod permissions;
+mod rules;

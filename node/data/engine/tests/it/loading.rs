@@ -1,0 +1,272 @@
+//! Keys that are put in many at a time are what the same keys put in one by one are.
+
+use holdfast_engine::types::list_value::End;
+use holdfast_engine::types::{HashValue, ListValue};
+use holdfast_engine::{
+    AccessNote, BadPayload, Engine, EngineConfig, LoadBatch, LoadError, LoadHead, LoadMode, Rng,
+    StrValue, Type, Value, ValueCodec, ValueRef, key_slot,
+};
+
+const NOW_MS: u64 = 1_700_000_000_000;
+const MODE: LoadMode = LoadMode {
+    now_ms: NOW_MS,
+    keeps_expired: false,
+    merge: false,
+};
+
+fn engine(cluster: bool) -> Engine {
+    let config = EngineConfig {
+        cluster,
+        ..EngineConfig::default()
+    };
+    Engine::new(config, Box::new(holdfast_fixtures::StringCodec))
+}
+
+fn value(rng: &mut Rng) -> Value {
+    let limits = Default::default();
+    let text = |n: usize| (0..n).map(|i| b'a' + i as u8 % 26).collect::<Vec<_>>();
+    match rng.below(6) {
+        0 => Value::Str(StrValue::new(rng.next_u64().to_string().as_bytes())),
+        1 => Value::Str(StrValue::new(
+            (rng.next_u64() as i32).to_string().as_bytes(),
+        )),
+        2 => Value::Str(StrValue::new(&text(rng.index(60)))),
+        3 => Value::Str(StrValue::new(&text(rng.index(3000)))),
+        4 => {
+            let mut list = ListValue::new();
+            list.push(End::Right, &text(1 + rng.index(9)), &limits);
+            Value::List(list)
+        }
+        _ => {
+            let mut hash = HashValue::new();
+            hash.set(b"f", b"v", &limits);
+            Value::Hash(hash)
+        }
+    }
+}
+
+#[test]
+fn batches_and_single_keys_come_to_the_same() {
+    for (seed, cluster) in (0..8).flat_map(|s| [(s, false), (s, true)]) {
+        let mut rng = Rng::new(seed);
+        let (mut many, mut one) = (engine(cluster), engine(cluster));
+        let count = [10, 700, 5000][rng.index(3)];
+        let expected = count / 4 * rng.index(9);
+        while many.load_reserve(3, None, expected) {}
+        let mut batch = LoadBatch::new(many.placer());
+        let mut loaded = 0;
+        for n in 0..count {
+            let mut key = format!("key:{n}").into_bytes();
+            key.resize(key.len() + [0, 0, 0, 300, 6000][rng.index(5)], b'-');
+            let expire_at_ms = match rng.below(4) {
+                0 => Some(NOW_MS + rng.below(1000)),
+                1 => Some(NOW_MS - 1 - rng.below(1000)),
+                _ => None,
+            };
+            let value = value(&mut rng);
+            if expire_at_ms.is_none_or(|at| at >= NOW_MS) {
+                one.load_key(3, &key, expire_at_ms, value.clone());
+            }
+            let head = LoadHead {
+                db: 3,
+                key: &key,
+                expire_at_ms,
+                access: None,
+            };
+            match value {
+                Value::Str(text) if rng.below(2) == 0 => {
+                    batch.push_str(&head, &text.as_ref().text());
+                }
+                value => batch.push(&head, value),
+            }
+            if rng.below(50) == 0 {
+                loaded += many.load(&mut batch, MODE).expect("all are new").loaded;
+                assert!(batch.is_empty());
+            }
+        }
+        loaded += many.load(&mut batch, MODE).expect("all are new").loaded;
+        while many.load_settle() {}
+        assert_eq!(loaded, one.dbsize(3) as u64);
+        assert_eq!(many.dbsize(3), one.dbsize(3));
+        assert_eq!(many.expiries_len(3), one.expiries_len(3));
+        assert_eq!(many.digest(), one.digest());
+        // They expire as others do.
+        let fx = &mut holdfast_engine::Effects::new();
+        while many.active_expire_step(NOW_MS + 500, 100, fx) {}
+        while one.active_expire_step(NOW_MS + 500, 100, fx) {}
+        assert!(many.dbsize(3) < loaded as usize || count < 100);
+        assert_eq!(many.digest(), one.digest());
+    }
+}
+
+/// The primary says when a key goes, and how many databases there are.
+#[test]
+fn what_others_are_to_have_is_shown_whole() {
+    let mut engine = engine(true);
+    let mut batch = LoadBatch::new(engine.placer());
+    for (db, key, expire_at_ms) in [(0, b"a", None), (40, b"b", Some(NOW_MS - 1))] {
+        let head = LoadHead {
+            db,
+            key,
+            expire_at_ms,
+            access: None,
+        };
+        batch.push_str(&head, b"12");
+    }
+    let mut shown = Vec::new();
+    let loaded = engine.load_shown(&mut batch, |db, key, expire_at_ms, value| {
+        let text = match value {
+            ValueRef::Str(text) => text.text().to_vec(),
+            _ => Vec::new(),
+        };
+        shown.push((db, key.to_vec(), expire_at_ms, text));
+        db == 0
+    });
+    assert_eq!(loaded, Ok(1));
+    let expected = [
+        (0, b"a".to_vec(), None, b"12".to_vec()),
+        (40, b"b".to_vec(), Some(NOW_MS - 1), b"12".to_vec()),
+    ];
+    assert_eq!(shown, expected);
+    assert_eq!((engine.dbsize(0), engine.dbsize(40)), (1, 0));
+}
+
+#[test]
+fn what_is_there_already_is_an_error_or_replaced() {
+    let mut engine = engine(false);
+    let mut batch = LoadBatch::new(engine.placer());
+    let head = |key| LoadHead {
+        db: 0,
+        key,
+        expire_at_ms: None,
+        access: Some(AccessNote::IdleSeconds(77)),
+    };
+    batch.push_str(&head(b"a"), b"1");
+    batch.push_str(&head(b"b"), b"2");
+    assert_eq!(engine.load(&mut batch, MODE).map(|c| c.loaded), Ok(2));
+    assert_eq!(
+        engine.access_note(0, b"a", NOW_MS),
+        Some(AccessNote::IdleSeconds(77))
+    );
+    batch.push_str(&head(b"c"), b"3");
+    batch.push_str(&head(b"b"), b"4");
+    batch.push_str(&head(b"d"), b"5");
+    assert_eq!(
+        engine.load(&mut batch, MODE),
+        Err(LoadError::Duplicate {
+            db: 0,
+            key: b"b".to_vec()
+        })
+    );
+    assert_eq!(engine.dbsize(0), 3);
+    batch.push_str(&head(b"b"), b"a longer one");
+    let merge = LoadMode {
+        merge: true,
+        ..MODE
+    };
+    assert_eq!(engine.load(&mut batch, merge).map(|c| c.loaded), Ok(1));
+    assert_eq!(engine.dbsize(0), 3);
+    // The node that has written the file may have more databases than this one.
+    for (db, result) in [(16, Ok(1)), (1 << 16, Err(LoadError::Database(1 << 16)))] {
+        let head = LoadHead { db, ..head(b"x") };
+        batch.push_str(&head, b"");
+        let loaded = engine.load(&mut batch, MODE);
+        assert_eq!(loaded.map(|counts| counts.loaded), result);
+    }
+    assert_eq!(engine.dbsize(16), 1);
+}
+
+/// Others that go on where this node has stopped still have that, and are told what goes.
+#[test]
+fn what_has_expired_is_named_and_left_out() {
+    let mut engine = engine(true);
+    let mut batch = LoadBatch::new(engine.placer());
+    let limits = Default::default();
+    for (key, expire_at_ms, fields) in [
+        ("gone", Some(NOW_MS - 1), 2),
+        ("now", Some(NOW_MS), 2),
+        ("stays", None, 2),
+        ("empty", None, 1),
+    ] {
+        let mut hash = HashValue::new();
+        for field in ["f", "g"].iter().take(fields) {
+            hash.set(field.as_bytes(), b"v", &limits);
+        }
+        hash.set_expiry(b"f", NOW_MS - 1);
+        let head = LoadHead {
+            db: 3,
+            key: key.as_bytes(),
+            expire_at_ms,
+            access: None,
+        };
+        batch.push(&head, Value::Hash(hash));
+    }
+    let keys: Vec<_> = batch.expired(NOW_MS).collect();
+    assert_eq!(keys, [(3, &b"gone"[..])]);
+    let fields = batch.expired_fields(NOW_MS);
+    let fields: Vec<_> = fields
+        .map(|(_, key, names)| (key, names.concat()))
+        .collect();
+    let expected = ["now", "stays", "empty"].map(|key| (key.as_bytes(), b"f".to_vec()));
+    assert_eq!(fields, expected);
+    let counts = engine.load(&mut batch, MODE).expect("all are new");
+    let counts = (counts.loaded, counts.expired, counts.hashes_expired);
+    assert_eq!((counts, engine.dbsize(3)), ((2, 1, 1), 2));
+}
+
+/// Takes names of keys, separated by spaces. All have the same value, and have expired.
+struct NamesCodec;
+
+impl ValueCodec for NamesCodec {
+    fn dump(&self, _: ValueRef<'_>) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn load(&self, _: &[u8]) -> Result<Value, BadPayload> {
+        Err(BadPayload::VersionOrChecksum)
+    }
+
+    fn load_keys(&self, db: u32, chunk: &[u8], batch: &mut LoadBatch) -> Result<(), BadPayload> {
+        for key in chunk.split(|byte| *byte == b' ') {
+            let head = LoadHead {
+                db,
+                key,
+                expire_at_ms: Some(1),
+                access: None,
+            };
+            batch.push_str(&head, b"new");
+        }
+        Ok(())
+    }
+}
+
+/// The node that a slot comes from says which keys it has, and when they go.
+#[test]
+fn keys_of_another_node_are_put_in_if_all_are_of_slots_that_come() {
+    let config = EngineConfig {
+        cluster: true,
+        ..EngineConfig::default()
+    };
+    let mut engine = Engine::new(config, Box::new(NamesCodec));
+    let old = Value::Str(StrValue::new(b"old"));
+    engine.load_key(0, b"{a}1", None, old);
+    let before = engine.digest();
+    let judge = |slot: u16, _: Type| match slot == key_slot(b"{a}") {
+        true => Ok(()),
+        false => Err("another slot".to_owned()),
+    };
+    let refused = engine.load_chunk(0, b"{a}1 {a}2 {b}1", NOW_MS, judge, None);
+    assert!(refused.is_err());
+    assert_eq!(engine.digest(), before);
+
+    let mut shown = Vec::new();
+    let mut show = |key: &[u8], expire_at_ms: Option<u64>, _: ValueRef<'_>| {
+        shown.push((key.to_vec(), expire_at_ms));
+    };
+    let loaded = engine.load_chunk(0, b"{a}1 {a}2", NOW_MS, judge, Some(&mut show));
+    assert_eq!((loaded, engine.dbsize(0)), (Ok(2), 2));
+    let names = [b"{a}1", b"{a}2"];
+    assert_eq!(shown, names.map(|name| (name.to_vec(), Some(1))));
+    let [replaced, new] = names.map(|name| engine.digest_value(0, name));
+    assert_eq!(replaced, new);
+}

@@ -1,0 +1,19 @@
+//! Integration tests of the engine, with all module types linked in.
+
+mod accesses;
+mod bits_against_valkey;
+mod changes;
+mod cluster_scan;
+mod determinism;
+mod eviction;
+mod fuzz_commands;
+mod keys;
+mod loading;
+mod notices;
+mod shared_cursors;
+mod shared_strings;
+mod snapshots;
+mod strings_against_valkey;
+mod strings_and_keys;
+mod types_against_valkey;
+mod types_effects;

@@ -1,0 +1,12 @@
+//! Integration tests of the RDB format.
+
+mod attributes;
+mod common;
+mod corrupt_streams;
+mod hash_fields;
+mod models;
+mod old_forms;
+mod pieces;
+mod round_trip;
+mod streams_against_valkey;
+mod valkey_files;

@@ -1,0 +1,4 @@
+//! Integration tests of the script runtime.
+
+mod any_script;
+mod scripts;

@@ -1,0 +1,167 @@
+//! Documents as the values of keys.
+
+use holdfast_engine::Mode;
+use holdfast_fixtures::Node;
+use holdfast_json_commands as _;
+use holdfast_rdb::DumpCodec;
+use holdfast_resp::reply::{self, Reply};
+
+fn node() -> Node {
+    let mut node = Node::new(false, 1);
+    node.engine.set_codec(Box::new(DumpCodec::default()));
+    node
+}
+
+#[test]
+fn commands_on_keys() {
+    node().script(
+        r#"SET s v => OK
+        JSON.SET d . '{"a":[1,2.50],"b":null}' => OK
+        JSON.GET d => "{\"a\":[1,2.50],\"b\":null}"
+        JSON.GET none => nil
+        JSON.NUMINCRBY d .a[0] 2 => "3"
+        JSON.ARRAPPEND d $.a 4 => [3]
+        JSON.TYPE d => object
+        JSON.SET s . 1 => (error) WRONGTYPE Not a JSON document key
+        GET d => (error) WRONGTYPE Operation against a key holding the wrong kind of value
+        JSON.GET d indent => (error) SYNTAXERR Command syntax error
+        JSON.TYPE d . more => (error) ERR wrong number of arguments for 'json.type' command
+        TYPE d => ReJSON-RL
+        COPY d e => 1
+        JSON.DEL d .a => 1
+        JSON.MGET d e none .a[0] => [nil "3" nil]
+        JSON.MSET d . 1 e .b 2 => OK
+        JSON.MSET d . 2 new .b 2 => (error) SYNTAXERR Command syntax error
+        JSON.GET d => "1"
+        JSON.GET e .b => "2"
+        JSON.DEBUG DEPTH e => 2
+        JSON.DEL d => 1
+        EXISTS d => 0"#,
+    );
+}
+
+/// Copies get the results, at places that need no search.
+#[test]
+fn effects_are_results() {
+    let mut node = node();
+    node.script(
+        r#"JSON.SET d . '[1,{"x":5}]' => OK
+        JSON.NUMINCRBY d $..x 2 => "[7]"
+        JSON.DEL d $..nothing => 0
+        JSON.DEL d => 1"#,
+    );
+    let effects = [
+        "SELECT 0",
+        r#"Json.SET d . [1,{"x":5}]"#,
+        "Json.SET d $[1]['x'] 7",
+        "Json.DEL d",
+    ];
+    assert_eq!(node.effects(), effects);
+}
+
+/// A client of another server may write names as effects have them.
+#[test]
+fn commands_of_others_are_no_effects() {
+    let mut node = node();
+    node.mode = Mode::Apply;
+    node.script(
+        r#"Json.SET d $ '{"b":[1,2]}' => OK
+        Json.SET d .a 1 => OK
+        Json.NUMINCRBY d .a 1 => "2"
+        Json.ARRTRIM d .b -1 -1 => 0
+        JSON.GET d => "{\"b\":[],\"a\":2}"
+        Json.DEL d $ => 1
+        EXISTS d => 0"#,
+    );
+}
+
+/// A new document is a new key for valkey-json. RedisJSON keeps the time to live.
+#[test]
+fn a_new_document_has_no_time_to_live() {
+    let mut node = node();
+    node.script(
+        "JSON.SET d . 1 => OK
+        EXPIRE d 100 => 1
+        JSON.SET d . 2 => OK
+        TTL d => -1
+        EXPIRE d 100 => 1
+        JSON.MSET d $ 3 => OK
+        TTL d => -1
+        EXPIRE d 100 => 1",
+    );
+    assert!(node.effects().contains(&"PERSIST d".to_owned()));
+    node.script(
+        "JSON.NUMINCRBY d $ 3 => \"[6]\"
+        TTL d => 100",
+    );
+    let effects = node.effects();
+    assert!(
+        effects.iter().any(|it| it.starts_with("PEXPIREAT d ")),
+        "{effects:?}"
+    );
+    node.engine.config_mut().names_redis = true;
+    node.script(
+        "JSON.SET d $ 2 => OK
+        TTL d => 100",
+    );
+}
+
+/// Arguments matter more than the key's type.
+#[test]
+fn arguments_are_read_before_the_key() {
+    node().script(
+        "SET s v => OK
+        JSON.ARRTRIM s . x 1 => (error) WRONGTYPE Value is not an integer
+        JSON.NUMINCRBY s . x => (error) WRONGTYPE Value is not a number
+        JSON.SET s . 1 maybe => (error) SYNTAXERR Command syntax error
+        JSON.GET s indent => (error) SYNTAXERR Command syntax error
+        JSON.GET s => (error) WRONGTYPE Not a JSON document key",
+    );
+}
+
+/// What another node has taken is not asked again.
+#[test]
+fn the_configuration_has_limits_and_the_choice_between_the_modules() {
+    let mut node = node();
+    let config = node.engine.config_mut();
+    (config.json_depth_max, config.json_bytes_max) = (1, 100);
+    let long = format!("JSON.SET d . [1{}]", ",1".repeat(200));
+    node.script(
+        "SET s v => OK
+        JSON.SET d . [1] => OK
+        JSON.SET d . [[1]] => (error) LIMIT Document path nesting limit is exceeded
+        JSON.SET s . 1 => (error) WRONGTYPE Not a JSON document key",
+    );
+    let too_long = "(error) LIMIT Document size limit is exceeded";
+    assert_eq!(node.run(&long), too_long);
+    node.mode = Mode::Apply;
+    assert_eq!(node.run(&long), "OK");
+    assert_eq!(node.run("JSON.SET d . [[1]]"), "OK");
+    node.mode = Mode::Primary;
+    node.engine.config_mut().names_redis = true;
+    node.script("JSON.SET s . 1 => (error) ERR Existing key has wrong Redis type");
+}
+
+#[test]
+fn large_documents_are_saved_and_freed_in_steps() {
+    let mut node = node();
+    let items: Vec<_> = (0..50_000).map(|at| format!("{{\"id\":{at}}}")).collect();
+    let text = format!("[{}]", items.join(","));
+    node.raw(&[b"JSON.SET", b"d", b".", text.as_bytes()]);
+    let raw = node.raw(&[b"DUMP", b"d"]);
+    let Ok(Some((Reply::Bulk(payload), _))) = reply::parse(&raw) else {
+        panic!("DUMP has failed");
+    };
+    assert_eq!(node.raw(&[b"RESTORE", b"e", b"0", &payload]), b"+OK\r\n");
+    assert!(
+        node.raw(&[b"JSON.GET", b"e"])
+            .ends_with(format!("{text}\r\n").as_bytes())
+    );
+    assert_eq!(node.run("DEL d e"), "2");
+    let mut steps = 0;
+    while node.engine.pending_free() > 0 {
+        node.engine.free_step(10);
+        steps += 1;
+    }
+    assert!(steps > 10, "{steps}");
+}

@@ -1,0 +1,6 @@
+//! Integration tests of JSON documents.
+
+mod commands;
+mod documents;
+mod files;
+mod random;

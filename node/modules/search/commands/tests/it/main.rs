@@ -1,0 +1,5 @@
+//! Integration tests of the search commands.
+
+mod life;
+mod options;
+mod queries;

@@ -1,0 +1,232 @@
+//! Search beside Redis Stack: memory of indexes, and processor time of writes and queries.
+//!
+//! `HOLDFAST_REDIS_STACK=/opt/redis-stack VECTORS=words.fvecs cargo bench -p holdfast-server --bench search`
+//!
+//! That is the folder of a Redis Stack, with `bin` and `lib`. `node/modules/vector/benches/peers.py words FILE` writes the vectors.
+//! Without `VECTORS` they are generated. `PART` chooses `text` or `vectors`. `DOCUMENTS` (100,000 of text, 50,000 vectors)
+//! is the size of the index, and `ROUNDS` (3) how often each query is measured. `GET` is timed for `SECONDS` (3).
+
+use holdfast_benchmarks as support;
+mod text;
+mod vectors;
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use support::chart::{self, Series};
+use support::harness::client::{encode, words};
+use support::harness::{Client, Cluster};
+use support::pipe::Pipe;
+use support::{generator, is_wanted, ms, percentile, process, setting, until};
+
+type Command = Vec<Vec<u8>>;
+
+/// A command whose arguments have `|` between them.
+fn command(line: &str) -> Command {
+    line.split('|').map(Vec::from).collect()
+}
+
+fn borrowed(command: &Command) -> Vec<&[u8]> {
+    command.iter().map(Vec::as_slice).collect()
+}
+
+struct Server {
+    name: &'static str,
+    port: u16,
+    pid: u32,
+}
+
+/// Holdfast, and Redis Stack if it is there.
+fn start(cluster: &mut Cluster) -> Vec<Server> {
+    let stack = std::env::var_os("HOLDFAST_REDIS_STACK");
+    let stack = stack.map_or_else(|| "/opt/redis-stack".into(), PathBuf::from);
+    let module = stack.join("lib/redisearch.so");
+    let ours = support::harness::cluster::server_program();
+    let mut programs = vec![("Holdfast", ours, None)];
+    if module.is_file() {
+        // Without these it would cut answers short.
+        let load = format!(
+            "loadmodule {} TIMEOUT 0 MAXPREFIXEXPANSIONS 100000",
+            module.display()
+        );
+        programs.push(("Redis Stack", stack.join("bin/redis-server"), Some(load)));
+    } else {
+        println!("Redis Stack is left out: there is no {}", module.display());
+    }
+    let start = |(name, program, load): (_, _, Option<String>)| {
+        let mut lines = support::STANDALONE.to_vec();
+        lines.extend(load.as_deref());
+        let node = cluster.add_program(program, &lines, false);
+        cluster.start(node);
+        let (port, pid) = (cluster.port(node), cluster.pid(node));
+        Server { name, port, pid }
+    };
+    programs.into_iter().map(start).collect()
+}
+
+impl Server {
+    fn client(&self) -> Client {
+        let patience = Duration::from_secs(120);
+        Client::connect_within(self.port, patience).expect("a client")
+    }
+
+    /// Sends commands 16 at a time, and returns the processor time of the server.
+    fn send(&self, commands: impl Iterator<Item = Command>) -> Duration {
+        let mut pipe = Pipe::connect(self.port);
+        let before = process::cpu_time(self.pid);
+        for command in commands {
+            pipe.push(&borrowed(&command));
+            if pipe.waiting == 16 {
+                pipe.send();
+                pipe.settle();
+            }
+        }
+        pipe.send();
+        pipe.settle();
+        process::cpu_time(self.pid) - before
+    }
+
+    /// Microseconds of processor time for one of these queries, which are sent in turn.
+    fn time(&self, queries: &[Command]) -> f64 {
+        /// Less would be lost in the kernel's clock of processor time.
+        const SHORTEST: Duration = Duration::from_millis(300);
+        let round = |_| {
+            let (mut time, mut count) = (Duration::ZERO, 0);
+            let before = process::cpu_time(self.pid);
+            while time < SHORTEST {
+                self.send(queries.iter().cloned());
+                count += queries.len();
+                time = process::cpu_time(self.pid) - before;
+            }
+            time.as_secs_f64() * 1e6 / count as f64
+        };
+        let mut times: Vec<f64> = (0..setting("ROUNDS", 3)).map(round).collect();
+        times.sort_by(f64::total_cmp);
+        percentile(&times, 50.0)
+    }
+
+    /// Indexes nine tenths of the documents as old keys, and the rest as they are written.
+    /// Returns resident bytes of the index and microseconds, all for one document.
+    fn fill(&self, create: &str, count: usize, document: &dyn Fn(usize) -> Command) -> [f64; 3] {
+        let old = count / 10 * 9;
+        self.send((0..old).map(document));
+        let (bytes, time) = (
+            process::resident_bytes(self.pid),
+            process::cpu_time(self.pid),
+        );
+        let mut client = self.client();
+        client.ok(create);
+        until(|| words(&client.run("FT.INFO index")).contains(" indexing 0 "));
+        let built = process::cpu_time(self.pid) - time;
+        let bytes = process::resident_bytes(self.pid).saturating_sub(bytes);
+        // The query has all writes indexed.
+        let query = command("FT.SEARCH|index|nothing|LIMIT|0|0");
+        let written = self.send((old..count).map(document).chain([query]));
+        [
+            bytes as f64 / old as f64,
+            built.as_secs_f64() * 1e6 / old as f64,
+            written.as_secs_f64() * 1e6 / (count - old) as f64,
+        ]
+    }
+
+    /// The p99 of `GET` while 1,000 of these queries run a second.
+    fn p99_beside(&self, clients: usize, queries: &[Command]) -> Duration {
+        let is_done = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                let (mut pipe, mut due) = (Pipe::connect(self.port), Instant::now());
+                let runs = |_: &&Command| !is_done.load(Ordering::Relaxed);
+                for query in queries.iter().cycle().take_while(runs) {
+                    pipe.push(&borrowed(query));
+                    pipe.send();
+                    pipe.settle();
+                    due += Duration::from_millis(1);
+                    std::thread::sleep(due.saturating_duration_since(Instant::now()));
+                }
+            });
+            let figures = generator::run(&generator::Spec {
+                port: self.port,
+                connections: clients,
+                warm_up: Duration::from_millis(200),
+                duration: Duration::from_secs(setting("SECONDS", 3)),
+                request: &|out, _| encode(out, &[b"GET", b"other"]),
+                replies: 1,
+            });
+            is_done.store(true, Ordering::Relaxed);
+            percentile(&figures.latencies, 99.0)
+        })
+    }
+}
+
+/// Prints a figure for each server, and ours by the other one.
+fn row(name: &str, figures: &[f64], unit: &str) {
+    print!("  {name:<44}");
+    for figure in figures {
+        print!("{:>14}", format!("{figure:.1} {unit}"));
+    }
+    match figures {
+        [ours, theirs] => println!("{:>8.2}", ours / theirs),
+        _ => println!(),
+    }
+}
+
+/// Fills all servers, and prints what that has taken.
+fn fill(servers: &[Server], create: &str, count: usize, document: &dyn Fn(usize) -> Command) {
+    print!("  {:<44}", "");
+    servers.iter().for_each(|it| print!("{:>14}", it.name));
+    println!("{:>8}", "ratio");
+    let figures: Vec<_> = (servers.iter())
+        .map(|server| server.fill(create, count, document))
+        .collect();
+    let rows = [
+        ("memory of the index, a document", "B"),
+        ("indexing an old key", "us"),
+        ("HSET of a new key", "us"),
+    ];
+    for (at, (name, unit)) in rows.into_iter().enumerate() {
+        let column: Vec<f64> = figures.iter().map(|it| it[at]).collect();
+        row(name, &column, unit);
+    }
+}
+
+/// Prints how much queries delay other clients. Each server has its own queries.
+fn delays(servers: &[Server], queries: &[Vec<Command>]) {
+    for (server, queries) in servers.iter().zip(queries) {
+        for clients in [1, 50] {
+            let alone = server.p99_beside(clients, &[]);
+            let beside = server.p99_beside(clients, queries);
+            println!(
+                "  {}, p99 of GET, {clients} clients: {}; beside 1,000 queries a second {} ({:.1} x)",
+                server.name,
+                ms(alone),
+                ms(beside),
+                beside.as_secs_f64() / alone.as_secs_f64()
+            );
+        }
+    }
+}
+
+/// Draws microseconds for a query as queries a second.
+fn draw(name: &str, title: &str, servers: &[Server], rows: &[(String, Vec<f64>)]) {
+    let groups: Vec<String> = rows.iter().map(|(name, _)| name.clone()).collect();
+    let series = |(at, server): (usize, &Server)| Series {
+        name: server.name.into(),
+        values: rows.iter().map(|(_, times)| 1e6 / times[at]).collect(),
+    };
+    let series: Vec<Series> = servers.iter().enumerate().map(series).collect();
+    let file = chart::bars(name, title, "queries/s", &groups, &series);
+    println!("  chart: {}", file.display());
+}
+
+fn main() {
+    for (name, part) in [
+        ("text", text::compare as fn(&[Server])),
+        ("vectors", vectors::compare),
+    ] {
+        if is_wanted(name) {
+            let mut cluster = Cluster::in_dir(&support::output_dir());
+            part(&start(&mut cluster));
+        }
+    }
+}

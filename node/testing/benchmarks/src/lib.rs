@@ -1,0 +1,107 @@
+//! What the benchmarks share: the harness of the tests, a load generator, figures and charts.
+
+pub mod beside;
+pub mod chart;
+pub mod data_sets;
+pub mod durable;
+pub mod failover;
+pub mod figures;
+pub mod generator;
+pub mod loads;
+pub mod pipe;
+pub mod process;
+pub mod snapshot;
+
+pub use holdfast_testkit::harness;
+pub use holdfast_testkit::tools::valkey_server;
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// Directives of a standalone server without persistence.
+pub const STANDALONE: [&str; 3] = ["cluster-enabled no", "save \"\"", "appendonly no"];
+
+/// Where charts, and the nodes' folders while they run, are put: on the disk of the workspace, since a
+/// temporary folder may be in memory.
+pub fn output_dir() -> PathBuf {
+    let dir = holdfast_testkit::tools::workspace().join("target/bench");
+    std::fs::create_dir_all(&dir).expect("a folder for the output");
+    dir.canonicalize().expect("just made")
+}
+
+/// The servers that are compared, ours first.
+pub fn programs() -> [PathBuf; 2] {
+    [harness::cluster::server_program(), valkey_server()]
+}
+
+/// Whether a part of a benchmark is to run: `PART` names it, among others with commas, or is not
+/// set.
+pub fn is_wanted(name: &str) -> bool {
+    let parts = std::env::var("PART").unwrap_or_default();
+    parts.is_empty() || parts.split(',').any(|part| part == name)
+}
+
+/// The program's own words about its version.
+pub fn version(program: &Path) -> String {
+    let output = std::process::Command::new(program)
+        .arg("--version")
+        .output();
+    match output {
+        Ok(output) => String::from_utf8_lossy(&output.stdout).trim().to_owned(),
+        Err(error) => {
+            eprintln!(
+                "{} cannot be run: {error}; HOLDFAST_VALKEY and HOLDFAST_REDIS name the servers to compare with",
+                program.display()
+            );
+            std::process::exit(1);
+        }
+    }
+}
+
+/// A number from the environment, for runs that are shorter or longer than the default.
+pub fn setting(name: &str, default: u64) -> u64 {
+    match std::env::var(name) {
+        Ok(text) => text
+            .parse()
+            .unwrap_or_else(|_| panic!("{name} is not a number: {text}")),
+        Err(_) => default,
+    }
+}
+
+/// Says what a benchmark is doing, where that takes a while.
+pub fn progress(what: &str) {
+    eprintln!("  {what} ...");
+}
+
+/// Asks every 20 ms whether something is done.
+///
+/// # Panics
+/// If it is not within 15 minutes.
+pub fn until(mut is_done: impl FnMut() -> bool) {
+    let begin = Instant::now();
+    while !is_done() {
+        assert!(begin.elapsed() < Duration::from_secs(900), "no end");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// The value below which `percent` of the sorted values lie.
+pub fn percentile<T: Copy + Default>(sorted: &[T], percent: f64) -> T {
+    let last = sorted.len().saturating_sub(1);
+    let index = (last as f64 * percent / 100.0).round() as usize;
+    sorted.get(index).copied().unwrap_or_default()
+}
+
+/// The element with the median `key`. Of two middle elements, this is the greater.
+///
+/// # Panics
+/// If there is no element.
+pub fn median_by<T>(mut samples: Vec<T>, key: impl Fn(&T) -> f64) -> T {
+    samples.sort_by(|a, b| key(a).total_cmp(&key(b)));
+    samples.swap_remove(samples.len() / 2)
+}
+
+/// Milliseconds with two digits.
+pub fn ms(duration: Duration) -> String {
+    format!("{:.2} ms", duration.as_secs_f64() * 1000.0)
+}

@@ -1,0 +1,179 @@
+//! A real `valkey-server` beside the engine; [`tools::valkey_server`] says which.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use crate::notation::{show, words};
+use crate::{ports, tools};
+use holdfast_resp::reply::{self, Reply};
+use holdfast_resp::write;
+
+/// A server, ended when dropped.
+pub struct Valkey {
+    child: Child,
+    port: u16,
+    /// Its own: it would load the file of another one that is being written.
+    dir: PathBuf,
+    pub link: Link,
+}
+
+impl Drop for Valkey {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        let _ = std::fs::remove_dir_all(&self.dir);
+    }
+}
+
+impl Valkey {
+    /// Starts one with these options, which win over ours; it saves nothing by itself and knows
+    /// `DEBUG`. Where there is none of version 9.1 or newer, it says that the test is skipped.
+    pub fn start(options: &[(&str, &str)]) -> Option<Valkey> {
+        let binary = tools::valkey_server();
+        let port = ports::free_port(&[]);
+        let number = port.to_string();
+        let name = format!("valkey-{}-{port}", std::process::id());
+        let folder = std::env::temp_dir().join(name);
+        std::fs::create_dir_all(&folder).expect("a folder");
+        let dir = folder.to_string_lossy();
+        let ours = [
+            ("port", &*number),
+            ("bind", "127.0.0.1"),
+            ("save", ""),
+            ("enable-debug-command", "yes"),
+            ("dir", &dir),
+        ];
+        let child = Command::new(binary)
+            .args(
+                ours.iter()
+                    .chain(options)
+                    .flat_map(|(name, value)| [format!("--{name}"), value.to_string()]),
+            )
+            .stdout(Stdio::null())
+            .spawn();
+        let Ok(child) = child else {
+            tools::skipped("a comparison", "there is no valkey-server");
+            return None;
+        };
+        let mut child = child;
+        for _ in 0..200 {
+            if let Some(link) = Link::to(port) {
+                let mut valkey = Valkey {
+                    child,
+                    port,
+                    dir: folder,
+                    link,
+                };
+                if valkey.version() < [9, 1, 0] {
+                    tools::skipped("a comparison", "this valkey-server is older than 9.1");
+                    return None;
+                }
+                return Some(valkey);
+            }
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        let _ = child.kill();
+        let _ = child.wait();
+        panic!("valkey-server does not answer");
+    }
+
+    pub fn connect(&self) -> Link {
+        Link::to(self.port).expect("valkey-server answers")
+    }
+
+    /// 9.1.0 answers these otherwise, and 9.1.2 as we do: `BYPOLYGON` with some polygons, the key flags of a
+    /// few commands, which databases some need, and which of a user's defaults `ACL LIST` names.
+    pub fn has_faults_of_9_1_0(&mut self) -> bool {
+        self.version() < [9, 1, 2]
+    }
+
+    /// Its version, as three numbers.
+    fn version(&mut self) -> [u32; 3] {
+        let info = self.call(&["INFO", "server"]);
+        let info = String::from_utf8_lossy(info.as_bytes().unwrap_or_default()).into_owned();
+        let version = info.lines().find_map(|l| l.strip_prefix("valkey_version:"));
+        let mut parts = version.unwrap_or("0").split('.').map(|n| n.parse::<u32>());
+        [(); 3].map(|()| parts.next().and_then(Result::ok).unwrap_or(0))
+    }
+
+    pub fn call<A: AsRef<[u8]>>(&mut self, argv: &[A]) -> Reply {
+        self.link.call(argv)
+    }
+
+    /// Runs a command line and returns the reply in the same notation.
+    pub fn run(&mut self, line: &str) -> String {
+        show(&self.call(&words(line)))
+    }
+}
+
+pub struct Link {
+    stream: TcpStream,
+    buffer: Vec<u8>,
+}
+
+impl Link {
+    /// Connects to a server that is there and has loaded what it has to.
+    fn to(port: u16) -> Option<Link> {
+        let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
+        let limit = Some(Duration::from_secs(20));
+        stream.set_read_timeout(limit).expect("a time limit");
+        // While it starts, it may close a connection that it has taken.
+        stream.write_all(b"PING\r\n").ok()?;
+        let mut pong = [0; 7];
+        stream.read_exact(&mut pong).ok()?;
+        let buffer = Vec::new();
+        (&pong == b"+PONG\r\n").then_some(Link { stream, buffer })
+    }
+
+    pub fn call<A: AsRef<[u8]>>(&mut self, argv: &[A]) -> Reply {
+        let mut request = Vec::new();
+        write::command(&mut request, argv);
+        self.send(&request);
+        self.read()
+    }
+
+    pub fn send(&mut self, bytes: &[u8]) {
+        self.stream.write_all(bytes).expect("write");
+    }
+
+    pub fn read(&mut self) -> Reply {
+        loop {
+            if let Some((reply, used)) = reply::parse(&self.buffer).expect("a reply") {
+                self.buffer.drain(..used);
+                return reply;
+            }
+            self.read_more();
+        }
+    }
+
+    fn read_more(&mut self) {
+        let mut chunk = [0; 65536];
+        let n = self.stream.read(&mut chunk).expect("read");
+        assert!(n > 0, "valkey-server has closed the connection");
+        self.buffer.extend_from_slice(&chunk[..n]);
+    }
+
+    /// Becomes a replica: what is read from now on are effects.
+    pub fn follow(&mut self) {
+        self.send(b"SYNC\r\n");
+        loop {
+            // It sends empty lines while the file is being made.
+            while self.buffer.first() == Some(&b'\n') {
+                self.buffer.remove(0);
+            }
+            if let Some(end) = self.buffer.iter().position(|b| *b == b'\n') {
+                let line = String::from_utf8_lossy(&self.buffer[1..end]).into_owned();
+                let len: usize = line.trim().parse().expect("the length of a file");
+                while self.buffer.len() < end + 1 + len {
+                    self.read_more();
+                }
+                self.buffer.drain(..end + 1 + len);
+                return;
+            }
+            self.read_more();
+        }
+    }
+}

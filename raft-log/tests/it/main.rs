@@ -1,0 +1,6 @@
+//! Integration tests of the replicated log, on tokio and loopback sockets.
+#![cfg(not(madsim))]
+
+mod common;
+mod group;
+mod members;

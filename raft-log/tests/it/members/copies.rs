@@ -1,0 +1,266 @@
+//! Copies of a member's directory, which run beside the member or in its place.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_raft_log::disk::{Disk, MemDisk, OpenMode, read_all};
+use holdfast_raft_log::{ChangeError, Group, GroupConfig, Role};
+
+use super::voters;
+use crate::common::cluster::*;
+use crate::common::*;
+
+/// Copies a directory to another disk.
+async fn copy(from: &MemDisk, to: &MemDisk, dir: PathBuf) {
+    to.create_dir_all(&dir).await.unwrap();
+    for entry in from.list(&dir).await.unwrap() {
+        let path = dir.join(&entry.name);
+        if entry.is_dir {
+            Box::pin(copy(from, to, path)).await;
+            continue;
+        }
+        let bytes = read_all(from, &path, 1 << 30).await.unwrap();
+        let file = to.open(&path, OpenMode::Truncate).await.unwrap();
+        file.write_at(0, bytes.into()).await.unwrap();
+        file.sync().await.unwrap();
+    }
+}
+
+#[test]
+fn a_copy_of_a_member_stops_and_the_member_goes_on() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let [a, b, c] = cluster.three(Role::Witness).await;
+        assert!(a.write("x").await);
+        b.stop().await;
+        let old = MemDisk::new();
+        copy(&cluster.disk, &old, "/node1".into()).await;
+        let b = cluster.start(1, Role::Data).await;
+        assert!(a.write("y").await);
+        until("b follows", LONG, || b.items().len() == 2).await;
+        // First it has been started as often as the member, then more often.
+        for _ in 0..3 {
+            let (server, door) = cluster.serve(3).await;
+            let app = ListApp {
+                list: Arc::default(),
+                disk: Arc::new(old.clone()),
+            };
+            let config: GroupConfig = config(1, Role::Data);
+            let ended = Path::new("/node1/superseded");
+            if old.stat(ended).await.unwrap().is_some() {
+                let list = ListApp {
+                    list: Arc::default(),
+                    disk: Arc::new(old.clone()),
+                };
+                let again = Group::start(config.clone(), Arc::new(old.clone()), list, &server);
+                let refused = again.await.err().unwrap();
+                assert!(refused.to_string().contains("old copy"), "{refused}");
+                // It may be all that is left of the shard.
+                assert!(refused.to_string().contains("rebuild-shard"), "{refused}");
+                // As if nobody had told it.
+                old.remove(ended).await.unwrap();
+            }
+            let copy = Group::start(config, Arc::new(old.clone()), app, &server)
+                .await
+                .unwrap();
+            let mut failure = copy.failed();
+            let failed = failure.wait_for(Option::is_some);
+            let why = tokio::time::timeout(LONG, failed).await.unwrap().unwrap();
+            assert!(why.unwrap().contains("old copy"));
+            copy.stop().await;
+            server.stop().await;
+            door.0.abort();
+            let _ = door.0.await;
+        }
+        assert!(b.group.failed().get().is_none());
+        assert!(a.write("z").await);
+        until("b still follows", LONG, || b.items().len() == 3).await;
+        for node in [a, b, c] {
+            node.stop().await;
+        }
+    });
+}
+
+/// It has all that the member has, and its whole past. So it looks like the member's next start.
+#[test]
+fn a_copy_of_a_member_that_runs_stops_however_young_it_is() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let [a, b, c] = cluster.three(Role::Witness).await;
+        assert!(a.write("x").await);
+        until("b follows", LONG, || b.items().len() == 1).await;
+        for n in [0, 1] {
+            let disk = MemDisk::new();
+            copy(&cluster.disk, &disk, format!("/node{n}").into()).await;
+            let (server, door) = cluster.serve(3).await;
+            let disk = Arc::new(disk);
+            let app = ListApp {
+                list: Arc::default(),
+                disk: disk.clone(),
+            };
+            let twin = Group::start(config(n, Role::Data), disk, app, &server);
+            let twin = twin.await.unwrap();
+            let mut failure = twin.failed();
+            let failed = failure.wait_for(Option::is_some);
+            let why = tokio::time::timeout(LONG, failed).await.unwrap().unwrap();
+            assert!(why.unwrap().contains("old copy"));
+            twin.stop().await;
+            server.stop().await;
+            door.0.abort();
+            let _ = door.0.await;
+        }
+        assert!(a.group.failed().get().is_none());
+        assert!(b.group.failed().get().is_none());
+        assert!(a.write("y").await, "the members go on");
+        until("b still follows", LONG, || b.items().len() == 2).await;
+        for node in [a, b, c] {
+            node.stop().await;
+        }
+    });
+}
+
+/// The directory was copied before it was a member's. So the two have one name, and each an
+/// identity of its own.
+#[test]
+fn a_member_that_runs_is_not_replaced_by_another_node_of_its_name() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let relay = cluster.relay(1, 50 << 20).await;
+        let [a, b, c] = cluster.three(Role::Witness).await;
+        let (server, door) = cluster.serve(3).await;
+        let disk = Arc::new(MemDisk::new());
+        let app = ListApp {
+            list: Arc::default(),
+            disk: disk.clone(),
+        };
+        let mut config: GroupConfig = config(1, Role::Data);
+        config.me = id(21);
+        let twin = Group::start(config, disk, app, &server).await.unwrap();
+        let via = [name(0)];
+        let joined = tokio::time::timeout(LONG, twin.join(&via)).await;
+        assert!(
+            matches!(joined, Ok(Err(ChangeError::Refused(_)))),
+            "{joined:?}"
+        );
+
+        // The member has not answered for a moment, as when it or its leader is new.
+        relay.abort();
+        until("b is silent", LONG, || {
+            let members = a.group.status().members;
+            let b = members.iter().find(|member| member.node == id(1));
+            let heard = b.and_then(|member| member.heard);
+            heard.is_some_and(|heard| heard > Duration::from_secs(1))
+        })
+        .await;
+        let back = async {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            (cluster.relay(1, 50 << 20).await,)
+        };
+        let asked = tokio::time::timeout(LONG, twin.join(&via));
+        let (joined, (relay,)) = tokio::join!(asked, back);
+        assert!(
+            matches!(joined, Ok(Err(ChangeError::Refused(_)))),
+            "{joined:?}"
+        );
+        assert_eq!(voters(&a), [id(0), id(1), id(2)]);
+        relay.abort();
+        twin.stop().await;
+        server.stop().await;
+        door.0.abort();
+        for node in [a, b, c] {
+            node.stop().await;
+        }
+    });
+}
+
+#[test]
+fn a_copy_that_was_taken_while_the_member_ran_stops() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let [a, b, c] = cluster.three(Role::Witness).await;
+        assert!(a.write("x").await);
+        let old = MemDisk::new();
+        copy(&cluster.disk, &old, "/node1".into()).await;
+        assert!(a.write("y").await);
+        let end = a.applied_end();
+        until("a has heard how far b's log reaches", LONG, || {
+            let members = a.group.status().members;
+            let b = members.iter().find(|m| m.node == id(1));
+            b.and_then(|b| b.greeted).is_some_and(|it| it.end >= end)
+        })
+        .await;
+        b.stop().await;
+        let dir = PathBuf::from("/node1");
+        cluster.disk.remove_dir_all(&dir).await.unwrap();
+        copy(&old, &cluster.disk, dir).await;
+        let b = cluster.start(1, Role::Data).await;
+        let mut failure = b.group.failed();
+        let failed = failure.wait_for(Option::is_some);
+        let why = tokio::time::timeout(LONG, failed).await.unwrap().unwrap();
+        assert!(why.unwrap().contains("old copy"));
+        assert!(a.write("z").await, "the others go on");
+        for node in [a, b, c] {
+            node.stop().await;
+        }
+    });
+}
+
+/// A copy that was taken in between cannot be told from the member.
+#[test]
+fn members_say_every_moment_how_far_their_logs_reach_also_where_elections_take_long() {
+    run(async {
+        let cluster = Cluster::new(|config| {
+            config.election_min = Duration::from_secs(20);
+            config.election_max = Duration::from_secs(60);
+        });
+        let [a, b, c] = cluster.three(Role::Witness).await;
+        assert!(a.write("x").await);
+        let end = a.applied_end();
+        let soon = Duration::from_secs(10);
+        until("a has heard how far b's log reaches", soon, || {
+            let members = a.group.status().members;
+            let b = members.iter().find(|m| m.node == id(1));
+            b.and_then(|b| b.greeted).is_some_and(|it| it.end >= end)
+        })
+        .await;
+        for node in [a, b, c] {
+            node.stop().await;
+        }
+    });
+}
+
+/// When it was taken the member was alone. So it asks nobody, and leads before it hears of others.
+#[test]
+fn a_copy_from_before_the_others_came_does_not_end_their_leader() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let disk = MemDisk::new();
+        // Of two leaders in one term the one with the greater identity counts.
+        let a = cluster.start_on(&disk, 0, Role::Data, id(9)).await.unwrap();
+        a.begin_shard().await;
+        let old = MemDisk::new();
+        copy(&disk, &old, "/node0".into()).await;
+        let b = cluster.join(1, Role::Data).await;
+        let c = cluster.join(2, Role::Witness).await;
+        a.stop().await;
+        until("b leads", LONG, || b.leadership().is_some()).await;
+        let leadership = b.leadership();
+
+        // The others do not reach it before it leads.
+        cluster.book.put(0, ([127, 0, 0, 1], 1).into());
+        let a = cluster.start_on(&old, 0, Role::Data, id(9)).await.unwrap();
+        until("the copy leads", LONG, || a.leadership().is_some()).await;
+        let relay = cluster.relay(0, 50 << 20).await;
+        let mut failure = a.group.failed();
+        let failed = failure.wait_for(Option::is_some);
+        let why = tokio::time::timeout(LONG, failed).await.unwrap().unwrap();
+        assert!(why.unwrap().contains("old copy"));
+        assert_eq!(b.leadership(), leadership, "b leads on");
+        assert!(b.write("x").await);
+        relay.abort();
+        for node in [a, b, c] {
+            node.stop().await;
+        }
+    });
+}

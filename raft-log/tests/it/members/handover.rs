@@ -1,0 +1,196 @@
+//! Leaders that hand over, or leave, although a possible successor cannot lead.
+
+use std::time::Duration;
+
+use holdfast_raft_log::disk::MemDisk;
+use holdfast_raft_log::{ChangeError, Role};
+
+use super::ids;
+use crate::common::cluster::*;
+use crate::common::*;
+
+#[test]
+fn a_leader_leaves_though_another_data_node_is_down() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let [a, b, c] = cluster.three(Role::Data).await;
+        let w = cluster.join(3, Role::Witness).await;
+        assert!(a.write("x").await);
+        until("b has everything", LONG, || b.items() == a.items()).await;
+        // It is the first that comes to mind, and has everything.
+        b.stop().await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let leadership = a.leadership();
+        let refused = a.group.transfer_to(name(1)).await;
+        assert!(matches!(refused, Err(ChangeError::Busy(_))));
+        assert_eq!(
+            a.leadership(),
+            leadership,
+            "the shard was not stopped for that"
+        );
+        let gone = tokio::time::timeout(LONG, w.group.remove_member(name(0))).await;
+        assert_eq!(gone, Ok(Ok(())));
+        assert_eq!(ids(&w), [id(1), id(2), id(3)]);
+        until("c leads", LONG, || c.leadership().is_some()).await;
+        assert!(c.write("y").await);
+        for node in [a, c, w] {
+            node.stop().await;
+        }
+    });
+}
+
+/// A leader, another data node, and a witness. The second one answers, and lacks one entry for as
+/// long as its disk is held.
+async fn shard_with_a_slow_disk(cluster: &Cluster) -> ([Node; 3], MemDisk) {
+    let a = cluster.one().await;
+    let disk = MemDisk::new();
+    let b = cluster.start_on(&disk, 1, Role::Data, id(1)).await.unwrap();
+    b.group.join(&[name(0)]).await.unwrap();
+    let c = cluster.join(2, Role::Witness).await;
+    assert!(a.write("x").await);
+    a.group.until_ready(name(1), LONG).await.unwrap();
+    disk.hold_syncs(true);
+    assert!(a.write("y").await);
+    ([a, b, c], disk)
+}
+
+#[test]
+fn a_leader_serves_again_whose_successor_failed_while_nobody_waited_for_it() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let ([a, b, c], disk) = shard_with_a_slow_disk(&cluster).await;
+        tokio::select! {
+            biased;
+            () = until("a lets go", LONG, || a.leadership().is_none()) => {}
+            done = a.group.transfer_to(name(1)) => panic!("{done:?}"),
+        }
+        until("a serves again", LONG, || a.leadership().is_some()).await;
+        assert!(a.write("z").await);
+        disk.hold_syncs(false);
+        for node in [a, b, c] {
+            node.stop().await;
+        }
+    });
+}
+
+/// Whoever asks for the second one may stop the leader next.
+#[test]
+fn a_second_transfer_waits_for_the_first_one() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let ([a, b, c], disk) = shard_with_a_slow_disk(&cluster).await;
+        let group = a.group.clone();
+        let first = tokio::spawn(async move { group.transfer_to(name(1)).await });
+        until("a lets go", LONG, || a.leadership().is_none()).await;
+        let release = async {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            disk.hold_syncs(false);
+        };
+        let (second, ()) = tokio::join!(a.group.transfer_to(name(1)), release);
+        // On a busy machine the first one may have been given up.
+        let is_over = matches!(second, Ok(()) | Err(ChangeError::NotLeader { .. }));
+        assert!(is_over, "{second:?}");
+        until("b leads", LONG, || b.leadership().is_some()).await;
+        let _ = first.await;
+        for node in [a, b, c] {
+            node.stop().await;
+        }
+    });
+}
+
+/// Each first asks the successor whether it could lead, and finds no other transfer under way.
+#[test]
+fn of_two_transfers_that_begin_at_once_one_waits_for_the_other() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let ([a, b, c], disk) = shard_with_a_slow_disk(&cluster).await;
+        let release = async {
+            until("a lets go", LONG, || a.leadership().is_none()).await;
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            disk.hold_syncs(false);
+        };
+        let to_b = || a.group.transfer_to(name(1));
+        let (one, other, ()) = tokio::join!(to_b(), to_b(), release);
+        let refused = Err(ChangeError::Busy("a transfer is under way".into()));
+        assert!(one != refused && other != refused, "{one:?}, {other:?}");
+        until("b leads", LONG, || b.leadership().is_some()).await;
+        for node in [a, b, c] {
+            node.stop().await;
+        }
+    });
+}
+
+/// It follows, has the whole log and a vote. But it reaches nobody who would vote for it, as when
+/// it was taken in a moment ago.
+#[test]
+fn a_leader_stays_until_its_successor_can_be_elected() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let relay = cluster.relay(0, 50 << 20).await;
+        let a = cluster.one().await;
+        let b = cluster.join(1, Role::Data).await;
+        assert!(a.write("x").await);
+        a.group.until_ready(name(1), LONG).await.unwrap();
+
+        relay.abort();
+        let _ = relay.await;
+        let leadership = a.leadership();
+        let refused = a.group.transfer_to(name(1)).await;
+        assert!(matches!(refused, Err(ChangeError::Busy(_))), "{refused:?}");
+        assert_eq!(
+            a.leadership(),
+            leadership,
+            "the shard was not stopped for that"
+        );
+        assert!(a.write("y").await);
+
+        // It waits for the successor, and lets go then.
+        let back = async {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            (cluster.relay(0, 50 << 20).await,)
+        };
+        let (handed_over, (relay,)) = tokio::join!(a.group.transfer_to(name(1)), back);
+        assert_eq!(handed_over, Ok(()));
+        until("b leads", LONG, || b.leadership().is_some()).await;
+        assert_eq!(b.items(), ["x", "y"]);
+        a.stop().await;
+        b.stop().await;
+        relay.abort();
+    });
+}
+
+/// That one answers. But what it sends by itself reaches nobody, so it cannot be elected.
+#[test]
+fn a_leader_leaves_though_another_data_node_reaches_nobody() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let a = cluster.one().await;
+        let b = cluster.join(1, Role::Data).await;
+        let apart = cluster.apart();
+        let relays = [
+            apart.relay(0, 50 << 20).await,
+            apart.relay(1, 50 << 20).await,
+        ];
+        let c = apart.join(2, Role::Data).await;
+        assert!(a.write("x").await);
+        a.group.until_ready(name(2), LONG).await.unwrap();
+        // Then c is the first that comes to mind.
+        until("both have everything", LONG, || {
+            let status = a.group.status();
+            let mut members = status.members.iter();
+            members.all(|m| m.matched == status.appended)
+        })
+        .await;
+        for relay in relays {
+            relay.abort();
+            let _ = relay.await;
+        }
+        let left = tokio::time::timeout(LONG, a.group.leave()).await;
+        assert_eq!(left, Ok(Ok(())));
+        until("b leads", LONG, || b.leadership().is_some()).await;
+        assert!(b.write("y").await);
+        for node in [a, b, c] {
+            node.stop().await;
+        }
+    });
+}

@@ -1,0 +1,185 @@
+//! Members that are away for a while: what becomes of their vote, and how they come back.
+
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use holdfast_raft_log::Role;
+use holdfast_raft_log::disk::Disk;
+use tokio::net::TcpListener;
+
+use super::{ids, voters};
+use crate::common::cluster::*;
+use crate::common::*;
+
+#[test]
+fn a_member_that_is_down_is_called_now_and_then() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let [a, b, c] = cluster.three(Role::Witness).await;
+        b.stop().await;
+        assert!(a.write("x").await);
+        let before = cluster.book.dials.load(Ordering::Relaxed);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let dials = cluster.book.dials.load(Ordering::Relaxed) - before;
+        assert!((1..200).contains(&dials), "{dials} in a second");
+        a.stop().await;
+        c.stop().await;
+    });
+}
+
+#[test]
+fn a_member_that_lost_the_secret_learns_it_again() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let [a, b, c] = cluster.three(Role::Witness).await;
+        b.stop().await;
+        let secret = Path::new("/node1/secret");
+        for file in [secret, Path::new("/node1/secret.copy")] {
+            cluster.disk.remove(file).await.unwrap();
+        }
+        let b = cluster.start(1, Role::Data).await;
+        c.stop().await;
+        until("a leads", LONG, || a.leadership().is_some()).await;
+        assert!(a.write("x").await, "the two of them are a majority");
+        assert!(cluster.disk.stat(secret).await.unwrap().is_some());
+        a.stop().await;
+        b.stop().await;
+    });
+}
+
+#[test]
+fn a_member_votes_that_missed_a_change_and_of_whose_members_none_is_left() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        let [a, b, c] = cluster.three(Role::Witness).await;
+        assert!(a.write("x").await);
+        c.stop().await;
+        let d = cluster.join(3, Role::Data).await;
+        a.group.remove_member(name(1)).await.unwrap();
+        assert!(a.write("y").await);
+        a.stop().await;
+        b.stop().await;
+        let c = cluster.start(2, Role::Witness).await;
+        until("d leads", LONG, || d.leadership().is_some()).await;
+        assert!(d.write("z").await);
+        assert_eq!(d.items(), ["x", "y", "z"]);
+        assert_eq!(ids(&c), [id(0), id(2), id(3)]);
+        c.stop().await;
+        d.stop().await;
+    });
+}
+
+/// Nobody leads, and a node is asked that the log does not name. It takes its time.
+#[test]
+fn a_member_greets_others_while_it_asks_whether_it_is_one() {
+    run(async {
+        let cluster = Cluster::new(|_| {});
+        for node in cluster.three(Role::Witness).await {
+            node.stop().await;
+        }
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        cluster.book.put(5, silent.local_addr().unwrap());
+        cluster.book.known.lock().unwrap().push(name(5));
+        let c = cluster.start(2, Role::Witness).await;
+        let asked = tokio::time::timeout(LONG, silent.accept()).await;
+        let _asked = asked.unwrap().unwrap();
+        let door = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        cluster.book.put(0, door.local_addr().unwrap());
+        // It gives the other one up after 5 s.
+        let greeted = tokio::time::timeout(Duration::from_secs(4), door.accept()).await;
+        assert!(greeted.is_ok());
+        c.stop().await;
+    });
+}
+
+/// A shard of three has lost one. Its successor gets a vote, and fails at once. The two that are
+/// left would be no majority of four.
+#[test]
+fn a_shard_outlives_the_node_that_came_in_the_place_of_a_lost_one() {
+    run(async {
+        let cluster = Cluster::new(|config| config.absence_max = Duration::from_millis(500));
+        let [a, b, c] = cluster.three(Role::Data).await;
+        c.stop().await;
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        assert_eq!(
+            voters(&a),
+            [id(0), id(1), id(2)],
+            "two of two are no better"
+        );
+        let d = cluster.join(3, Role::Data).await;
+        d.stop().await;
+        assert!(a.write("x").await);
+
+        // The first one is back, and the second one stays away. Both are members.
+        let c = cluster.start(2, Role::Data).await;
+        until("three have a vote, and are there", LONG, || {
+            voters(&a) == [id(0), id(1), id(2)] && ids(&a).len() == 4
+        })
+        .await;
+        b.stop().await;
+        until("a leads", LONG, || a.leadership().is_some()).await;
+        assert!(a.write("y").await, "four would need three");
+        a.stop().await;
+        c.stop().await;
+    });
+}
+
+/// It has lost its vote meanwhile, and all whom it knows have been replaced.
+#[test]
+fn a_member_without_a_vote_comes_back_to_nodes_that_it_has_never_met() {
+    run(async {
+        let cluster = Cluster::new(|config| config.absence_max = Duration::from_millis(500));
+        let [a, b, c] = cluster.three(Role::Data).await;
+        c.stop().await;
+        assert!(a.write("x").await);
+        let mut others = Vec::new();
+        for n in 3..6 {
+            let node = cluster.join(n, Role::Data).await;
+            others.push(node);
+        }
+        until("c has no vote", LONG, || {
+            voters(&others[0]) == [0, 1, 3, 4, 5].map(id)
+        })
+        .await;
+        for n in [0, 1] {
+            others[0].group.remove_member(name(n)).await.unwrap();
+        }
+        a.stop().await;
+        b.stop().await;
+        let c = cluster.start(2, Role::Data).await;
+        until("c votes again", LONG, || {
+            voters(&others[0]) == [2, 3, 4, 5].map(id)
+        })
+        .await;
+        until("c has the data", LONG, || c.items() == ["x"]).await;
+        c.stop().await;
+        for node in others {
+            node.stop().await;
+        }
+    });
+}
+
+/// Its vote has gone to another node, and a third one has left since. If one of the two voters is
+/// lost, the shard is to go on as soon as the absent member is back.
+#[test]
+fn a_member_that_is_away_has_a_vote_where_only_two_others_have_one() {
+    run(async {
+        let cluster = Cluster::new(|config| config.absence_max = Duration::from_millis(500));
+        let [a, b, c] = cluster.three(Role::Witness).await;
+        c.stop().await;
+        let d = cluster.join(3, Role::Data).await;
+        until("c has no vote", LONG, || voters(&a) == [0, 1, 3].map(id)).await;
+        a.group.remove_member(name(1)).await.unwrap();
+        until("c has a vote", LONG, || voters(&a) == [0, 2, 3].map(id)).await;
+        assert!(a.write("x").await);
+        a.stop().await;
+        b.stop().await;
+        let c = cluster.start(2, Role::Witness).await;
+        until("d leads", LONG, || d.leadership().is_some()).await;
+        assert!(d.write("y").await);
+        assert_eq!(d.items(), ["x", "y"]);
+        c.stop().await;
+        d.stop().await;
+    });
+}

@@ -1,0 +1,77 @@
+//! The simulator as a program: a seed gives the same history in every process, and the exit status
+//! reports the verdict. Run by `cargo sim-test`, in simulator builds only.
+
+use std::process::Command;
+use std::thread;
+
+/// Runs the simulator. Returns its standard output, after checking its exit status.
+#[track_caller]
+fn sim(args: &str, expected_status: i32) -> String {
+    let out = Command::new(env!("CARGO_BIN_EXE_sim"))
+        .args(args.split(' '))
+        .output()
+        .expect("the simulator runs");
+    let text = String::from_utf8(out.stdout).expect("the output is text");
+    let lines: Vec<&str> = text.lines().collect();
+    assert_eq!(
+        out.status.code(),
+        Some(expected_status),
+        "cargo sim {args}\n{}\n{}",
+        lines[lines.len().saturating_sub(40)..].join("\n"),
+        String::from_utf8_lossy(&out.stderr)
+    );
+    text
+}
+
+/// The history of a seed, which must pass.
+fn history(seed: u64, subject: &str) -> String {
+    let text = sim(&format!("--seed {seed} --subject {subject} --history"), 0);
+    // The output ends with the wall time, which differs between runs.
+    text.rsplit_once(" wall ")
+        .map(|(history, _)| history.to_string())
+        .expect("a run that ends with a summary")
+}
+
+/// The history of a seed, after it was found to be the same in two processes that run side by side.
+fn replayed(seed: u64, subject: &'static str) -> String {
+    let other = thread::spawn(move || history(seed, subject));
+    let (a, b) = (history(seed, subject), other.join().expect("a history"));
+    let differs = a.lines().zip(b.lines()).find(|(a, b)| a != b);
+    assert!(a == b, "{subject} seed {seed}: {differs:?}");
+    let lines = a.lines().count();
+    assert!(lines > 100, "{subject} seed {seed}: only {lines} lines");
+    a
+}
+
+#[test]
+fn same_seed_same_history() {
+    for subject in ["log", "node", "members", "plain", "following", "server"] {
+        assert_ne!(replayed(3, subject), replayed(4, subject));
+        replayed(5, subject);
+    }
+}
+
+#[test]
+fn a_caught_bug_fails_the_run_and_its_replay() {
+    let report = sim("--sample 1 --rotation 1 --subject log", 0);
+    let caught = report.lines().find(|line| line.starts_with("caught"));
+    let replay = caught.and_then(|line| line.split_once("cargo sim "));
+    let (_, args) = replay.unwrap_or_else(|| panic!("{report}"));
+    assert!(args.contains("--plant"), "{args}");
+    let batch = sim(&args.replace("--seed", "--seeds 1 --from"), 1);
+    assert!(batch.contains(" FAILED "), "{batch}");
+    assert!(
+        batch.ends_with(&format!("replay: cargo sim {args}\n")),
+        "{batch}"
+    );
+}
+
+#[test]
+fn a_bug_that_no_seed_catches_fails_the_sample() {
+    assert!(sim("--sample 1 --seeds 0", 1).contains("MISSED"));
+}
+
+#[test]
+fn an_unknown_bug_is_refused() {
+    sim("--seed 1 --plant no_such_bug", 2);
+}

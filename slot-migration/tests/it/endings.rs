@@ -1,0 +1,444 @@
+//! What ends a move: every event in every state of either side, what becomes of the job, of its link and of the writes
+//! that wait.
+
+use crate::sides::{
+    JOB, NODES, SOURCE, TARGET, at, handed_off, source, source_actions, target, target_actions,
+};
+use holdfast_ids::{JobId, ShardId, SlotRanges};
+use holdfast_slot_migration::{
+    Applied, ClaimAction, ClaimJob, GrantAction, GrantJob, ImportNotice, JobOutcome, Limits,
+    LinkMessage, PlainAction, PlainMigrations, SlotEpochs, SlotError, SlotRecord, SourceAction,
+    SourceJob, SourceState, TargetAction, TargetJob, TargetState,
+};
+
+const ABORT: SlotRecord = SlotRecord::Abort { job: JOB };
+
+/// `.` it goes on, `a` it is being aborted, `e` it has ended, `x` it is left to the next primary, `d` it goes on and
+/// tells the target's shard by itself.
+fn source_letter(before: SourceState, after: SourceState, actions: &[SourceAction]) -> char {
+    let delivers = |it: &SourceAction| matches!(it, SourceAction::Deliver(_));
+    match after {
+        _ if after == before && actions.iter().any(delivers) => 'd',
+        _ if after == before => '.',
+        SourceState::Aborting(_) => 'a',
+        SourceState::Ended(_) => 'e',
+        SourceState::Abandoned => 'x',
+        _ => '?',
+    }
+}
+
+/// Writes that wait go on as soon as the slots stay here, and no earlier.
+#[test]
+fn whatever_ends_a_source_lets_writes_go_on() {
+    use SourceState::*;
+    type Event = (&'static str, fn(&mut SourceJob), &'static str);
+    let states = [
+        Preparing,
+        Connecting,
+        Authenticating,
+        Establishing,
+        WaitingToSnapshot,
+        Snapshotting,
+        Streaming,
+        WaitingToPause,
+        Paused,
+        Deciding,
+        HandedOff,
+    ];
+    let events: [Event; 7] = [
+        (
+            "link down",
+            |it| it.on_link_down("gone", at(1)),
+            "aaaaaaaaa.d",
+        ),
+        // The executor cannot do what was asked of it: then a hand-off is not in the log either.
+        ("refused", |it| it.on_refused("no", at(1)), "aaaaaaaaaa."),
+        ("flushed", |it| it.on_flushed(at(1)), ".aaaaaaaa.."),
+        ("cancelled", |it| _ = it.cancel(at(1)), "aaaaaaaaa.."),
+        (
+            "out of turn",
+            |it| it.on_message(LinkMessage::FailoverGranted, at(1)),
+            "aaaaaaaaa..",
+        ),
+        (
+            "no primary",
+            |it| it.on_leadership_lost(at(1)),
+            "xxxxxxxxxxx",
+        ),
+        // The target asked, and the log decided so.
+        (
+            "aborted",
+            |it| it.on_applied(&ABORT, &Ok(Applied::Staged(JOB)), at(1)),
+            "eeeeeeeeeee",
+        ),
+    ];
+    for (name, event, expect) in events {
+        let mut letters = String::new();
+        for state in states {
+            let mut it = source(state);
+            event(&mut it);
+            let actions = source_actions(&mut it);
+            let letter = source_letter(state, it.state(), &actions);
+            letters.push(letter);
+            let has = |action: &SourceAction| actions.contains(action);
+            let is_left = "aex".contains(letter);
+            let waits = matches!(state, Paused | Deciding);
+            assert_eq!(
+                has(&SourceAction::Resume),
+                is_left && waits,
+                "{name} in {state:?}"
+            );
+            let proposes = has(&SourceAction::Propose(ABORT));
+            assert_eq!(proposes, letter == 'a', "{name} in {state:?}");
+            if is_left && state != Preparing {
+                assert!(has(&SourceAction::CloseLink), "{name} in {state:?}");
+            }
+            // Nothing was exported yet, or the log says that all is over.
+            for result in [Ok(Applied::Staged(JOB)), Err(SlotError::UnknownJob(JOB))] {
+                let mut it = source(state);
+                event(&mut it);
+                it.on_applied(&ABORT, &result, at(2));
+                assert!(letter != 'a' || it.is_over(), "{name} in {state:?}");
+            }
+        }
+        assert_eq!(letters, expect, "{name}");
+    }
+}
+
+/// `r`: the source's shard is asked what was decided. The others are those of [`source_letter`].
+fn target_letter(before: TargetState, after: TargetState) -> char {
+    match after {
+        _ if after == before => '.',
+        TargetState::Resolving => 'r',
+        TargetState::Adopting => 'A',
+        TargetState::Aborting => 'a',
+        TargetState::Ended(_) => 'e',
+        TargetState::Abandoned => 'x',
+        _ => '?',
+    }
+}
+
+/// What is not whole is never adopted, and what may have been decided is never given up.
+#[test]
+fn a_target_gives_up_what_is_not_whole_and_asks_about_the_rest() {
+    use TargetState::*;
+    type Event = (&'static str, fn(&mut TargetJob), &'static str);
+    let states = [
+        Establishing,
+        WaitingForAck,
+        ReceivingSnapshot,
+        WaitingForPaused,
+        Completing,
+        Requested,
+        Adopting,
+    ];
+    let events: [Event; 9] = [
+        ("link down", |it| it.on_link_down(at(1)), "aaaarr."),
+        (
+            "a command failed",
+            |it| it.on_data_error("full", at(1)),
+            ".aaa...",
+        ),
+        ("flushed", |it| it.on_flushed(at(1)), ".aaa..."),
+        (
+            "out of turn",
+            |it| it.on_message(LinkMessage::Adopted, 0, at(1)),
+            "aaaarr.",
+        ),
+        (
+            "the stream is too short",
+            |it| it.on_message(LinkMessage::Paused(Some(5), None), 4, at(1)),
+            "aaaarr.",
+        ),
+        (
+            "another shard's",
+            |it| it.on_message(LinkMessage::Paused(None, Some(TARGET)), 0, at(1)),
+            "aaaarr.",
+        ),
+        (
+            "told of the hand-off",
+            |it| it.on_told_handed_off(at(1)),
+            "....rA.",
+        ),
+        ("given up", |it| it.give_up("no", at(1)), "aaaaaaa"),
+        ("no primary", |it| it.on_leadership_lost(at(1)), "xxxxxxx"),
+    ];
+    for (name, event, expect) in events {
+        let mut letters = String::new();
+        for state in states {
+            let mut it = target(state);
+            event(&mut it);
+            let actions = target_actions(&mut it);
+            let letter = target_letter(state, it.state());
+            letters.push(letter);
+            let has = |action: &TargetAction| actions.contains(action);
+            let proposes = has(&TargetAction::Propose(ABORT));
+            assert_eq!(proposes, letter == 'a', "{name} in {state:?}");
+            let asks = |it: &TargetAction| matches!(it, TargetAction::Ask { .. });
+            assert_eq!(
+                actions.iter().any(asks),
+                letter == 'r',
+                "{name} in {state:?}"
+            );
+            if "arx".contains(letter) && name != "link down" {
+                assert!(has(&TargetAction::CloseLink), "{name} in {state:?}");
+            }
+            if letter == 'a' {
+                it.on_applied(&ABORT, &Err(SlotError::UnknownJob(JOB)), at(2));
+                assert!(it.is_over(), "{name} in {state:?}");
+            }
+        }
+        assert_eq!(letters, expect, "{name}");
+    }
+}
+
+/// The older way: a hand-off that another shard asks for.
+#[test]
+fn a_grant_answers_and_lets_writes_go_on_whatever_ends_it() {
+    let slots = SlotRanges::single(7);
+    let export = SlotRecord::Export {
+        job: JOB,
+        slots: slots.clone(),
+        target: TARGET,
+        target_node: NODES[1],
+    };
+    let hand_off = SlotRecord::HandOff { job: JOB };
+    let deciding = || {
+        let limits = Limits::default();
+        let mut it = GrantJob::new(JOB, slots.clone(), TARGET, NODES[1], limits, at(0));
+        it.on_applied(&export, &Ok(Applied::Exported(JOB)));
+        it.on_hand_off_requested();
+        while it.poll_action().is_some() {}
+        it
+    };
+    type Event<'a> = (&'static str, &'a dyn Fn(&mut GrantJob), bool, bool);
+    let events: [Event; 4] = [
+        ("refused", &|it| it.on_refused("keys"), false, false),
+        (
+            "aborted",
+            &|it| it.on_applied(&ABORT, &Ok(Applied::Staged(JOB))),
+            true,
+            false,
+        ),
+        ("no primary", &GrantJob::on_leadership_lost, true, false),
+        (
+            "handed off",
+            &|it| it.on_applied(&hand_off, &Ok(Applied::HandedOff(JOB, handed_off()))),
+            false,
+            true,
+        ),
+    ];
+    for (name, event, resumes, is_done) in events {
+        let mut it = deciding();
+        event(&mut it);
+        if !it.is_over() {
+            it.on_applied(&ABORT, &Ok(Applied::Staged(JOB)));
+        }
+        let actions: Vec<GrantAction> = std::iter::from_fn(|| it.poll_action()).collect();
+        assert!(it.is_over(), "{name}");
+        assert_eq!(actions.contains(&GrantAction::Resume), resumes, "{name}");
+        let mut answers = actions.iter().filter_map(|action| match action {
+            GrantAction::ReplyHandOff(answer) => Some(answer.is_ok()),
+            _ => None,
+        });
+        assert_eq!(
+            (answers.next(), answers.next()),
+            (Some(is_done), None),
+            "{name}"
+        );
+        let finished = is_done.then(handed_off);
+        assert!(actions.contains(&GrantAction::Finished(finished)), "{name}");
+    }
+}
+
+/// `CLUSTER SETSLOT … NODE` has one answer, which is what the log says.
+#[test]
+fn a_claim_ends_as_the_log_says() {
+    let applied = |record: &SlotRecord| {
+        Ok::<_, SlotError>(match record {
+            SlotRecord::Abort { .. } => Applied::Staged(JOB),
+            _ => Applied::Staged(JOB),
+        })
+    };
+    let adopt = SlotRecord::Adopt { job: JOB };
+    type Event<'a> = (&'static str, &'a dyn Fn(&mut ClaimJob), Option<bool>);
+    let events: [Event; 7] = [
+        (
+            "adopted",
+            &|it| it.on_applied(&adopt, &applied(&adopt)),
+            Some(true),
+        ),
+        (
+            "given up by an operator",
+            &|it| it.on_applied(&ABORT, &applied(&ABORT)),
+            Some(false),
+        ),
+        ("no primary", &ClaimJob::on_leadership_lost, Some(false)),
+        (
+            "in doubt",
+            &|it| it.on_hand_off(Err("gone".into()), at(1)),
+            None,
+        ),
+        (
+            "aborted there, not yet here",
+            &|it| {
+                it.on_hand_off(Err("gone".into()), at(1));
+                it.on_answer(Ok(JobOutcome::Aborted), at(1));
+            },
+            None,
+        ),
+        (
+            "aborted there and here",
+            &|it| {
+                it.on_hand_off(Err("gone".into()), at(1));
+                it.on_answer(Ok(JobOutcome::Aborted), at(1));
+                it.on_applied(&ABORT, &applied(&ABORT));
+            },
+            Some(false),
+        ),
+        (
+            "handed off, not yet here",
+            &|it| it.on_hand_off(Ok(()), at(1)),
+            None,
+        ),
+    ];
+    for (name, event, expect) in events {
+        let slots = SlotRanges::single(7);
+        let mut it = ClaimJob::new(slots.clone(), SOURCE, Limits::default());
+        it.on_exported(Ok((JOB, SlotEpochs::default())));
+        let claim = SlotRecord::Claim {
+            job: JOB,
+            slots,
+            source: SOURCE,
+            epochs: SlotEpochs::default(),
+        };
+        it.on_applied(&claim, &applied(&claim));
+        event(&mut it);
+        let answer = std::iter::from_fn(|| it.poll_action()).find_map(|action| match action {
+            ClaimAction::Finished(answer) => Some(answer.is_ok()),
+            _ => None,
+        });
+        assert_eq!((answer, it.is_over()), (expect, expect.is_some()), "{name}");
+    }
+    let mut refused = ClaimJob::new(SlotRanges::single(7), ShardId([5; 20]), Limits::default());
+    refused.on_exported(Err("no".into()));
+    assert!(refused.is_over());
+}
+
+/// Has a node without a log take a slot in, up to where it claims it.
+fn claim(it: &mut PlainMigrations) {
+    let (now, slots) = (at(0), SlotRanges::single(7));
+    let source = (SOURCE, NODES[0]);
+    it.establish(JOB, slots.clone(), source, now)
+        .expect("a primary");
+    for message in [
+        LinkMessage::Ack(None),
+        LinkMessage::SnapshotEof,
+        LinkMessage::Paused(Some(0), None),
+        LinkMessage::FailoverGranted,
+    ] {
+        it.target(JOB, now, |it| it.on_message(message, 0, now));
+    }
+    let mut actions = std::iter::from_fn(|| it.poll_action());
+    assert!(actions.any(|it| it == PlainAction::Claim(JOB, slots.clone())));
+}
+
+/// Keys of slots that never became this node's. Left behind, they would appear with the next move of these slots.
+#[test]
+fn a_primary_without_a_log_drops_what_an_import_leaves() {
+    let (now, slots) = (at(0), SlotRanges::single(7));
+    let mut it = PlainMigrations::new(NODES[1], Limits::default(), 10);
+    let begun = || ImportNotice::Begun {
+        job: JOB,
+        source: None,
+        slots: slots.clone(),
+    };
+    let dropped = |it: &mut PlainMigrations| {
+        let actions: Vec<_> = std::iter::from_fn(|| it.poll_action()).collect();
+        it.on_dropped(JOB, now);
+        assert!(!it.is_importing());
+        actions.iter().any(|it| matches!(it, PlainAction::Drop(..)))
+    };
+    it.on_view(true, |_| Some(NODES[0]), now);
+    // A file ends in the midst of the import.
+    it.on_notice(begun(), now);
+    assert!(it.is_importing() && dropped(&mut it));
+    // The slots are no longer the source's when they are claimed.
+    claim(&mut it);
+    it.on_claimed(JOB, false, now);
+    assert!(dropped(&mut it));
+    // The whole data come anew from this node's primary.
+    it.on_view(false, |_| Some(NODES[0]), now);
+    it.on_notice(begun(), now);
+    assert!(it.is_importing());
+    it.on_resync(now);
+    assert!(!it.is_importing());
+}
+
+/// The slots may be this node's by now, with what its clients have written since.
+#[test]
+fn nothing_is_dropped_while_slots_are_being_claimed() {
+    let now = at(0);
+    let mut it = PlainMigrations::new(NODES[1], Limits::default(), 10);
+    it.on_view(true, |_| Some(NODES[0]), now);
+    claim(&mut it);
+    it.on_flushed(now);
+    it.on_view(true, |_| None, now);
+    it.on_target_link_down(JOB, now);
+    it.on_tick(at(1 << 30));
+    it.on_claimed(JOB, true, now);
+    assert!(!it.is_importing());
+    let mut actions = std::iter::from_fn(|| it.poll_action());
+    assert!(!actions.any(|it| matches!(it, PlainAction::Drop(..))));
+}
+
+/// The target would have the keys still.
+#[test]
+fn a_flush_ends_the_moves_from_here() {
+    let (now, slots) = (at(0), SlotRanges::single(7));
+    let mut it = PlainMigrations::new(NODES[0], Limits::default(), 10);
+    it.on_view(true, |_| Some(NODES[0]), now);
+    it.start(JOB, slots, (TARGET, NODES[1]), now)
+        .expect("a primary");
+    assert!(it.is_exporting());
+    it.on_flushed(now);
+    assert!(!it.is_exporting());
+}
+
+/// A replica has what its primary says, and deletes no keys by itself.
+#[test]
+fn slots_come_to_a_primary_without_a_log_only() {
+    let (now, slots) = (at(0), SlotRanges::single(7));
+    let source = (SOURCE, NODES[0]);
+    let other = JobId([8; 20]);
+    let mut it = PlainMigrations::new(NODES[1], Limits::default(), 10);
+    for is_primary in [false, true] {
+        it.on_view(is_primary, |_| Some(NODES[0]), now);
+        let begun = it.establish(JOB, slots.clone(), source, now);
+        assert_eq!(begun.is_ok(), is_primary);
+    }
+    let another = SlotRanges::single(9);
+    assert!(it.establish(JOB, another.clone(), source, now).is_err());
+    assert!(it.establish(other, slots.clone(), source, now).is_err());
+    assert_eq!(it.establish(other, another, source, now), Ok(()));
+
+    let drops = |it: &mut PlainMigrations| {
+        let actions = std::iter::from_fn(|| it.poll_action());
+        let drops = actions.filter(|it| matches!(it, PlainAction::Drop(..)));
+        drops.count()
+    };
+    let mut it = PlainMigrations::new(NODES[1], Limits::default(), 10);
+    it.on_view(false, |_| Some(NODES[0]), now);
+    it.on_notice(
+        ImportNotice::Begun {
+            job: JOB,
+            source: None,
+            slots,
+        },
+        now,
+    );
+    for (is_primary, dropped) in [(false, 0), (true, 1), (true, 0), (false, 0), (true, 1)] {
+        it.on_view(is_primary, |_| Some(NODES[0]), now);
+        assert_eq!(drops(&mut it), dropped);
+    }
+}

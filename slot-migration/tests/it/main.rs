@@ -1,0 +1,9 @@
+//! Integration tests of slot migration.
+
+mod endings;
+mod explore;
+mod jobs;
+mod plain_moves;
+mod primaries;
+mod records;
+mod sides;
