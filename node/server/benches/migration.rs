@@ -8,10 +8,10 @@
 use holdfast_benchmarks as support;
 use std::time::{Duration, Instant};
 
-use support::harness::client::encode;
 use support::harness::cluster::PATIENCE;
 use support::harness::router::slot_of;
-use support::harness::{Client, Cluster, Load, NodeRef};
+use support::harness::{Cluster, Load, NodeRef};
+use support::pipe::Pipe;
 use support::{ms, setting};
 
 const VALUE: [u8; 100] = [b'v'; 100];
@@ -108,22 +108,13 @@ fn tags(slots: u16) -> Vec<String> {
 }
 
 fn fill(port: u16, tags: &[String], keys: u64) {
-    use std::io::Write;
-    let mut client = Client::connect(port).expect("connected");
-    let mut batch = Vec::new();
-    let mut due = 0;
+    let mut pipe = Pipe::connect(port);
     for n in 0..keys {
         let key = format!("{{{}}}:{n}", tags[(n % tags.len() as u64) as usize]);
-        encode(&mut batch, &[b"SET", key.as_bytes(), &VALUE]);
-        due += 1;
-        if due == 1000 || n + 1 == keys {
-            client.stream.write_all(&batch).expect("sent");
-            batch.clear();
-            for _ in 0..due {
-                let reply = client.receive().expect("answered");
-                assert!(reply.is_ok(), "{reply:?}");
-            }
-            due = 0;
+        pipe.push(&[b"SET", key.as_bytes(), &VALUE]);
+        if pipe.waiting == 1000 || n + 1 == keys {
+            pipe.send();
+            pipe.settle();
         }
     }
 }

@@ -5,12 +5,11 @@
 //! `MIB` (1024) is the size of the log to read, and of the data beside the witness.
 
 use holdfast_benchmarks as support;
-use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use support::harness::client::encode;
 use support::harness::{Client, Cluster};
+use support::pipe::Pipe;
 use support::{process, setting};
 
 const VALUE_BYTES: usize = 1024;
@@ -68,20 +67,14 @@ fn mebi(bytes: u64) -> f64 {
 }
 
 fn fill(port: u16, mib: u64) {
-    let mut client = Client::connect_within(port, Duration::from_secs(60)).expect("connected");
+    let mut pipe = Pipe::connect(port);
     let value = vec![b'v'; VALUE_BYTES];
     let count = mib * (1 << 20) / VALUE_BYTES as u64;
-    let mut batch = Vec::new();
-    for from in (0..count).step_by(200) {
-        let upto = (from + 200).min(count);
-        batch.clear();
-        for n in from..upto {
-            encode(&mut batch, &[b"SET", format!("key:{n}").as_bytes(), &value]);
-        }
-        client.stream.write_all(&batch).expect("sent");
-        for _ in from..upto {
-            let reply = client.receive().expect("answered");
-            assert!(reply.is_ok(), "{reply:?}");
+    for n in 0..count {
+        pipe.push(&[b"SET", format!("key:{n}").as_bytes(), &value]);
+        if pipe.waiting == 200 || n + 1 == count {
+            pipe.send();
+            pipe.settle();
         }
     }
 }

@@ -15,14 +15,14 @@ fn one_node() -> (Cluster, NodeRef) {
 /// Sends bytes on a new connection, and returns what comes back until the node closes it or falls silent.
 fn answer(client: &mut Client, bytes: &[u8]) -> (String, bool) {
     client
-        .stream
+        .socket()
         .set_read_timeout(Some(Duration::from_millis(700)))
         .expect("a timeout");
-    let _ = client.stream.write_all(bytes);
+    let _ = client.socket().write_all(bytes);
     let mut answer = Vec::new();
     let mut chunk = [0; 4096];
     loop {
-        match client.stream.read(&mut chunk) {
+        match client.socket().read(&mut chunk) {
             Ok(0) => return (String::from_utf8_lossy(&answer).into_owned(), true),
             Ok(n) => answer.extend_from_slice(&chunk[..n]),
             Err(e) if e.kind() == std::io::ErrorKind::ConnectionReset => {
@@ -143,9 +143,9 @@ fn noise_on_every_port_is_survived() {
             _ => b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
         };
         for port in [cluster.port(primary), cluster.cluster_port(primary)] {
-            let other = Client::connect(port).expect("the port is open");
+            let mut other = Client::connect(port).expect("the port is open");
             // It may be closed before all is sent.
-            let _ = (&other.stream).write_all(&[begin, &noise].concat());
+            let _ = other.socket().write_all(&[begin, &noise].concat());
         }
     }
     assert_eq!(client.ask("GET k"), "v");

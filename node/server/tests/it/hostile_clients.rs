@@ -57,12 +57,12 @@ fn announced_arguments_take_no_memory_before_they_come() {
     let mut slow: Vec<Client> = (0..100).map(|_| cluster.client(node)).collect();
     for client in &mut slow {
         let head = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$500000000\r\n";
-        client.stream.write_all(head).expect("the head");
+        client.socket().write_all(head).expect("the head");
     }
     // A byte now and then.
     for _ in 0..5 {
         for client in &mut slow {
-            client.stream.write_all(b"x").expect("a byte");
+            client.socket().write_all(b"x").expect("a byte");
         }
         assert!(longest_answer(&mut neighbour) < NOTICEABLE);
     }
@@ -105,7 +105,7 @@ fn who_does_not_read_is_closed_at_its_limit() {
     for _ in 0..20 {
         for client in &mut deaf {
             // It may be closed already.
-            let _ = client.stream.write_all(b"GET k\r\n");
+            let _ = client.socket().write_all(b"GET k\r\n");
         }
         let now = number(&mut neighbour, "memory", "used_memory");
         // A buffer that grows doubles its room, and takes one reply more than the limit.
@@ -133,7 +133,7 @@ fn subscribers_that_do_not_read_are_closed_at_their_limit() {
     let mut deaf: Vec<Client> = (0..20).map(|_| cluster.client(node)).collect();
     for client in &mut deaf {
         client
-            .stream
+            .socket()
             .write_all(b"SUBSCRIBE c\r\n")
             .expect("a command");
     }
@@ -169,7 +169,7 @@ fn all_clients_together_stay_below_their_limit() {
                 (0, _) => &part,
                 _ => b"GET k\r\n",
             };
-            let _ = client.stream.write_all(bytes);
+            let _ = client.socket().write_all(bytes);
         }
         let now = number(&mut neighbour, "memory", "used_memory");
         assert!(now - before < 40 * MIB, "{before} {now}");
@@ -217,10 +217,13 @@ fn who_has_hung_up_or_fallen_silent_is_forgotten() {
     let mut half: Vec<Client> = (0..20).map(|_| cluster.client(node)).collect();
     for client in &mut half {
         client
-            .stream
+            .socket()
             .write_all(b"GET k\r\nGET k\r\nGET k\r\n")
             .expect("commands");
-        client.stream.shutdown(Shutdown::Write).expect("to hang up");
+        client
+            .socket()
+            .shutdown(Shutdown::Write)
+            .expect("to hang up");
     }
     until("those who have hung up are gone", || {
         count(&mut neighbour) == 1
@@ -229,7 +232,7 @@ fn who_has_hung_up_or_fallen_silent_is_forgotten() {
     let mut silent: Vec<Client> = (0..20).map(|_| cluster.client(node)).collect();
     for client in silent.iter_mut().skip(10) {
         client
-            .stream
+            .socket()
             .write_all(b"*3\r\n$3\r\nSE")
             .expect("a beginning");
     }
@@ -248,7 +251,7 @@ fn a_client_that_closes_its_sending_side_gets_all_replies() {
             neighbour.run("SET n 0").is_ok()
         });
         let mut client = cluster.client(node);
-        let mut stream = client.stream.try_clone().expect("a second handle");
+        let mut stream = client.socket().try_clone().expect("a second handle");
         let writer = std::thread::spawn(move || {
             stream
                 .write_all(&b"INCR n\r\n".repeat(COUNT))
@@ -267,10 +270,10 @@ fn a_client_that_closes_its_sending_side_gets_all_replies() {
         writer.join().expect("the writer ends");
         // Who has closed the connection, as far as anybody can tell, gets no element.
         let mut gone = cluster.client(node);
-        gone.stream
+        gone.socket()
             .write_all(b"SET n 1\r\nBLPOP list 0\r\n")
             .expect("sent");
-        gone.stream.shutdown(Shutdown::Write).expect("shut down");
+        gone.socket().shutdown(Shutdown::Write).expect("shut down");
         assert!(gone.receive().expect("a reply").is_ok());
         assert!(gone.receive().is_err(), "the server closes the connection");
         assert_eq!(neighbour.run("RPUSH list a"), Reply::Int(1));

@@ -259,7 +259,7 @@ fn all_bytes_are_counted() {
         let id = client.ask("CLIENT ID");
         let mut request = Vec::new();
         (0..30).for_each(|_| encode(&mut request, &[b"GET", b"key"]));
-        client.stream.write_all(&request).expect("sent");
+        client.socket().write_all(&request).expect("sent");
         let begin = Instant::now();
         let omem = loop {
             let list = admin.ask(&format!("CLIENT LIST ID {id}"));
@@ -285,7 +285,7 @@ fn all_bytes_are_counted() {
             b"normal 3000000 0 0",
         ];
         assert!(admin.try_call(&limit).is_ok_and(|reply| reply.is_ok()));
-        client.stream.write_all(&request).expect("sent");
+        client.socket().write_all(&request).expect("sent");
         while text(&admin.run(&format!("CLIENT LIST ID {id}"))) != Some(String::new()) {
             assert!(
                 begin.elapsed() < Duration::from_secs(10),

@@ -141,8 +141,7 @@ fn a_join_that_takes_too_long_is_uncertain_and_can_be_repeated() {
     // Without b there is no majority that could take c in.
     cluster.kill(b);
     let mut client = cluster.client(c);
-    let minute = Some(Duration::from_secs(90));
-    client.stream.set_read_timeout(minute).expect("a timeout");
+    client.set_timeout(Duration::from_secs(90));
     let refused = client.error(&format!("CLUSTER REPLICATE {id}"));
     assert!(refused.starts_with("UNCERTAIN "), "{refused}");
     cluster.kill(c);
@@ -452,8 +451,7 @@ fn a_member_that_cannot_leave_stays() {
     cluster.kill(witness);
     let shard = cluster.client(replica).ask("CLUSTER MYSHARDID");
     let mut client = cluster.client(replica);
-    let minute = Some(Duration::from_secs(60));
-    client.stream.set_read_timeout(minute).expect("a timeout");
+    client.set_timeout(Duration::from_secs(60));
     let refused = client.error("CLUSTER RESET");
     assert!(refused.starts_with("UNCERTAIN "), "{refused}");
     assert_eq!(cluster.client(replica).ask("CLUSTER MYSHARDID"), shard);
@@ -477,8 +475,7 @@ fn a_follower_that_is_told_to_forget_has_the_member_removed() {
 
     // Without a majority nothing can be removed, and nothing is said to be.
     let mut client = cluster.client(replica);
-    let minute = Some(Duration::from_secs(60));
-    client.stream.set_read_timeout(minute).expect("a timeout");
+    client.set_timeout(Duration::from_secs(60));
     let refused = client.error(&format!("CLUSTER FORGET {id}"));
     assert!(refused.starts_with("UNCERTAIN "), "{refused}");
     assert!(client.ask("CLUSTER NODES").contains(&id));

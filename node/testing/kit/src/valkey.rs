@@ -1,15 +1,13 @@
 //! A real `valkey-server` beside the engine; [`tools::valkey_server`] says which.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::io::{self, Read};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use crate::notation::{show, words};
 use crate::{ports, tools};
-use holdfast_resp::reply::{self, Reply};
-use holdfast_resp::write;
+use holdfast_client::{Address, Connection, Reply, Target};
 
 /// A server, ended when dropped.
 pub struct Valkey {
@@ -92,9 +90,8 @@ impl Valkey {
 
     /// Its version, as three numbers.
     fn version(&mut self) -> [u32; 3] {
-        let info = self.call(&["INFO", "server"]);
-        let info = String::from_utf8_lossy(info.as_bytes().unwrap_or_default()).into_owned();
-        let version = info.lines().find_map(|l| l.strip_prefix("valkey_version:"));
+        let info = self.link.0.info("server").expect("INFO");
+        let version = info.get("valkey_version");
         let mut parts = version.unwrap_or("0").split('.').map(|n| n.parse::<u32>());
         [(); 3].map(|()| parts.next().and_then(Result::ok).unwrap_or(0))
     }
@@ -109,71 +106,51 @@ impl Valkey {
     }
 }
 
-pub struct Link {
-    stream: TcpStream,
-    buffer: Vec<u8>,
-}
+/// A connection to a [`Valkey`] that panics on I/O errors.
+pub struct Link(Connection);
 
 impl Link {
     /// Connects to a server that is there and has loaded what it has to.
     fn to(port: u16) -> Option<Link> {
-        let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
-        let limit = Some(Duration::from_secs(20));
-        stream.set_read_timeout(limit).expect("a time limit");
+        let target = Target::plain(Address::Tcp("127.0.0.1".to_owned(), port));
+        let mut connection = target.connect_within(Duration::from_secs(20)).ok()?;
+        connection.set_reply_bytes_max(usize::MAX);
         // While it starts, it may close a connection that it has taken.
-        stream.write_all(b"PING\r\n").ok()?;
-        let mut pong = [0; 7];
-        stream.read_exact(&mut pong).ok()?;
-        let buffer = Vec::new();
-        (&pong == b"+PONG\r\n").then_some(Link { stream, buffer })
+        connection.query(&["PING"]).ok()?;
+        Some(Link(connection))
     }
 
     pub fn call<A: AsRef<[u8]>>(&mut self, argv: &[A]) -> Reply {
-        let mut request = Vec::new();
-        write::command(&mut request, argv);
-        self.send(&request);
+        self.0.send(argv).expect("write");
         self.read()
     }
 
     pub fn send(&mut self, bytes: &[u8]) {
-        self.stream.write_all(bytes).expect("write");
+        self.0.send_raw(bytes).expect("write");
     }
 
     pub fn read(&mut self) -> Reply {
-        loop {
-            if let Some((reply, used)) = reply::parse(&self.buffer).expect("a reply") {
-                self.buffer.drain(..used);
-                return reply;
-            }
-            self.read_more();
-        }
-    }
-
-    fn read_more(&mut self) {
-        let mut chunk = [0; 65536];
-        let n = self.stream.read(&mut chunk).expect("read");
-        assert!(n > 0, "valkey-server has closed the connection");
-        self.buffer.extend_from_slice(&chunk[..n]);
+        self.0.receive().expect("a reply")
     }
 
     /// Becomes a replica: what is read from now on are effects.
     pub fn follow(&mut self) {
         self.send(b"SYNC\r\n");
-        loop {
-            // It sends empty lines while the file is being made.
-            while self.buffer.first() == Some(&b'\n') {
-                self.buffer.remove(0);
-            }
-            if let Some(end) = self.buffer.iter().position(|b| *b == b'\n') {
-                let line = String::from_utf8_lossy(&self.buffer[1..end]).into_owned();
-                let len: usize = line.trim().parse().expect("the length of a file");
-                while self.buffer.len() < end + 1 + len {
-                    self.read_more();
-                }
-                self.buffer.drain(..end + 1 + len);
-                return;
-            }
-            self.read_more();
+        // The file is not a RESP message, so it is read from the socket without reading ahead.
+        let stream = self.0.stream();
+        let mut header = String::new();
+        // It sends empty lines while the file is being made.
+        while !header.ends_with("\r\n") {
+            let mut byte = [0];
+            stream.read_exact(&mut byte).expect("read");
+            header.push(char::from(byte[0]));
         }
+        let len = header
+            .trim()
+            .strip_prefix('$')
+            .and_then(|len| len.parse().ok());
+        let len: u64 = len.expect("the length of a file");
+        let skipped = io::copy(&mut stream.take(len), &mut io::sink()).expect("read");
+        assert_eq!(skipped, len, "valkey-server has closed the connection");
     }
 }

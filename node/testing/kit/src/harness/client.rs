@@ -1,16 +1,17 @@
 //! One connection to one node.
 
-use std::io::{self, Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::io;
+use std::net::TcpStream;
 use std::time::Duration;
+
+use holdfast_client::{Address, Connection, Info, Stream, Target};
 
 pub use holdfast_resp::reply::Reply;
 
 /// A blocking connection; every wait is bounded.
 #[derive(Debug)]
 pub struct Client {
-    pub stream: TcpStream,
-    received: Vec<u8>,
+    connection: Connection,
 }
 
 impl Client {
@@ -19,15 +20,25 @@ impl Client {
     }
 
     pub fn connect_within(port: u16, patience: Duration) -> io::Result<Client> {
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let stream = TcpStream::connect_timeout(&address, patience)?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(patience))?;
-        stream.set_write_timeout(Some(patience))?;
-        Ok(Client {
-            stream,
-            received: Vec::new(),
-        })
+        let target = Target::plain(Address::Tcp("127.0.0.1".to_owned(), port));
+        let mut connection = target.connect_within(patience).map_err(io::Error::other)?;
+        // Tests read values that are larger than the limit for tools.
+        connection.set_reply_bytes_max(usize::MAX);
+        Ok(Client { connection })
+    }
+
+    /// Sets how long one reply may take.
+    pub fn set_timeout(&mut self, timeout: Duration) {
+        let set = self.connection.set_timeout(timeout);
+        set.expect("a timeout that is not zero");
+    }
+
+    /// The socket, for sending and receiving bytes that are not whole RESP messages.
+    pub fn socket(&mut self) -> &mut TcpStream {
+        match self.connection.stream() {
+            Stream::Tcp(socket) => socket,
+            _ => unreachable!("the connection was opened over plain TCP"),
+        }
     }
 
     /// Sends a command given as words, and returns its reply, errors included.
@@ -77,47 +88,22 @@ impl Client {
     /// One field of `INFO`.
     pub fn info(&mut self, section: &str, field: &str) -> Option<String> {
         let info = self.try_run(&format!("INFO {section}")).ok()?;
-        let info = text(&info)?;
-        info.lines()
-            .find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))
-            .map(|value| value.trim().to_owned())
+        Info::from(text(&info)?).get(field).map(str::to_owned)
     }
 
     pub fn send(&mut self, args: &[&[u8]]) -> io::Result<()> {
-        let mut request = Vec::with_capacity(64);
-        encode(&mut request, args);
-        self.stream.write_all(&request)
+        self.connection.send(args).map_err(io::Error::other)
     }
 
+    /// The next message, which may be a push.
     pub fn receive(&mut self) -> io::Result<Reply> {
-        loop {
-            match holdfast_resp::reply::parse(&self.received) {
-                Ok(Some((reply, taken))) => {
-                    self.received.drain(..taken);
-                    return Ok(reply);
-                }
-                Ok(None) => {
-                    let mut chunk = [0; 64 * 1024];
-                    let read = self.stream.read(&mut chunk)?;
-                    if read == 0 {
-                        return Err(io::ErrorKind::UnexpectedEof.into());
-                    }
-                    self.received.extend_from_slice(&chunk[..read]);
-                }
-                Err(error) => return Err(io::Error::other(error)),
-            }
-        }
+        self.connection.receive().map_err(io::Error::other)
     }
 }
 
 /// A command in RESP.
 pub fn encode(out: &mut Vec<u8>, args: &[&[u8]]) {
-    out.extend_from_slice(format!("*{}\r\n", args.len()).as_bytes());
-    for arg in args {
-        out.extend_from_slice(format!("${}\r\n", arg.len()).as_bytes());
-        out.extend_from_slice(arg);
-        out.extend_from_slice(b"\r\n");
-    }
+    holdfast_resp::write::command(out, args);
 }
 
 /// All texts of a reply, with what it consists of, separated by blanks.

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use holdfast_client::NodeLine;
+
 use super::client::{Client, text};
 use super::router::Router;
 use crate::ports;
@@ -554,16 +556,8 @@ impl Cluster {
         self.wait("all nodes to know each other", |cluster| {
             running.iter().all(|node| {
                 let nodes = cluster.client(*node).ask("CLUSTER NODES");
-                let well = nodes.lines().filter(|line| {
-                    let mut fields = line.split_ascii_whitespace();
-                    let flags = fields.nth(2).unwrap_or_default();
-                    let link = fields.nth(4).unwrap_or_default();
-                    !["fail", "handshake", "noaddr"]
-                        .iter()
-                        .any(|f| flags.contains(f))
-                        && (link == "connected" || flags.contains("myself"))
-                });
-                well.count() >= running.len()
+                let nodes = NodeLine::parse_all(&nodes);
+                nodes.iter().filter(|line| line.is_well()).count() >= running.len()
             })
         });
     }
@@ -610,17 +604,12 @@ impl Cluster {
                     .ok()
                     .and_then(|r| text(&r))
                     .unwrap_or_default();
-                let own = reply
-                    .lines()
-                    .find(|line| line.contains("myself"))
-                    .unwrap_or_default();
-                own.contains("master")
-                    && own.split_ascii_whitespace().skip(8).any(|range| {
-                        let (first, last) = range.split_once('-').unwrap_or((range, range));
-                        let first = first.parse::<u16>().unwrap_or(u16::MAX);
-                        let last = last.parse::<u16>().unwrap_or(0);
-                        (first..=last).contains(&slot)
-                    })
+                NodeLine::parse_all(&reply).iter().any(|line| {
+                    let mut ranges = line.slots.iter();
+                    line.has("myself")
+                        && line.has("master")
+                        && ranges.any(|&(first, last)| (first..=last).contains(&slot))
+                })
             });
             found.is_some()
         });

@@ -5,6 +5,8 @@ use std::io::Write;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+pub use holdfast_client::cluster::slot_of;
+
 use super::client::{Client, Reply, encode};
 
 /// What is known about a command.
@@ -57,11 +59,8 @@ impl Router {
             };
             if !self.clients.contains_key(&port) {
                 match Client::connect_within(port, Duration::from_secs(2)) {
-                    Ok(client) => {
-                        client
-                            .stream
-                            .set_read_timeout(Some(self.patience))
-                            .expect("a timeout that is not zero");
+                    Ok(mut client) => {
+                        client.set_timeout(self.patience);
                         self.clients.insert(port, client);
                     }
                     Err(error) => {
@@ -144,7 +143,7 @@ impl Router {
             for at in &some {
                 encode(&mut request, &[b"GET", keys[*at].as_bytes()]);
             }
-            let mut is_well = client.stream.write_all(&request).is_ok();
+            let mut is_well = client.socket().write_all(&request).is_ok();
             for at in some {
                 if !is_well {
                     break;
@@ -174,25 +173,4 @@ impl Router {
 
 fn port_of(address: &str) -> Option<u16> {
     address.rsplit_once(':')?.1.parse().ok()
-}
-
-/// The slot of a key: CRC16 (XMODEM) of its hash tag, or of all of it.
-pub fn slot_of(key: &[u8]) -> u16 {
-    let tag = key.iter().position(|b| *b == b'{').and_then(|open| {
-        let rest = &key[open + 1..];
-        let len = rest.iter().position(|b| *b == b'}')?;
-        (len > 0).then(|| &rest[..len])
-    });
-    let mut crc = 0u16;
-    for byte in tag.unwrap_or(key) {
-        crc ^= u16::from(*byte) << 8;
-        for _ in 0..8 {
-            crc = if crc & 0x8000 == 0 {
-                crc << 1
-            } else {
-                (crc << 1) ^ 0x1021
-            };
-        }
-    }
-    crc % 16384
 }
