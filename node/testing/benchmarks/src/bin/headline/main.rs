@@ -55,9 +55,12 @@ fn main() {
         let table = part(&programs);
         println!("\n{}", table.markdown());
         let chart = table.draw(&format!("headline-{name}"));
-        eprintln!("  chart: {}", chart.display());
+        eprintln!(
+            "  {} after {} s",
+            chart.display(),
+            begin.elapsed().as_secs()
+        );
     }
-    eprintln!("  done in {} s", begin.elapsed().as_secs());
 }
 
 /// Prints what a reader needs to repeat the run: the commit, the hardware and the servers.

@@ -21,6 +21,8 @@ const RATE: Metric = Metric::new("throughput", "1/s");
 const CPU: Metric = Metric::new("CPU time per command", "µs");
 const P99: Metric = Metric::new("p99 latency", "ms");
 
+const TOO_SHORT: &str = "no command completed within a round: increase MILLIS";
+
 fn rounds() -> u64 {
     setting("ROUNDS", 5).max(1)
 }
@@ -93,6 +95,7 @@ fn rate_and_cpu(cluster: &Cluster, node: NodeRef, load: &Load, work: &Work) -> [
     let used = cpu_time(cluster.pid(node)) - before;
     let errors = &outcome.tally.errors;
     assert!(errors.is_empty(), "{errors:?}");
+    assert!(outcome.tally.done() > 0, "{TOO_SHORT}");
     let cpu_us = used.as_secs_f64() * 1e6 / outcome.tally.done() as f64;
     [outcome.per_second(), cpu_us]
 }
@@ -114,8 +117,9 @@ pub fn durable(programs: &Programs) -> Table {
     for (case, clients) in [("1 client", 1), ("50 clients", 50), ("500 clients", 500)] {
         add_medians(&mut table, case, [RATE, P99, CPU], |server| {
             let duration = round_duration();
-            let (figures, cpu_us) = deployments[server].write(clients, duration / 2, duration);
+            let (figures, cpu_us) = deployments[server].write(clients, duration / 4, duration);
             assert_eq!(figures.first_error, None);
+            assert!(figures.requests > 0, "{TOO_SHORT}");
             let p99 = percentile(&figures.latencies, 99.0);
             [figures.per_second(), p99.as_secs_f64() * 1e3, cpu_us]
         });
