@@ -16,12 +16,13 @@ RUN apt-get update \
     && install -d -o holdfast -g holdfast /data
 COPY --from=build /src/target/release/holdfast /src/target/release/holdfast-server /usr/local/bin/
 COPY deploy/docker-entrypoint.sh /usr/local/bin/
-# Nobody reaches a container's ports unless they are published, and everybody else is outside of it. So, as in the image of
-# Valkey, protected mode is off unless the configuration turns it on. Set a password where others can reach the port.
+# Container ports are unreachable from outside unless published, and every client is remote. As in
+# Valkey's image, protected mode is therefore off unless the configuration enables it. Set a
+# password if untrusted hosts can reach the port.
 ENV HOLDFAST_PROTECTED_MODE=no
 WORKDIR /data
 VOLUME /data
-# Clients, other nodes.
+# Client port and cluster port.
 EXPOSE 6379 16379
 ENTRYPOINT ["docker-entrypoint.sh"]
 CMD ["holdfast-server"]

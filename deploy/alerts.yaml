@@ -2,8 +2,8 @@
 groups:
   - name: holdfast
     rules:
-      # A dead node has no metrics. So these are the targets that had Holdfast's metrics during the
-      # last day, and those of a job whose name contains "holdfast".
+      # A node that is down exports no metrics. Match targets that exported Holdfast metrics in the
+      # last day, and targets of jobs whose name contains "holdfast".
       - alert: HoldfastNodeIsDown
         expr: up == 0 and on (job, instance) (max_over_time(holdfast_info[1d]) or up{job=~".*holdfast.*"})
         for: 1m
@@ -22,15 +22,15 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: no write is acknowledged until enough voters of the shard are back"
-      # Its primary is gone, and those that are left are too few to elect another one. A primary that
-      # has lost its quorum names no leader either, but has the alert above.
+      # The primary is down, and too few voters remain to elect another. A primary that has lost its
+      # quorum also reports no leader, but the previous alert covers it.
       - alert: HoldfastShardHasNoLeader
         expr: holdfast_durability_without_leader == 1 unless holdfast_durability_voters_reachable > 0
         for: 15s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: hears no leader of its shard, or was removed from it"
-      # A voter could not take over now, or there are too few. The next rule covers a single voter.
+      # A voter is not ready to take over, or there are too few. The next rule covers one voter.
       - alert: HoldfastShardCanLoseNoVoter
         expr: holdfast_durability_leading == 1 and holdfast_durability_voters_to_spare == 0 and holdfast_durability_voters > 1
         for: 1m
@@ -43,22 +43,22 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the shard has slots and one voter, so its data is on one disk"
-      # Any node says so, also where cluster_state is ok since other shards serve. A node that is in
-      # no cluster yet knows of no slots.
+      # Every node reports this, even if cluster_state is ok because other shards are serving. Nodes
+      # that have not joined a cluster have no assigned slots and are excluded.
       - alert: HoldfastClusterIsNotWhole
         expr: holdfast_cluster_whole == 0 and holdfast_cluster_slots_assigned > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: a shard serves nobody, or slots have no owner"
-      # With cluster-require-full-coverage no, the cluster counts as whole all the same.
+      # With cluster-require-full-coverage no, unassigned slots do not trigger the previous alert.
       - alert: HoldfastSlotsHaveNoOwner
         expr: holdfast_cluster_slots_assigned > 0 and holdfast_cluster_slots_assigned < 16384
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: only {{ $value }} of 16384 slots have an owner"
-      # The time has to span several scrapes.
+      # The range must span several scrapes.
       - alert: HoldfastWritesAreNotConfirmed
         expr: rate(holdfast_durability_failed_replies[5m]) > 0
         labels: {severity: critical}
@@ -75,20 +75,21 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: the shard's log has failed or waits for room on the disk"
-      # The witness keeps running for its other shards, and clients notice nothing until a data node
-      # is lost.
+      # The witness keeps serving its other shards, so clients are unaffected until a data node
+      # fails.
       - alert: HoldfastWitnessCannotWrite
         expr: holdfast_durability_witness_shards_unwritable > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: the witness cannot write the log of {{ $value }} of its shards"
-      # The node repairs the file, but the disk may damage the next one too.
+      # The node repairs the file, but the disk may be failing.
       - alert: HoldfastFileWasDamaged
         expr: holdfast_durability_damaged_files > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the node has found damaged files since its start; check its disk"
-      # A snapshot needs room beside the previous one. Raise the share if the data fills much of the disk.
+      # A new snapshot is written before the previous one is deleted. Raise the threshold if the
+      # data takes up much of the disk.
       - alert: HoldfastDiskSpaceIsLow
         expr: holdfast_disk_available_bytes / holdfast_disk_size_bytes < 0.15
         for: 5m

@@ -1,10 +1,10 @@
-# Three shards of two data nodes each, and one witness for all of them.
+# Three shards with two data nodes each, and one shared witness.
 #
 #   docker compose -f deploy/compose.yaml up --build
 #   valkey-cli -c -h 172.30.7.11
 #
-# The nodes have fixed addresses, which the host reaches on Linux.
-# `form` makes the cluster of the nodes once, and does nothing when it is there already.
+# The nodes have fixed addresses, which are reachable from a Linux host. The `form` service creates
+# the cluster, and does nothing if it already exists.
 name: holdfast
 
 x-node: &node
@@ -15,7 +15,7 @@ x-node: &node
 services:
   data1:
     <<: *node
-    # Here only: Docker may fail where several services build one image at a time.
+    # Only this service builds the image, because concurrent builds of one image can fail.
     build:
       context: ..
       dockerfile: deploy/Dockerfile
