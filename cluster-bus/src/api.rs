@@ -1,33 +1,35 @@
-//! What the bus is told and what it asks for.
+//! The inputs and outputs of the bus: configuration, clocks, actions and statistics.
 
 use crate::claim::{SlotClaim, SlotClaims};
 use crate::wire::{DropReason, MESSAGE_TYPES, MessageType};
 use bytes::Bytes;
 use holdfast_ids::{NodeId, ShardId, ShardRole, SlotSet};
 
-/// One bus connection, named by the bus when it is made and never used again after its end.
+/// Identifies a bus connection. The bus assigns the ID when the link is created and never reuses
+/// it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LinkId(pub u64);
 
-/// The two clocks that a step of the bus is told, both in milliseconds.
+/// The clock readings passed to each step of the bus, in milliseconds.
 ///
-/// Time-outs use `mono_ms` only, so that a jump of the wall clock makes nobody look dead.
+/// Timeouts use only `mono_ms`, so that a wall-clock jump cannot make a node appear dead.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Now {
-    /// A monotonic clock with any origin.
+    /// Monotonic time, with an arbitrary origin.
     pub mono_ms: u64,
-    /// The wall clock, since the Unix epoch: for what leaves this node (gossip, `CLUSTER NODES`).
+    /// Wall-clock time since the Unix epoch, for timestamps that leave this node (gossip,
+    /// `CLUSTER NODES`).
     pub unix_ms: u64,
 }
 
 impl Now {
-    /// The wall-clock time, in Unix milliseconds, of a past moment of the monotonic clock.
+    /// Converts a past monotonic timestamp to Unix milliseconds.
     pub(crate) fn unix_of(&self, mono_ms: u64) -> u64 {
         self.unix_ms
             .saturating_sub(self.mono_ms.saturating_sub(mono_ms))
     }
 
-    /// Milliseconds since a past moment of the monotonic clock.
+    /// Returns the milliseconds elapsed since a monotonic timestamp.
     pub(crate) fn since(&self, mono_ms: u64) -> u64 {
         self.mono_ms.saturating_sub(mono_ms)
     }
@@ -38,27 +40,28 @@ impl Now {
 /// A flat record with one field per setting: there is no invariant by which to split it.
 #[derive(Clone, Debug)]
 pub struct BusConfig {
-    /// `cluster-node-timeout`: silence for so long makes a node suspect.
+    /// `cluster-node-timeout`: how long a node may be unresponsive before it is suspected of
+    /// failure.
     pub node_timeout_ms: u64,
-    /// `cluster-ping-interval`; `None` is half the time-out.
+    /// `cluster-ping-interval`; `None` means half the node timeout.
     pub ping_interval_ms: Option<u64>,
     /// `cluster-require-full-coverage`.
     pub require_full_coverage: bool,
     /// `cluster-blacklist-ttl`.
     pub blacklist_ttl_s: u64,
-    /// `cluster-message-gossip-perc`: share of the known nodes that a ping tells about, in percent.
+    /// `cluster-message-gossip-perc`: percentage of the known nodes to include in a ping's gossip.
     pub gossip_percent: u8,
-    /// `cluster-link-sendbuf-limit`, in bytes; 0 is none.
+    /// `cluster-link-sendbuf-limit`, in bytes; 0 means unlimited.
     pub link_sendbuf_limit: u64,
-    /// `cluster-announce-ip`; empty to let others take it from the socket.
+    /// `cluster-announce-ip`; if empty, peers use the connection's source address.
     pub announce_ip: String,
-    /// Clients' port, as announced.
+    /// The announced client port.
     pub port: u16,
-    /// Clients' TLS port, as announced; 0 if none.
+    /// The announced client TLS port; 0 if none.
     pub tls_port: u16,
-    /// The bus runs over TLS: nodes then know each other by their TLS ports first.
+    /// Whether the bus runs over TLS. If so, the TLS port is each node's default client port.
     pub tls: bool,
-    /// Bus port, as announced.
+    /// The announced bus port.
     pub bus_port: u16,
     /// `cluster-announce-hostname`.
     pub hostname: String,
@@ -76,32 +79,34 @@ pub struct BusConfig {
     pub client_tls_port: u16,
     /// `cluster-replica-no-failover`.
     pub no_failover: bool,
-    /// `cluster-replica-validity-factor`: a replica whose data are older than so many node time-outs
-    /// does not ask for votes; 0 to ask in any case.
+    /// `cluster-replica-validity-factor`: a replica does not start an election if its data is older
+    /// than this many node timeouts; 0 disables the check.
     pub replica_validity_factor: u64,
-    /// `repl-ping-replica-period`: a primary's stream may be silent for so long.
+    /// `repl-ping-replica-period`: the longest expected idle period on the replication stream.
     pub stream_ping_ms: u64,
     /// `cluster-manual-failover-timeout`.
     pub manual_failover_timeout_ms: u64,
-    /// `cluster-migration-barrier`: a replica goes to another shard only if so many stay behind.
+    /// `cluster-migration-barrier`: a replica migrates to another shard only if at least this many
+    /// replicas remain.
     pub migration_barrier: usize,
     /// `cluster-allow-replica-migration`.
     pub allow_replica_migration: bool,
     /// `tls-replication`: replicas connect to their primaries' TLS ports.
     pub tls_replication: bool,
-    /// The shard is under `durability quorum`: its slots and roles come from [`crate::Bus::set_self`].
+    /// Whether the shard uses `durability quorum`. Its slots and roles then come from
+    /// [`crate::Bus::set_self`].
     pub quorum: bool,
-    /// This node is a witness.
+    /// Whether this node is a witness.
     pub witness: bool,
-    /// This node is one of a durable server, which clients do not see as a cluster.
+    /// Whether this node belongs to a durable server, which clients do not see as a cluster.
     pub server: bool,
-    /// A digest of `cluster-name` and of a durable server's list of nodes. A new node is admitted
-    /// only if it shows the same one.
+    /// A digest of `cluster-name` and of a durable server's node list. A new node is admitted only
+    /// if it presents the same digest.
     pub admission_digest: Option<[u8; 20]>,
     /// `sentinel-port`; 0 if none.
     pub sentinel_port: u16,
-    /// `cluster-config-save-behavior best-effort`: whoever drives the bus goes on if `nodes.conf`
-    /// cannot be written. After a restart this node may then vote twice in one epoch.
+    /// `cluster-config-save-behavior best-effort`: the driver continues if `nodes.conf` cannot be
+    /// written. After a restart, this node may then vote twice in one epoch.
     pub saves_if_possible: bool,
 }
 
@@ -144,109 +149,121 @@ impl Default for BusConfig {
     }
 }
 
-/// What the bus asks its driver to do, in this order.
+/// An action for the driver to perform. Actions must be performed in order.
 ///
-/// The order matters: a [`Action::Persist`] that says `sync` must be on disk before any later action is carried out.
-/// A vote, say, is persisted before it is sent, or a restart could vote twice in one epoch.
+/// An [`Action::Persist`] with `sync` set must reach the disk before any later action is performed.
+/// For example, a vote is persisted before it is sent; otherwise the node could vote twice in one
+/// epoch after a restart.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
-    /// Open a connection; answer with `on_connected` or `on_disconnected`.
+    /// Open a connection, and report the result with `on_connected` or `on_disconnected`.
     Connect {
-        /// The link that it will be.
+        /// The ID of the new link.
         link: LinkId,
-        /// Host, as text of an address.
+        /// The peer's IP address, as text.
         host: String,
         port: u16,
-        /// How long that may take.
+        /// The connect timeout.
         limit_ms: u64,
     },
-    /// Send one whole message.
+    /// Send one complete message.
     Send { link: LinkId, packet: Bytes },
-    /// Close a connection. The bus has forgotten the link already; no `on_disconnected` is needed.
+    /// Close a connection. The bus has already removed the link, so `on_disconnected` need not be
+    /// called.
     Close { link: LinkId },
-    /// Replace `nodes.conf` by this text: write a new file, rename it over the old one.
+    /// Atomically replace `nodes.conf` with this text: write a new file and rename it over the old
+    /// one.
     Persist {
         text: String,
-        /// Sync file and folder before going on.
+        /// Whether to sync the file and its directory before continuing.
         sync: bool,
     },
-    /// What routing depends on has changed: publish a new table. At most one per round of actions.
+    /// Routing state has changed: publish a new routing table. Emitted at most once per batch of
+    /// actions.
     ViewChanged,
-    /// Hand a message to this node's subscribers.
+    /// Deliver a pub/sub message to this node's subscribers.
     Publish {
         sharded: bool,
         channel: Bytes,
         message: Bytes,
     },
-    /// Under `durability quorum`: this replica of ours was told to take over (`CLUSTER FAILOVER`). Transfer the leadership to it.
+    /// Under `durability quorum`: a replica of this node received `CLUSTER FAILOVER`. Transfer
+    /// leadership to that replica.
     FailoverRequested { replica: NodeId },
-    /// Under `durability async`: these slots of ours went to another node. Their keys must go.
+    /// Under `durability async`: another node has taken over these slots. Delete their keys.
     SlotsLost { slots: SlotSet },
-    /// Under `durability async`: this node is a replica. Copy the data of this primary, as after `REPLICAOF`.
-    /// Comes again whenever the primary or its address changes.
+    /// Under `durability async`: this node is a replica. Replicate from the given primary, as with
+    /// `REPLICAOF`. Emitted again whenever the primary or its address changes.
     FollowPrimary {
         node: NodeId,
-        /// Its host, as text of an address.
+        /// The primary's IP address, as text.
         host: String,
-        /// Its port for clients.
+        /// The primary's client port.
         port: u16,
-        /// It is of another shard than this node was: ask for all of its data, never for the rest of a stream.
+        /// Whether the primary is outside this node's previous shard. If so, request a full sync,
+        /// never a partial one.
         is_foreign: bool,
     },
-    /// Under `durability async`: this node is a primary from now on. Take writes.
+    /// Under `durability async`: this node is now a primary. Start accepting writes.
     StopFollowing {
-        /// The data are those of a shard that this node has left: drop them.
+        /// Whether to drop the data, because it belongs to a shard that this node has left.
         drop_data: bool,
     },
-    /// Under `durability async`: a replica wants to take over. Have all writes wait, expiry and the stream's
-    /// pings included, and then call [`crate::Bus::on_writes_paused`] with the stream's end.
+    /// Under `durability async`: a replica has requested a manual failover. Pause all writes,
+    /// including expiry and replication pings, then call [`crate::Bus::on_writes_paused`] with the
+    /// final replication offset.
     PauseWrites {
-        /// To be given back. A later pause takes the place of an earlier one.
+        /// Identifies the pause and must be passed back. A later pause supersedes an earlier one.
         pause: u64,
-        /// The pause ends by itself after so long.
+        /// Duration after which the pause ends automatically.
         for_ms: u64,
     },
-    /// The pause is over. This node may be a replica by now: what waited is then sent to the new primary.
+    /// End the write pause. If this node has become a replica, the paused commands are redirected
+    /// to the new primary.
     ResumeWrites,
 }
 
-/// What a quorum shard's log says about this node; see [`crate::Bus::set_self`].
+/// This node's state according to its durable shard's log; see [`crate::Bus::set_self`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShardTruth {
-    /// The shard: the id of the Raft group.
+    /// The shard ID, which is also the ID of the Raft group.
     pub shard: ShardId,
-    /// This node's part in it. It is the primary once its first entry has been committed.
+    /// This node's role in the shard. A leader becomes the primary once its first entry is
+    /// committed.
     pub role: ShardRole,
     /// The primary, if this node is a replica and knows it.
     pub primary: Option<NodeId>,
-    /// The slots that the shard owns, as far as this node has applied the log.
+    /// The slots that the shard owns, as of the last log entry that this node applied.
     pub slots: SlotSet,
-    /// Slots that it has handed off, and to which shards, while these have not said yet that they have them: the leader goes
-    /// on answering for them (its clients are redirected, not told that nobody serves the slot) until a primary of
-    /// that shard claims them.
+    /// Slots that the shard has handed off, with their target shards, until the target confirms
+    /// ownership. The leader keeps advertising these slots until a primary of the target shard
+    /// claims them, so that clients are redirected instead of being told that the slot is not
+    /// served.
     pub leaving: Vec<(SlotSet, ShardId)>,
-    /// The epochs of its slots. Slots that an earlier version assigned are not in it.
+    /// The epochs of the shard's slots. Excludes slots assigned by an earlier release.
     pub claims: Vec<SlotClaim>,
-    /// Slots whose keys the shard has put aside, since they were given to another one.
+    /// Number of slots whose keys the shard has quarantined because the slots were given to another
+    /// shard.
     pub put_aside: usize,
 }
 
 impl ShardTruth {
-    /// Whether it has handed off slots since `before`.
+    /// Returns whether the shard has handed off more slots since `before`.
     pub(crate) fn leaves_more_than(&self, before: Option<&ShardTruth>) -> bool {
         let leaves = |slot| before.is_some_and(|truth| truth.leaves_to(slot).is_some());
         let mut leaving = self.leaving.iter().flat_map(|(slots, _)| slots.iter());
         leaving.any(|slot| !leaves(slot))
     }
 
-    /// Those of these slots to which another shard has a newer claim, whatever this shard's log says.
+    /// Returns the subset of `slots` to which another shard has a newer claim, regardless of this
+    /// shard's log.
     pub(crate) fn outranked(&self, slots: &SlotSet, heard: &SlotClaims) -> SlotSet {
         let rank = |slot| {
             let at = self.claims.partition_point(|claim| claim.last < slot);
             let mine = self.claims.get(at).filter(|claim| claim.has(slot));
             mine.map(|claim| claim.epoch)
         };
-        // Most claims of others are to slots that this shard does not have.
+        // Most claims of other shards cover none of this shard's slots, so filter by range first.
         let theirs = heard.iter().filter(|claim| {
             slots.intersects_run(claim.first, claim.last) && claim.owner != self.shard
         });
@@ -258,7 +275,7 @@ impl ShardTruth {
             .collect()
     }
 
-    /// The shard that a slot has been handed off to.
+    /// Returns the shard that `slot` has been handed off to.
     pub(crate) fn leaves_to(&self, slot: u16) -> Option<ShardId> {
         self.leaving
             .iter()
@@ -267,14 +284,14 @@ impl ShardTruth {
     }
 }
 
-/// A node of another shard that answers. This one may have been told to forget it.
+/// A reachable node of another shard, possibly one removed by `CLUSTER FORGET`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OtherNode {
     pub id: NodeId,
-    /// The shard that it leads, if a quorum follows it there.
+    /// The shard that the node leads, if it has a quorum there.
     pub leads: Option<ShardId>,
-    /// What the shard's log owns, if this node says so as its leader. Or what it owned last, if
-    /// nobody leads it.
+    /// The slots that the node's shard owns according to its log, as advertised by the node as
+    /// leader. If the shard has no leader, its last known claims.
     pub claims: Vec<SlotClaim>,
 }
 
@@ -283,21 +300,22 @@ pub struct OtherNode {
 pub struct Stats {
     /// Messages sent, by [`MessageType`].
     pub sent: [u64; MESSAGE_TYPES],
-    /// Messages received, understood or not, by [`MessageType`].
+    /// Messages received, including invalid ones, by [`MessageType`].
     pub received: [u64; MESSAGE_TYPES],
     /// Bytes of messages sent.
     pub bytes_sent: u64,
     /// Bytes of messages received.
     pub bytes_received: u64,
-    /// Of those sent, bytes of `PUBLISH` and `PUBLISHSHARD`.
+    /// Bytes sent in `PUBLISH` and `PUBLISHSHARD` messages; included in `bytes_sent`.
     pub pubsub_bytes_sent: u64,
-    /// Of those received, bytes of `PUBLISH` and `PUBLISHSHARD`.
+    /// Bytes received in `PUBLISH` and `PUBLISHSHARD` messages; included in `bytes_received`.
     pub pubsub_bytes_received: u64,
-    /// Of those received, bytes of `MODULE`. We send none.
+    /// Bytes received in `MODULE` messages, which Holdfast never sends; included in
+    /// `bytes_received`.
     pub module_bytes_received: u64,
     /// Messages dropped, by [`DropReason::index`].
     pub dropped: [u64; DropReason::ALL.len()],
-    /// Links closed because too much waited to be sent on them.
+    /// Links closed because their send buffer exceeded the limit.
     pub links_over_limit: u64,
 }
 

@@ -1,18 +1,19 @@
-//! Which shard has the newest claim to a slot, by the logs of the quorum shards.
+//! Tracks which shard has the newest claim to each slot, according to the logs of the durable
+//! shards.
 //!
-//! Config epochs say which node of the cluster speaks last, and every quorum shard raises its own
-//! when somebody else claims its slots. They cannot settle which of two shards owns a slot. A slot
-//! epoch can: it comes out of the log that owns the slot, and grows each time the slot changes its
-//! shard.
+//! Config epochs only show which node made the latest claim, and every durable shard raises its own
+//! when another node claims its slots. They therefore cannot decide which of two shards owns a
+//! slot. A slot epoch can: it comes from the log that owns the slot, and increases each time the
+//! slot moves to another shard.
 //!
-//! Nodes without a log have slots by config epochs alone. But an operator may give them those of a
-//! quorum shard that is lost. Then there is a claim of nobody's, with the slot epoch that the
-//! shard has to hear of, should it return.
+//! Nodes without a log own slots by config epoch alone, but an operator may give them the slots of
+//! a lost durable shard. This creates an ownerless claim, whose slot epoch overrides that shard's
+//! claim if it returns.
 
 use holdfast_ids::{SETTLED, SLOTS, ShardId, SlotEpoch, SlotSet};
 use std::sync::Arc;
 
-/// A run of slots that one shard owns, by its log, under one epoch.
+/// A range of slots that one shard's log owns under one epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SlotClaim {
     pub first: u16,
@@ -22,14 +23,15 @@ pub struct SlotClaim {
 }
 
 impl SlotClaim {
-    /// What decides between two claims to one slot: the greater counts. Shard ids matter only if
-    /// neither log knows how its shard came by the slot.
+    /// Returns the key that orders claims to a slot; the greater one wins. The shard ID matters
+    /// only if neither log records how its shard acquired the slot.
     fn rank(&self) -> (SlotEpoch, ShardId) {
         (self.epoch, self.owner)
     }
 
-    /// An operator gives slots to a node without a log, under this epoch of the cluster. Whoever
-    /// has them from there on, no log that had them before does.
+    /// Creates an ownerless claim for slots that an operator assigns to a node without a log, under
+    /// cluster epoch `taken`. It overrides every log that owned the slots before, wherever they
+    /// move next.
     pub(crate) fn without_log((first, last): (u16, u16), taken: u64) -> SlotClaim {
         let (by, moves) = (ShardId::NONE, 0);
         SlotClaim {
@@ -40,12 +42,12 @@ impl SlotClaim {
         }
     }
 
-    /// Whether it is such a claim.
+    /// Returns whether this is an ownerless claim, as created by `without_log`.
     pub(crate) fn is_without_log(&self) -> bool {
         self.owner == ShardId::NONE
     }
 
-    /// The same for some of its slots.
+    /// Returns this claim restricted to `first..=last`.
     pub(crate) fn part(&self, first: u16, last: u16) -> SlotClaim {
         SlotClaim {
             first,
@@ -54,24 +56,25 @@ impl SlotClaim {
         }
     }
 
-    /// Whether the claim is to this slot.
+    /// Returns whether the claim covers `slot`.
     pub fn has(&self, slot: u16) -> bool {
         (self.first..=self.last).contains(&slot)
     }
 }
 
-/// For each slot the newest claim that is known: runs, ascending and disjoint.
+/// The newest known claim to each slot, stored as sorted, disjoint ranges.
 ///
-/// There may be a run for each slot, and each new routing table has all of them. So clones share them.
+/// Clones share the ranges, because there may be one per slot and every new routing table includes
+/// them all.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SlotClaims(Arc<Vec<SlotClaim>>);
 
-/// What several shards' leaders say that they own.
+/// The claims advertised by the leaders of several shards.
 #[derive(Clone, Debug, Default)]
 pub struct ClaimsOfLeaders(Vec<SlotClaims>);
 
 impl ClaimsOfLeaders {
-    /// The newest claim to a slot.
+    /// Returns the newest claim to `slot`.
     pub fn get(&self, slot: u16) -> Option<&SlotClaim> {
         let claims = self.0.iter().filter_map(|claims| claims.get(slot));
         claims.max_by_key(|claim| claim.rank())
@@ -85,18 +88,18 @@ impl FromIterator<SlotClaims> for ClaimsOfLeaders {
 }
 
 impl SlotClaims {
-    /// Claims that are ascending and disjoint already.
+    /// Wraps claims that are already sorted and disjoint.
     pub(crate) fn sorted(runs: Vec<SlotClaim>) -> SlotClaims {
         debug_assert!(runs.is_sorted_by(|a, b| a.last < b.first));
         SlotClaims(Arc::new(runs))
     }
 
-    /// The runs, ascending.
+    /// Iterates over the ranges in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = &SlotClaim> {
         self.0.iter()
     }
 
-    /// The newest claim to a slot.
+    /// Returns the newest claim to `slot`.
     pub fn get(&self, slot: u16) -> Option<&SlotClaim> {
         let after = self.0.partition_point(|run| run.first <= slot);
         self.0
@@ -104,15 +107,15 @@ impl SlotClaims {
             .filter(|run| run.has(slot))
     }
 
-    /// The greatest [`SlotEpoch::taken`].
+    /// Returns the greatest [`SlotEpoch::taken`].
     pub fn max_taken(&self) -> u64 {
         self.0.iter().map(|run| run.epoch.taken).max().unwrap_or(0)
     }
 
-    /// Takes claims where they are newer than what is known. Whether they are anywhere.
+    /// Merges `claims`, keeping the newest claim to each slot. Returns whether anything changed.
     ///
-    /// Every message of a leader repeats all of its claims, so what is known already has to cost
-    /// little.
+    /// Every message from a leader repeats all of its claims, so merging known claims must be
+    /// cheap.
     pub fn hear(&mut self, claims: &[SlotClaim]) -> bool {
         let news: Vec<&SlotClaim> = claims.iter().filter(|new| !self.knows(new)).collect();
         if news.is_empty() {
@@ -138,13 +141,13 @@ impl SlotClaims {
         changed
     }
 
-    /// The same for those of a shard.
+    /// Merges another set of claims, like `hear`.
     pub(crate) fn hear_all(&mut self, claims: &SlotClaims) -> bool {
         self.hear(&claims.0)
     }
 
-    /// The shard `owner` says that it has these slots. What is known of its claims to others goes.
-    /// Returns whether there were any.
+    /// Removes the claims of `owner` to slots outside `has`, the slots that it currently
+    /// advertises. Returns whether anything was removed.
     pub(crate) fn give_up(&mut self, owner: ShardId, has: &SlotSet) -> bool {
         let is_whole =
             |run: &SlotClaim| run.owner != owner || has.contains_run(run.first, run.last);
@@ -164,12 +167,12 @@ impl SlotClaims {
         true
     }
 
-    /// The leader of a shard says that it has these slots. Greater epochs that are known of the same
-    /// shard go. Returns whether there were any.
+    /// Lowers the known epochs of a shard's slots to those that its leader advertises in `said`.
+    /// Returns whether anything changed.
     ///
-    /// Its log was rebuilt, or restored, from before slots had left it and come back. They have the
-    /// lesser epochs with them when they go to another shard. That one would have to put their keys
-    /// aside.
+    /// This happens when the shard's log was rebuilt or restored to a point before the slots left
+    /// and returned. The slots would carry the lower epochs on their next move, and the stale
+    /// greater ones would force the new owner to quarantine the keys.
     pub(crate) fn fall_back(&mut self, said: &SlotClaims) -> bool {
         if !said.iter().any(|now| self.exceeds(now)) {
             return false;
@@ -186,7 +189,7 @@ impl SlotClaims {
         true
     }
 
-    /// Whether a greater epoch of the same shard is known for any slot of a claim.
+    /// Returns whether a greater epoch of the same shard is known for any slot in `said`.
     fn exceeds(&self, said: &SlotClaim) -> bool {
         let from = self.0.partition_point(|run| run.last < said.first);
         let known = self.0.iter().skip(from);
@@ -195,8 +198,8 @@ impl SlotClaims {
             .any(|run| run.owner == said.owner && run.epoch > said.epoch)
     }
 
-    /// Drops what is known of a shard, but for slots that an operator has given to it: a shard that had them before may
-    /// come back.
+    /// Removes the claims of `owner`, except to slots that an operator assigned to it, since their
+    /// previous owner may still return.
     pub(crate) fn forget(&mut self, owner: ShardId) {
         let is_kept = |run: &SlotClaim| run.owner != owner || run.epoch.taken > SETTLED;
         if !self.0.iter().all(is_kept) {
@@ -204,7 +207,7 @@ impl SlotClaims {
         }
     }
 
-    /// Whether nothing in `new` is newer than what is known.
+    /// Returns whether `new` contains nothing newer than the known claims.
     fn knows(&self, new: &SlotClaim) -> bool {
         let from = self.0.partition_point(|run| run.last < new.first);
         let mut next = u32::from(new.first);
@@ -218,7 +221,7 @@ impl SlotClaims {
     }
 }
 
-/// Adds a run behind all others.
+/// Appends a range, merging it with the last one if possible.
 fn push(runs: &mut Vec<SlotClaim>, run: SlotClaim) {
     match runs.last_mut() {
         Some(last) if last.last + 1 == run.first && last.rank() == run.rank() => {
@@ -249,7 +252,8 @@ mod tests {
 
     #[test]
     fn the_newest_claim_to_each_slot_is_kept() {
-        // SplitMix64, and a table with one entry a slot to compare with.
+        // Uses SplitMix64 for randomness, and a table with one entry per slot as the reference
+        // model.
         let mut seed = 1u64;
         let mut below = |n: u64| {
             seed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -279,7 +283,7 @@ mod tests {
         }
     }
 
-    /// Two shards have the slots in turns, and repeat all of their claims with every message.
+    /// Two shards own alternating slots and repeat all of their claims in every message.
     #[test]
     fn what_is_known_costs_little() {
         let owned = |first: u16| {

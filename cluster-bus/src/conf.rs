@@ -1,6 +1,7 @@
-//! `nodes.conf`, in Valkey's format, so that either server starts from the other's file.
+//! Reads and writes `nodes.conf` in Valkey's format, so that either server can start from the
+//! other's file.
 //!
-//! One line a node, then one of variables:
+//! The file has one line per node, followed by a line of variables:
 //!
 //! ```text
 //! <id> <ip>:<port>@<bus port>,<hostname>[,<name>=<value>]* <flags> <primary|-> <ping> <pong> <epoch> <link> <slots>*
@@ -8,12 +9,14 @@
 //!      [slotsVacated <first>-<last>[,<first>-<last>]*] [slotsTaken <claim>[,<claim>]*]
 //! ```
 //!
-//! Slots are `7`, `0-99`, and on this node's line also `[7->-<node>]` (migrating) and `[7-<-<node>]` (importing).
-//! The names: `availability-zone`, `client-tls-port`, `client-tcp-port`, `client-ipv6`, `client-ipv4`, `tls-port`,
-//! `tcp-port`, `nodename`, `shard-id`. A claim is `<first>-<last>:<epoch>.<by>.<moves>.<owner>`: see
-//! [`SlotClaim`]. Empty lines are skipped; unknown variables, too, as Valkey does with ours.
-//! Whoever writes the file makes a new one and renames it over the old, so that a crash leaves one of
-//! the two, whole.
+//! Slots are written as `7` or `0-99`. This node's line may also contain `[7->-<node>]` (migrating)
+//! and `[7-<-<node>]` (importing). The auxiliary field names are `availability-zone`,
+//! `client-tls-port`, `client-tcp-port`, `client-ipv6`, `client-ipv4`, `tls-port`, `tcp-port`,
+//! `nodename` and `shard-id`. A claim is `<first>-<last>:<epoch>.<by>.<moves>.<owner>`: see
+//! [`SlotClaim`].
+//!
+//! Empty lines and unknown variables are skipped; Valkey likewise skips ours. The driver writes a
+//! new file and renames it over the old one, so that a crash leaves one complete version.
 
 use crate::api::Now;
 use crate::bus::Bus;
@@ -25,32 +28,34 @@ use holdfast_ids::{NodeId, SETTLED, SLOTS, ShardId, SlotEpoch, SlotSet};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-/// Open slots, as a node's line shows them: which way keys go, `>` or `<`, and the other node.
+/// Open (migrating or importing) slots as shown on a node's line: the direction, `>` or `<`, and
+/// the peer.
 pub(crate) type OpenSlots = BTreeMap<u16, (char, NodeId)>;
 
-/// What is wrong with a `nodes.conf`: the start must stop, as the node's name and votes are in it.
+/// A parse error in `nodes.conf`. Startup must abort, because the file holds the node's ID and
+/// votes.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("line {line}: {what}")]
 pub struct ConfError {
-    /// Counted from 1; 0 for the file as a whole.
+    /// The 1-based line number; 0 if the error concerns the whole file.
     pub line: usize,
     pub what: &'static str,
 }
 
-/// A line of `nodes.conf`.
+/// A node's line in `nodes.conf`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ConfNode {
-    /// Its name; always there after parsing.
+    /// The node ID; always set after parsing.
     pub id: Option<NodeId>,
-    /// Address text; may be empty.
+    /// IP address, as text; may be empty.
     pub ip: String,
     pub port: u16,
-    /// Clients' TLS port; 0 if none.
+    /// Client TLS port; 0 if none.
     pub tls_port: u16,
     pub bus_port: u16,
     /// Host name; may be empty.
     pub hostname: String,
-    /// Name for humans; may be empty.
+    /// Human-readable name; may be empty.
     pub human_nodename: String,
     /// Availability zone; may be empty.
     pub availability_zone: String,
@@ -62,7 +67,7 @@ pub struct ConfNode {
     pub client_port: u16,
     /// TLS port for clients; 0 if none.
     pub client_tls_port: u16,
-    /// Its shard, unless the file is older than shards.
+    /// The shard ID; `None` if the file predates shard IDs.
     pub shard: Option<ShardId>,
     pub flags: u16,
     pub replica_of: Option<NodeId>,
@@ -79,19 +84,19 @@ pub struct ConfNode {
 pub struct NodesConf {
     /// The nodes, in the file's order.
     pub nodes: Vec<ConfNode>,
-    /// Slots of this node on their way out, and where to.
+    /// This node's migrating slots, with their targets.
     pub migrating: Vec<(u16, NodeId)>,
-    /// Slots on their way to this node, and where from.
+    /// This node's importing slots, with their sources.
     pub importing: Vec<(u16, NodeId)>,
     /// The greatest epoch seen.
     pub current_epoch: u64,
-    /// The epoch of the last vote given.
+    /// The epoch in which this node last voted.
     pub last_vote_epoch: u64,
-    /// This node has been in no cluster since its first start or the last reset.
+    /// Whether this node has joined no cluster since its first start or last reset.
     pub has_met_nobody: bool,
-    /// Slots that the node's shard has lost. Their keys may be in the node's files still.
+    /// Slots that this node's shard has lost. Their keys may still be in the node's data files.
     pub vacated: SlotSet,
-    /// Claims of shards to slots that an operator gave them. Who had the slots before may not know.
+    /// Claims to slots that an operator reassigned. The previous owner may not know about them yet.
     pub taken: SlotClaims,
 }
 
@@ -99,7 +104,7 @@ fn number<T: std::str::FromStr>(text: &str) -> Result<T, &'static str> {
     text.parse().map_err(|_| "not a number in range")
 }
 
-/// Reads a claim; see the module's description.
+/// Parses a claim; see the module documentation for the format.
 fn claim(text: &str) -> Option<SlotClaim> {
     let (slots, claim) = text.split_once(':')?;
     let (first, last) = slots.split_once('-')?;
@@ -118,8 +123,8 @@ fn claim(text: &str) -> Option<SlotClaim> {
     (first <= last && last < SLOTS && parts.next().is_none()).then_some(claim)
 }
 
-/// Writes the claims that a shard may have to hear of when it returns. No others are newer than what
-/// its own log says.
+/// Writes the claims that a returning shard may need to learn about. No other claims can be newer
+/// than its own log.
 fn write_taken(claims: &SlotClaims, out: &mut String) {
     let taken = claims.iter().filter(|claim| claim.epoch.taken > SETTLED);
     for (i, claim) in taken.enumerate() {
@@ -131,13 +136,14 @@ fn write_taken(claims: &SlotClaims, out: &mut String) {
             owner,
         } = claim;
         let SlotEpoch { taken, by, moves } = epoch;
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(out, "{before}{first}-{last}:{taken}.{by}.{moves}.{owner}");
     }
 }
 
 impl NodesConf {
-    /// Reads a file. An empty one (a crash right after its creation) is an error: see [`NodesConf::is_blank`].
+    /// Parses a file. An empty file, left by a crash right after its creation, is an error: see
+    /// [`NodesConf::is_blank`].
     pub fn parse(text: &str) -> Result<NodesConf, ConfError> {
         let mut conf = NodesConf::default();
         for (index, line) in text.lines().enumerate() {
@@ -167,12 +173,12 @@ impl NodesConf {
         Ok(conf)
     }
 
-    /// Whether a file holds nothing: then the node is new.
+    /// Returns whether the file is blank, which means that the node is new.
     pub fn is_blank(text: &str) -> bool {
         text.trim().is_empty()
     }
 
-    /// This node's name and shard.
+    /// Returns this node's ID and shard ID.
     pub fn myself(&self) -> Option<(NodeId, Option<ShardId>)> {
         let me = self
             .nodes
@@ -297,13 +303,15 @@ impl NodesConf {
         Ok(())
     }
 
-    /// Builds the table. Slots that two nodes claim go to the later one; primaries that are only named are added.
+    /// Builds the node table. A slot listed for two nodes goes to the later one. Nodes that are
+    /// referenced but have no line are added.
     pub(crate) fn to_table(&self, now: Now) -> (Table, Ix) {
         let mut table = Table::new();
         let mut me = None;
         for conf in &self.nodes {
             let Some(id) = conf.id else { continue };
-            // Without a shard in the file, a primary is its own; a replica gets its primary's below.
+            // Without a shard ID in the file, derive one from the node ID. Replicas get their
+            // primary's below.
             let shard = conf.shard.unwrap_or(ShardId(id.0));
             let mut node = Node::new(id, shard, conf.flags, now.mono_ms);
             node.config_epoch = conf.config_epoch;
@@ -370,7 +378,7 @@ impl NodesConf {
 }
 
 impl ConfNode {
-    /// `ip:port[@bus port][,hostname[,name=value]*]`
+    /// Parses `ip:port[@bus port][,hostname[,name=value]*]`.
     fn read_address(&mut self, text: &str) -> Result<(), &'static str> {
         let mut parts = text.split(',');
         let address = parts.next().unwrap_or_default();
@@ -397,7 +405,8 @@ impl ConfNode {
                 _ => return Err("unknown auxiliary field"),
             }
         }
-        // The port in front is the plain one, unless the plain one stands among the fields (a TLS bus wrote it).
+        // The leading port is the plain one, unless there is a `tcp-port` field, which a TLS bus
+        // writes.
         self.port = tcp.unwrap_or(port);
         self.tls_port = tls.unwrap_or(if tcp.is_some() { port } else { 0 });
         self.bus_port = match bus_port {
@@ -408,12 +417,12 @@ impl ConfNode {
     }
 }
 
-/// The file's text for a bus.
+/// Serializes the bus state as `nodes.conf`.
 pub(crate) fn text(bus: &Bus, now: Now) -> String {
     let table = bus.table();
     let mut out = String::new();
     for (ix, node) in table.iter().filter(|(_, node)| !node.has(flags::HANDSHAKE)) {
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(
             out,
             "{} {}:{}@{},{}",
@@ -475,7 +484,7 @@ pub(crate) fn text(bus: &Bus, now: Now) -> String {
     out
 }
 
-/// Of a slot that is both, where it goes is said.
+/// Combines migrating and importing slots. A slot that is both is shown as migrating.
 pub(crate) fn open_slots(
     migrating: impl IntoIterator<Item = (u16, NodeId)>,
     importing: impl IntoIterator<Item = (u16, NodeId)>,
@@ -486,16 +495,17 @@ pub(crate) fn open_slots(
     open
 }
 
-/// The end of this node's line.
+/// Appends the open slots, which end this node's line.
 pub(crate) fn write_open(out: &mut String, open: &OpenSlots) {
     for (slot, (way, peer)) in open {
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(out, " [{slot}-{way}-{peer}]");
     }
 }
 
-/// What `nodes.conf` and `CLUSTER NODES` have in common: from the flags on, without open slots.
-/// They differ in what a node is said to be.
+/// Appends the part of a line that `nodes.conf` and `CLUSTER NODES` share: everything from the
+/// flags on, except open slots. The flags and primary are arguments, because the two show different
+/// roles.
 pub(crate) fn write_tail(
     bus: &Bus,
     out: &mut String,
@@ -575,7 +585,7 @@ mod tests {
         }
     }
 
-    /// Otherwise it might vote twice in an epoch, or take slots that are others'.
+    /// Losing state could make the node vote twice in an epoch or take other nodes' slots.
     #[test]
     fn a_start_forgets_nothing_that_the_file_says() {
         let [me, other, replica, shard, second] = ["1", "2", "3", "a", "b"].map(|c| c.repeat(40));
@@ -603,7 +613,7 @@ mod tests {
         let bus = Bus::restore(cfg, &conf, 1, now);
         let next = super::text(&bus, now);
         assert_eq!(NodesConf::parse(&next), Ok(conf), "{next}");
-        // Nor is anything of the first file skipped when it is read.
+        // Also check that the parser skips nothing in the original file.
         let sorted = |text: &str| {
             let mut words: Vec<_> = text.split([' ', ',', '\n']).map(str::to_owned).collect();
             words.sort();

@@ -1,9 +1,11 @@
-//! Who is in the cluster and who owns which of its 16384 slots: Valkey's bus protocol, gossip, failure detection,
-//! slot ownership as peers see it, and `nodes.conf`.
+//! Cluster membership and ownership of the 16384 slots: Valkey's bus protocol, gossip, failure
+//! detection, slot ownership as peers see it, and `nodes.conf`.
 //!
-//! This crate owns no socket, file, thread, clock or source of randomness: [`Bus`] is told what happened and when, and
-//! says what to do. It does not move keys and does not replicate. Under `durability async` it elects primaries by Valkey's
-//! rules. The primary of a quorum shard is its Raft leader, whose word it spreads ([`Bus::set_self`]).
+//! This crate has no sockets, files, threads, clocks or entropy sources. [`Bus`] receives
+//! timestamped events and returns actions. It neither moves keys nor replicates data. Under
+//! `durability async` it elects primaries by Valkey's rules. Under `durability quorum` a shard is
+//! *durable*: it has a Raft log, its primary is the Raft leader, and the bus only advertises the
+//! log's state ([`Bus::set_self`]).
 
 mod api;
 pub mod bus;

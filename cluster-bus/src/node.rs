@@ -1,4 +1,4 @@
-//! The nodes that the bus knows, and the table of slots that ties owners to them.
+//! The table of known nodes and the mapping from slots to their owners.
 
 use crate::api::{LinkId, Now};
 use crate::bus::ReplicaHistory;
@@ -7,21 +7,22 @@ use crate::wire::{HoldfastInfo, Membership, flags};
 use holdfast_ids::{NodeId, SLOTS, ShardId, SlotSet};
 use std::collections::BTreeMap;
 
-/// A slot without an owner, in [`Bus::slot_owners`](crate::Bus::slot_owners).
+/// Marks an unassigned slot in [`Bus::slot_owners`](crate::Bus::slot_owners).
 pub const NO_OWNER: u16 = u16::MAX;
 
-/// A node's place in the [`Table`]. Places of removed nodes are used again; removal clears what refers to them.
+/// A node's index in the [`Table`]. Indices are reused, so removing a node clears all references to
+/// it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Ix(u32);
 
-/// What a node has said of the slots that its shard owns, and what was known of others' claims when
-/// it was taken. Every message repeats it.
+/// The slot ownership that a node last advertised, and our `claims_version` when it was processed.
+/// Every message repeats this data, so it is cached to skip redundant work.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Said {
     pub owned: Vec<u8>,
     pub slots: SlotSet,
     pub shard: Option<ShardId>,
-    /// A quorum follows it.
+    /// Whether the node leads with a quorum.
     pub leads: bool,
     pub claims_version: u64,
 }
@@ -29,7 +30,7 @@ pub(crate) struct Said {
 /// Where other nodes reach a node.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Address {
-    /// Text of an address; empty if not known.
+    /// IP address, as text; empty if unknown.
     pub ip: String,
     pub port: u16,
     pub tls_port: u16,
@@ -51,25 +52,25 @@ pub(crate) struct Announced {
 /// The failure detector's evidence about a node. Times are monotonic milliseconds.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Liveness {
-    /// The pending ping, if one is.
+    /// When the outstanding ping was sent, if there is one.
     pub ping_sent: Option<u64>,
     pub pong_received: Option<u64>,
-    /// When something came from it last. Time in which this node did not run is left out: it is
-    /// nobody's silence. The same is true of `ping_sent`.
+    /// When data last arrived from the node. Like `ping_sent`, it is shifted forward by local
+    /// stalls, so that they do not count against the node.
     pub data_received: u64,
-    /// How much time was left out since the later one of the two.
+    /// Local stall time excluded since the later of `data_received` and `ping_sent`.
     missed_ms: u64,
-    /// When it said something of itself last, by the clock alone. `None`: not since this node's
-    /// start.
+    /// When the node's last full message arrived, not adjusted for stalls. `None` if there has been
+    /// none since startup.
     pub spoke_at: Option<u64>,
     pub fail_since: u64,
-    /// Who says that it cannot reach this node, and when it said so last.
+    /// The nodes that report this node as unreachable, each with the time of its latest report.
     pub fail_reports: BTreeMap<Ix, u64>,
 }
 
 impl Liveness {
-    /// An answer is awaited from now on. If one was before, it is late since then: a node that only
-    /// accepts connections would look alive otherwise.
+    /// Starts waiting for a reply. An existing wait is not restarted; otherwise a node that only
+    /// accepts connections would appear alive.
     pub fn await_answer(&mut self, now: Now) {
         if self.ping_sent.is_none() {
             self.ping_sent = Some(now.mono_ms);
@@ -77,7 +78,7 @@ impl Liveness {
         }
     }
 
-    /// Something has come from it.
+    /// Records that data has arrived from the node.
     pub fn note_data(&mut self, now: Now) {
         self.data_received = now.mono_ms;
         self.missed_ms = 0;
@@ -100,18 +101,19 @@ impl Liveness {
 /// The two links to a node, and the state of connection attempts.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Connections {
-    /// The link that we made.
+    /// The outbound link.
     pub link: Option<LinkId>,
-    /// The link that it made.
+    /// The inbound link.
     pub inbound: Option<LinkId>,
     pub meet_sent: Option<u64>,
     pub connect_tried: Option<u64>,
     pub inbound_freed: u64,
-    /// The next connection goes to the host name, if there is one: the address did not answer.
+    /// Whether to connect by hostname next, if there is one, because the IP address was
+    /// unreachable.
     pub try_name: bool,
 }
 
-/// A known node. All times are of the monotonic clock, in milliseconds.
+/// A known node. All timestamps are monotonic milliseconds.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     pub id: NodeId,
@@ -126,36 +128,41 @@ pub(crate) struct Node {
     pub offset: u64,
     pub addr: Address,
     pub announced: Announced,
-    /// It has said something of itself since this node's start.
+    /// Whether the node has sent a full message since our startup.
     pub heard: bool,
-    /// The config epoch that it claimed its slots under when it was heard last. 0 if it was a replica, or
-    /// has not been heard since this node's start.
+    /// The config epoch in the node's last message. 0 if it was a replica or has sent nothing since
+    /// our startup.
     pub heard_epoch: u64,
-    /// It has shown [`crate::wire::HOLDFAST_MARK`].
+    /// Whether the node's messages carry [`crate::wire::HOLDFAST_MARK`].
     pub is_holdfast: bool,
     pub holdfast: Option<HoldfastInfo>,
-    /// As it has said last. Of a node that was not heard since this one's start: [`Membership::Starting`].
+    /// The membership that the node last advertised; [`Membership::Starting`] until its first
+    /// message.
     pub membership: Membership,
-    /// Whether it is a witness. `None`: it has yet to say so since this node's start.
+    /// Whether the node is a witness; `None` if it has not said since our startup.
     pub witness: Option<bool>,
-    /// It is the primary of a quorum shard, and has said since then that no quorum follows it.
+    /// For the primary of a durable shard: since when it has reported having no quorum.
     pub unfollowed_since: Option<u64>,
-    /// As of the last tick: it has slots, and has said so for one node time-out.
+    /// Whether, as of the last tick, the node has slots and has reported having no quorum for a
+    /// node timeout.
     pub lacks_quorum: bool,
-    /// What it says that its shard's log owns: it leads a quorum shard.
+    /// For the leader of a durable shard: the claims that it advertises for its shard's log.
     pub claims: SlotClaims,
-    /// What that was taken from.
+    /// The raw data from which `claims` was decoded.
     pub said: Said,
-    /// It was forgotten, and is being greeted again since its shard has no other leader.
+    /// Whether the node was forgotten and is being re-added because its shard has no other leader.
     pub is_needed: bool,
-    /// Since this node started it has answered, or could not be connected to.
+    /// Whether the node has replied to our ping, or a connection to it has failed, since startup or
+    /// the last `ping_all`.
     pub asked: bool,
-    /// Its clock is far ahead of this node's, which was logged.
+    /// Whether a warning has been logged that the node's clock is far ahead of ours.
     pub clock_is_ahead: bool,
     pub conn: Connections,
-    /// Of which primaries this node was told because it did not seem to know them: under which epoch, and when.
+    /// Primaries about which we sent this node an `UPDATE` because it seemed not to know them, each
+    /// with the epoch and time of that update.
     pub told_of: BTreeMap<Ix, (u64, u64)>,
-    /// The name of its shard is made up here, until it says something itself.
+    /// Whether `shard` is a locally generated placeholder, used until the node advertises its
+    /// shard.
     pub shard_is_guessed: bool,
     pub history: ReplicaHistory,
 }
@@ -218,12 +225,12 @@ impl Node {
         self.has(flags::REPLICA)
     }
 
-    /// A primary with slots: what a majority is counted of.
+    /// Returns whether the node is a primary with slots. Only these count toward a majority.
     pub fn votes(&self) -> bool {
         self.is_primary() && self.slot_count > 0
     }
 
-    /// Its shard has gone on without it.
+    /// Returns whether the node was removed from its shard.
     pub fn is_removed(&self) -> bool {
         self.holdfast.as_ref().is_some_and(|info| info.removed)
     }
@@ -232,17 +239,17 @@ impl Node {
         self.witness == Some(true)
     }
 
-    /// It may be a witness, which takes no writes: it has no slots, and has yet to say what it is.
-    /// Nobody sends anything to one that has failed.
+    /// Returns whether the node might be a witness, which accepts no writes: it has no slots and
+    /// has not declared its kind yet. Failed nodes are excluded, since clients avoid them anyway.
     pub fn is_undeclared(&self) -> bool {
         let may_answer = self.is_primary() && !self.has(flags::FAIL);
         self.witness.is_none() && may_answer && self.slot_count == 0
     }
 
-    /// Takes what a message of its own says of its kind. Returns whether that is news.
+    /// Updates the witness status from one of the node's own messages. Returns whether it changed.
     ///
-    /// A Valkey is no witness. A Holdfast node says what it is once it knows that this one is a
-    /// Holdfast node, too. So the answer to this node's first message has it.
+    /// A Valkey node is never a witness. A Holdfast node declares its status once it knows that
+    /// this node is also Holdfast, so the reply to our first message includes it.
     pub fn hear_kind(&mut self, is_holdfast: bool, info: Option<&HoldfastInfo>) -> bool {
         let witness = match info {
             Some(info) => Some(info.witness),
@@ -252,30 +259,32 @@ impl Node {
         std::mem::replace(&mut self.witness, witness) != witness
     }
 
-    /// Its shard is under `durability quorum`.
+    /// Returns whether the node's shard uses `durability quorum`.
     pub fn is_of_quorum(&self) -> bool {
         self.holdfast.as_ref().is_some_and(|info| info.quorum)
     }
 
-    /// Leads a quorum shard, and said that a quorum follows it when it was last heard.
+    /// Returns whether the node leads a durable shard and reported a quorum in its last message.
     pub fn is_followed(&self) -> bool {
         self.is_primary() && self.holdfast.as_ref().is_some_and(|info| info.followed)
     }
 
-    /// Nobody knows where it is: another node has its last address, and it has no host name.
+    /// Returns whether the node has no usable address: another node has taken its last IP address,
+    /// and it has no hostname.
     pub fn is_nowhere(&self) -> bool {
         self.has(flags::NOADDR) && self.addr.hostname.is_empty()
     }
 
-    /// Neither joining nor in trouble.
+    /// Returns whether the node has finished joining and is neither suspected nor failed.
     pub fn is_normal(&self) -> bool {
         !self.has(flags::HANDSHAKE | flags::MEET | flags::PFAIL | flags::FAIL)
     }
 }
 
-/// All nodes, and who owns which slot.
+/// All known nodes and the owner of each slot.
 ///
-/// Always true: `owners[s] == Some(n)` exactly if node `n` has `s` in its `slots`, and `slot_count` is their number.
+/// Invariant: `owners[s] == Some(n)` if and only if `s` is in the `slots` of node `n`, and
+/// `slot_count` is the size of that set.
 #[derive(Debug)]
 pub(crate) struct Table {
     nodes: Vec<Option<Node>>,
@@ -300,7 +309,7 @@ impl Table {
         self.by_id.get(id).copied()
     }
 
-    /// The node in this place. Holding an `Ix` of a removed node is a bug of the bus, so it stops the program.
+    /// Returns the node at `ix`. Panics if the node was removed, which would be a bug in the bus.
     pub fn node(&self, ix: Ix) -> &Node {
         self.nodes[ix.0 as usize]
             .as_ref()
@@ -313,17 +322,17 @@ impl Table {
             .expect("the node of a live index")
     }
 
-    /// All nodes, by name.
+    /// Iterates over all nodes, ordered by ID.
     pub fn iter(&self) -> impl Iterator<Item = (Ix, &Node)> {
         self.by_id.values().map(|ix| (*ix, self.node(*ix)))
     }
 
-    /// All places, by the nodes' names: for loops that change nodes.
+    /// Returns all indices, ordered by node ID, for loops that modify nodes.
     pub fn places(&self) -> Vec<Ix> {
         self.by_id.values().copied().collect()
     }
 
-    /// Adds a node whose name is not there yet.
+    /// Adds a node. Panics if its ID is already in the table.
     pub fn insert(&mut self, node: Node) -> Ix {
         let place = self
             .nodes
@@ -341,7 +350,7 @@ impl Table {
         ix
     }
 
-    /// Gives a node its real name. False, and nothing changed, if another node has that name.
+    /// Changes a node's ID. Returns `false` and changes nothing if the ID is taken.
     pub fn rename(&mut self, ix: Ix, id: NodeId) -> bool {
         if self.by_id.contains_key(&id) {
             return false;
@@ -352,7 +361,7 @@ impl Table {
         true
     }
 
-    /// Removes a node, its slots, its failure reports, and what others say of it.
+    /// Removes a node, along with its slots, its failure reports and other nodes' references to it.
     pub fn remove(&mut self, ix: Ix) -> Node {
         let gone = self.nodes[ix.0 as usize]
             .take()
@@ -375,7 +384,7 @@ impl Table {
         *self.owners.get(usize::from(slot))?
     }
 
-    /// For each slot what `place` says of its owner, or [`NO_OWNER`].
+    /// Maps each slot to `place` of its owner, or to [`NO_OWNER`].
     pub fn owners_by(&self, place: &dyn Fn(&NodeId) -> Option<u16>) -> Vec<u16> {
         let place_of = |node: &Option<Node>| node.as_ref().and_then(|node| place(&node.id));
         let places = self.nodes.iter().map(place_of);
@@ -386,7 +395,7 @@ impl Table {
             .collect()
     }
 
-    /// Binds a slot to a node, taking it from its owner.
+    /// Assigns a slot to a node, removing it from its previous owner.
     pub fn assign(&mut self, slot: u16, to: Ix) {
         self.unassign(slot);
         self.owners[usize::from(slot)] = Some(to);
@@ -395,7 +404,7 @@ impl Table {
         node.slot_count += 1;
     }
 
-    /// Leaves a slot without an owner; returns the one that it had.
+    /// Unassigns a slot and returns its previous owner.
     pub fn unassign(&mut self, slot: u16) -> Option<Ix> {
         let owner = self.owners[usize::from(slot)].take()?;
         let node = self.node_mut(owner);
@@ -404,13 +413,13 @@ impl Table {
         Some(owner)
     }
 
-    /// The config epoch that counts for a node: its primary's, if it is a replica.
+    /// Returns a node's effective config epoch: for a replica, that of its primary.
     pub fn epoch(&self, ix: Ix) -> u64 {
         let node = self.node(ix);
         self.node(node.replica_of.unwrap_or(ix)).config_epoch
     }
 
-    /// The replicas of a primary, by name.
+    /// Iterates over the replicas of a primary, ordered by ID.
     pub fn replicas(&self, primary: Ix) -> impl Iterator<Item = (Ix, &Node)> {
         self.iter()
             .filter(move |(_, node)| node.is_replica() && node.replica_of == Some(primary))

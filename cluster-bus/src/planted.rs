@@ -1,25 +1,26 @@
-//! Mistakes of the bus that the simulator puts back, one at a time, to show that it would notice. `raft-log` has the
-//! same for the rest of the program.
+//! Bugs that the simulator injects into the bus, one at a time, to show that it detects them.
+//! `raft-log` has the same mechanism for the rest of the program.
 //!
-//! Only simulator builds (`--cfg madsim`) know them; in every other build [`planted`] is `false` at compile time.
+//! They exist only in simulator builds (`--cfg madsim`). In all other builds, [`planted`] is
+//! `false` at compile time.
 
 #[cfg(madsim)]
 static PLANTED: std::sync::OnceLock<String> = std::sync::OnceLock::new();
 
-/// Puts a mistake back, for the rest of the process's life.
+/// Injects the named bug for the lifetime of the process.
 #[cfg(madsim)]
 pub fn plant(name: &str) {
-    // Only the first one counts.
+    // Only the first call has an effect.
     let _ = PLANTED.set(name.to_string());
 }
 
-/// Whether the mistake of that name is to be made.
+/// Returns whether the named bug is injected.
 #[cfg(madsim)]
 pub(crate) fn planted(name: &str) -> bool {
     PLANTED.get().is_some_and(|p| p == name)
 }
 
-/// Whether the mistake of that name is to be made: never.
+/// Always returns `false`: bugs are injected only in simulator builds.
 #[cfg(not(madsim))]
 #[inline(always)]
 pub(crate) const fn planted(_name: &str) -> bool {

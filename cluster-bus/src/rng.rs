@@ -1,6 +1,7 @@
 //! Random numbers for the bus.
 
-/// A small generator (SplitMix64): the bus needs variety, never secrets, and must repeat itself under one seed.
+/// A SplitMix64 generator. It is not cryptographic: the bus needs no secrets, but must be
+/// reproducible from a seed.
 #[derive(Clone, Debug)]
 pub(crate) struct Rng(u64);
 
@@ -17,7 +18,7 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// A number below `n`, which must not be zero.
+    /// Returns a number in `0..n`. `n` must not be zero.
     pub(crate) fn below(&mut self, n: usize) -> usize {
         (self.next() % n as u64) as usize
     }

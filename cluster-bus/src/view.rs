@@ -1,4 +1,4 @@
-//! What the bus knows, for the CLUSTER commands and for routing.
+//! Read-only views of the bus state, for `CLUSTER` commands and routing.
 
 use crate::api::{Now, ShardTruth};
 use crate::bus::Bus;
@@ -9,24 +9,24 @@ use holdfast_ids::{NodeId, SLOTS, ShardId, ShardRole, SlotSet};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-/// How a client is connected. It is told addresses and ports that it can reach in the same way.
+/// How a client is connected. Replies contain addresses and ports of the same kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Reach {
     pub tls: bool,
-    /// By IPv6.
+    /// Whether the client uses IPv6.
     pub ipv6: bool,
 }
 
-/// A node, as clients may learn of it.
+/// A node as presented to clients.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeView {
     pub id: NodeId,
     pub shard: ShardId,
-    /// Address text; empty if not known.
+    /// IP address, as text; empty if unknown.
     pub ip: String,
-    /// Address for clients by IPv4: the announced one, or else `ip`.
+    /// Address for IPv4 clients: the announced one, or else `ip`.
     pub client_ipv4: String,
-    /// The same for clients by IPv6.
+    /// Address for IPv6 clients: the announced one, or else `ip`.
     pub client_ipv6: String,
     pub port: u16,
     /// TLS port for clients; 0 if none.
@@ -36,53 +36,52 @@ pub struct NodeView {
     pub hostname: String,
     /// Availability zone; may be empty.
     pub availability_zone: String,
-    /// It is this node.
+    /// Whether this is the local node.
     pub myself: bool,
-    /// It is a replica.
     pub replica: bool,
-    /// Its primary, if it is a replica and its primary is known.
+    /// The node's primary, if it is a replica and its primary is known.
     pub primary: Option<NodeId>,
-    /// It votes in shards but keeps no data: not to be shown to clients as a place to go.
+    /// Whether the node is a witness, which votes in shards but stores no data. Clients must never
+    /// be sent there.
     pub witness: bool,
-    /// It has no slots, and has yet to say whether it is a witness.
+    /// Whether the node has no slots and has not yet declared whether it is a witness.
     pub undeclared: bool,
-    /// A majority could not reach it, or its shard has gone on without it. Or another node has its
-    /// address, and nobody knows where it is.
+    /// Whether the node is marked `FAIL`, was removed from its shard, or has no known address.
     pub failed: bool,
-    /// This node cannot reach it.
+    /// Whether the node is marked `PFAIL`: the local node cannot reach it.
     pub suspect: bool,
-    /// Its real name is not known yet.
+    /// Whether the handshake is still in progress, so that `id` is a placeholder.
     pub handshake: bool,
-    /// A link of ours to it stands (always, for this node).
+    /// Whether the outbound link is up. Always `true` for the local node.
     pub connected: bool,
     /// Replication offset, in bytes.
     pub offset: u64,
-    /// Config epoch: its primary's, if it is a replica.
+    /// The config epoch; for a replica, that of its primary.
     pub epoch: u64,
     pub slots: SlotSet,
-    /// It is a Holdfast node whose shard is under `durability quorum`.
+    /// Whether this is a Holdfast node whose shard uses `durability quorum`.
     pub quorum: bool,
-    /// It has yet to say of which shard it is.
+    /// Whether `shard` is a placeholder, because the node has not advertised its shard yet.
     pub shard_is_guessed: bool,
-    /// As it has said last.
+    /// The membership that the node last advertised.
     pub membership: Membership,
-    /// Where it answers questions to a Sentinel; 0 if it does not.
+    /// The port on which the node serves the Sentinel protocol; 0 if none.
     pub sentinel_port: u16,
 }
 
 /// A link, for `CLUSTER LINKS`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LinkView {
-    /// The other node made it.
+    /// Whether the peer opened the link.
     pub inbound: bool,
     pub node: NodeId,
-    /// When it was made, in Unix milliseconds.
+    /// Creation time, in Unix milliseconds.
     pub created_unix_ms: u64,
-    /// Bytes that wait to be sent.
+    /// Bytes waiting to be sent.
     pub queued: u64,
 }
 
-/// Flags as `CLUSTER NODES` shows them.
+/// Formats flags as in `CLUSTER NODES`.
 pub(crate) fn flag_names(bits: u16) -> String {
     const NAMES: [(u16, &str); 8] = [
         (flags::MYSELF, "myself"),
@@ -107,7 +106,7 @@ pub(crate) fn flag_names(bits: u16) -> String {
 }
 
 impl NodeView {
-    /// The address for a client.
+    /// Returns the address to give a client with this kind of connection.
     pub fn ip_for(&self, reach: Reach) -> &str {
         match reach.ipv6 {
             true => &self.client_ipv6,
@@ -115,7 +114,7 @@ impl NodeView {
         }
     }
 
-    /// The port for a client.
+    /// Returns the port to give a client with this kind of connection.
     pub fn port_for(&self, reach: Reach) -> u16 {
         match reach.tls {
             true => self.tls_port,
@@ -124,7 +123,7 @@ impl NodeView {
     }
 }
 
-/// Slots as `CLUSTER NODES` shows them: ` 7 10-20`.
+/// Appends slots as in `CLUSTER NODES`: ` 7 10-20`.
 pub(crate) fn write_slots(out: &mut String, slots: &SlotSet) {
     for (start, end) in slots.ranges() {
         write_slot(out, ' ', start);
@@ -134,7 +133,8 @@ pub(crate) fn write_slots(out: &mut String, slots: &SlotSet) {
     }
 }
 
-/// `write!` takes several times as long, and `nodes.conf` may name each slot by itself.
+/// Appends a separator and a slot number. `write!` is several times slower, and `nodes.conf` may
+/// list every slot individually.
 fn write_slot(out: &mut String, before: char, slot: u16) {
     out.push(before);
     let mut unit = 10_000;
@@ -148,7 +148,8 @@ fn write_slot(out: &mut String, before: char, slot: u16) {
 }
 
 impl Bus {
-    /// The leader of our shard, if `node` follows it by the log and has yet to say so on the bus.
+    /// Returns our shard's leader if `node` is its follower according to the log but has not
+    /// advertised that on the bus yet.
     fn led_by_log(&self, node: &Node) -> Option<NodeId> {
         let truth = self.shard_truth()?;
         let leader = match truth.role {
@@ -156,7 +157,7 @@ impl Bus {
             ShardRole::Replica => truth.primary?,
             ShardRole::Witness | ShardRole::Removed => return None,
         };
-        // Witnesses are members, too. They follow nobody.
+        // Witnesses are members too, but are not replicas of the leader.
         let has_data = node.witness == Some(false);
         let is_member = self.has_member(&node.id) && !node.has(flags::MYSELF);
         let is_late = node.is_primary() && node.slot_count == 0 && node.id != leader;
@@ -205,12 +206,13 @@ impl Bus {
         }
     }
 
-    /// Whether this node's shard has a leader that this node knows. Under `durability async` nobody asks.
+    /// Returns whether this node's shard has a known leader. Always `true` under
+    /// `durability async`.
     pub(crate) fn shard_is_led(&self) -> bool {
         let truth = self.shard_truth();
         match truth.map(|truth| truth.role) {
             None => !self.config().quorum,
-            // Without a quorum it answers nobody.
+            // A leader without a quorum serves no clients.
             Some(ShardRole::Primary) => self.table().node(self.me_ix()).is_followed(),
             Some(ShardRole::Witness) => true,
             Some(ShardRole::Replica) => truth.is_some_and(|truth| truth.primary.is_some()),
@@ -235,7 +237,7 @@ impl Bus {
         Some(self.view_of(ix, self.table().node(ix)))
     }
 
-    /// All nodes, by name.
+    /// Returns all nodes, ordered by ID.
     pub fn nodes(&self) -> Vec<NodeView> {
         self.table()
             .iter()
@@ -243,35 +245,35 @@ impl Bus {
             .collect()
     }
 
-    /// How many nodes are known, ourselves included.
+    /// Returns the number of known nodes, including this one.
     pub fn node_count(&self) -> usize {
         self.table().len()
     }
 
-    /// A number that grows whenever what routing depends on changes.
+    /// Returns a counter that increases whenever routing state changes.
     pub fn view_version(&self) -> u64 {
         self.version()
     }
 
-    /// Under `durability quorum`, what the shard's log has said last.
+    /// Under `durability quorum`: returns the latest state from the shard's log.
     pub fn truth(&self) -> Option<&ShardTruth> {
         self.shard_truth()
     }
 
-    /// The owner of a slot.
+    /// Returns the owner of `slot`.
     pub fn slot_owner(&self, slot: u16) -> Option<NodeId> {
         self.table()
             .owner(slot)
             .map(|owner| self.table().node(owner).id)
     }
 
-    /// For each slot what `place` says of its owner. [`NO_OWNER`](crate::NO_OWNER) if it has none, or
-    /// that has no place.
+    /// Maps each slot to `place` of its owner, or to [`NO_OWNER`](crate::NO_OWNER) if the slot is
+    /// unassigned or `place` returns `None`.
     pub fn slot_owners(&self, place: &dyn Fn(&NodeId) -> Option<u16>) -> Vec<u16> {
         self.table().owners_by(place)
     }
 
-    /// The runs of slots with one owner, ascending, both ends included.
+    /// Returns the inclusive ranges of slots with the same owner, in ascending order.
     pub fn slot_ranges(&self) -> Vec<(u16, u16, NodeId)> {
         let mut ranges: Vec<(u16, u16, Ix)> = Vec::new();
         for slot in 0..SLOTS {
@@ -289,7 +291,7 @@ impl Bus {
             .collect()
     }
 
-    /// The replicas of a primary, by name.
+    /// Returns the replicas of a primary, ordered by ID.
     pub fn replicas_of(&self, primary: &NodeId) -> Vec<NodeView> {
         match self.table().lookup(primary) {
             Some(ix) => self
@@ -301,7 +303,7 @@ impl Bus {
         }
     }
 
-    /// Slots on their way out by SETSLOT, and where to.
+    /// Returns the slots marked `MIGRATING` by `SETSLOT`, with their targets.
     pub fn migrating(&self) -> BTreeMap<u16, NodeId> {
         self.open_slots()
             .0
@@ -310,7 +312,7 @@ impl Bus {
             .collect()
     }
 
-    /// Slots on their way in by SETSLOT, and where from.
+    /// Returns the slots marked `IMPORTING` by `SETSLOT`, with their sources.
     pub fn importing(&self) -> BTreeMap<u16, NodeId> {
         self.open_slots()
             .1
@@ -319,7 +321,7 @@ impl Bus {
             .collect()
     }
 
-    /// The links of all nodes: ours to it first, then its to us.
+    /// Returns the links of all nodes, with each node's outbound link before its inbound one.
     pub fn link_views(&self) -> Vec<LinkView> {
         let mut views = Vec::new();
         for (_, node) in self.table().iter() {
@@ -337,26 +339,28 @@ impl Bus {
         views
     }
 
-    /// A node's line of `CLUSTER NODES`, without the line's end.
+    /// Returns a node's `CLUSTER NODES` line, without the trailing newline.
     pub fn describe(&self, id: &NodeId, reach: Reach, now: Now) -> Option<String> {
         let ix = self.table().lookup(id)?;
         Some(self.line(ix, self.table().node(ix), reach, now))
     }
 
-    /// What a node is, as clients are told: its flags, and its primary.
+    /// Returns the flags and primary that clients see for a node.
     ///
-    /// A witness is shown as a replica. Tools send to every primary what changes data, and move slots to those that have
-    /// none. It is its own, since some clients read from the replicas of a primary. A node that may
-    /// be a witness is shown as one that is still greeting us, until it has said what it is.
+    /// A witness is shown as a replica, because tools send write commands to every primary and move
+    /// slots to empty ones. It is listed as its own replica, because some clients read from a
+    /// primary's replicas. A node that might be a witness is shown as `handshake` until it declares
+    /// its kind.
     fn shown_as(&self, node: &Node) -> (u16, Option<NodeId>) {
         let primary = node.replica_of.map(|primary| self.table().node(primary).id);
         let mut flags = node.flags;
         if node.is_removed() {
-            // Clients and tools leave a node alone that has failed.
+            // Show a removed node as failed, so that clients and tools avoid it.
             flags |= flags::FAIL;
         }
         if node.is_nowhere() {
-            // As in Valkey. For the nodes it has failed once a majority misses it.
+            // As in Valkey, show a node without an address as failed. Internally it fails only once
+            // a majority agrees.
             flags = flags & !flags::PFAIL | flags::FAIL;
         }
         let followed = match node.is_witness() {
@@ -391,15 +395,15 @@ impl Bus {
         out
     }
 
-    /// Open slots, as clients are told. In a shard's log they stay open when the other node is
-    /// forgotten. Then new keys of theirs are refused, and no slots migrate. `valkey-cli --cluster
-    /// fix` closes those that it sees.
+    /// Returns the open slots that clients see. A slot stays open in the shard's log after its peer
+    /// is forgotten, which blocks new keys in it and all slot migrations. Showing it lets
+    /// `valkey-cli --cluster fix` close it.
     fn shown_open(&self) -> conf::OpenSlots {
         let mut open = conf::open_slots(self.migrating(), self.importing());
         for (slot, (way, peer)) in self.open_in_log() {
             let owner = self.table().owner(*slot);
             let is_ours = owner.is_some_and(|ix| self.table().node(ix).shard == self.my_shard());
-            // The bus may know before the log that a slot has changed hands.
+            // The bus may learn of an ownership change before the log does.
             if is_ours == (*way == '>') {
                 open.entry(*slot).or_insert((*way, *peer));
             }
@@ -407,7 +411,7 @@ impl Bus {
         open
     }
 
-    /// The text of `CLUSTER NODES` for a client.
+    /// Returns the `CLUSTER NODES` reply for a client.
     pub fn describe_all(&self, reach: Reach, now: Now) -> String {
         let mut out = String::new();
         for (ix, node) in self.table().iter() {
@@ -417,7 +421,7 @@ impl Bus {
         out
     }
 
-    /// The text of `CLUSTER INFO`.
+    /// Returns the `CLUSTER INFO` reply.
     pub fn info(&self) -> String {
         let (mut assigned, mut ok, mut pfail, mut fail) = (0, 0, 0, 0);
         let (mut nodes_pfail, mut nodes_fail, mut voting_pfail, mut voting_fail) = (0, 0, 0, 0);
@@ -441,7 +445,7 @@ impl Bus {
         }
         let mut out = String::new();
         let mut line = |name: &str, value: &dyn std::fmt::Display| {
-            // Writing to a string does not fail.
+            // Writing to a `String` cannot fail.
             let _ = write!(out, "{name}:{value}\r\n");
         };
         let is_ok = self.is_ok() && self.shard_is_led();

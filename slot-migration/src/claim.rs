@@ -1,14 +1,14 @@
-//! The target's side of the older way: `CLUSTER SETSLOT slot NODE <this node>`.
+//! The target's side of a legacy (key-by-key) migration: `CLUSTER SETSLOT slot NODE <this node>`.
 //!
 //! ```text
-//! Exporting ─ source shard exported a job ► Claiming ─ Claim applied ► Asking
-//!   ─ source shard committed the hand-off, or says what it decided ► Adopting ─ Adopt applied ► Ended
+//! Exporting ─ source shard exported a job ► Claiming ─ Claim applied ► HandingOff or Resolving
+//!   ─ source shard committed the handoff, or reports its decision ► Adopting ─ Adopt applied ► Over
 //! ```
 //!
-//! The source shard draws the job's id and exports it when asked to, so that a late duplicate of any
-//! request names a job that is over. Then the claim is logged here, so that a new primary of this
-//! shard knows to ask; only then is the source asked for the hand-off, which it proposes when it
-//! holds no key of the slots.
+//! The source shard generates the job ID and exports the job on request, so that a late duplicate
+//! of any request refers to a finished job. The claim is then logged in this shard, so that a new
+//! primary knows to query the outcome. Only then is the handoff requested, which the source
+//! proposes if it has no keys left in the slots.
 
 use std::collections::VecDeque;
 
@@ -17,18 +17,18 @@ use holdfast_ids::{JobId, ShardId, SlotRanges};
 use crate::limits::Backoff;
 use crate::{Applied, Claim, JobOutcome, Limits, Now, SlotEpochs, SlotError, SlotRecord};
 
-/// What a driver does for a [`ClaimJob`].
+/// An action that the driver performs for a [`ClaimJob`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClaimAction {
-    /// Have the source shard's primary export a job for the slots; then `on_exported`.
+    /// Ask the source shard's primary to export a job for the slots, then call `on_exported`.
     RequestExport(ShardId),
-    /// Propose the record in this shard's log; then `on_applied` or `on_leadership_lost`.
+    /// Propose the record in this shard's log, then call `on_applied` or `on_leadership_lost`.
     Propose(SlotRecord),
-    /// Have the source shard's primary commit the hand-off; then `on_hand_off`.
+    /// Ask the source shard's primary to commit the handoff, then call `on_hand_off`.
     RequestHandOff(ShardId, JobId),
-    /// Ask the source shard's primary for the outcome; then `on_answer`.
+    /// Ask the source shard's primary for the outcome, then call `on_answer`.
     Ask(ShardId, JobId),
-    /// The command's answer: the slots are ours, or this error.
+    /// Reply to the command: `Ok` if this shard now owns the slots, or else the error.
     Finished(Result<(), String>),
 }
 
@@ -43,7 +43,7 @@ enum State {
     Over,
 }
 
-/// One claim on the target's primary.
+/// The state machine for one claim, on the target's primary.
 #[derive(Debug)]
 pub struct ClaimJob {
     slots: SlotRanges,
@@ -56,7 +56,7 @@ pub struct ClaimJob {
 }
 
 impl ClaimJob {
-    /// A new claim. Its first action asks the source shard for a job.
+    /// Creates a claim. Its first action asks the source shard to export a job.
     pub fn new(slots: SlotRanges, source: ShardId, limits: Limits) -> Self {
         Self {
             slots,
@@ -69,7 +69,7 @@ impl ClaimJob {
         }
     }
 
-    /// On a new primary, a claim that an earlier one made: it is in doubt.
+    /// Resumes an in-doubt claim that a previous primary made.
     pub fn recover(job: JobId, claim: Claim, limits: Limits, now: Now) -> Self {
         let mut it = Self::new(claim.slots, claim.source, limits);
         it.actions.clear();
@@ -82,7 +82,7 @@ impl ClaimJob {
         &self.slots
     }
 
-    /// The job, once the source shard has drawn it.
+    /// Returns the job ID, once the source shard has generated it.
     pub fn job(&self) -> Option<JobId> {
         match self.state {
             State::Claiming(job)
@@ -94,12 +94,12 @@ impl ClaimJob {
         }
     }
 
-    /// Whether nothing more will come of the claim.
+    /// Returns whether the claim has finished.
     pub fn is_over(&self) -> bool {
         self.state == State::Over
     }
 
-    /// The next thing to do; poll until `None` after every event.
+    /// Returns the next action. After every event, call this until it returns `None`.
     pub fn poll_action(&mut self) -> Option<ClaimAction> {
         self.actions.pop_front()
     }
@@ -123,7 +123,8 @@ impl ClaimJob {
             .push_back(ClaimAction::Propose(SlotRecord::Adopt { job }));
     }
 
-    /// The source shard exported this job for us, of slots with these epochs; or it refused.
+    /// Handles the source's reply to the export request: the job ID and the slots' epochs, or an
+    /// error.
     pub fn on_exported(&mut self, result: Result<(JobId, SlotEpochs), String>) {
         if self.state != State::Exporting {
             return;
@@ -145,7 +146,7 @@ impl ClaimJob {
         }
     }
 
-    /// A record about this claim's job was applied, or was no legal step.
+    /// Handles the result of applying a record. Records of other jobs are ignored.
     pub fn on_applied(&mut self, record: &SlotRecord, result: &Result<Applied, SlotError>) {
         if record.job().is_none() || record.job() != self.job() {
             return;
@@ -168,8 +169,8 @@ impl ClaimJob {
         }
     }
 
-    /// The source shard's primary answered the request for the hand-off. Any error leaves the job
-    /// in doubt: the request may have been carried out all the same.
+    /// Handles the source's reply to the handoff request. Any error leaves the job in doubt,
+    /// because the request may have succeeded anyway.
     pub fn on_hand_off(&mut self, result: Result<(), String>, now: Now) {
         if let State::HandingOff(job) = self.state {
             match result {
@@ -182,7 +183,7 @@ impl ClaimJob {
         }
     }
 
-    /// The source shard's primary answered the question, or it could not be asked.
+    /// Handles the source's reply to an outcome query, or the failure to reach it.
     pub fn on_answer(&mut self, answer: Result<JobOutcome, String>, now: Now) {
         let State::Resolving(job) = self.state else {
             return;
@@ -200,7 +201,7 @@ impl ClaimJob {
         }
     }
 
-    /// The source shard's primary says by itself that it has handed off.
+    /// Handles an unsolicited notification from the source's primary that it has handed off.
     pub fn on_told_handed_off(&mut self) {
         match self.state {
             State::HandingOff(job) | State::Resolving(job) => self.adopt(job),
@@ -212,14 +213,14 @@ impl ClaimJob {
         }
     }
 
-    /// This node is no longer the primary of its shard: what became of the claim is not known here.
+    /// Handles the loss of leadership. The claim's outcome is then unknown on this node.
     pub fn on_leadership_lost(&mut self) {
         if !self.is_over() {
             self.finish(Err("A failover occurred during the hand-off".into()));
         }
     }
 
-    /// The next moment, on the monotonic clock, at which [`ClaimJob::on_tick`] has something to do.
+    /// Returns the monotonic time at which [`ClaimJob::on_tick`] must next be called.
     pub fn poll_timeout(&self) -> Option<u64> {
         self.ask_at_ms
     }

@@ -1,4 +1,4 @@
-//! The byte form of [`ShardSlots`] in a snapshot.
+//! The serialization of [`ShardSlots`] in snapshots.
 //!
 //! ```text
 //! u8 version = 2 | 20 B shard | slots owned
@@ -8,17 +8,17 @@
 //! u32 n, n × { 20 B job | slots | 20 B source }                                         claims
 //! u32 n, n × { u16 slot | 20 B node }                                                   migrating
 //! u32 n, n × { u16 slot | 20 B node }                                                   importing
-//!                                                          what follows is not in version 1
-//! epochs of owned slots, without the least one
-//! epochs of the slots of each hand-off, of each staging, of each claim, in the order above
-//! u32 n, n × { 20 B name | slots | 20 B owner }                                         put aside
+//!                                                          the rest is absent in version 1
+//! epochs of owned slots, omitting the lowest (default) epoch
+//! epochs of the slots of each handoff, each staging and each claim, in the order above
+//! u32 n, n × { 20 B name | slots | 20 B owner }                                         quarantined
 //!
 //! slots: u16 n, n × { u16 first | u16 last }         all integers little-endian
 //! epochs: u32 n, n × { u16 first | u16 last | u64 taken | 20 B by | u32 moves }
 //! ```
 //!
-//! Keys are in ascending order, so that equal states have equal bytes. Integrity is the file's
-//! matter; what is checked here is that the bytes are a legal state.
+//! Map keys are in ascending order, so that equal states encode to equal bytes. The enclosing file
+//! provides integrity checking; the decoder only checks that the bytes form a valid state.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,22 +28,22 @@ use holdfast_ids::{JobId, NodeId, ShardId, SlotEpoch, SlotRanges};
 use crate::{Aside, Claim, Export, HandedOff, ShardSlots, SlotEpochs, Staging};
 
 const VERSION: u8 = 2;
-/// The first one, without epochs: all are the least.
+/// The first format version, which has no epochs: all slots have the lowest epoch.
 const WITHOUT_EPOCHS: u8 = 1;
 
-/// Why bytes are not a [`ShardSlots`].
+/// Error returned when decoding a [`ShardSlots`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DecodeError {
-    /// They end in the middle.
+    /// The input ends prematurely.
     Truncated,
     TrailingBytes(usize),
-    /// Written by a version that this one does not know.
+    /// The format version is unknown.
     Version(u8),
     /// A set of slots is out of range or not in normal form.
     BadSlots,
     /// A key appears twice or out of order.
     BadOrder,
-    /// Jobs or ownership contradict each other.
+    /// The jobs contradict each other or the slot ownership.
     Contradiction,
 }
 
@@ -72,7 +72,7 @@ fn put_slots(slots: &SlotRanges, out: &mut Vec<u8>) {
 }
 
 fn put_count(count: usize, out: &mut Vec<u8>) {
-    // Every map is keyed by disjoint slots, see `state`: at most 16384 entries.
+    // Each map's entries cover disjoint slots (see `state`), so there are at most 16384.
     out.extend_from_slice(&(count as u32).to_le_bytes());
 }
 
@@ -152,7 +152,7 @@ impl Reader<'_> {
 }
 
 impl ShardSlots {
-    /// Whether there is anything in the state that earlier versions do not know.
+    /// Returns whether the state contains anything that format version 1 cannot represent.
     fn knows_epochs(&self) -> bool {
         !self.epochs.is_empty()
             || !self.aside.is_empty()
@@ -161,7 +161,7 @@ impl ShardSlots {
             || self.claims.values().any(|c| !c.epochs.is_empty())
     }
 
-    /// The state as bytes, for a snapshot: in the oldest form that holds it.
+    /// Encodes the state for a snapshot, in the oldest format version that can represent it.
     pub fn encode(&self) -> Vec<u8> {
         let with_epochs = self.knows_epochs();
         let mut out = vec![if with_epochs { VERSION } else { WITHOUT_EPOCHS }];
@@ -221,7 +221,7 @@ impl ShardSlots {
         out
     }
 
-    /// Reads what [`ShardSlots::encode`] wrote.
+    /// Decodes the output of [`ShardSlots::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut r = Reader(bytes);
         let [version] = r.take()?;
@@ -319,7 +319,7 @@ impl ShardSlots {
         Ok(())
     }
 
-    /// Whether a job's slots are on the wrong side of ownership, or two jobs share one.
+    /// Returns whether a job's slots are inconsistent with ownership, or two jobs share a slot.
     fn contradicts_itself(&self) -> bool {
         let mut moving = holdfast_ids::SlotSet::default();
         let mut gone = holdfast_ids::SlotSet::default();

@@ -1,4 +1,4 @@
-//! What a shard does about slots that its log owns and another shard has a newer claim to.
+//! Gives up slots that this shard's log owns but to which another shard has a newer claim.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use holdfast_ids::{JobId, ShardId, SlotEpoch, SlotSet};
 
 use crate::{ShardSlots, SlotEpochs, SlotRecord};
 
-/// Another shard owns the slot by its log, under this epoch.
+/// Another shard's claim to a slot: that shard's log owns it under this epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Claimed {
     pub slot: u16,
@@ -15,19 +15,19 @@ pub struct Claimed {
 }
 
 impl ShardSlots {
-    /// Whether the claim counts more than this shard's own to the slot. Shard ids decide between two
-    /// shards of which neither knows how it came by the slot.
+    /// Returns whether `claimed` outranks this shard's own claim to the slot. The shard ID breaks
+    /// the tie if neither shard records how it acquired the slot.
     pub fn is_outranked_by(&self, claimed: &Claimed) -> bool {
         claimed.owner != self.me
             && (claimed.epoch, claimed.owner) > (self.epoch(claimed.slot), self.me)
     }
 
-    /// The records that give up what the shard owns against newer claims, to be proposed in this
-    /// order. `claimed` is ascending; `fresh` draws names that were never used.
+    /// Returns the records that give up outranked slots, in the order in which to propose them.
+    /// `claimed` must be sorted by slot, and `fresh` must return unused IDs.
     ///
-    /// Slots that a job moves away are given up only after the job: its `Abort` comes first, and the
-    /// slots are left to the next call. Should the job be handed off before, its target has them, and
-    /// hears of the newer claims in its turn.
+    /// For slots that are being exported, this only aborts the job and leaves the slots to the next
+    /// call. If the job is handed off first, its target gets the slots and then sees the newer
+    /// claims itself.
     pub fn give_up(
         &self,
         claimed: impl IntoIterator<Item = Claimed>,
@@ -56,7 +56,7 @@ impl ShardSlots {
         for (owner, runs) in by_owner {
             let slots: SlotSet = runs.iter().map(|&(slot, ..)| slot).collect();
             let Some(epochs) = SlotEpochs::from_runs(runs) else {
-                continue; // Not ascending.
+                continue; // `claimed` was not sorted.
             };
             records.push(SlotRecord::PutAside {
                 job: fresh(),

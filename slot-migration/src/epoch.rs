@@ -1,24 +1,26 @@
-//! The epochs of sets of slots: which ownership of a slot counts, see [`SlotEpoch`].
+//! Maps slots to their epochs, which decide between competing owners; see [`SlotEpoch`].
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use holdfast_ids::{SLOTS, ShardId, SlotEpoch, SlotRanges};
 
-/// Epochs of some slots.
+/// The epochs of a set of slots.
 ///
-/// By the first slot of each run, the run's last slot and its epoch. No two runs could be one.
+/// Maps the first slot of each range to its last slot and epoch. Adjacent ranges with the same
+/// epoch are always merged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SlotEpochs(BTreeMap<u16, (u16, SlotEpoch)>);
 
 impl SlotEpochs {
-    /// All of the slots under one epoch.
+    /// Assigns the same epoch to all of `slots`.
     pub fn uniform(slots: &SlotRanges, epoch: SlotEpoch) -> Self {
         let runs = slots.ranges().iter();
         Self(runs.map(|&(first, last)| (first, (last, epoch))).collect())
     }
 
-    /// Reads runs of slots (both ends included) that are ascending, disjoint and in range.
+    /// Builds the map from inclusive ranges. Returns `None` unless they are sorted, disjoint and in
+    /// range.
     pub fn from_runs(runs: impl IntoIterator<Item = (u16, u16, SlotEpoch)>) -> Option<Self> {
         let mut it = Self::default();
         let mut end = None;
@@ -32,19 +34,19 @@ impl SlotEpochs {
         Some(it)
     }
 
-    /// The slots as runs with one epoch each, ascending, both ends included.
+    /// Iterates over the inclusive ranges and their epochs, in ascending order.
     pub fn runs(&self) -> impl ExactSizeIterator<Item = (u16, u16, SlotEpoch)> + '_ {
         let run = |(&first, &(last, epoch)): (&u16, &(u16, SlotEpoch))| (first, last, epoch);
         self.0.iter().map(run)
     }
 
-    /// The run that the slot belongs to.
+    /// Returns the range that contains `slot`.
     fn run_of(&self, slot: u16) -> Option<(u16, u16, SlotEpoch)> {
         let (&first, &(last, epoch)) = self.0.range(..=slot).next_back()?;
         (last >= slot).then_some((first, last, epoch))
     }
 
-    /// Adds a run of slots that have no epoch yet.
+    /// Adds a range of slots that have no epoch yet, merging it with its neighbors.
     fn put(&mut self, mut first: u16, mut last: u16, epoch: SlotEpoch) {
         let before = first.checked_sub(1).and_then(|slot| self.run_of(slot));
         if let Some((start, _, of)) = before
@@ -61,7 +63,7 @@ impl SlotEpochs {
         self.0.insert(first, (last, epoch));
     }
 
-    /// Reads `0-99:7.<shard>.0,100-100:7.<shard>.1`: runs as [`fmt::Display`] writes them.
+    /// Parses the [`fmt::Display`] format, for example `0-99:7.<shard>.0,100-100:7.<shard>.1`.
     pub fn parse(text: &[u8]) -> Option<Self> {
         let run = |run: &str| {
             let (slots, epoch) = run.split_once(':')?;
@@ -83,23 +85,23 @@ impl SlotEpochs {
         Self::from_runs(runs?)
     }
 
-    /// The slot's epoch, if it is among these slots.
+    /// Returns the epoch of `slot`, if it is in the set.
     pub fn get(&self, slot: u16) -> Option<SlotEpoch> {
         self.run_of(slot).map(|(_, _, epoch)| epoch)
     }
 
-    /// Whether there is no slot.
+    /// Returns whether the set has no slots.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether all slots have the least epoch, which is what earlier versions know them by.
+    /// Returns whether all slots have the lowest epoch, which earlier releases implicitly use.
     pub fn are_least(&self) -> bool {
         self.runs()
             .all(|(_, _, epoch)| epoch == SlotEpoch::default())
     }
 
-    /// Each slot with its epoch, ascending.
+    /// Iterates over the slots and their epochs, in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = (u16, SlotEpoch)> + '_ {
         self.runs()
             .flat_map(|(first, last, epoch)| (first..=last).map(move |slot| (slot, epoch)))
@@ -162,7 +164,7 @@ mod tests {
                     .eq(single.iter().map(|(&slot, &epoch)| (slot, epoch)))
             );
             assert_eq!(runs.get(slot), single.get(&slot).copied());
-            // Runs that could be one would make equal sets differ.
+            // Unmerged adjacent ranges would make equal sets compare unequal.
             assert_eq!(SlotEpochs::from_runs(runs.runs()), Some(runs.clone()));
             let slots = runs.iter().map(|(slot, epoch)| (slot, slot, epoch));
             assert_eq!(SlotEpochs::from_runs(slots), Some(runs.clone()));

@@ -1,8 +1,8 @@
-//! The source's side of the older way: a hand-off that another shard asks for.
+//! The source's side of a legacy (key-by-key) migration: a handoff that the target shard requests.
 //!
 //! ```text
-//! Exporting ─ Export applied ► Granted ─ the hand-off is asked for, no key left ► Deciding
-//!   ─ HandOff applied ► Ended          Granted, for too long ► Aborting ─ Abort applied ► Ended
+//! Exporting ─ Export applied ► Granted ─ handoff requested, no keys left ► Deciding
+//!   ─ HandOff applied ► Over           Granted ─ timeout ► Aborting ─ Abort applied ► Over
 //! ```
 
 use std::collections::VecDeque;
@@ -11,21 +11,22 @@ use holdfast_ids::{JobId, NodeId, ShardId, SlotRanges};
 
 use crate::{Applied, HandedOff, Limits, Now, SlotError, SlotRecord};
 
-/// What a driver does for a [`GrantJob`].
+/// An action that the driver performs for a [`GrantJob`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GrantAction {
     /// Propose the record in this shard's log.
     Propose(SlotRecord),
-    /// In one turn of the executor: if no key is left in the slots, let writes to them wait and
-    /// propose the record; otherwise `on_refused`. Writes go on when the job is over.
+    /// Atomically in the executor: if the slots have no keys, pause writes to them and propose the
+    /// record; otherwise call `on_refused`. Writes resume when the job ends.
     ProposeIfEmpty(SlotRecord, SlotRanges),
-    /// Let writes to the slots go on.
+    /// Resume writes to the slots.
     Resume,
-    /// Answer the request for the job: its id, or an error's text.
+    /// Reply to the export request with the job ID or an error message.
     ReplyExport(Result<JobId, String>),
-    /// Answer the request for the hand-off.
+    /// Reply to the handoff request.
     ReplyHandOff(Result<(), String>),
-    /// The job is over; `Some` when it was handed off, for delivery to the target shard.
+    /// The job has finished. `Some` if it was handed off, in which case the target shard must be
+    /// notified.
     Finished(Option<HandedOff>),
 }
 
@@ -38,7 +39,7 @@ enum State {
     Over,
 }
 
-/// One hand-off asked for by a target in the older way, on the source's primary.
+/// The state machine for one legacy handoff requested by a target, on the source's primary.
 #[derive(Debug)]
 pub struct GrantJob {
     job: JobId,
@@ -49,7 +50,7 @@ pub struct GrantJob {
 }
 
 impl GrantJob {
-    /// A request for the slots by `target`. The first action proposes the `Export`.
+    /// Creates a job for a request by `target`. Its first action proposes the `Export`.
     pub fn new(
         job: JobId,
         slots: SlotRanges,
@@ -73,17 +74,17 @@ impl GrantJob {
         }
     }
 
-    /// The slots asked for.
+    /// Returns the requested slots.
     pub fn slots(&self) -> &SlotRanges {
         &self.slots
     }
 
-    /// Whether nothing more will come of the job.
+    /// Returns whether the job has finished.
     pub fn is_over(&self) -> bool {
         self.state == State::Over
     }
 
-    /// The next thing to do; poll until `None` after every event.
+    /// Returns the next action. After every event, call this until it returns `None`.
     pub fn poll_action(&mut self) -> Option<GrantAction> {
         self.actions.pop_front()
     }
@@ -93,7 +94,7 @@ impl GrantJob {
         self.actions.push_back(GrantAction::Finished(handed_off));
     }
 
-    /// A record about this job was applied, or was no legal step.
+    /// Handles the result of applying a record. Records of other jobs are ignored.
     pub fn on_applied(&mut self, record: &SlotRecord, result: &Result<Applied, SlotError>) {
         if record.job() != Some(self.job) || self.is_over() {
             return;
@@ -125,7 +126,7 @@ impl GrantJob {
         }
     }
 
-    /// The target asks for the hand-off.
+    /// Handles the target's handoff request.
     pub fn on_hand_off_requested(&mut self) {
         match self.state {
             State::Granted => {
@@ -135,7 +136,7 @@ impl GrantJob {
                     self.slots.clone(),
                 ));
             }
-            // Asked twice: one answer comes for both.
+            // A duplicate request: the pending reply covers both.
             State::Deciding => {}
             State::Exporting | State::Aborting | State::Over => {
                 let refused = Err("No such hand-off".to_string());
@@ -144,7 +145,8 @@ impl GrantJob {
         }
     }
 
-    /// There were keys left, or the executor could not propose. Nothing was put into the log.
+    /// Handles a refusal by the executor: keys remain, or it could not propose. Nothing was
+    /// appended to the log.
     pub fn on_refused(&mut self, reason: &str) {
         if self.state == State::Deciding {
             self.actions
@@ -159,7 +161,7 @@ impl GrantJob {
             .push_back(GrantAction::Propose(SlotRecord::Abort { job: self.job }));
     }
 
-    /// This node is no longer the primary of its shard.
+    /// Handles the loss of leadership.
     pub fn on_leadership_lost(&mut self) {
         let refused = "A failover occurred during the hand-off".to_string();
         match self.state {
@@ -178,7 +180,7 @@ impl GrantJob {
         }
     }
 
-    /// The next moment, on the monotonic clock, at which [`GrantJob::on_tick`] has something to do.
+    /// Returns the monotonic time at which [`GrantJob::on_tick`] must next be called.
     pub fn poll_timeout(&self) -> Option<u64> {
         (self.state == State::Granted).then_some(self.expires_at_ms)
     }

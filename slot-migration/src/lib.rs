@@ -1,23 +1,25 @@
-//! Both sides of moving hash slots from one shard to another, as state machines.
+//! State machines for both sides of migrating hash slots between shards.
 //!
-//! # What this crate is
+//! # Overview
 //!
-//! Sans-I/O: no socket, key, clock, thread or random source. Events and the time go in through
-//! `on_…` methods, what to do comes out of `poll_action`, the next moment at which something is due
-//! out of `poll_timeout`. After every event, poll actions until there are none.
+//! The crate is sans-I/O: it has no sockets, keys, clocks, threads or entropy sources. Events and
+//! the current time are passed to the `on_…` methods, `poll_action` returns the work to do, and
+//! `poll_timeout` returns the next deadline. After every event, poll actions until there are none.
 //!
-//! - [`ShardSlots`] is what a shard's log has decided about slots, with [`SlotRecord`] as one entry.
-//!   It is replicated state: every member applies every committed record, in log order.
-//! - [`SourceJob`] and [`TargetJob`] drive one migration on the primary of either shard. They are
-//!   not replicated. When the primary changes they are thrown away, and the new primary brings to
-//!   an end what [`ShardSlots::unfinished`] lists (`SourceJob::recover`, `TargetJob::recover`).
-//! - [`ClaimJob`] and [`GrantJob`] are target and source of the older way (`SETSLOT … NODE`).
-//! - [`Migrations`] holds all of a node's jobs, takes leadership and loses it, answers other shards.
-//!   It is what a driver talks to.
-//! - [`PlainMigrations`] is the same for a node without a log (`durability async`). It keeps to
-//!   Valkey's rules.
+//! - [`ShardSlots`] is the slot state decided by a shard's log, and [`SlotRecord`] is one log
+//!   entry. The state is replicated: every member applies every committed record in log order.
+//! - [`SourceJob`] and [`TargetJob`] drive one migration on the primaries of the two shards. They
+//!   are not replicated. They are discarded when the primary changes, and the new primary completes
+//!   the work listed by [`ShardSlots::unfinished`] (`SourceJob::recover_export`,
+//!   `SourceJob::recover_handed_off`, `TargetJob::recover`).
+//! - [`ClaimJob`] and [`GrantJob`] are the target and source of a legacy, key-by-key migration
+//!   (`SETSLOT … NODE`).
+//! - [`Migrations`] holds all of a node's jobs, handles leadership changes and answers requests
+//!   from other shards. It is the driver's entry point.
+//! - [`PlainMigrations`] is the equivalent for a node without a log (`durability async`). It
+//!   follows Valkey's rules.
 //!
-//! # The decision
+//! # The commit point
 //!
 //! ```text
 //! source's log                               target's log
@@ -27,58 +29,60 @@
 //!             ── PAUSED position ─────────►    Staged(job, position)
 //!             ◄───────── REQUEST-FAILOVER ──
 //!   HandOff(job)   committed: THE DECISION
-//!             ── FAILOVER-GRANTED ────────►    Adopt(job)               owner; keys shown
+//!             ── FAILOVER-GRANTED ────────►    Adopt(job)               owner; keys visible
 //!             ◄──────────────── ADOPTED ────
 //!   Forget(job)
 //! ```
 //!
-//! Until `HandOff` is committed, any failure on either side ends in `Abort` at the source. From
-//! then on nothing stops the job: the source tells and the target asks until `Adopt` is committed.
+//! *Effects* are the replicated commands that writes produce. Until `HandOff` is committed, any
+//! failure on either side ends in `Abort` at the source. After that the job cannot be stopped: the
+//! source keeps notifying and the target keeps querying until `Adopt` is committed.
 //!
-//! # Slots that are taken from a shard that cannot be asked
+//! # Slots taken from an unreachable shard
 //!
-//! An operator may give a shard's slots to another one. The log of the first still owns them. Each
-//! ownership has a [`SlotEpoch`], and the greater one counts. A shard that hears of a greater one
-//! serves the slot no longer, and commits a `PutAside`: the keys stay, hidden, until an operator
-//! takes them (`Take`) or drops them (`Abort`). The same two records end a staging or a claim whose
-//! source is lost for good.
+//! An operator may reassign a shard's slots while its log still owns them. Each ownership has a
+//! [`SlotEpoch`], and the greater one wins. A shard that learns of a greater epoch stops serving
+//! the slot and commits a `PutAside`. This quarantines the keys: they stay hidden until an operator
+//! takes them (`Take`) or drops them (`Abort`). The same two records resolve a staging or claim
+//! whose source is permanently lost.
 //!
-//! # A shard that was rebuilt
+//! # Rebuilt shards
 //!
-//! A shard that has lost most of its members is rebuilt from one, whose log may lack the end. Three
-//! rules keep it from deleting keys that are nowhere else.
+//! A shard that has lost most of its members is rebuilt from one member, whose log may be missing
+//! its tail. Three rules prevent it from deleting keys that exist nowhere else.
 //!
-//! - As a target it may have forgotten that it had all data, or that it had adopted. A `Rebuilt`
-//!   behind its log says so, and its stagings are kept until another shard is heard to have their
-//!   keys.
-//! - As a source it may lack a `HandOff`. So it does not say of jobs that began before that they
-//!   were given up. If others have the slots, the target puts aside what is staged there.
-//! - It may also have a `HandOff` that was never committed, while another primary went on serving
-//!   the slots. Whoever rebuilds the shard takes such a record out of the log. Should the target
-//!   have adopted after all, it has the greater epoch, and the keys here are put aside.
+//! - As a target, it may have lost the record that it received all data or adopted the slots. A
+//!   `Rebuilt` record appended to its log marks this, and its stagings are kept until another shard
+//!   is known to have their keys.
+//! - As a source, it may be missing a `HandOff`, so it never reports earlier jobs as aborted. If
+//!   other shards own the slots, the target quarantines the staged keys.
+//! - It may also contain a `HandOff` that was never committed, while another primary kept serving
+//!   the slots. The rebuild removes such a record from the log. If the target adopted the slots
+//!   after all, it has the greater epoch, and the keys here are quarantined.
 //!
-//! # What the driver must keep to
+//! # Requirements on the driver
 //!
-//! 1. *Records take effect when applied from the committed log*, on the primary too; nothing about
-//!    slots is executed ahead of its commit. After applying, give the record and the result of
+//! 1. *Records take effect when applied from the committed log*, also on the primary. No slot
+//!    change is executed before its commit. After applying a record, pass it and the result of
 //!    [`ShardSlots::apply`] to the job that it names.
-//! 2. *A proposal is in the order of execution.* The executor is the only proposer. `Pause` takes
-//!    effect in it at once: no later entry of the log holds an effect on the paused slots until
-//!    `Resume` or the hand-off. Neither clients nor expiry write to them.
-//! 3. *The snapshot and the tap of effects begin at the same instant*, and both go into one ordered
-//!    stream: a key's pre-image, if its snapshot is still due, then the effect that changes it.
-//! 4. *With an `Abort` of a staging the data ends.* In the turn in which it is proposed the target's
-//!    executor stops executing the link's data; likewise behind `PAUSED`. So the data of a job stands
-//!    in the log between `Stage` and `Staged` or `Abort`, and dropping the slots when `Abort` is
-//!    applied leaves the same nothing on every member.
-//! 5. *One job, one link.* The link is a stream: in order, without gaps, cut at worst. A lost link
-//!    is never opened again for the same job.
-//! 6. *Answers are committed first.* A question about a job ([`ShardSlots::outcome`]) is answered by
-//!    the primary from applied state only, holding a valid lease, once it has applied everything
-//!    before its own term; when the job is undecided it proposes `Abort`, waits until that is
-//!    applied, and looks again.
-//! 7. *After an applied hand-off the source answers `-MOVED` before the target hears of it*, since
-//!    `FAILOVER-GRANTED` is an action that follows the application.
+//! 2. *Proposals follow execution order.* The executor is the only proposer, and `Pause` takes
+//!    effect there immediately: no later log entry contains an effect on the paused slots until
+//!    `Resume` or the handoff. Neither clients nor expiry write to them.
+//! 3. *The snapshot and the capture of effects start at the same instant*, and both feed one
+//!    ordered stream: first a key's pre-image, if it has not been sent yet, then the effect that
+//!    changes it.
+//! 4. *Aborting a staging ends its data.* The target's executor stops executing the link's data in
+//!    the event loop turn in which the `Abort` is proposed, and likewise after `PAUSED`. A job's
+//!    data therefore lies between `Stage` and `Staged` or `Abort` in the log, and dropping the
+//!    slots when `Abort` is applied leaves them empty on every member.
+//! 5. *One job, one link.* The link is an ordered stream without gaps, which at worst is truncated.
+//!    A lost link is never reopened for the same job.
+//! 6. *Answers are committed first.* The primary answers a query about a job
+//!    ([`ShardSlots::outcome`]) only from applied state, while it holds a valid lease, and after it
+//!    has applied all entries from earlier terms. If the job is undecided, it proposes `Abort`,
+//!    waits until that is applied, and checks again.
+//! 7. *After applying a handoff, the source replies `-MOVED` before the target is notified*,
+//!    because the `FAILOVER-GRANTED` action is emitted after the record is applied.
 
 mod claim;
 mod codec;

@@ -1,46 +1,47 @@
-//! Times and sizes that bound a job.
+//! Timeouts and size limits for migration jobs.
 
-/// The time at an event: both clocks, so that a step of the wall clock moves nothing but figures.
+/// The time of an event on both clocks. A wall-clock jump affects only displayed timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Now {
-    /// Milliseconds on a clock that only goes forward. All deadlines are counted on it.
+    /// Monotonic time in milliseconds. All deadlines use this clock.
     pub mono_ms: u64,
-    /// Seconds since 1970, for `CLUSTER GETSLOTMIGRATIONS`.
+    /// Seconds since the Unix epoch, for `CLUSTER GETSLOTMIGRATIONS`.
     pub unix_s: u64,
 }
 
-/// Limits of one job. [`Limits::default`] is what a server without directives uses.
+/// The limits of one job. [`Limits::default`] matches the server's default configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// For connecting, authenticating and establishing, each.
+    /// Timeout for each of connecting, authenticating and establishing.
     pub handshake_timeout_ms: u64,
-    /// Without any word from the other side the job fails (`repl-timeout`).
+    /// The job fails after this long without a message from the peer (`repl-timeout`).
     pub silence_timeout_ms: u64,
-    /// How often a side says `ACK` when it has nothing else to say.
+    /// Interval at which an otherwise idle side sends `ACK`.
     pub ack_interval_ms: u64,
-    /// The longest that writes wait before the hand-off is proposed; then the job is aborted
-    /// (`cluster-manual-failover-timeout`).
+    /// Maximum time that writes are paused before the handoff is proposed; the job is aborted when
+    /// it expires (`cluster-manual-failover-timeout`).
     pub pause_timeout_ms: u64,
-    /// Writes are paused once no more than this is on its way to the target
+    /// Writes are paused once at most this many bytes are in flight to the target
     /// (`slot-migration-max-failover-repl-bytes`).
     pub pause_lag_bytes: u64,
-    /// After this long above [`Limits::pause_lag_bytes`] the threshold doubles each second, so that
-    /// constant writes cannot put the pause off for ever.
+    /// After this long above [`Limits::pause_lag_bytes`], the threshold doubles every second, so
+    /// that a constant write load cannot postpone the pause forever.
     pub pause_patience_ms: u64,
-    /// The threshold never grows above this.
+    /// Upper bound on the doubled threshold.
     pub pause_lag_bytes_max: u64,
-    /// The snapshot makes no step while more than this is on its way to the target.
+    /// Flow control window: the snapshot does not advance while this many bytes are in flight to
+    /// the target.
     pub window_bytes: u64,
-    /// When more than this is on its way, writes come faster than the link takes them: the job
-    /// fails.
+    /// The job fails if more than this many bytes are in flight, because writes are outpacing the
+    /// link.
     pub backlog_bytes_max: u64,
-    /// First wait before asking or telling the other shard again; doubles up to
+    /// Initial delay before retrying a request to the other shard; doubles up to
     /// [`Limits::retry_max_ms`].
     pub retry_min_ms: u64,
-    /// Longest wait before asking or telling the other shard again.
+    /// Maximum delay before retrying a request to the other shard.
     pub retry_max_ms: u64,
-    /// How long a handed-off job waits for `ADOPTED` on its link before it tells the target shard
-    /// by another connection.
+    /// How long a handed-off job waits for `ADOPTED` on its link before it notifies the target
+    /// shard over a separate connection.
     pub adopt_wait_ms: u64,
 }
 
@@ -67,7 +68,7 @@ impl Default for Limits {
     }
 }
 
-/// A growing wait between attempts.
+/// Exponential backoff between retries.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Backoff {
     next_ms: u64,
@@ -82,7 +83,7 @@ impl Backoff {
         }
     }
 
-    /// The wait before the next attempt, in milliseconds.
+    /// Returns the delay before the next attempt, in milliseconds, and doubles it.
     pub(crate) fn step(&mut self) -> u64 {
         let wait = self.next_ms.min(self.max_ms);
         self.next_ms = wait.saturating_mul(2);

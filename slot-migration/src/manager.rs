@@ -1,8 +1,8 @@
-//! All jobs of one node, and what its primary says about them to other shards.
+//! Manages all migration jobs of one node, and answers other shards' requests about them.
 //!
-//! [`Migrations`] keeps a mirror of the shard's [`ShardSlots`]: it is given the state when the node
-//! takes leadership, and every record that is applied after. So it answers questions from applied state
-//! without asking anyone.
+//! [`Migrations`] keeps a mirror of the shard's [`ShardSlots`]: it receives the state when the node
+//! becomes leader, and every record applied after that. It can therefore answer queries locally
+//! from applied state.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,33 +14,34 @@ use crate::{
     TargetAction, TargetJob, Unfinished,
 };
 
-/// Names a claim of this node, from [`Migrations::claim`].
+/// Identifies a claim started with [`Migrations::claim`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClaimId(pub u64);
 
-/// Names a question that another shard's primary has put to this one; drawn by the driver, used once.
+/// Identifies a request from another shard's primary. Assigned by the driver and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// What one shard's primary asks another's, by a connection of its own.
+/// A request from one shard's primary to another's, sent over a separate connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Target to source: what became of the job? Answered by [`Answer::Outcome`].
+    /// Target to source: queries the job's outcome. Answered by [`Answer::Outcome`].
     Outcome(JobId),
     /// Source to target: the job was handed off. Answered by [`Answer::Done`] once adopted.
     HandedOff(JobId),
-    /// Target to source, the older way: export a job for these slots. Answered by [`Answer::Job`].
+    /// Target to source, legacy migration: export a job for these slots. Answered by
+    /// [`Answer::Job`].
     Export {
         /// Slots that the source owns.
         slots: SlotRanges,
         target: ShardId,
         target_node: NodeId,
     },
-    /// Target to source, the older way: hand the job off. Answered by [`Answer::Done`].
+    /// Target to source, legacy migration: hand the job off. Answered by [`Answer::Done`].
     HandOff(JobId),
 }
 
-/// What a primary answers. Every answer is committed before it is given.
+/// A primary's reply to a [`Request`]. It always reflects committed state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// Never [`JobOutcome::Undecided`].
@@ -50,47 +51,47 @@ pub enum Answer {
     Job(JobId, SlotEpochs),
 }
 
-/// What a driver does for the jobs of a node.
+/// An action that the driver performs for a node's jobs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// For a job of which this shard is the source.
+    /// An action of a job for which this shard is the source.
     Source(JobId, SourceAction),
-    /// For a job of which this shard is the target.
+    /// An action of a job for which this shard is the target.
     Target(JobId, TargetAction),
-    /// For a claim in the older way.
+    /// An action of a legacy migration's claim.
     Claim(ClaimId, ClaimAction),
-    /// For a hand-off in the older way: to propose or to resume. Its replies come as
-    /// [`Action::Reply`], its end not at all.
+    /// An action of a legacy migration's handoff: a proposal or a resume. Its replies are emitted
+    /// as [`Action::Reply`], and its completion is not reported.
     Grant(JobId, GrantAction),
     /// Propose the record in this shard's log.
     Propose(SlotRecord),
-    /// Answer a request, or give this error's text. Look at the lease before sending it.
+    /// Send the answer or error for a request. Check the lease before sending it.
     Reply(RequestId, Result<Answer, String>),
 }
 
-/// Why jobs cannot be started. The text is the command's error.
+/// The error message for a command that could not start a job.
 pub type StartError = String;
 
 const NOT_PRIMARY: &str = "Slot migration can only be used on primary nodes.";
 
 #[derive(Debug, Default)]
 struct Waiting {
-    /// Questions that an `Abort` in the log will answer.
+    /// Outcome queries waiting for a proposed `Abort` to be applied.
     outcome: BTreeMap<JobId, Vec<RequestId>>,
-    /// Sources that wait for an `Adopt`.
+    /// Requests from sources waiting for an `Adopt`.
     adoption: BTreeMap<JobId, Vec<RequestId>>,
-    /// Targets that wait for an `Export`, the older way.
+    /// Requests from legacy migration targets waiting for an `Export`.
     export: BTreeMap<JobId, RequestId>,
-    /// Targets that wait for a `HandOff`, the older way.
+    /// Requests from legacy migration targets waiting for a `HandOff`.
     hand_off: BTreeMap<JobId, Vec<RequestId>>,
 }
 
-/// The jobs of one node. See the crate's documentation for what its driver keeps to.
+/// The migration jobs of one node. See the crate documentation for the requirements on its driver.
 #[derive(Debug)]
 pub struct Migrations {
     me: NodeId,
     limits: Limits,
-    /// The state as applied, while this node is its shard's primary.
+    /// The applied slot state; `None` unless this node is its shard's primary.
     slots: Option<ShardSlots>,
     sources: BTreeMap<JobId, SourceJob>,
     targets: BTreeMap<JobId, TargetJob>,
@@ -99,14 +100,14 @@ pub struct Migrations {
     waiting: Waiting,
     actions: VecDeque<Action>,
     next_claim: u64,
-    /// Newest first.
+    /// Finished jobs, newest first.
     finished: VecDeque<JobView>,
     finished_max: usize,
 }
 
 impl Migrations {
-    /// No jobs, without leadership. Keeps the `finished_max` newest finished jobs for display
-    /// (`cluster-slot-migration-log-max-len`).
+    /// Creates a manager with no jobs that is not the leader. It retains the `finished_max` newest
+    /// finished jobs for display (`cluster-slot-migration-log-max-len`).
     pub fn new(me: NodeId, limits: Limits, finished_max: usize) -> Self {
         Self {
             me,
@@ -124,20 +125,20 @@ impl Migrations {
         }
     }
 
-    /// The limits of jobs started from now on.
+    /// Sets the limits for jobs started from now on.
     pub fn set_limits(&mut self, limits: Limits, finished_max: usize) {
         self.limits = limits;
         self.finished_max = finished_max;
         self.finished.truncate(finished_max);
     }
 
-    /// The shard's slots as applied, while this node is its primary.
+    /// Returns the shard's applied slot state, if this node is its primary.
     pub fn slots(&self) -> Option<&ShardSlots> {
         self.slots.as_ref()
     }
 
-    /// This node has become its shard's primary and has applied everything before its own term,
-    /// with this result. What earlier primaries left is taken up.
+    /// Handles becoming the shard's primary, and resumes the jobs that previous primaries left
+    /// unfinished. `slots` is the state after applying all entries from earlier terms.
     pub fn on_leadership(&mut self, slots: ShardSlots, now: Now) {
         self.on_leadership_lost(now);
         for unfinished in slots.unfinished() {
@@ -172,7 +173,7 @@ impl Migrations {
         self.collect(now);
     }
 
-    /// This node is no longer its shard's primary, or can no longer know.
+    /// Handles the loss of leadership, or of the certainty that this node still leads.
     pub fn on_leadership_lost(&mut self, now: Now) {
         for job in self.sources.values_mut() {
             job.on_leadership_lost(now);
@@ -197,7 +198,7 @@ impl Migrations {
         }
     }
 
-    /// A record was applied from the log of the shard that this node is the primary of.
+    /// Applies a committed record from the log of the shard that this node leads.
     pub fn on_record(&mut self, record: &SlotRecord, now: Now) {
         let Some(slots) = &mut self.slots else { return };
         let result = slots.apply(record);
@@ -228,7 +229,7 @@ impl Migrations {
         }
     }
 
-    /// Starts a job (`CLUSTER MIGRATESLOTS`); `job` is 20 fresh random bytes.
+    /// Starts a job (`CLUSTER MIGRATESLOTS`). `job` must be 20 fresh random bytes.
     pub fn start(
         &mut self,
         job: JobId,
@@ -250,7 +251,7 @@ impl Migrations {
         if state.all_migrating().next().is_some() {
             return Err("Slots are being manually migrated".into());
         }
-        // Slots that were handed off and are here again were taken back, as the log says.
+        // Ignore handed-off jobs: if the log owns their slots again, they were taken back.
         let moves = |s: &&SourceJob| !s.is_over() && s.state() != SourceState::HandedOff;
         let running = self.sources.values().filter(moves);
         if let Some(slot) = running.filter_map(|s| s.slots().first_common(&slots)).min() {
@@ -264,19 +265,19 @@ impl Migrations {
         Ok(())
     }
 
-    /// Whether a job moves any slot away at present.
+    /// Returns whether any job is currently exporting slots.
     pub fn is_exporting(&self) -> bool {
         self.sources
             .values()
             .any(|s| !s.is_over() && s.state() != SourceState::HandedOff)
     }
 
-    /// Whether a job brings any slot in at present.
+    /// Returns whether any job is currently importing slots.
     pub fn is_importing(&self) -> bool {
         self.targets.values().any(|t| !t.is_over())
     }
 
-    /// `CLUSTER CANCELSLOTMIGRATIONS`: an error's text when there is nothing to cancel.
+    /// Implements `CLUSTER CANCELSLOTMIGRATIONS`. Fails if there is nothing to cancel.
     pub fn cancel_all(&mut self, now: Now) -> Result<(), StartError> {
         if !self.is_exporting() {
             return Err("No migrations ongoing".into());
@@ -288,8 +289,8 @@ impl Migrations {
         Ok(())
     }
 
-    /// A source opened a link with `ESTABLISH`. `epochs` has one of its own for each slot. An error is the answer; otherwise it comes by
-    /// [`TargetAction::ReplyEstablish`].
+    /// Handles `ESTABLISH` from a source. `epochs` has an entry for each slot. A returned error is
+    /// the reply; otherwise the reply comes as [`TargetAction::ReplyEstablish`].
     pub fn establish(
         &mut self,
         job: JobId,
@@ -338,8 +339,8 @@ impl Migrations {
         Ok(())
     }
 
-    /// Takes slots over in the older way (`CLUSTER SETSLOT … NODE <this node>`). The command is
-    /// answered by [`ClaimAction::Finished`].
+    /// Takes over slots in a legacy migration (`CLUSTER SETSLOT … NODE <this node>`). The command's
+    /// reply comes as [`ClaimAction::Finished`].
     pub fn claim(
         &mut self,
         slots: SlotRanges,
@@ -365,8 +366,8 @@ impl Migrations {
         ClaimId(self.next_claim)
     }
 
-    /// Another shard's primary asks. `fresh` is 20 fresh random bytes, used when a job is to be made.
-    /// Whatever happens, one [`Action::Reply`] follows.
+    /// Handles a request from another shard's primary. `fresh` must be 20 fresh random bytes, used
+    /// as the ID if a job is created. Exactly one [`Action::Reply`] always follows.
     pub fn on_request(&mut self, id: RequestId, request: Request, fresh: JobId, now: Now) {
         let Some(slots) = &self.slots else {
             self.reply(id, Err(NOT_PRIMARY.into()));
@@ -443,7 +444,7 @@ impl Migrations {
         self.sources.insert(job, it);
     }
 
-    /// Hands an event to a source job, if there is one of this id.
+    /// Passes an event to the source job with this ID, if it exists.
     pub fn source(&mut self, job: JobId, now: Now, event: impl FnOnce(&mut SourceJob)) {
         if let Some(it) = self.sources.get_mut(&job) {
             event(it);
@@ -451,7 +452,7 @@ impl Migrations {
         }
     }
 
-    /// Hands an event to a target job, if there is one of this id.
+    /// Passes an event to the target job with this ID, if it exists.
     pub fn target(&mut self, job: JobId, now: Now, event: impl FnOnce(&mut TargetJob)) {
         if let Some(it) = self.targets.get_mut(&job) {
             event(it);
@@ -459,7 +460,7 @@ impl Migrations {
         }
     }
 
-    /// Hands an event to a claim, if there is one of this id.
+    /// Passes an event to the claim with this ID, if it exists.
     pub fn on_claim(&mut self, id: ClaimId, now: Now, event: impl FnOnce(&mut ClaimJob)) {
         if let Some(it) = self.claims.get_mut(&id) {
             event(it);
@@ -467,7 +468,7 @@ impl Migrations {
         }
     }
 
-    /// Hands an event to a grant, if there is one of this id.
+    /// Passes an event to the grant with this ID, if it exists.
     pub fn on_grant(&mut self, job: JobId, now: Now, event: impl FnOnce(&mut GrantJob)) {
         if let Some(it) = self.grants.get_mut(&job) {
             event(it);
@@ -475,17 +476,17 @@ impl Migrations {
         }
     }
 
-    /// The slots of a running claim.
+    /// Returns the slots of a running claim.
     pub fn claim_slots(&self, id: ClaimId) -> Option<&SlotRanges> {
         self.claims.get(&id).map(ClaimJob::slots)
     }
 
-    /// A look at a running source job.
+    /// Returns a running source job.
     pub fn source_job(&self, job: JobId) -> Option<&SourceJob> {
         self.sources.get(&job)
     }
 
-    /// `FLUSHALL` or `FLUSHDB` was executed here.
+    /// Handles a `FLUSHALL` or `FLUSHDB` on this node.
     pub fn on_flushed(&mut self, now: Now) {
         for job in self.sources.values_mut() {
             job.on_flushed(now);
@@ -496,7 +497,7 @@ impl Migrations {
         self.collect(now);
     }
 
-    /// Moves the jobs' actions into the one queue, and jobs that are over into the log.
+    /// Moves the jobs' actions into the shared queue, and finished jobs into `finished`.
     fn collect(&mut self, now: Now) {
         for (&job, it) in &mut self.sources {
             while let Some(action) = it.poll_action() {
@@ -566,12 +567,12 @@ impl Migrations {
         }
     }
 
-    /// The next thing to do; poll until `None` after every event.
+    /// Returns the next action. After every event, call this until it returns `None`.
     pub fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
 
-    /// The next moment, on the monotonic clock, at which [`Migrations::on_tick`] has something to do.
+    /// Returns the monotonic time at which [`Migrations::on_tick`] must next be called.
     pub fn poll_timeout(&self) -> Option<u64> {
         let sources = self.sources.values().filter_map(SourceJob::poll_timeout);
         let targets = self.targets.values().filter_map(TargetJob::poll_timeout);
@@ -596,7 +597,7 @@ impl Migrations {
         self.collect(now);
     }
 
-    /// `CLUSTER GETSLOTMIGRATIONS`: running jobs, then finished ones, the newest first.
+    /// Implements `CLUSTER GETSLOTMIGRATIONS`: running jobs, then finished ones, each newest first.
     pub fn views(&self) -> Vec<JobView> {
         let mut running: Vec<JobView> = (self.sources.values().map(SourceJob::view))
             .chain(self.targets.values().map(TargetJob::view))
@@ -607,7 +608,7 @@ impl Migrations {
     }
 }
 
-/// How a node that is not the primary shows the jobs that its shard takes in: it merely follows.
+/// Returns the shard's import jobs as shown on a follower, which does not drive them.
 pub fn followed_views(slots: &ShardSlots) -> Vec<JobView> {
     let stagings = slots.stagings().iter();
     stagings
@@ -631,8 +632,9 @@ pub fn followed_views(slots: &ShardSlots) -> Vec<JobView> {
 mod tests {
     use super::*;
 
-    /// Moves a slot from node 1, of shard 1, to node 2, of shard 2, and returns which of them owns
-    /// it then. The other one has heard on the bus that they are of these shards.
+    /// Migrates a slot from node 1 (shard 1) to node 2 (shard 2), and returns whether each owns it
+    /// afterwards. `heard` holds the shard IDs of source and target as their peer knows them from
+    /// the bus.
     fn owners_after_move(heard: [u8; 2]) -> [bool; 2] {
         let now = Now {
             mono_ms: 0,
@@ -693,7 +695,7 @@ mod tests {
         [source, target].map(|node| node.slots().is_some_and(|slots| slots.owns(7)))
     }
 
-    /// If the link broke just behind the decision, one side would ask a shard that knows nothing of
+    /// If the link broke right after the decision, one side would query a shard that does not know
     /// the job, and the keys would be dropped.
     #[test]
     fn nothing_is_decided_if_a_node_is_in_another_shard_than_was_heard() {

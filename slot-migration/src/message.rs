@@ -1,16 +1,17 @@
-//! What the two ends of a link say to each other beside the data: `CLUSTER SYNCSLOTS …`.
+//! The control messages on a migration link: `CLUSTER SYNCSLOTS …`.
 //!
-//! The words are Valkey 9's. Where ours carry more (a position), it stands behind the word, where
-//! Valkey does not look. `ADOPTED` is ours: Valkey learns of the new owner from the bus alone.
+//! The subcommands are those of Valkey 9. Holdfast's additions, such as a position, are trailing
+//! arguments, which Valkey ignores. `ADOPTED` is Holdfast-specific: Valkey learns of the new owner
+//! only from the bus.
 //!
-//! Before the decision both sides say whose log has the job. Each has noted the other's shard by
-//! what the bus has said, and that may be old. If the link broke behind the decision, the wrong
-//! shard would be asked about the job. It would know nothing of it, and keys would be lost.
+//! Before the decision, each side names the shard whose log contains the job. Each has recorded the
+//! peer's shard from the bus, which may be stale. If the link broke after the decision, the wrong
+//! shard would be queried. It would not know the job, and keys would be lost.
 //!
 //! ```text
-//! source → target   ESTABLISH SOURCE <node> NAME <job> SLOTSRANGE a b …   answered +OK … or -ERR
+//! source → target   ESTABLISH SOURCE <node> NAME <job> SLOTSRANGE a b …   reply: +OK … or -ERR
 //!                   ACK [<position sent>]
-//!                   SELECT / RESTORE … / LOADKEYS … / any effect         the data, no answers
+//!                   SELECT / RESTORE … / LOADKEYS … / any effect         the data, no replies
 //!                   SNAPSHOT-EOF
 //!                   PAUSED [<position> [<source shard>]]                 end of the data
 //!                   FAILOVER-GRANTED                                     handed off, committed
@@ -22,28 +23,29 @@
 
 use holdfast_ids::ShardId;
 
-/// A message without data, in either direction.
+/// A control message, in either direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkMessage {
-    /// Alive; with how far the sender has committed (target) or sent (source) the stream, in bytes.
+    /// A heartbeat, with the stream position in bytes that the sender has committed (target) or
+    /// sent (source).
     Ack(Option<u64>),
     /// All keys of the snapshot have been sent.
     SnapshotEof,
-    /// The target has executed the snapshot and is ready for the end.
+    /// The target has executed the snapshot and is ready for the source to pause writes.
     RequestPause,
-    /// Nothing follows the stream's byte `position`: writes wait at the source. The shard is the
-    /// source's; a node without a log names none, nor does an earlier version.
+    /// The source has paused writes, and the stream ends at this position. Includes the source's
+    /// shard ID, except from a node without a log or an earlier release.
     Paused(Option<u64>, Option<ShardId>),
-    /// The target's log holds all of it: the source may decide. The shard is the target's.
+    /// All data is in the target's log, so the source may hand off. Includes the target's shard ID.
     RequestFailover(Option<ShardId>),
-    /// The source has decided, durably.
+    /// The source has committed the handoff.
     FailoverGranted,
-    /// The target has adopted, durably.
+    /// The target has committed the adoption.
     Adopted,
 }
 
 impl LinkMessage {
-    /// What stands behind `CLUSTER SYNCSLOTS`.
+    /// Returns the subcommand and arguments that follow `CLUSTER SYNCSLOTS`.
     fn parts(&self) -> (&'static str, Option<u64>, Option<ShardId>) {
         match *self {
             LinkMessage::Ack(position) => ("ACK", position, None),
@@ -59,7 +61,8 @@ impl LinkMessage {
     /// Appends the message as a RESP command.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let (word, position, shard) = self.parts();
-        // Earlier versions read a number behind each word, and nothing behind the number.
+        // Earlier releases expect a number after the subcommand and ignore the rest, so a shard ID
+        // needs a position before it.
         let position = position.or(shard.map(|_| 0));
         let mut argv = vec!["CLUSTER".to_string(), "SYNCSLOTS".into(), word.into()];
         argv.extend(position.map(|position| position.to_string()));
@@ -67,7 +70,8 @@ impl LinkMessage {
         encode_command(&argv, out);
     }
 
-    /// Reads the arguments behind `CLUSTER SYNCSLOTS`; `None` for anything that is not a message.
+    /// Parses the arguments after `CLUSTER SYNCSLOTS`. Returns `None` if they are not a valid
+    /// message.
     pub fn parse(args: &[&[u8]]) -> Option<LinkMessage> {
         let (word, rest) = args.split_first()?;
         let position = match rest.first() {
@@ -127,7 +131,7 @@ mod tests {
         check(&[], None);
     }
 
-    /// To an earlier version a shard in the place of the number is no message. It ends the link.
+    /// An earlier release cannot parse a shard ID in place of the number, and would close the link.
     #[test]
     fn shards_stand_behind_a_number() {
         let shard = Some(ShardId([0xab; 20]));

@@ -1,37 +1,37 @@
-//! What a primary without a log tells its replicas of the slots that it takes in.
+//! The notices with which a primary without a log informs its replicas of slot imports.
 //!
-//! The words are Valkey's. They stand in the replication stream and in the append-only file.
+//! The commands are Valkey's. They appear in the replication stream and in the append-only file.
 //!
 //! ```text
-//! CLUSTER SYNCSLOTS ESTABLISH [SOURCE <node>] NAME <job> SLOTSRANGE a b …   keys of these slots are
-//!                                                                           hidden from here on
-//! CLUSTER SYNCSLOTS FINISH STATE success|failed NAME <job> [MESSAGE <text>]   no longer
+//! CLUSTER SYNCSLOTS ESTABLISH [SOURCE <node>] NAME <job> SLOTSRANGE a b …     hides the slots' keys
+//! CLUSTER SYNCSLOTS FINISH STATE success|failed NAME <job> [MESSAGE <text>]   stops hiding them
 //! ```
 
 use holdfast_ids::{JobId, NodeId, SlotRanges};
 
-/// A notice, as replicas read it.
+/// A notice to replicas about the start or end of an import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ImportNotice {
-    /// Data of a job follows.
+    /// An import has started, and its data follows.
     Begun {
         job: JobId,
-        /// The node that the slots come from, if it is named.
+        /// The source node, if specified.
         source: Option<NodeId>,
         slots: SlotRanges,
     },
-    /// The job is over.
+    /// The import has finished.
     Ended {
         job: JobId,
-        /// The slots are the primary's. If not, it has deleted their keys before.
+        /// Whether the primary now owns the slots. If not, it has already deleted their keys.
         well: bool,
-        /// Why it failed; empty if there is nothing to say.
+        /// The reason for a failure; may be empty.
         message: String,
     },
 }
 
 impl ImportNotice {
-    /// Reads the arguments behind `CLUSTER SYNCSLOTS`; `None` for anything that is no notice.
+    /// Parses the arguments after `CLUSTER SYNCSLOTS`. Returns `None` if they are not a valid
+    /// notice.
     pub fn parse(args: &[&[u8]]) -> Option<ImportNotice> {
         let (word, rest) = args.split_first()?;
         if word.eq_ignore_ascii_case(b"establish") {

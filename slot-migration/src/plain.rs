@@ -1,21 +1,22 @@
-//! All jobs of a node without a log (`durability async`), by Valkey's rules.
+//! Manages the migration jobs of a node without a log (`durability async`), following Valkey's
+//! rules.
 //!
-//! The jobs are the same state machines as where a log decides. What they propose is taken as applied
-//! at once, but for three records:
+//! The jobs use the same state machines as in a durable shard. Their proposals count as applied
+//! immediately, except for three records:
 //!
 //! ```text
-//! HandOff   not final: writes wait at the source until the bus says that the target has the slots.
-//!           If it does not say so in time, the writes go on here, and the job has failed.
-//! Adopt     PlainAction::Claim: the target takes the slots on the bus, under a new config epoch.
-//! Abort     at a target PlainAction::Drop: the keys that have come are deleted.
+//! HandOff   Not final: the source keeps writes paused until the bus reports the target as the owner.
+//!           If that does not happen in time, writes resume and the job fails.
+//! Adopt     PlainAction::Claim: the target claims the slots on the bus, under a new config epoch.
+//! Abort     On a target, PlainAction::Drop: the imported keys are deleted.
 //! ```
 //!
-//! Nobody is asked for an outcome. A target that loses its link before it has claimed gives the job
-//! up; the source has all keys. What remains is Valkey's risk: a claim that reaches the source after
-//! the writes went on there wins, and those writes are lost.
+//! Outcomes are never queried. A target that loses its link before claiming the slots abandons the
+//! job, since the source still has all keys. The remaining risk is the same as in Valkey: a claim
+//! that reaches the source after writes have resumed still wins, and those writes are lost.
 //!
-//! A replica drives no jobs. It *follows* those of its primary: it knows which slots are hidden. Once
-//! it is a primary itself it deletes their keys.
+//! A replica drives no jobs. It *follows* its primary's imports, tracking which slots are hidden,
+//! and deletes their keys if it is promoted.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -27,12 +28,14 @@ use crate::{
     TargetAction, TargetJob, TargetState,
 };
 
-/// Writes wait for a claim for at least so long, at a Valkey, too: the news has to get around.
+/// Minimum time that writes stay paused while waiting for the target's claim to propagate, as in
+/// Valkey.
 const GRANTED_MS_MIN: u64 = 2000;
-/// A grant that has not come so long after it was asked for is not used: nothing may be claimed once the source has
-/// let writes go on. How long it waits beyond [`GRANTED_MS_MIN`] is its own business.
+/// A grant that arrives later than this after it was requested is not used, because the target must
+/// not claim slots once the source has resumed writes. It can only rely on the source waiting for
+/// [`GRANTED_MS_MIN`].
 const GRANT_WITHIN_MS: u64 = 1000;
-/// Writes may wait for so many times `cluster-manual-failover-timeout`, as in Valkey.
+/// Maximum write pause as a multiple of `cluster-manual-failover-timeout`, as in Valkey.
 const PAUSE_FACTOR: u64 = 2;
 
 const NOT_PRIMARY: &str = "Slot migration can only be used on primary nodes.";
@@ -47,32 +50,32 @@ const PROMOTED: &str = "A failover occurred during slot import";
 const RESTARTED: &str = "Process restarted";
 const RESYNCED: &str = "Full resynchronization occurred";
 
-/// What a driver does for the jobs.
+/// An action that the driver performs for a plain node's jobs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlainAction {
-    /// For a job of which this node is the source. Never `Propose` or `Deliver`.
+    /// An action of a job for which this node is the source. Never `Propose` or `Deliver`.
     Source(JobId, SourceAction),
-    /// For a job of which this node is the target. Never `Propose` or `Ask`.
+    /// An action of a job for which this node is the target. Never `Propose` or `Ask`.
     Target(JobId, TargetAction),
-    /// Have the bus take the node's claim to these slots, whatever its epoch is. Before the node hears that it may
-    /// claim them.
+    /// Make the bus accept this node's claim to the slots regardless of its epoch. Must be done
+    /// before the node is notified that it may claim them.
     Grant(SlotRanges, NodeId),
-    /// The claim counts no more than others.
+    /// End the grant: the target's claim is subject to the normal epoch rules again.
     EndGrant(SlotRanges),
-    /// Take the slots on the bus, show their keys, and tell the replicas; then
+    /// Claim the slots on the bus, make their keys visible and notify the replicas, then call
     /// [`PlainMigrations::on_claimed`].
     Claim(JobId, SlotRanges),
-    /// Delete the keys of the job's slots, show the slots again, and tell the replicas, with this
-    /// message; then [`PlainMigrations::on_dropped`].
+    /// Delete the keys in the job's slots, stop hiding the slots and send this message to the
+    /// replicas, then call [`PlainMigrations::on_dropped`].
     Drop(JobId, String),
 }
 
-/// An import that this node merely knows of: its primary's, or one of an earlier life.
+/// An import that this node tracks but does not drive: its primary's, or one from before a restart.
 #[derive(Debug)]
 struct Followed {
     slots: SlotRanges,
     created_s: u64,
-    /// Its keys are being deleted here, for this reason.
+    /// If the import's keys are being deleted here, the reason.
     dropping: Option<&'static str>,
 }
 
@@ -94,22 +97,23 @@ impl Followed {
     }
 }
 
-/// Writes wait for a claim.
+/// A handoff for which writes are paused until the target claims the slots.
 #[derive(Clone, Copy, Debug)]
 struct Granted {
     since_ms: u64,
     until_ms: u64,
-    /// By `CLUSTER CANCELSLOTMIGRATIONS`.
+    /// Whether `CLUSTER CANCELSLOTMIGRATIONS` has cancelled the job.
     is_cancelled: bool,
 }
 
-/// See the module's description. After every event, poll actions until there are none.
+/// The migration jobs of a node without a log; see the module documentation. After every event,
+/// poll actions until there are none.
 #[derive(Debug)]
 pub struct PlainMigrations {
     me: NodeId,
     limits: Limits,
     is_primary: bool,
-    /// It was a replica in this life.
+    /// Whether this node has been a replica since startup.
     has_followed: bool,
     sources: BTreeMap<JobId, SourceJob>,
     targets: BTreeMap<JobId, TargetJob>,
@@ -118,10 +122,10 @@ pub struct PlainMigrations {
     followed: BTreeMap<JobId, Followed>,
     holds_pauses: bool,
     holds_claims: bool,
-    /// Jobs that would claim their slots if they were let.
+    /// Jobs that are ready to claim their slots but are blocked by `hold_claims`.
     held: BTreeSet<JobId>,
     actions: VecDeque<PlainAction>,
-    /// Newest first.
+    /// Finished jobs, newest first.
     finished: VecDeque<JobView>,
     finished_max: usize,
 }
@@ -134,8 +138,9 @@ fn plain_limits(limits: Limits) -> Limits {
 }
 
 impl PlainMigrations {
-    /// No jobs. Until [`PlainMigrations::on_view`] says otherwise this node is no primary. Keeps the
-    /// `finished_max` newest finished jobs for display (`cluster-slot-migration-log-max-len`).
+    /// Creates a manager with no jobs. The node is not a primary until [`PlainMigrations::on_view`]
+    /// reports that it is. It retains the `finished_max` newest finished jobs for display
+    /// (`cluster-slot-migration-log-max-len`).
     pub fn new(me: NodeId, limits: Limits, finished_max: usize) -> Self {
         Self {
             me,
@@ -155,7 +160,8 @@ impl PlainMigrations {
         }
     }
 
-    /// The limits of jobs started from now on. How far targets may lag holds for running ones, too.
+    /// Sets the limits for jobs started from now on. The backlog limit also applies to running
+    /// jobs.
     pub fn set_limits(&mut self, limits: Limits, finished_max: usize) {
         self.limits = plain_limits(limits);
         for it in self.sources.values_mut() {
@@ -165,30 +171,31 @@ impl PlainMigrations {
         self.finished.truncate(finished_max);
     }
 
-    /// Whether a job moves any slot away at present.
+    /// Returns whether any job is currently exporting slots.
     pub fn is_exporting(&self) -> bool {
         !self.sources.is_empty()
     }
 
-    /// Whether a job brings any slot in at present, here or at this node's primary.
+    /// Returns whether any job is currently importing slots, on this node or on its primary.
     pub fn is_importing(&self) -> bool {
         !self.targets.is_empty() || !self.followed.is_empty()
     }
 
-    /// A running job of which this node is the source.
+    /// Returns a running job for which this node is the source.
     pub fn source_job(&self, job: JobId) -> Option<&SourceJob> {
         self.sources.get(&job)
     }
 
-    /// A running job of which this node is the target.
+    /// Returns a running job for which this node is the target.
     pub fn target_job(&self, job: JobId) -> Option<&TargetJob> {
         self.targets.get(&job)
     }
 
-    /// Whether jobs of these slots could be started.
+    /// Checks whether a job for these slots can be started.
     ///
     /// # Errors
-    /// Valkey's texts.
+    ///
+    /// Returns the same error messages as Valkey.
     pub fn check_start(&self, slots: &SlotRanges) -> Result<(), String> {
         if !self.is_primary {
             return Err(NOT_PRIMARY.into());
@@ -203,11 +210,12 @@ impl PlainMigrations {
         }
     }
 
-    /// Starts a job (`CLUSTER MIGRATESLOTS`); `job` is 20 fresh random bytes. The slots are this
-    /// node's.
+    /// Starts a job (`CLUSTER MIGRATESLOTS`). `job` must be 20 fresh random bytes, and this node
+    /// must own the slots.
     ///
     /// # Errors
-    /// As [`PlainMigrations::check_start`].
+    ///
+    /// See [`PlainMigrations::check_start`].
     pub fn start(
         &mut self,
         job: JobId,
@@ -223,14 +231,15 @@ impl PlainMigrations {
         Ok(())
     }
 
-    /// `CLUSTER CANCELSLOTMIGRATIONS`.
+    /// Implements `CLUSTER CANCELSLOTMIGRATIONS`.
     ///
-    /// A target that may claim the slots already may be doing so just now. Writes that went on
-    /// would be lost. So they wait until it can claim nothing any more. If it does, the slots have
-    /// moved.
+    /// A target that has already been granted the slots may be claiming them right now, and resumed
+    /// writes would be lost. Writes therefore stay paused until it can no longer claim. If it does
+    /// claim them, the migration completes.
     ///
     /// # Errors
-    /// There is nothing to cancel.
+    ///
+    /// Fails if there is nothing to cancel.
     pub fn cancel_all(&mut self, now: Now) -> Result<(), String> {
         if !self.is_exporting() {
             return Err("No migrations ongoing".into());
@@ -246,10 +255,12 @@ impl PlainMigrations {
         Ok(())
     }
 
-    /// A source opened a link with `ESTABLISH`. Its answer comes by [`TargetAction::ReplyEstablish`].
+    /// Handles `ESTABLISH` from a source. On success, the reply comes as
+    /// [`TargetAction::ReplyEstablish`].
     ///
     /// # Errors
-    /// The answer, by Valkey's texts.
+    ///
+    /// Returns the error reply, with the same messages as Valkey.
     pub fn establish(
         &mut self,
         job: JobId,
@@ -282,8 +293,8 @@ impl PlainMigrations {
         Ok(())
     }
 
-    /// The bus's view has changed, and the executor has it. `owner` says who owns all of some slots,
-    /// if that is one node.
+    /// Handles a new cluster view, after the executor has received it. `owner` returns the node
+    /// that owns all of the given slots, if a single node does.
     pub fn on_view(
         &mut self,
         is_primary: bool,
@@ -297,7 +308,7 @@ impl PlainMigrations {
             if is_primary && owner == Some(self.me) {
                 continue;
             }
-            // With its last slot this node may have become the target's replica.
+            // After losing its last slot, this node may have become the target's replica.
             if owner == Some(it.target_node()) && it.state() == SourceState::HandedOff {
                 it.on_delivery(Ok(()), now);
             } else {
@@ -309,7 +320,7 @@ impl PlainMigrations {
             self.leave_imports(now);
         }
         for (job, it) in &mut self.targets {
-            // What is claimed is being taken just now.
+            // Skip a job whose claim is already in progress.
             if it.state() == TargetState::Adopting && !self.held.contains(job) {
                 continue;
             }
@@ -325,7 +336,8 @@ impl PlainMigrations {
         self.collect(now);
     }
 
-    /// This node has a primary now: that one says what becomes of the keys.
+    /// Converts running imports to followed ones after this node has become a replica. Its primary
+    /// now decides what happens to the keys.
     fn leave_imports(&mut self, now: Now) {
         for (job, it) in std::mem::take(&mut self.targets) {
             let close = PlainAction::Target(job, TargetAction::CloseLink);
@@ -343,7 +355,8 @@ impl PlainMigrations {
         }
     }
 
-    /// This node has no primary (any more): nobody else will say what becomes of these keys.
+    /// Drops the keys of followed imports. This node is now a primary, so no other node will finish
+    /// them.
     fn drop_followed(&mut self) {
         let why = if self.has_followed {
             PROMOTED
@@ -358,7 +371,7 @@ impl PlainMigrations {
         }
     }
 
-    /// The stream of this node's primary, or a file, tells of an import.
+    /// Handles an import notice from the replication stream or from a file.
     pub fn on_notice(&mut self, notice: ImportNotice, now: Now) {
         match notice {
             ImportNotice::Begun { job, slots, .. } => {
@@ -378,7 +391,8 @@ impl PlainMigrations {
         }
     }
 
-    /// The data of this node are replaced by those of its primary, and with them the imports.
+    /// Handles a full resync, which replaces this node's data and its followed imports with the
+    /// primary's.
     pub fn on_resync(&mut self, now: Now) {
         let jobs: Vec<JobId> = self.followed.keys().copied().collect();
         for job in jobs {
@@ -400,7 +414,8 @@ impl PlainMigrations {
         self.finished.truncate(self.finished_max);
     }
 
-    /// The slots of a job were claimed, or were no longer the source's.
+    /// Reports the result of a `Claim` action. `is_ours` is `false` if the source no longer owned
+    /// the slots.
     pub fn on_claimed(&mut self, job: JobId, is_ours: bool, now: Now) {
         if let Some(it) = self.targets.get_mut(&job) {
             match is_ours {
@@ -411,20 +426,20 @@ impl PlainMigrations {
         self.collect(now);
     }
 
-    /// The keys of a job's slots are gone.
+    /// Reports that the keys in a job's slots have been deleted.
     pub fn on_dropped(&mut self, job: JobId, now: Now) {
         if let Some(it) = self.targets.get_mut(&job) {
             it.on_applied(&SlotRecord::Abort { job }, &Ok(Applied::Staged(job)), now);
         }
         if let Some(it) = self.followed.get(&job) {
-            // This node may have been given a primary meanwhile.
+            // This node may have become a replica in the meantime, which clears `dropping`.
             let why = it.dropping.unwrap_or(PROMOTED).to_string();
             self.end_followed(job, false, why, now);
         }
         self.collect(now);
     }
 
-    /// Hands an event to a source job, if there is one of this id.
+    /// Passes an event to the source job with this ID, if it exists.
     pub fn source(&mut self, job: JobId, now: Now, event: impl FnOnce(&mut SourceJob)) {
         if let Some(it) = self.sources.get_mut(&job) {
             event(it);
@@ -432,19 +447,21 @@ impl PlainMigrations {
         }
     }
 
-    /// The target of a job said something on its link.
+    /// Handles a message from a job's target.
     pub fn on_source_message(&mut self, job: JobId, message: LinkMessage, now: Now) {
-        // Only the bus says who has the slots: clients are not sent there before.
+        // Ignore `ADOPTED`: only the bus decides ownership, and clients are not redirected until it
+        // has.
         if message != LinkMessage::Adopted {
             self.source(job, now, |it| it.on_message(message, now));
         }
     }
 
-    /// Hands an event to a target job, if there is one of this id.
+    /// Passes an event to the target job with this ID, if it exists.
     pub fn target(&mut self, job: JobId, now: Now, event: impl FnOnce(&mut TargetJob)) {
         if let Some(it) = self.targets.get_mut(&job) {
             if it.state() == TargetState::Requested {
-                // This process may have been stopped. The source may have taken back what comes too late.
+                // Check the timeout first: if this process was suspended, the source may already
+                // have withdrawn a late grant.
                 it.on_tick(now);
             }
             event(it);
@@ -452,7 +469,7 @@ impl PlainMigrations {
         }
     }
 
-    /// The link of a job to this node broke.
+    /// Handles the loss of an import job's link.
     pub fn on_target_link_down(&mut self, job: JobId, now: Now) {
         let is_held = self.held.remove(&job);
         self.target(job, now, |it| {
@@ -463,13 +480,13 @@ impl PlainMigrations {
         });
     }
 
-    /// `FLUSHALL` or `FLUSHDB` was executed here.
+    /// Handles a `FLUSHALL` or `FLUSHDB` on this node.
     pub fn on_flushed(&mut self, now: Now) {
         for it in self.sources.values_mut() {
             it.on_flushed(now);
         }
         for (job, it) in &mut self.targets {
-            // What is claimed is being taken just now.
+            // Skip a job whose claim is already in progress.
             if it.state() != TargetState::Adopting || self.held.remove(job) {
                 it.give_up("Data was flushed", now);
             }
@@ -477,7 +494,7 @@ impl PlainMigrations {
         self.collect(now);
     }
 
-    /// Whether sources do not pause writes, for tests.
+    /// Test hook: while on, sources do not pause writes.
     pub fn hold_pauses(&mut self, on: bool, now: Now) {
         self.holds_pauses = on;
         for it in self.sources.values_mut() {
@@ -486,7 +503,7 @@ impl PlainMigrations {
         self.collect(now);
     }
 
-    /// Whether targets do not claim slots, for tests.
+    /// Test hook: while on, targets do not claim slots.
     pub fn hold_claims(&mut self, on: bool) {
         self.holds_claims = on;
         if on {
@@ -501,8 +518,8 @@ impl PlainMigrations {
         }
     }
 
-    /// Does what the jobs propose, moves their other actions into the one queue, and jobs that are
-    /// over into the log.
+    /// Applies the jobs' proposals, moves their other actions into the shared queue, and moves
+    /// finished jobs into `finished`.
     fn collect(&mut self, now: Now) {
         for (&job, it) in &mut self.sources {
             while let Some(action) = it.poll_action() {
@@ -530,7 +547,7 @@ impl PlainMigrations {
                         it.on_applied(&record, &Ok(applied), now);
                         continue;
                     }
-                    // The bus tells the target's claim, or nobody.
+                    // Nothing to deliver: the target's claim arrives over the bus or not at all.
                     SourceAction::Deliver(_) => continue,
                     SourceAction::Finished(_) if self.granted.remove(&job).is_some() => {
                         let end = PlainAction::EndGrant(it.slots().clone());
@@ -565,7 +582,7 @@ impl PlainMigrations {
                         it.on_answer(Ok(JobOutcome::Aborted), now);
                         continue;
                     }
-                    // Valkey knows no such word.
+                    // Valkey does not know `ADOPTED`.
                     TargetAction::Send(LinkMessage::Adopted) => continue,
                     other => PlainAction::Target(job, other),
                 };
@@ -585,13 +602,12 @@ impl PlainMigrations {
         self.targets.retain(|_, it| !it.is_over());
     }
 
-    /// The next thing to do; poll until `None` after every event.
+    /// Returns the next action. After every event, call this until it returns `None`.
     pub fn poll_action(&mut self) -> Option<PlainAction> {
         self.actions.pop_front()
     }
 
-    /// The next moment, on the monotonic clock, at which [`PlainMigrations::on_tick`] has something to
-    /// do.
+    /// Returns the monotonic time at which [`PlainMigrations::on_tick`] must next be called.
     pub fn poll_timeout(&self) -> Option<u64> {
         let sources = self.sources.values().filter_map(SourceJob::poll_timeout);
         let targets = self.targets.values().filter_map(TargetJob::poll_timeout);
@@ -615,7 +631,7 @@ impl PlainMigrations {
         self.collect(now);
     }
 
-    /// `CLUSTER GETSLOTMIGRATIONS`: running jobs, then finished ones, the newest first.
+    /// Implements `CLUSTER GETSLOTMIGRATIONS`: running jobs, then finished ones, each newest first.
     pub fn views(&self) -> Vec<JobView> {
         let followed = self.followed.iter().map(|(job, it)| {
             let state = match it.dropping {
@@ -641,19 +657,19 @@ mod tests {
     const TARGET: NodeId = NodeId([2; 20]);
     const JOB: JobId = JobId([9; 20]);
 
-    /// A source and a target without keys, the link between them, and the bus.
+    /// A source and a target without keys, with a mock link and bus.
     struct Pair {
         source: PlainMigrations,
         target: PlainMigrations,
         now: Now,
         owner: NodeId,
-        /// What reaches the other side.
+        /// Whether messages on the link are delivered.
         link_is_up: bool,
-        /// Writes wait at the source.
+        /// Whether writes are paused on the source.
         paused: bool,
-        /// The source's bus lets the target have the slots.
+        /// Whether the source's bus has granted the slots to the target.
         granted: bool,
-        /// What the target was told to drop.
+        /// The messages of the target's `Drop` actions.
         dropped: Vec<String>,
     }
 
@@ -681,7 +697,7 @@ mod tests {
             it
         }
 
-        /// The bus's news reaches both.
+        /// Delivers the current slot owner to both sides.
         fn tell(&mut self) {
             let owner = Some(self.owner);
             self.source.on_view(true, |_| owner, self.now);
@@ -781,7 +797,7 @@ mod tests {
             }
         }
 
-        /// The states at source and target.
+        /// Returns the job's state on the source and on the target.
         fn states(&self) -> [&'static str; 2] {
             [&self.source, &self.target].map(|it| it.views().first().map_or("", |view| view.state))
         }
@@ -819,7 +835,8 @@ mod tests {
         assert_eq!(pair.dropped, [LINK_LOST]);
     }
 
-    /// The source lets writes go on after a while. A target that was stopped meanwhile must not claim.
+    /// The source resumes writes after a timeout. A target that was suspended in the meantime must
+    /// not claim the slots.
     #[test]
     fn a_grant_that_is_read_late_is_not_used() {
         let mut now = Pair::new().now;
@@ -835,7 +852,7 @@ mod tests {
             target.target(JOB, now, |it| it.on_message(message, 0, now));
         }
         assert_eq!(target.views()[0].state, "failover-requested");
-        // However long this node itself would wait as a source.
+        // The limit is independent of how long this node would wait as a source.
         now.mono_ms += GRANTED_MS_MIN;
         let granted = LinkMessage::FailoverGranted;
         target.target(JOB, now, |it| it.on_message(granted, 0, now));
@@ -859,7 +876,7 @@ mod tests {
         pair.run();
         assert_eq!(pair.states(), ["cancelled", "failed"]);
         assert_eq!(pair.dropped.len(), 1);
-        // The link is free for another one.
+        // The slots are free for another job.
         pair.source.hold_pauses(false, pair.now);
         assert_eq!(pair.source.check_start(&slots()), Ok(()));
     }
@@ -889,7 +906,7 @@ mod tests {
         pair.start();
         pair.run();
         let now = pair.now;
-        // The first of them counts as one huge key.
+        // The first chunk counts as a single huge key, which is exempt from the limit.
         for sent in [1000, 2000] {
             pair.source
                 .source(JOB, now, |it| it.on_streamed(sent, 0, now));
@@ -961,7 +978,7 @@ mod tests {
         assert_eq!(pair.states(), ["failed", "failed"]);
     }
 
-    /// The new primary says nothing of it any more.
+    /// The node's new primary will send no notice about this job.
     #[test]
     fn what_is_dropped_is_over_although_this_node_has_a_primary_by_now() {
         let mut pair = Pair::new();

@@ -1,43 +1,43 @@
-//! What a shard does about its jobs after it was rebuilt from one member, whose log may have ended
-//! too early.
+//! Handles a shard's migration jobs after it was rebuilt from one member, whose log may be missing
+//! its tail.
 //!
-//! As a target the shard may have done two things that it no longer knows of:
+//! As a target, the shard may have lost the record of either of these:
 //!
-//! 1. It had all of a job's data, and the source handed off. Here the staging looks incomplete.
-//! 2. It had adopted the slots, and the source has forgotten the job. So the source says
-//!    "aborted".
+//! 1. It received all of a job's data, and the source handed off. The staging now looks incomplete.
+//! 2. It adopted the slots, and the source has forgotten the job. The source now answers "aborted".
 //!
-//! In both cases the staged keys may be the only ones. So whoever rebuilds a shard writes
-//! [`SlotRecord::Rebuilt`](crate::SlotRecord::Rebuilt) behind its log. It marks all stagings, on
-//! every member and in every snapshot. A marked one counts as complete: the source is asked, and
-//! an operator can keep or export the keys. "Aborted" ends it only when another shard is heard to
-//! have these keys ([`Staging::is_elsewhere`]).
+//! In both cases the staged keys may be the only copies. A rebuild therefore appends
+//! [`SlotRecord::Rebuilt`](crate::SlotRecord::Rebuilt) to the log, which marks all stagings on
+//! every member and in every snapshot. A marked staging counts as complete: the source is queried,
+//! and an operator can keep or export the keys. An "aborted" answer ends it only once another shard
+//! is known to have the keys ([`Staging::is_elsewhere`]).
 
 use holdfast_ids::{SETTLED, SlotEpoch};
 
 use crate::{ShardSlots, Staging};
 
-/// [`Staging::staged`] of a marked staging. No stream of data is that long.
+/// The sentinel in [`Staging::staged`] that marks a staging as rebuilt. No real stream is this
+/// long.
 const REBUILT: u64 = u64::MAX;
 
 impl Staging {
-    /// Whether the shard was rebuilt since the staging began. Keys may be missing then, and the
-    /// source's word that it does not know the job is not enough to drop them.
+    /// Returns whether the shard was rebuilt after this staging began. If so, keys may be missing,
+    /// and the source not knowing the job is not sufficient reason to drop them.
     pub fn was_rebuilt(&self) -> bool {
         self.staged == Some(REBUILT)
     }
 
-    /// Whether other shards have all of the slots, with the keys that were staged here or newer
-    /// ones. `heard` is the epoch under which another shard says at present that it has a slot.
+    /// Returns whether other shards own all of the slots, with the keys staged here or newer ones.
+    /// `heard` returns the epoch under which another shard currently claims a slot.
     ///
-    /// An operator may have given a slot to a shard since. That one began without keys. So did one
-    /// that came into the cluster with slots of its own. And a shard that had the slot before the
-    /// source may claim it again if it was rebuilt, too: its keys are older.
+    /// Ownership alone is not enough. A shard that an operator has assigned the slot to started
+    /// without its keys, as did one that joined the cluster with its own slots. A shard that owned
+    /// the slot before the source may claim it again if it was also rebuilt, but has older keys.
     pub fn is_elsewhere(&self, heard: impl Fn(u16) -> Option<SlotEpoch>) -> bool {
-        // The source raises the epochs of the slots that it has when it settles in its cluster.
+        // The source raises its slots' epochs to `SETTLED` once it has joined a cluster.
         let settled = SlotEpoch::taken(SETTLED, self.source);
         self.slots.iter().all(|slot| {
-            // Earlier versions staged without epochs: those were the least ones.
+            // Earlier releases staged without epochs, which implies the lowest epoch.
             let staged = self.epochs.get(slot).unwrap_or_default();
             heard(slot).is_some_and(|epoch| {
                 epoch.is_kin_of(staged) && epoch.moves >= staged.moves
@@ -76,7 +76,7 @@ mod tests {
         SlotEpoch::taken(7, SOURCE)
     }
 
-    /// A target in the middle of a job.
+    /// Returns the state of a target in the middle of a job.
     fn staging() -> ShardSlots {
         let mut shard = ShardSlots::new(ME);
         let slots = SlotRanges::new(&[(5, 9)]).unwrap();
@@ -98,7 +98,7 @@ mod tests {
         shard
     }
 
-    /// What a new primary with this state does first.
+    /// Returns the first actions of a new primary with this state.
     fn first_actions(shard: ShardSlots) -> (Migrations, Vec<Action>) {
         let mut jobs = Migrations::new(NodeId([5; 20]), Limits::default(), 10);
         jobs.on_leadership(shard, NOW);
@@ -130,7 +130,7 @@ mod tests {
         }
     }
 
-    /// Its source was rebuilt, and cannot say what has become of the job.
+    /// The source was rebuilt and cannot report the job's outcome.
     #[test]
     fn what_nobody_has_decided_about_is_put_aside_for_whoever_has_the_slots() {
         let mut shard = staged();
@@ -147,7 +147,7 @@ mod tests {
         assert!(shard.owned().is_empty());
     }
 
-    /// Whoever joins later, and leads then, has it from the log or from a snapshot.
+    /// A member that joins later and becomes leader gets the mark from the log or from a snapshot.
     #[test]
     fn the_mark_is_in_snapshots_and_on_no_later_job() {
         let mut shard = staged();

@@ -1,4 +1,4 @@
-//! The source's side of one job.
+//! The source's side of one migration job.
 //!
 //! ```text
 //! Preparing ─ Export applied ► Connecting ► Authenticating ► Establishing ─ +OK ►
@@ -8,9 +8,9 @@
 //! anything before Deciding, on failure ► Aborting ─ Abort applied ► Ended
 //! ```
 //!
-//! In `Deciding` nothing but the log ends the state: the record may be committed at any moment, so
-//! neither a timeout nor a lost link nor a cancellation resumes the writes. A question by the target
-//! puts an `Abort` behind the `HandOff` in the log, and the log's order answers it.
+//! Only the log can end the `Deciding` state. The record may commit at any moment, so a timeout, a
+//! lost link or a cancellation does not resume writes. An outcome query from the target appends an
+//! `Abort` after the `HandOff`, and the log order determines the answer.
 
 use std::collections::VecDeque;
 
@@ -22,34 +22,35 @@ use crate::{
     SlotRecord,
 };
 
-/// What a driver does for a [`SourceJob`].
+/// An action that the driver performs for a [`SourceJob`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SourceAction {
-    /// Propose the record in this shard's log. The job hears of it by `on_applied`, or by
-    /// `on_leadership_lost` when this node is not the primary.
+    /// Propose the record in this shard's log, then call `on_applied`, or `on_leadership_lost` if
+    /// this node is not the primary.
     Propose(SlotRecord),
-    /// Open the link to the node's client port and authenticate; then `on_connected`.
+    /// Connect to the node's client port and authenticate, then call `on_connected`.
     Connect(NodeId),
-    /// Send `CLUSTER SYNCSLOTS ESTABLISH SOURCE … NAME … SLOTSRANGE …`; then `on_establish_reply`.
+    /// Send `CLUSTER SYNCSLOTS ESTABLISH SOURCE … NAME … SLOTSRANGE
+    /// …`, then call `on_establish_reply`.
     Establish,
-    /// Begin the snapshot of the slots and the tap of their effects, at one instant.
+    /// Atomically start the snapshot of the slots and the capture of writes to them.
     BeginSnapshot,
-    /// Put the message into the stream, behind all data that was put there before.
+    /// Append the message to the stream, after all previously queued data.
     Send(LinkMessage),
-    /// Let writes to the slots wait from now on; then `on_paused`.
+    /// Pause writes to the slots, then call `on_paused`.
     Pause,
-    /// Let the waiting writes go on here.
+    /// Resume the paused writes on this node.
     Resume,
-    /// Drop snapshot, tap and link.
+    /// Stop the snapshot and the write capture, and close the link.
     CloseLink,
-    /// By a connection of its own, tell the target shard's primary (try the node first) that the
-    /// job was handed off; then `on_delivery`.
+    /// Notify the target shard's primary of the handoff over a separate connection, trying
+    /// `target_node` first, then call `on_delivery`.
     Deliver(HandedOff),
-    /// The job is over; nothing follows.
+    /// The job has finished. No further actions follow.
     Finished(Ending),
 }
 
-/// Where a [`SourceJob`] stands.
+/// The state of a [`SourceJob`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SourceState {
     /// `Export` is being committed.
@@ -62,15 +63,15 @@ pub enum SourceState {
     Establishing,
     /// The executor was asked to begin the snapshot.
     WaitingToSnapshot,
-    /// The snapshot is being sent; effects are interleaved.
+    /// The snapshot is being sent, interleaved with new writes.
     Snapshotting,
-    /// Effects alone are sent; the target executes what is left.
+    /// Only new writes are being sent, while the target executes the rest of the snapshot.
     Streaming,
-    /// The target is ready; waiting for little to be on its way.
+    /// The target is ready; waiting for the lag to fall below the pause threshold.
     WaitingToPause,
-    /// The executor was asked to let writes wait.
+    /// The executor was asked to pause writes.
     Pausing,
-    /// Writes wait; the target commits what it has.
+    /// Writes are paused while the target commits the remaining data.
     Paused,
     /// `HandOff` is proposed.
     Deciding,
@@ -79,12 +80,12 @@ pub enum SourceState {
     /// `Abort` is proposed.
     Aborting(Ending),
     Ended(Ending),
-    /// This node lost its leadership; the shard's next primary goes on.
+    /// This node lost leadership; the shard's next primary finishes the job.
     Abandoned,
 }
 
 impl SourceState {
-    /// Valkey's word for the state.
+    /// Returns Valkey's name for the state.
     pub fn as_str(self) -> &'static str {
         match self {
             SourceState::Preparing | SourceState::Connecting => "connecting",
@@ -122,7 +123,7 @@ const ELSEWHERE: &str = "The target node is in another shard than this node has 
 const SILENT: &str = "Timed out after too long with no interaction";
 const LINK_LOST: &str = "Connection lost to target. Check CLUSTER GETSLOTMIGRATIONS on the target node for more information.";
 
-/// One job on its source's primary.
+/// The state machine for one job, on the source's primary.
 #[derive(Debug)]
 pub struct SourceJob {
     job: JobId,
@@ -130,7 +131,7 @@ pub struct SourceJob {
     target: ShardId,
     target_node: NodeId,
     source_node: NodeId,
-    /// Whose log has the job. `None` where there is no log.
+    /// The shard whose log contains the job; `None` on a node without a log.
     shard: Option<ShardId>,
     limits: Limits,
     state: SourceState,
@@ -145,7 +146,7 @@ pub struct SourceJob {
     paused_at_ms: Option<u64>,
     link_open: bool,
     streamed: u64,
-    /// The most that has come to it at once.
+    /// The largest single increase of `streamed`.
     largest: u64,
     executed: Option<u64>,
     unsent: u64,
@@ -158,7 +159,7 @@ pub struct SourceJob {
 }
 
 impl SourceJob {
-    /// A new job. Its first action proposes the `Export`.
+    /// Creates a job. Its first action proposes the `Export`.
     pub fn new(
         job: JobId,
         slots: SlotRanges,
@@ -208,13 +209,13 @@ impl SourceJob {
         it
     }
 
-    /// The job is in the log of this shard: the target is told so.
+    /// Sets the shard whose log contains the job, which is reported to the target.
     pub fn in_log_of(mut self, shard: ShardId) -> Self {
         self.shard = Some(shard);
         self
     }
 
-    /// On a new primary, a job that an earlier one left undecided: it is aborted.
+    /// Recovers a job that a previous primary left undecided, and aborts it.
     pub fn recover_export(
         job: JobId,
         export: crate::Export,
@@ -234,7 +235,8 @@ impl SourceJob {
         it
     }
 
-    /// On a new primary, a job that an earlier one handed off: the target is told until it confirms.
+    /// Recovers a job that a previous primary handed off, and notifies the target until it
+    /// confirms.
     pub fn recover_handed_off(
         job: JobId,
         handed_off: HandedOff,
@@ -261,42 +263,41 @@ impl SourceJob {
         self.job
     }
 
-    /// The shard that shall own the slots.
+    /// Returns the shard that will own the slots.
     pub fn target(&self) -> ShardId {
         self.target
     }
 
-    /// The node that the job was started towards.
+    /// Returns the target node with which the job was started.
     pub fn target_node(&self) -> NodeId {
         self.target_node
     }
 
-    /// The slots to move.
+    /// Returns the slots being migrated.
     pub fn slots(&self) -> &SlotRanges {
         &self.slots
     }
 
-    /// Where the job stands.
     pub fn state(&self) -> SourceState {
         self.state
     }
 
-    /// Whether nothing more will come of the job.
+    /// Returns whether the job has finished.
     pub fn is_over(&self) -> bool {
         matches!(self.state, SourceState::Ended(_) | SourceState::Abandoned)
     }
 
-    /// Whether a user may still cancel the job.
+    /// Returns whether a user can still cancel the job.
     pub fn is_cancellable(&self) -> bool {
         self.state == SourceState::Preparing || self.state.has_link()
     }
 
-    /// The next thing to do; poll until `None` after every event.
+    /// Returns the next action. After every event, call this until it returns `None`.
     pub fn poll_action(&mut self) -> Option<SourceAction> {
         self.actions.pop_front()
     }
 
-    /// Bytes put into the stream and not known to be executed by the target.
+    /// Returns the number of streamed bytes that the target is not known to have executed.
     pub fn lag_bytes(&self) -> u64 {
         match self.executed {
             Some(executed) => self.streamed.saturating_sub(executed),
@@ -304,12 +305,12 @@ impl SourceJob {
         }
     }
 
-    /// Whether the snapshot may make another step, or has to wait for the link.
+    /// Returns whether the snapshot may advance, or must wait for the link to drain.
     pub fn wants_snapshot_step(&self) -> bool {
         self.state == SourceState::Snapshotting && self.lag_bytes() < self.limits.window_bytes
     }
 
-    /// The job as `CLUSTER GETSLOTMIGRATIONS` shows it.
+    /// Returns the job as shown by `CLUSTER GETSLOTMIGRATIONS`.
     pub fn view(&self) -> JobView {
         let message = match self.state {
             SourceState::Snapshotting => format!(
@@ -368,7 +369,7 @@ impl SourceJob {
             .push_back(SourceAction::Propose(SlotRecord::Abort { job: self.job }));
     }
 
-    /// Fails the job if it is not decided and nothing is in the log that may decide it.
+    /// Fails the job, unless a record that may decide it has already been proposed.
     fn fail(&mut self, message: impl Into<String>, now: Now) {
         if self.state == SourceState::Preparing || self.state.has_link() {
             self.message = message.into();
@@ -382,7 +383,7 @@ impl SourceJob {
         self.actions.push_back(SourceAction::Finished(ending));
     }
 
-    /// A record about this job was applied, or was no legal step.
+    /// Handles the result of applying a record. Records of other jobs are ignored.
     pub fn on_applied(
         &mut self,
         record: &SlotRecord,
@@ -407,7 +408,8 @@ impl SourceJob {
             }
             (SlotRecord::HandOff { .. }, Ok(Applied::HandedOff(_, handed_off))) => {
                 if let Some(since) = self.paused_at_ms.take() {
-                    // The executor let go of the waiting writes by applying the record: `-MOVED`.
+                    // No `Resume` is needed: applying the record released the paused writes with
+                    // `-MOVED`.
                     self.progress.pause_ms = now.mono_ms.saturating_sub(since);
                 }
                 self.handed_off = Some(handed_off.clone());
@@ -424,7 +426,7 @@ impl SourceJob {
                 let ending = match self.state {
                     SourceState::Aborting(ending) => ending,
                     _ => {
-                        // Committed in answer to a question by the target.
+                        // The abort was committed in response to the target's outcome query.
                         self.message = "The target node gave up the job".into();
                         self.resume(now);
                         Ending::Failed
@@ -441,19 +443,20 @@ impl SourceJob {
                 self.message = format!("Writes waited {} ms", self.progress.pause_ms);
                 self.end(Ending::Success, now);
             }
-            // A hand-off behind an abort, an abort behind a hand-off: the log has spoken already.
+            // A handoff after an abort, or an abort after a handoff: the earlier record has decided
+            // the job.
             _ => {}
         }
     }
 
-    /// The link is open and authentication has begun.
+    /// Reports that the link is open and authentication has started.
     pub fn on_authenticating(&mut self, now: Now) {
         if self.state == SourceState::Connecting {
             self.enter(SourceState::Authenticating, now);
         }
     }
 
-    /// The link is open (and authenticated).
+    /// Reports that the link is open and, if required, authenticated.
     pub fn on_connected(&mut self, now: Now) {
         if matches!(
             self.state,
@@ -465,7 +468,7 @@ impl SourceJob {
         }
     }
 
-    /// The target's answer to `ESTABLISH`: an error's text without the leading `-`.
+    /// Handles the target's reply to `ESTABLISH`. An error message excludes the leading `-`.
     pub fn on_establish_reply(&mut self, reply: Result<(), String>, now: Now) {
         if self.state != SourceState::Establishing {
             return;
@@ -484,7 +487,7 @@ impl SourceJob {
         }
     }
 
-    /// The snapshot has begun; `keys` are in it.
+    /// Reports that the snapshot has started and contains `keys` keys.
     pub fn on_snapshot_begun(&mut self, keys: u64, now: Now) {
         if self.state == SourceState::WaitingToSnapshot {
             self.progress.keys_total = keys;
@@ -492,7 +495,8 @@ impl SourceJob {
         }
     }
 
-    /// So many keys of the snapshot are in the stream; `done` when that is all.
+    /// Reports that `keys` keys of the snapshot have been streamed; `done` means that it is
+    /// complete.
     pub fn on_snapshot_progress(&mut self, keys: u64, done: bool, now: Now) {
         self.progress.keys_sent = keys;
         if done && self.state == SourceState::Snapshotting {
@@ -501,9 +505,11 @@ impl SourceJob {
         }
     }
 
-    /// The stream is `position` bytes of data long, of which the link has not yet taken `unsent`.
+    /// Reports that the stream has `position` bytes of data, of which `unsent` have not been
+    /// written to the link yet.
     pub fn on_streamed(&mut self, position: u64, unsent: u64, now: Now) {
-        // A key goes in one piece, however large it is.
+        // A key is sent whole, however large it is, so the backlog limit allows for the largest
+        // one.
         self.largest = self.largest.max(position.saturating_sub(self.streamed));
         self.streamed = self.streamed.max(position);
         self.unsent = unsent;
@@ -545,7 +551,7 @@ impl SourceJob {
         }
     }
 
-    /// Writes wait, and the stream ends at `position`.
+    /// Reports that writes are paused and the stream ends at `position`.
     pub fn on_paused(&mut self, position: u64, now: Now) {
         if self.state == SourceState::Pausing {
             self.streamed = self.streamed.max(position);
@@ -554,7 +560,7 @@ impl SourceJob {
         }
     }
 
-    /// The target said something on the link.
+    /// Handles a message from the target.
     pub fn on_message(&mut self, message: LinkMessage, now: Now) {
         self.last_heard_ms = now.mono_ms;
         match message {
@@ -596,7 +602,7 @@ impl SourceJob {
         }
     }
 
-    /// The target shard's primary was told by a connection of its own. `Ok` when it has adopted.
+    /// Handles the result of a `Deliver` action. `Ok` means that the target has adopted the slots.
     pub fn on_delivery(&mut self, result: Result<(), String>, now: Now) {
         if self.state != SourceState::HandedOff || self.forgetting {
             return;
@@ -610,7 +616,7 @@ impl SourceJob {
         }
     }
 
-    /// The link could not be opened, or broke.
+    /// Handles a link that could not be opened or was lost.
     pub fn on_link_down(&mut self, reason: &str, now: Now) {
         self.link_open = false;
         match self.state {
@@ -627,19 +633,20 @@ impl SourceJob {
             }
             _ => self.fail(LINK_LOST, now),
         }
-        // The tap ends with the link; `fail` found it closed already.
+        // `fail` emits no `CloseLink` for a closed link, but the write capture must still be
+        // stopped.
         self.actions.push_back(SourceAction::CloseLink);
     }
 
-    /// `FLUSHALL` or `FLUSHDB` was executed on the source.
+    /// Handles a `FLUSHALL` or `FLUSHDB` on the source.
     pub fn on_flushed(&mut self, now: Now) {
         if self.state != SourceState::Preparing {
             self.fail("Data was flushed", now);
         }
     }
 
-    /// The executor could not do what was asked of it (begin the snapshot, pause, propose a
-    /// hand-off whose pause is over). Nothing was put into the log.
+    /// Handles the executor's refusal to start the snapshot, to pause, or to propose a handoff
+    /// whose pause has expired. Nothing was appended to the log.
     pub fn on_refused(&mut self, reason: &str, now: Now) {
         if self.state == SourceState::Deciding {
             self.enter(SourceState::Paused, now);
@@ -647,7 +654,7 @@ impl SourceJob {
         self.fail(reason, now);
     }
 
-    /// `CLUSTER CANCELSLOTMIGRATIONS`. Whether it still made a difference.
+    /// Implements `CLUSTER CANCELSLOTMIGRATIONS`. Returns whether the job could still be cancelled.
     pub fn cancel(&mut self, now: Now) -> bool {
         let possible = self.is_cancellable();
         if possible {
@@ -657,20 +664,21 @@ impl SourceJob {
         possible
     }
 
-    /// Whether the job stays in [`SourceState::WaitingToPause`], however little is on its way. For
-    /// tests (`DEBUG SLOTMIGRATION PREVENT-PAUSE`).
+    /// Test hook (`DEBUG SLOTMIGRATION PREVENT-PAUSE`): while on, the job stays in
+    /// [`SourceState::WaitingToPause`] regardless of the lag.
     pub fn hold_pause(&mut self, on: bool, now: Now) {
         self.holds_pause = on;
         self.try_pause(now);
     }
 
-    /// Sets another [`Limits::backlog_bytes_max`].
+    /// Changes [`Limits::backlog_bytes_max`].
     pub fn limit_backlog(&mut self, bytes_max: u64) {
         self.limits.backlog_bytes_max = bytes_max;
     }
 
-    /// Takes a hand-off back that the target has not claimed. Only where no log has made it final:
-    /// see [`PlainMigrations`](crate::PlainMigrations). It is for the caller to let writes go on.
+    /// Withdraws a handoff that the target has not claimed. Only valid without a log, where a
+    /// handoff is not final: see [`PlainMigrations`](crate::PlainMigrations). The caller must
+    /// resume writes.
     pub fn withdraw(&mut self, ending: Ending, message: &str, now: Now) {
         if self.state == SourceState::HandedOff && !self.forgetting {
             self.message = message.into();
@@ -678,7 +686,7 @@ impl SourceJob {
         }
     }
 
-    /// This node is no longer the primary of its shard, or can no longer know.
+    /// Handles the loss of leadership, or of the certainty that this node still leads.
     pub fn on_leadership_lost(&mut self, now: Now) {
         if self.is_over() {
             return;
@@ -736,7 +744,7 @@ impl SourceJob {
         quiet.then(|| self.last_sent_ms + self.limits.ack_interval_ms)
     }
 
-    /// The next moment, on the monotonic clock, at which [`SourceJob::on_tick`] has something to do.
+    /// Returns the monotonic time at which [`SourceJob::on_tick`] must next be called.
     pub fn poll_timeout(&self) -> Option<u64> {
         let deadline = self.deadline().map(|(at, _)| at);
         let patience = (self.state == SourceState::WaitingToPause)

@@ -1,26 +1,26 @@
 //! The replicated slot state of one shard.
 //!
-//! # What may be forgotten, and when
+//! # When a job can be forgotten
 //!
-//! An outcome is the source's to keep: the target's question "was job J handed off?" must have the
-//! same answer for ever. Three facts keep the memory small.
+//! The source must remember outcomes: the target's query "was job J handed off?" must always get
+//! the same answer. Three properties keep this state small.
 //!
-//! 1. *Aborted is what unknown means.* A job exists in the source's log (`Export`) before the target
-//!    hears of it, and `HandOff` needs a live export. So once `Abort` has removed the export, no
-//!    hand-off of that job can ever be committed, and "unknown" and "aborted" are one answer. Job
-//!    ids are drawn by the source and never reused, so nobody can bring the job back.
-//! 2. *A hand-off is kept until the target has adopted.* Adoption ends the target's doubt; nobody
-//!    asks afterwards, and a late duplicate of the question is ignored by a target that has no such
-//!    job open. The source forgets (`Forget`) when the target shard has confirmed, or when a slot of
-//!    the job comes back with an epoch that is kin to the old one: whoever handed it to us had it from
-//!    the target. Any other epoch says nothing of the kind: an operator had given the slot to somebody
-//!    while the target could not be asked. Then the job is kept, without that slot, since the target
-//!    may come back and ask.
-//! 3. *Everything kept is disjoint in slots.* Live exports hold owned slots; a slot is handed off
-//!    only while owned, and leaves the earlier hand-off when it is owned again; stagings, claims and
-//!    what is put aside exclude each other. So each of the maps below holds at most 16384 entries,
-//!    however long the cluster lives, but for hand-offs without slots: operators make those one by
-//!    one, and each goes when its target has come back.
+//! 1. *Unknown means aborted.* A job is in the source's log (`Export`) before the target is
+//!    contacted, and `HandOff` requires a live export. Once `Abort` has removed the export, no
+//!    handoff of that job can be committed, so "unknown" and "aborted" are the same answer. The
+//!    source generates job IDs and never reuses them, so the job cannot be revived.
+//! 2. *A handoff is kept until the target has adopted.* After adoption the target no longer
+//!    queries, and it ignores the answer to a late duplicate query because it has no such open job.
+//!    The source forgets the job when the target confirms (`Forget`), or when one of its slots
+//!    returns with an epoch descended from the old one, which proves that the slot passed through
+//!    the target. Any other epoch proves nothing: an operator reassigned the slot while the target
+//!    was unreachable. The job is then kept without that slot, since the target may return and
+//!    query it.
+//! 3. *All retained entries have disjoint slots.* Live exports cover owned slots. A slot is handed
+//!    off only while owned, and is removed from the earlier handoff when it is owned again.
+//!    Stagings, claims and quarantine entries exclude each other. Each map below therefore has at
+//!    most 16384 entries for the lifetime of the cluster. The exception is handoffs with no slots
+//!    left: each requires an operator's action, and is removed when its target returns.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,13 +29,13 @@ use holdfast_ids::{JobId, NodeId, ShardId, SlotEpoch, SlotRanges, SlotSet};
 
 use crate::{Claimed, SlotEpochs, SlotRecord};
 
-/// A job of which this shard is the source, not decided yet.
+/// An undecided job for which this shard is the source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Export {
     pub slots: SlotRanges,
-    /// The shard that shall own them.
+    /// The shard that will own the slots.
     pub target: ShardId,
-    /// The node it was started towards.
+    /// The target node with which the job was started.
     pub target_node: NodeId,
 }
 
@@ -44,90 +44,90 @@ pub struct Export {
 pub struct HandedOff {
     /// Slots that the target owns.
     pub slots: SlotRanges,
-    /// The shard that owns them.
+    /// The shard that now owns the slots.
     pub target: ShardId,
-    /// The node it was started towards: where to try first.
+    /// The target node with which the job was started; contacted first.
     pub target_node: NodeId,
-    /// The slots' epochs when they left.
+    /// The slots' epochs at the time of the handoff.
     pub epochs: SlotEpochs,
 }
 
-/// A job of which this shard is the target, whose data is (or was) coming in.
+/// A job for which this shard is the target, whose data is arriving or has arrived.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Staging {
-    /// Slots to move; hidden from clients here.
+    /// The slots being imported; hidden from clients here.
     pub slots: SlotRanges,
-    /// The shard that decides.
+    /// The source shard, which decides the outcome.
     pub source: ShardId,
     /// The node that opened the link.
     pub source_node: NodeId,
-    /// `Some(position)` once all of the data is in the log: in doubt until the source has
-    /// answered. See also [`Staging::was_rebuilt`].
+    /// `Some(position)` once all data is in the log. The job is then in doubt until the source
+    /// answers. See also [`Staging::was_rebuilt`].
     pub staged: Option<u64>,
     /// The slots' epochs at the source.
     pub epochs: SlotEpochs,
 }
 
-/// A hand-off that this shard has asked for in the older way.
+/// A handoff that this shard has requested in a legacy (key-by-key) migration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
     pub slots: SlotRanges,
-    /// The shard that decides.
+    /// The source shard, which decides the outcome.
     pub source: ShardId,
     /// The slots' epochs at the source.
     pub epochs: SlotEpochs,
 }
 
-/// Slots that this shard owned until it heard that they had been given to another one. Their keys are
-/// kept and hidden.
+/// A quarantine entry: slots that this shard owned until it learned that they were reassigned.
+/// Their keys are kept but hidden.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Aside {
     pub slots: SlotRanges,
-    /// The shard that they had been given to.
+    /// The shard to which the slots were reassigned.
     pub owner: ShardId,
 }
 
-/// What a source shard says about one of its jobs.
+/// The outcome of a job, as known by its source shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobOutcome {
-    /// Exported, neither handed off nor aborted. Never an answer to a target: commit
-    /// [`SlotRecord::Abort`] first, then look again.
+    /// Exported, but neither handed off nor aborted. Never sent to a target: commit
+    /// [`SlotRecord::Abort`] first, then check again.
     Undecided,
     HandedOff,
-    /// Aborted, or unknown, which is the same.
+    /// Aborted or unknown; the two are equivalent.
     Aborted,
 }
 
-/// What an applied record means for the data and the routing of this node.
+/// The consequence of an applied record for this node's data and routing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Applied {
-    /// The slots are this shard's now.
+    /// This shard now owns the slots.
     Assigned(SlotRanges),
-    /// The slots are nobody's now.
+    /// The slots are now unassigned.
     Unassigned(SlotRanges),
     /// A job may connect to its target now.
     Exported(JobId),
-    /// Answer `-MOVED` for the slots from here on and drop their keys.
+    /// Reply `-MOVED` for the slots from now on, and drop their keys.
     HandedOff(JobId, HandedOff),
-    /// A job of this source is off; writes to its slots go on.
+    /// An export was aborted; writes to its slots resume.
     ExportAborted(JobId, Export),
-    /// Hide the slots: their keys, from here on in the log, are staged.
+    /// Hide the slots: keys that follow in the log are staged.
     StagingBegun(JobId, Staging),
     /// The staging is complete and in doubt.
     Staged(JobId),
-    /// The slots are this shard's now: show their keys, tell the bus.
+    /// This shard now owns the slots: make their keys visible and notify the bus.
     Adopted(JobId, SlotRanges),
     /// Drop the keys of the slots and stop hiding them.
     StagingDropped(JobId, Staging),
     /// The claim is in doubt until the source has answered.
     Claimed(JobId),
-    /// The claim is off; its keys stay.
+    /// The claim was aborted; its keys are kept.
     ClaimDropped(JobId, Claim),
-    /// The slots are another shard's: hide their keys.
+    /// Another shard owns the slots: hide their keys.
     PutAside(JobId, Aside),
     /// Drop the keys of the slots and stop hiding them.
     AsideDropped(JobId, Aside),
-    /// A hand-off is confirmed: the slots may be said to be the target's.
+    /// The target has confirmed a handoff, so the slots can be advertised as belonging to it.
     Forgotten(JobId, HandedOff),
     /// All stagings are in doubt.
     Rebuilt,
@@ -135,8 +135,8 @@ pub enum Applied {
     SlotMarked(u16),
 }
 
-/// Why a record is not a legal step from the present state. The record then changes nothing, on
-/// every member alike: it is an answer to whoever proposed it, not a fault of the log.
+/// Why a record is invalid in the current state. Such a record has no effect on any member. The
+/// error is a reply to the proposer and does not indicate a corrupt log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SlotError {
     NoSlots,
@@ -144,31 +144,32 @@ pub enum SlotError {
     NotOwned(u16),
     /// The shard owns the slot already.
     AlreadyOwned(u16),
-    /// An undecided job moves the slot away.
+    /// An undecided job is exporting the slot.
     BeingExported(u16),
-    /// The slot is open in the older way (`SETSLOT`): its keys may be on two shards.
+    /// The slot is open for a legacy migration (`SETSLOT`), so its keys may be on two shards.
     Open(u16),
-    /// A staging or a claim of another job has the slot.
+    /// Another job's staging or claim covers the slot.
     BeingImported(u16),
     /// Source and target are the same shard.
     SameShard,
     /// The id belongs to another job of this shard.
     DuplicateJob(JobId),
-    /// No such job, or it is over.
+    /// The job does not exist or has finished.
     UnknownJob(JobId),
     /// The job has been handed off: it can no longer be aborted.
     AlreadyHandedOff(JobId),
-    /// The job's data has not all come.
+    /// The job's data is incomplete.
     NotStaged(JobId),
-    /// The job has been declared complete before.
+    /// The job was already marked as completely staged.
     AlreadyStaged(JobId),
-    /// Keys of the slot are put aside here.
+    /// This shard has quarantined keys of the slot.
     PutAside(u16),
-    /// There are keys of the slot, although the shard does not own it.
+    /// The shard has keys in the slot, although it does not own it.
     HasKeys(u16),
-    /// The same on a shard with a log, which lists them. See [`ShardSlots::foreign`].
+    /// Like `HasKeys`, on a durable shard, where such keys can be listed. See
+    /// [`ShardSlots::foreign`].
     HoldsKeys(u16),
-    /// This shard's own epoch of the slot is not less than the one that is said to be greater.
+    /// The competing epoch does not outrank this shard's epoch for the slot.
     NotOutranked(u16),
 }
 
@@ -216,28 +217,28 @@ impl fmt::Display for SlotError {
 
 impl std::error::Error for SlotError {}
 
-/// What a new primary has to bring to an end. See [`ShardSlots::unfinished`].
+/// Work that a new primary must complete. See [`ShardSlots::unfinished`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unfinished {
-    /// Propose `Abort`: the job's driver is gone, and it was not decided.
+    /// Propose `Abort`: the job is undecided, and the primary that drove it is gone.
     AbortExport(JobId),
-    /// Tell the target shard until it confirms, then propose `Forget`.
+    /// Notify the target shard until it confirms, then propose `Forget`.
     DeliverHandOff(JobId, HandedOff),
-    /// Propose `Abort`: not all data came, so the source cannot have handed off.
+    /// Propose `Abort`: the data is incomplete, so the source cannot have handed off.
     AbortStaging(JobId),
-    /// Ask the source shard until it answers, then propose `Adopt` or `Abort`.
+    /// Query the source shard until it answers, then propose `Adopt` or `Abort`.
     ResolveStaging(JobId, Staging),
-    /// The same for a claim.
+    /// Like `ResolveStaging`, for a claim.
     ResolveClaim(JobId, Claim),
 }
 
-/// The slots of one shard, as its log has decided them. Part of the replicated state: the same on
-/// every member at the same log position, and part of every snapshot ([`ShardSlots::encode`]).
+/// A shard's slot state, as decided by its log. It is identical on every member at the same log
+/// position, and is included in every snapshot ([`ShardSlots::encode`]).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardSlots {
     pub(crate) me: ShardId,
     pub(crate) owned: SlotSet,
-    /// Of owned slots; those that are not in it have the least epoch.
+    /// The epochs of owned slots. Slots without an entry have the lowest epoch.
     pub(crate) epochs: SlotEpochs,
     pub(crate) exports: BTreeMap<JobId, Export>,
     pub(crate) handed_off: BTreeMap<JobId, HandedOff>,
@@ -249,7 +250,7 @@ pub struct ShardSlots {
 }
 
 impl ShardSlots {
-    /// A shard without slots.
+    /// Creates the state of a shard without slots.
     pub fn new(me: ShardId) -> Self {
         Self {
             me,
@@ -265,28 +266,29 @@ impl ShardSlots {
         }
     }
 
-    /// The shard that this is the state of.
+    /// Returns the shard's ID.
     pub fn shard(&self) -> ShardId {
         self.me
     }
 
-    /// The slots that the shard owns.
+    /// Returns the slots that the shard owns.
     pub fn owned(&self) -> &SlotSet {
         &self.owned
     }
 
-    /// Whether the shard owns the slot.
+    /// Returns whether the shard owns `slot`.
     pub fn owns(&self, slot: u16) -> bool {
         self.owned.contains(slot)
     }
 
-    /// The epoch under which the shard owns the slot; the least one if it does not.
+    /// Returns the epoch under which the shard owns `slot`, or the lowest epoch if it does not own
+    /// it.
     pub fn epoch(&self, slot: u16) -> SlotEpoch {
         self.epochs.get(slot).unwrap_or_default()
     }
 
-    /// Owned slots that nobody moves away, and that were assigned before their shard was settled in a
-    /// cluster. See [`SETTLED`](holdfast_ids::SETTLED).
+    /// Returns the owned slots that are not being exported and were assigned before the shard
+    /// settled in a cluster. See [`SETTLED`](holdfast_ids::SETTLED).
     pub fn unsettled(&self) -> SlotRanges {
         let moving = |slot| self.exports.values().any(|e| e.slots.contains(slot));
         let early = |&slot: &u16| self.epoch(slot).taken < holdfast_ids::SETTLED && !moving(slot);
@@ -297,12 +299,12 @@ impl ShardSlots {
             .to_ranges()
     }
 
-    /// The epochs of owned slots, without those that have the least one.
+    /// Returns the epochs of owned slots, omitting slots with the lowest epoch.
     pub fn epochs(&self) -> &SlotEpochs {
         &self.epochs
     }
 
-    /// The epoch of each of these slots.
+    /// Returns the epoch of each of `slots`.
     pub fn epochs_of(&self, slots: &SlotRanges) -> SlotEpochs {
         let mut epochs = SlotEpochs::default();
         for slot in slots.iter() {
@@ -311,32 +313,32 @@ impl ShardSlots {
         epochs
     }
 
-    /// What was put aside since another shard had been given the slots. They are hidden.
+    /// Returns the quarantine entries: hidden slots that were reassigned to another shard.
     pub fn aside(&self) -> &BTreeMap<JobId, Aside> {
         &self.aside
     }
 
-    /// Undecided jobs of which this shard is the source.
+    /// Returns the undecided jobs for which this shard is the source.
     pub fn exports(&self) -> &BTreeMap<JobId, Export> {
         &self.exports
     }
 
-    /// Jobs handed off and not yet confirmed.
+    /// Returns the jobs that are handed off but not yet confirmed.
     pub fn handed_off(&self) -> &BTreeMap<JobId, HandedOff> {
         &self.handed_off
     }
 
-    /// Jobs of which this shard is the target. Their slots are hidden.
+    /// Returns the jobs for which this shard is the target. Their slots are hidden.
     pub fn stagings(&self) -> &BTreeMap<JobId, Staging> {
         &self.stagings
     }
 
-    /// Claims in the older way.
+    /// Returns the claims of legacy migrations.
     pub fn claims(&self) -> &BTreeMap<JobId, Claim> {
         &self.claims
     }
 
-    /// The slots whose keys no client may see.
+    /// Returns the slots whose keys must be hidden from clients.
     pub fn hidden(&self) -> SlotSet {
         let mut set = SlotSet::default();
         for staging in self.stagings.values() {
@@ -348,8 +350,8 @@ impl ShardSlots {
         set
     }
 
-    /// The slots of which the log gives no reason to have keys: the shard does not own them, has
-    /// put nothing of them aside, and no move brings them.
+    /// Returns the slots in which the log expects no keys: those that are not owned, quarantined or
+    /// being imported.
     pub fn foreign(&self) -> SlotSet {
         let mut known = self.hidden();
         for claim in self.claims.values() {
@@ -361,27 +363,27 @@ impl ShardSlots {
         (0..holdfast_ids::SLOTS).filter(is_foreign).collect()
     }
 
-    /// Where `SETSLOT … MIGRATING` sends the slot's keys.
+    /// Returns the target node if `slot` is marked by `SETSLOT … MIGRATING`.
     pub fn migrating(&self, slot: u16) -> Option<NodeId> {
         self.migrating.get(&slot).copied()
     }
 
-    /// Where `SETSLOT … IMPORTING` gets the slot's keys from.
+    /// Returns the source node if `slot` is marked by `SETSLOT … IMPORTING`.
     pub fn importing(&self, slot: u16) -> Option<NodeId> {
         self.importing.get(&slot).copied()
     }
 
-    /// All slots in migrating state, ascending.
+    /// Iterates over the migrating slots in ascending order.
     pub fn all_migrating(&self) -> impl Iterator<Item = (u16, NodeId)> + '_ {
         self.migrating.iter().map(|(&slot, &node)| (slot, node))
     }
 
-    /// All slots in importing state, ascending.
+    /// Iterates over the importing slots in ascending order.
     pub fn all_importing(&self) -> impl Iterator<Item = (u16, NodeId)> + '_ {
         self.importing.iter().map(|(&slot, &node)| (slot, node))
     }
 
-    /// What this shard, as a source, knows of a job.
+    /// Returns the outcome of a job for which this shard is the source.
     pub fn outcome(&self, job: JobId) -> JobOutcome {
         if self.handed_off.contains_key(&job) {
             JobOutcome::HandedOff
@@ -392,14 +394,15 @@ impl ShardSlots {
         }
     }
 
-    /// Whether this shard, told by the source that a job was handed off, has nothing left to do for
-    /// it. A job that it does not know it has adopted: a staged job is never given up here without
-    /// the source's word.
+    /// Returns whether this shard has nothing left to do for a job that the source reports as
+    /// handed off. An unknown job must have been adopted, because a staged job is never aborted
+    /// without the source's answer.
     pub fn has_settled(&self, job: JobId) -> bool {
         !self.stagings.contains_key(&job) && !self.claims.contains_key(&job)
     }
 
-    /// What a new primary has to bring to an end, once it has applied everything before its term.
+    /// Returns the work that a new primary must complete, once it has applied all entries from
+    /// earlier terms.
     pub fn unfinished(&self) -> Vec<Unfinished> {
         let mut out = Vec::new();
         out.extend(self.exports.keys().map(|&j| Unfinished::AbortExport(j)));
@@ -472,15 +475,16 @@ impl ShardSlots {
         }
     }
 
-    /// Whether [`ShardSlots::apply`] would take the record now. For answering a command early;
-    /// what counts is the answer at the record's place in the log.
+    /// Checks whether [`ShardSlots::apply`] would accept the record now, so that a command can fail
+    /// early. Only the result at the record's position in the log is authoritative.
     pub fn check(&self, record: &SlotRecord) -> Result<(), SlotError> {
         // One exhaustive match on purpose: it is the table of preconditions, one arm per record.
         match record {
             SlotRecord::Assign { slots, taken } => {
                 let raises = |slot| self.owns(slot) && self.epoch(slot).taken < *taken;
                 if !slots.is_empty() && slots.iter().all(raises) {
-                    // A job takes the epochs along that the slots had when it began.
+                    // An export carries the epochs that its slots had when it began, so they must
+                    // not change.
                     return self.check_not_exported(slots);
                 }
                 self.check_importable(slots)
@@ -501,8 +505,9 @@ impl ShardSlots {
                 }
                 self.check_owned(slots)?;
                 self.check_not_exported(slots)?;
-                // Some of its keys may be at another node by now. Earlier versions, whose slots have no
-                // epochs, took such records; their logs must lead to the same state again.
+                // Some keys of an open slot may already be on another node. Earlier releases, whose
+                // slots have no epochs, accepted such records, and their logs must replay to the
+                // same state.
                 let open = |slot: &u16| {
                     let elsewhere = self.migrating(*slot).is_some_and(|to| to != *target_node);
                     elsewhere && self.epoch(*slot) != SlotEpoch::default()
@@ -533,8 +538,8 @@ impl ShardSlots {
                     return Err(SlotError::SameShard);
                 }
                 self.check_importable(slots)?;
-                // Some of its keys may be here already, and staging begins with none. As above, earlier
-                // versions took such records.
+                // Some keys of an importing slot may already be here, but a staging must start
+                // empty. As above, earlier releases accepted such records.
                 let open = |slot: &u16| self.importing(*slot).is_some() && !epochs.is_empty();
                 match slots.iter().find(open) {
                     Some(slot) => Err(SlotError::Open(slot)),
@@ -614,7 +619,7 @@ impl ShardSlots {
         }
     }
 
-    /// Applies one committed record. Deterministic; on an error nothing has changed.
+    /// Applies one committed record. Deterministic; an error leaves the state unchanged.
     pub fn apply(&mut self, record: &SlotRecord) -> Result<Applied, SlotError> {
         // One exhaustive match on purpose: it is the table of transitions, one arm per record, and
         // is read side by side with `check`.
@@ -776,7 +781,8 @@ impl ShardSlots {
                 epoch => self.epochs.insert(slot, epoch),
             }
         }
-        // See the module's description, 2.
+        // Forget handoffs whose slots have returned through the target: see point 2 of the module
+        // documentation.
         let now = &self.epochs;
         self.handed_off.retain(|_, job| {
             let of = |epochs: &SlotEpochs, slot| epochs.get(slot).unwrap_or_default();
@@ -799,7 +805,8 @@ impl ShardSlots {
         self.migrating.retain(|&slot, _| !slots.contains(slot));
     }
 
-    /// Cheap ones only, about the slots of this record; kept in release builds.
+    /// Asserts the invariants for this record's job. The checks are cheap and also run in release
+    /// builds.
     fn assert_invariants(&self, record: &SlotRecord) {
         let Some(job) = record.job() else { return };
         if let Some(export) = self.exports.get(&job) {

@@ -1,4 +1,4 @@
-//! The target's side of one job.
+//! The target's side of one migration job.
 //!
 //! ```text
 //! Establishing ─ Stage applied, +OK ► WaitingForAck ─ ACK ► ReceivingSnapshot ─ SNAPSHOT-EOF ►
@@ -9,8 +9,8 @@
 //! from Completing on, on failure ► Resolving ─ the source shard's answer ► Adopting or Aborting
 //! ```
 //!
-//! From the moment `Staged` is proposed the job is in doubt: the source may have decided. It is
-//! given up only on the word of the source shard, asked again and again.
+//! Once `Staged` is proposed, the job is in doubt, because the source may have handed off. It is
+//! then aborted only if the source shard says so, and the source is queried until it answers.
 
 use std::collections::VecDeque;
 
@@ -22,57 +22,57 @@ use crate::{
     SlotRecord, Staging,
 };
 
-/// What a driver does for a [`TargetJob`].
+/// An action that the driver performs for a [`TargetJob`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TargetAction {
-    /// Propose the record in this shard's log. The job hears of it by `on_applied`, or by
-    /// `on_leadership_lost`. With `Abort` or `Staged` the link's data is executed no further.
+    /// Propose the record in this shard's log, then call `on_applied` or `on_leadership_lost`.
+    /// After `Abort` or `Staged`, stop executing the link's data.
     Propose(SlotRecord),
-    /// Answer `ESTABLISH`: `+OK`, or an error with this text. The link's data is executed from here.
+    /// Reply to `ESTABLISH` with `+OK` or this error. After `+OK`, start executing the link's data.
     ReplyEstablish(Result<(), String>),
     /// Send the message on the link.
     Send(LinkMessage),
     CloseLink,
-    /// By a connection of its own, ask the source shard's primary (try the node first) for the job's
-    /// outcome; then `on_answer`.
+    /// Query the source shard's primary for the job's outcome over a separate connection, trying
+    /// `source_node` first, then call `on_answer`.
     Ask {
-        /// The shard that knows.
+        /// The shard that decides the outcome.
         source: ShardId,
         /// The node of that shard that opened the link.
         source_node: NodeId,
     },
-    /// The job is over; nothing follows.
+    /// The job has finished. No further actions follow.
     Finished(Ending),
 }
 
-/// Where a [`TargetJob`] stands.
+/// The state of a [`TargetJob`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TargetState {
     /// `Stage` is being committed.
     Establishing,
-    /// Established; the source has not said a word yet.
+    /// The link is established; waiting for the source's first `ACK`.
     WaitingForAck,
-    /// Executing the snapshot (and effects).
+    /// Executing the snapshot, interleaved with new writes.
     ReceivingSnapshot,
-    /// Executing effects; the source was asked to pause.
+    /// Executing new writes; the source was asked to pause.
     WaitingForPaused,
     /// All data executed; `Staged` is being committed.
     Completing,
-    /// The source was asked to decide.
+    /// The source was asked to hand off.
     Requested,
-    /// The source shard is asked what was decided.
+    /// Querying the source shard for the outcome.
     Resolving,
     /// `Adopt` is being committed.
     Adopting,
     /// `Abort` is being committed.
     Aborting,
     Ended(Ending),
-    /// This node lost its leadership; the shard's next primary goes on.
+    /// This node lost leadership; the shard's next primary finishes the job.
     Abandoned,
 }
 
 impl TargetState {
-    /// Valkey's word for the state.
+    /// Returns Valkey's name for the state.
     pub fn as_str(self) -> &'static str {
         match self {
             TargetState::Establishing | TargetState::WaitingForAck => "waiting-for-ack",
@@ -84,12 +84,13 @@ impl TargetState {
             TargetState::Adopting => "failover-granted",
             TargetState::Aborting => "cleaning-up",
             TargetState::Ended(ending) => ending.as_str(),
-            // What goes on at the new primary is shown from the shard's slots.
+            // The job's progress on the new primary is shown separately, from the shard's slot
+            // state.
             TargetState::Abandoned => Ending::Failed.as_str(),
         }
     }
 
-    /// Whether data of the link may still be executed.
+    /// Returns whether data from the link may still be executed.
     pub fn takes_data(self) -> bool {
         matches!(
             self,
@@ -100,16 +101,16 @@ impl TargetState {
     }
 }
 
-/// The target says how far it is after committing this much, so that the source knows its lag.
+/// The target sends `ACK` after committing this many bytes, so that the source knows its lag.
 const ACK_BYTES: u64 = 32 << 10;
-/// …or after this long with anything committed, in milliseconds.
+/// Maximum delay before the target acknowledges any committed data, in milliseconds.
 const ACK_MS: u64 = 5;
 
 const UNEXPECTED: &str = "Unexpected state machine transition";
 const ELSEWHERE: &str = "The source node is in another shard than this node has heard";
 const LINK_LOST: &str = "Connection lost to source. Check CLUSTER GETSLOTMIGRATIONS on the source node for more information.";
 
-/// One job on its target's primary.
+/// The state machine for one job, on the target's primary.
 #[derive(Debug)]
 pub struct TargetJob {
     job: JobId,
@@ -117,7 +118,7 @@ pub struct TargetJob {
     source: ShardId,
     source_node: NodeId,
     target_node: NodeId,
-    /// Whose log has the job. `None` where there is no log.
+    /// The shard whose log contains the job; `None` on a node without a log.
     shard: Option<ShardId>,
     limits: Limits,
     state: TargetState,
@@ -138,7 +139,7 @@ pub struct TargetJob {
 }
 
 impl TargetJob {
-    /// A job that a source asks for by `ESTABLISH`. Its first action proposes the `Stage`.
+    /// Creates a job for a source's `ESTABLISH`. Its first action proposes the `Stage`.
     pub fn new(
         job: JobId,
         staging: Staging,
@@ -188,14 +189,14 @@ impl TargetJob {
         it
     }
 
-    /// The job is in the log of this shard: the source is told so.
+    /// Sets the shard whose log contains the job, which is reported to the source.
     pub fn in_log_of(mut self, shard: ShardId) -> Self {
         self.shard = Some(shard);
         self
     }
 
-    /// On a new primary, a job that an earlier one was the target of: aborted when its data is not
-    /// complete, otherwise in doubt. In doubt in any case if the shard was rebuilt since.
+    /// Recovers a previous primary's job. It is aborted if its data is incomplete, and is in doubt
+    /// otherwise. After a rebuild of the shard it is always in doubt.
     pub fn recover(
         job: JobId,
         staging: Staging,
@@ -225,32 +226,31 @@ impl TargetJob {
         self.job
     }
 
-    /// The slots to move.
+    /// Returns the slots being migrated.
     pub fn slots(&self) -> &SlotRanges {
         &self.slots
     }
 
-    /// The node that opened the link.
+    /// Returns the node that opened the link.
     pub fn source_node(&self) -> NodeId {
         self.source_node
     }
 
-    /// Where the job stands.
     pub fn state(&self) -> TargetState {
         self.state
     }
 
-    /// Whether nothing more will come of the job.
+    /// Returns whether the job has finished.
     pub fn is_over(&self) -> bool {
         matches!(self.state, TargetState::Ended(_) | TargetState::Abandoned)
     }
 
-    /// The next thing to do; poll until `None` after every event.
+    /// Returns the next action. After every event, call this until it returns `None`.
     pub fn poll_action(&mut self) -> Option<TargetAction> {
         self.actions.pop_front()
     }
 
-    /// The job as `CLUSTER GETSLOTMIGRATIONS` shows it.
+    /// Returns the job as shown by `CLUSTER GETSLOTMIGRATIONS`.
     pub fn view(&self) -> JobView {
         JobView {
             job: self.job,
@@ -312,7 +312,8 @@ impl TargetJob {
         self.on_tick(now);
     }
 
-    /// Whatever went wrong: give the job up where that is ours to do, ask where it is not.
+    /// Handles a failure: aborts the job if the source cannot have handed off, and queries the
+    /// outcome otherwise.
     fn fail(&mut self, message: impl Into<String>, now: Now) {
         match self.state {
             TargetState::Establishing
@@ -346,7 +347,7 @@ impl TargetJob {
             .push_back(TargetAction::Propose(SlotRecord::Adopt { job: self.job }));
     }
 
-    /// A record about this job was applied, or was no legal step.
+    /// Handles the result of applying a record. Records of other jobs are ignored.
     pub fn on_applied(
         &mut self,
         record: &SlotRecord,
@@ -390,8 +391,9 @@ impl TargetJob {
         }
     }
 
-    /// The source said something on the link. `executed` is how many bytes of data came before it,
-    /// all of them executed. They need not be committed: [`TargetJob::on_committed`] says that.
+    /// Handles a message from the source. `executed` is the number of data bytes that preceded it,
+    /// all of which have been executed. They need not be committed yet; [`TargetJob::on_committed`]
+    /// reports that.
     pub fn on_message(&mut self, message: LinkMessage, executed: u64, now: Now) {
         self.last_heard_ms = now.mono_ms;
         match message {
@@ -434,11 +436,12 @@ impl TargetJob {
         }
     }
 
-    /// So many bytes of the link's data have been executed and committed. To be called also while
-    /// more comes that cannot be executed yet: a huge key is one command.
+    /// Reports that `committed` bytes of the link's data have been executed and committed. Also
+    /// call this while a partial command is arriving, to reset the timeout: a huge key is a single
+    /// command.
     ///
-    /// The source is told this figure and no greater one. Its clients' writes wait from the pause
-    /// on until everything is committed here. So it pauses them only when little is left.
+    /// Only committed bytes are acknowledged. The source's writes stay paused until everything is
+    /// committed here, so it must pause only when little is left.
     pub fn on_committed(&mut self, committed: u64, now: Now) {
         self.last_heard_ms = now.mono_ms;
         if committed > self.committed {
@@ -457,14 +460,14 @@ impl TargetJob {
         }
     }
 
-    /// A command of the link's data could not be executed (also: out of memory).
+    /// Handles a command from the link that failed to execute, including for lack of memory.
     pub fn on_data_error(&mut self, message: &str, now: Now) {
         if self.state.takes_data() {
             self.fail(message, now);
         }
     }
 
-    /// `FLUSHALL` or `FLUSHDB` was executed on the target.
+    /// Handles a `FLUSHALL` or `FLUSHDB` on the target.
     pub fn on_flushed(&mut self, now: Now) {
         if self.state.takes_data() {
             self.fail("Data was flushed", now);
@@ -477,8 +480,8 @@ impl TargetJob {
         self.fail(LINK_LOST, now);
     }
 
-    /// The source shard's primary answered a question, or it could not be asked. It never answers
-    /// `Undecided`.
+    /// Handles the source's reply to an outcome query, or the failure to reach it. The source never
+    /// answers `Undecided`.
     pub fn on_answer(&mut self, answer: Result<JobOutcome, String>, now: Now) {
         if self.state != TargetState::Resolving {
             return;
@@ -495,13 +498,13 @@ impl TargetJob {
         }
     }
 
-    /// The source shard's primary says by itself that it has handed off. The job is done for the
-    /// source once `Adopt` is applied.
+    /// Handles an unsolicited notification from the source's primary that it has handed off. The
+    /// source gets its confirmation once `Adopt` is applied.
     pub fn on_told_handed_off(&mut self, now: Now) {
         match self.state {
             TargetState::Requested | TargetState::Resolving => self.adopt(now),
-            // The `Staged` that the source heard of is an earlier primary's or ours in the log; the
-            // outcome is known the moment it is applied.
+            // The source saw a `Staged` that this job has not applied yet, either an earlier
+            // primary's or ours. Resolve the outcome by querying the source.
             TargetState::Completing => self.resolve(now),
             TargetState::Establishing
             | TargetState::WaitingForAck
@@ -514,8 +517,8 @@ impl TargetJob {
         }
     }
 
-    /// Aborts the job wherever it stands, also in doubt. Only where no log decides and the slots were
-    /// not claimed: see [`PlainMigrations`](crate::PlainMigrations).
+    /// Aborts the job in any state, even if it is in doubt. Only valid without a log and before the
+    /// slots are claimed: see [`PlainMigrations`](crate::PlainMigrations).
     pub fn give_up(&mut self, message: &str, now: Now) {
         match self.state {
             TargetState::Establishing
@@ -534,7 +537,7 @@ impl TargetJob {
         }
     }
 
-    /// This node is no longer the primary of its shard, or can no longer know.
+    /// Handles the loss of leadership, or of the certainty that this node still leads.
     pub fn on_leadership_lost(&mut self, now: Now) {
         if self.is_over() {
             return;
@@ -581,7 +584,7 @@ impl TargetJob {
         Some(self.last_sent_ms + wait)
     }
 
-    /// The next moment, on the monotonic clock, at which [`TargetJob::on_tick`] has something to do.
+    /// Returns the monotonic time at which [`TargetJob::on_tick`] must next be called.
     pub fn poll_timeout(&self) -> Option<u64> {
         let deadline = self.deadline().map(|(at, _)| at);
         [deadline, self.ack_due(), self.ask_at_ms]
@@ -625,7 +628,7 @@ mod tests {
         }
     }
 
-    /// A job whose data may come.
+    /// Returns a job that is ready to receive data.
     fn established() -> TargetJob {
         let staging = Staging {
             slots: SlotRanges::single(7),
@@ -643,7 +646,8 @@ mod tests {
         it
     }
 
-    /// Over a slow network it takes minutes. Nothing of it can be executed before it is whole.
+    /// On a slow network a huge key takes minutes, and nothing can be executed until it is
+    /// complete.
     #[test]
     fn a_huge_key_may_come_slowly() {
         let mut it = established();
@@ -656,8 +660,8 @@ mod tests {
         assert!(!it.state().takes_data(), "nothing has come for a minute");
     }
 
-    /// The source would pause writes while much waits for a slow quorum here, and give up the pause
-    /// before all is committed.
+    /// Otherwise the source would pause writes while much data still waits for a slow quorum here,
+    /// and the pause would time out before it is all committed.
     #[test]
     fn data_that_is_not_committed_is_not_acknowledged() {
         let sent = |it: &mut TargetJob| -> Vec<LinkMessage> {

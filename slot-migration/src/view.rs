@@ -1,13 +1,13 @@
-//! How a job looks in `CLUSTER GETSLOTMIGRATIONS`.
+//! The representation of jobs in `CLUSTER GETSLOTMIGRATIONS`.
 
 use holdfast_ids::{JobId, NodeId, SlotRanges};
 
-/// Which side of the job this node is.
+/// This node's side of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// This node's shard takes the slots in.
+    /// This node's shard is the target.
     Import,
-    /// This node's shard gives the slots away.
+    /// This node's shard is the source.
     Export,
 }
 
@@ -23,11 +23,11 @@ impl Operation {
 /// How a job ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// The slots are the target's.
+    /// The target owns the slots.
     Success,
     /// The source kept the slots.
     Failed,
-    /// The source kept the slots, because the user said so.
+    /// The user cancelled the job, and the source kept the slots.
     Cancelled,
 }
 
@@ -50,7 +50,7 @@ pub struct JobView {
     pub operation: Operation,
     /// `slot_ranges`.
     pub slots: SlotRanges,
-    /// `target_node` and `source_node`; left out, like in Valkey, where this node merely follows.
+    /// `target_node` and `source_node`. As in Valkey, omitted on a node that only follows the job.
     pub nodes: Option<(NodeId, NodeId)>,
     /// `create_time`, Unix seconds.
     pub create_time: u64,
@@ -62,27 +62,27 @@ pub struct JobView {
     pub state: &'static str,
     /// `message`.
     pub message: String,
-    /// `remaining_repl_size`, bytes on their way to the target.
+    /// `remaining_repl_size`: bytes in flight to the target.
     pub remaining_bytes: u64,
-    /// How far the job has come; shown in `message` while it runs.
+    /// The job's progress; shown in `message` while it runs.
     pub progress: Progress,
 }
 
-/// Figures of a job.
+/// Progress counters of a job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// Keys of the snapshot that have been sent.
     pub keys_sent: u64,
     /// Keys in the slots when the snapshot began.
     pub keys_total: u64,
-    /// Bytes of the data stream put out (source) or executed (target).
+    /// Bytes of the data stream sent (source) or committed (target).
     pub bytes: u64,
-    /// How long writes have waited, in milliseconds.
+    /// How long writes were paused, in milliseconds.
     pub pause_ms: u64,
 }
 
 impl Progress {
-    /// Part of the snapshot that has been sent, 0 to 100.
+    /// Returns the percentage of the snapshot that has been sent.
     pub fn percent(&self) -> u64 {
         let sent = self.keys_sent.min(self.keys_total);
         (sent * 100).checked_div(self.keys_total).unwrap_or(100)

@@ -1,4 +1,4 @@
-//! Roles, slots and epochs that others claim; votes.
+//! Processes the roles, slots and epochs that other nodes claim, and grants failover votes.
 
 use super::{Bus, Ix, flags};
 use crate::api::Now;
@@ -9,10 +9,11 @@ use holdfast_ids::{BITMAP_LEN, NodeId, SLOTS, ShardId, ShardRole, SlotSet};
 use std::collections::BTreeMap;
 use tracing::{debug, info, warn};
 
-/// Under `durability quorum`: so often at most is our claim raised above a foreign one.
+/// Minimum interval between config epoch bumps that override another node's claim; see
+/// `Bus::reclaim`.
 const RECLAIM_INTERVAL_MS: u64 = 500;
 
-/// Slots that are open towards one node are open towards another one now. Returns which.
+/// Repoints the importing or migrating slots whose peer is `from` to `to`. Returns those slots.
 fn hand_on(open: &mut BTreeMap<u16, Ix>, from: Ix, to: Ix) -> Vec<u16> {
     let its = open.iter_mut().filter(|(_, peer)| **peer == from);
     let moved = its.map(|(slot, peer)| {
@@ -23,7 +24,8 @@ fn hand_on(open: &mut BTreeMap<u16, Ix>, from: Ix, to: Ix) -> Vec<u16> {
 }
 
 impl Bus {
-    /// Takes the role, slots and epoch that a known node states of itself, and `shard` as its own.
+    /// Applies the role, slots and epoch that a known node advertises. `shard` is the shard ID in
+    /// its message, if any.
     pub(super) fn take_config(
         &mut self,
         sender: Ix,
@@ -45,7 +47,7 @@ impl Bus {
                     self.take_claim((sender, before), epoch, header.slots, now);
                     self.correct(sender, header);
                 } else {
-                    // It may have claimed less for a while.
+                    // The sender may have temporarily stopped claiming some of these slots.
                     self.moves
                         .not_claimed
                         .subtract(&self.table.node(sender).slots);
@@ -66,7 +68,8 @@ impl Bus {
             && other.id.text() > me.id.text()
             && !self.may_have_successor(now)
         {
-            // Two primaries under one epoch, as in any new cluster: the one with the smaller name moves on.
+            // Config epoch collision between two primaries, common in a new cluster: the node with
+            // the smaller ID takes a new epoch.
             self.current_epoch = self.current_epoch.saturating_add(1);
             self.table.node_mut(self.me).config_epoch = self.current_epoch;
             info!(
@@ -74,8 +77,8 @@ impl Bus {
                 header.sender, self.current_epoch
             );
             match self.my().slot_count {
-                // Nobody goes by the epoch of a node without slots. In a new cluster it moves on
-                // again and again.
+                // The epoch of a node without slots decides nothing and changes often in a new
+                // cluster, so defer the save.
                 0 => self.todo.unsaved = true,
                 _ => {
                     self.save(true);
@@ -85,7 +88,7 @@ impl Bus {
         }
     }
 
-    /// Returns whose replica the node was, if it was one.
+    /// Marks a node as a primary. Returns its former primary if it was a replica.
     pub(super) fn set_primary_role(&mut self, ix: Ix) -> Option<Ix> {
         let node = self.table.node_mut(ix);
         if node.is_primary() {
@@ -105,8 +108,8 @@ impl Bus {
         before
     }
 
-    /// `sender` says that it is a replica of `primary`, in `shard`. False if the message is older
-    /// than what we know, or has to wait.
+    /// Records that `sender` is a replica of `primary` in `shard`. Returns `false` if the message
+    /// is stale or cannot be applied yet.
     fn take_replica_role(
         &mut self,
         (sender, shard): (Ix, Option<ShardId>),
@@ -116,23 +119,25 @@ impl Bus {
         let primary = self.table.lookup(primary).filter(|ix| *ix != sender);
         if self.table.node(sender).is_primary() {
             let node = self.table.node(sender);
-            // The first word after its start does not say that. The next one does.
+            // A node's first message after startup omits the shard ID; the next one includes it.
             let has_stayed = shard.is_none_or(|shard| shard == node.shard);
             let is_known = |ix: Ix| {
                 let it = self.table.node(ix);
                 !it.shard_is_guessed && (!has_stayed || it.shard == node.shard)
             };
             if node.votes() && node.is_of_quorum() && !primary.is_some_and(is_known) {
-                // Its shard has a leader that is not known here, perhaps since others were told to
-                // forget it, or only as a node of another shard. Without an owner its slots would
-                // stop this node. The old leader sends clients on until the new one claims them.
+                // The sender's shard has a new leader that is unknown here (perhaps it was
+                // forgotten), or known only as a node of another shard. Leaving the slots without
+                // an owner would take this node down. Keep the old leader, which redirects clients,
+                // until the new one claims them.
                 return false;
             }
             let same_shard =
                 primary.filter(|p| self.table.node(*p).shard == self.table.node(sender).shard);
             if let Some(primary) = same_shard {
-                // Whoever has a shard's slots leads it. A node without any may have had a newer
-                // epoch, for slots that are elsewhere by now. Its word is not older for that.
+                // The node that claims a shard's slots leads it. A node without slots may have had
+                // a greater epoch for slots that have since moved, which does not make its message
+                // stale.
                 let is_led = !self.claims_slots(sender) && self.claims_slots(primary);
                 let own_epoch = match is_led {
                     true => 0,
@@ -142,11 +147,13 @@ impl Bus {
                     info!("Ignore stale message from {}", self.table.node(sender).id);
                     return false;
                 }
-                // If it is our replica, it has taken our place. It has to be that, under its old
-                // epoch, until its claims are heard: see `take_claim` and `on_update`.
+                // If the new primary is our own replica, it has replaced this node. It must remain
+                // recorded as our replica, with its old epoch, until its claims arrive: see
+                // `take_claim` and `on_update`.
                 let is_ours = self.table.node(primary).replica_of == Some(self.me);
                 if self.table.node(primary).is_replica() && primary != self.me && !is_ours {
-                    // A failover in their shard, of which the new primary itself has not told us yet.
+                    // The sender's shard has failed over, and the new primary has not announced
+                    // itself yet.
                     self.set_primary_role(primary);
                     self.table.node_mut(primary).config_epoch = claimed_epoch;
                     self.move_slots(sender, primary);
@@ -171,7 +178,8 @@ impl Bus {
                 self.table.node(primary).id
             );
             self.table.node_mut(sender).replica_of = Some(primary);
-            // Before the shard's name spreads: it says whether our data have the same history.
+            // Do this before propagating the shard ID, which determines whether our data shares the
+            // new primary's history.
             self.shorten_chain();
             let shard = self.table.node(primary).shard;
             self.set_shard(sender, shard);
@@ -180,7 +188,7 @@ impl Bus {
         true
     }
 
-    /// `to` has taken the place of `from`, and has its slots.
+    /// Transfers the slots and open migrations of `from` to its successor `to`.
     fn move_slots(&mut self, from: Ix, to: Ix) {
         let slots = self.table.node(from).slots.clone();
         for slot in slots.iter() {
@@ -219,15 +227,17 @@ impl Bus {
         }
     }
 
-    /// Whether logs say who leads the shard of `node`, and this node's own. Then nobody waits for
-    /// the disk to hear who has its slots: `nodes.conf` is written with the next tick. If this node
-    /// ends before that, it hears it again. Its vote could not take slots from a log.
+    /// Returns whether both this node and `node` belong to durable shards. Slot ownership changes
+    /// then need no synchronous save, and `nodes.conf` is written on the next tick. If this node
+    /// crashes first, it learns of the change again, and its vote cannot take slots from a durable
+    /// shard.
     pub(super) fn is_logged(&self, node: Ix) -> bool {
         self.cfg.quorum && self.table.node(node).is_of_quorum()
     }
 
-    /// Whether the own shard's log holds `slot`, so that no epoch heard on the bus may move it to a node outside of the shard.
-    /// A witness holds none: it guards the logs of several shards, and speaks for no one.
+    /// Returns whether this shard's log owns `slot`, in which case no epoch on the bus may move the
+    /// slot out of the shard. Always `false` on a witness, which serves several shards and
+    /// represents none of them.
     fn is_held(&self, slot: u16) -> bool {
         self.log
             .truth
@@ -235,7 +245,8 @@ impl Bus {
             .is_some_and(|truth| truth.role != ShardRole::Witness && truth.slots.contains(slot))
     }
 
-    /// Whether our shard's log has handed `slot` to the shard of `node`: then its claim counts, whatever its epoch.
+    /// Returns whether this shard's log has handed `slot` off to the shard of `node`. That node's
+    /// claim then wins regardless of its epoch.
     fn is_handed_to(&self, slot: u16, node: Ix) -> bool {
         let to = self
             .log
@@ -245,12 +256,12 @@ impl Bus {
         to == Some(self.table.node(node).shard)
     }
 
-    /// A primary says which slots it has. Those that came here from its shard, and are not among them, are known there
-    /// to be ours.
+    /// Confirms slots gained from the sender's shard: once its primary stops claiming them, that
+    /// shard knows that they are ours.
     ///
-    /// It may have taken a newer epoch than ours before it heard of our claim. Others go by epochs, and
-    /// have the slots down for it still. Should it fail now, its replica would claim them. So this
-    /// node's epoch has to be above that one first.
+    /// The sender may have taken a greater epoch than ours before it saw our claim. Other nodes
+    /// compare epochs and still assign the slots to the sender, so its replica would claim them
+    /// after a failover. This node must therefore raise its epoch above the sender's first.
     fn confirm_gains(&mut self, sender: Ix, header: &Header<'_>, now: Now) {
         if self.moves.gained.is_empty() {
             return;
@@ -266,15 +277,15 @@ impl Bus {
         if given.intersects(&self.my().slots) && epoch >= self.my().config_epoch {
             self.reclaim(epoch, now);
             if epoch >= self.my().config_epoch {
-                // Not yet. The next message says the same again.
+                // The epoch could not be raised yet. Retry on the sender's next message.
                 return;
             }
         }
         self.moves.gained.retain(|slot, _| !given.contains(*slot));
     }
 
-    /// Slots that come by hand stay open on a replica until its primary claims them. By `SETSLOT`
-    /// that one has said only that it is about to take them.
+    /// On a replica, closes manually imported slots once the primary claims them. The primary's
+    /// `SETSLOT` only announces that it is about to take them, so they stay open until then.
     fn close_taken_slots(&mut self, sender: Ix, header: &Header<'_>) {
         let is_ours = self.my().replica_of == Some(sender) && !self.cfg.quorum;
         if !is_ours || self.moves.importing.is_empty() {
@@ -289,21 +300,23 @@ impl Bus {
         }
     }
 
-    /// Whether the owner of `slot` has stopped claiming it. Then any other claim counts, as in
-    /// Valkey: the owner may have raised its epoch since it gave the slot to `node`.
+    /// Returns whether the owner of `slot` has stopped claiming it. As in Valkey, any other claim
+    /// then wins, because the owner may have raised its epoch since it gave the slot to `node`.
     ///
-    /// The leader of a quorum shard is told of the greater epoch instead, and goes above it.
+    /// This does not apply to the leader of a durable shard, which is notified of the greater epoch
+    /// and raises its own above it.
     fn is_given_up(&self, slot: u16, node: Ix) -> bool {
         self.moves.not_claimed.contains(slot)
             && self.table.owner(slot) != Some(self.me)
             && !self.table.node(node).is_of_quorum()
     }
 
-    /// A primary claims slots under an epoch. The greater epoch wins, but never against our own shard's log.
+    /// Processes a primary's claim to slots. The greater epoch wins, but never overrides this
+    /// shard's log.
     ///
-    /// `before` is the primary whose replica the claimant was until now. It may have taken the same
-    /// epoch by itself, while it was cut off or waited for its disk. The claimant was elected then,
-    /// and has all that was written since.
+    /// `before` is the claimant's former primary, if the claimant was a replica until now. That
+    /// primary may have taken the same epoch on its own while partitioned or stalled on its disk.
+    /// The claimant wins the tie, because it was elected and has all writes made since.
     fn take_claim(
         &mut self,
         (claimant, before): (Ix, Option<Ix>),
@@ -317,9 +330,9 @@ impl Bus {
         let succeeded = before.filter(|old| self.table.node(*old).config_epoch == epoch);
         let claimed = SlotSet::from_bitmap(claimed);
         let leads = self.leads();
-        // What a node says first may leave out whether it has a log. It tells that in a moment. Others
-        // do not tell it of a node that has not been heard here since our start. One that was our
-        // replica has none.
+        // A node's first message may omit whether it has a log; a later one says so. A node that
+        // has been silent since our startup is assumed to have a log if its shard has one, and to
+        // have none if it was our replica.
         let node = self.table.node(claimant);
         let has_log = match self.has_log(&node.id) {
             None if !node.heard && self.is_led_by_log(claimant) => Some(true),
@@ -327,8 +340,9 @@ impl Bus {
             known => known,
         };
         let shard = node.shard;
-        // A leader that was elected right after its start may have yet to hear the epoch of an earlier
-        // one, and take the same. That one may never come back. Only one of them has a quorum.
+        // A leader elected right after startup may not know its predecessor's epoch yet and may
+        // take the same one. The predecessor may never return, so the tie goes to the leader with a
+        // quorum.
         let leads_by_log = node.is_followed() && node.is_of_quorum();
         let same_shard = shard == self.my().shard;
         let mut contested = false;
@@ -339,7 +353,8 @@ impl Bus {
             let owner = self.table.owner(slot);
             if !claimed.contains(slot) {
                 if owner == Some(claimant) {
-                    // Left with its old owner for now, who will redirect; but not spread as that one's any more.
+                    // Keep the old owner for now, since it redirects clients, but stop advertising
+                    // the slot as belonging to it.
                     self.moves.not_claimed.insert(slot);
                 }
                 self.follow_migration(slot, claimant, epoch, now);
@@ -369,17 +384,20 @@ impl Bus {
                 continue;
             }
             if !is_granted && has_log != Some(false) && self.is_without_log(slot) {
-                // An operator has taken it from the claimant's shard, which has yet to hear that.
+                // An operator has taken the slot from the claimant's shard, which does not know
+                // yet.
                 outdated |= is_mine && has_log.is_some();
                 continue;
             }
             if is_mine && !is_granted && self.moves.gained.get(&slot) == Some(&shard) {
-                // It has given us the slot, and has yet to hear that we have taken it. Its greater epoch is for others.
+                // The claimant gave us this slot and has not seen our claim yet. It raised its
+                // epoch for other slots.
                 outdated = true;
                 continue;
             }
             if owner.is_some() && owner == leader {
-                // One that is still open here was only about to come to our primary.
+                // A slot that is still importing never belonged to our primary, so it does not
+                // count as taken.
                 taken |= !self.moves.importing.contains_key(&slot);
                 self.moves.granted.remove(&slot);
                 self.note_vacated(slot);
@@ -413,7 +431,8 @@ impl Bus {
         }
     }
 
-    /// A failover in the shard that a slot migrates to, or comes from, changes whom it migrates to, or ends the import.
+    /// Updates an open migration of `slot`, which `claimant` does not claim. Follows a failover in
+    /// the target shard, and completes an import whose source has released the slot.
     fn follow_migration(&mut self, slot: u16, claimant: Ix, epoch: u64, now: Now) {
         if let Some(target) = self.moves.migrating.get(&slot).copied()
             && target != claimant
@@ -426,10 +445,10 @@ impl Bus {
                 self.save(true);
             }
         }
-        // An operator may have named a node that never had the slot. Whoever has it would lose its
-        // keys.
+        // An operator may have named a source that never owned the slot. Taking the slot would then
+        // make the real owner lose its keys.
         let was_its = |owner| owner == claimant || owner == self.me;
-        // Under `durability quorum` the log decides, also while this node has yet to read it.
+        // Under `durability quorum` the log decides, even before this node has read it.
         if !self.cfg.quorum
             && self.my().is_primary()
             && self.moves.importing.get(&slot) == Some(&claimant)
@@ -437,11 +456,11 @@ impl Bus {
         {
             let is_mine = self.table.owner(slot) == Some(self.me);
             if !is_mine && !self.surely_leads(now) {
-                // It may have gone elsewhere, or to our successor. A new epoch would take it from
-                // there. The source says the same again with its next message.
+                // The slot may have moved to another node or to our successor, and a new epoch
+                // would steal it. Retry on the source's next message.
                 return;
             }
-            // The source gave the slot up and it was coming to us: it is ours.
+            // The source has released a slot that we were importing, so take ownership.
             self.moves.importing.remove(&slot);
             if !is_mine {
                 self.table.assign(slot, self.me);
@@ -452,11 +471,13 @@ impl Bus {
         }
     }
 
-    /// Raises our epoch above one under which our slots are claimed elsewhere, and says so. For slots
-    /// that our shard's log has, or that a migration or an operator has brought.
+    /// Raises our config epoch above `above`, under which another node claims our slots, and
+    /// broadcasts it. Used for slots that this shard's log owns, or that were gained by a migration
+    /// or assigned by an operator.
     ///
-    /// Not while somebody else may serve in our place: they may be that one's. And not more than twice
-    /// a second: should two nodes do the same, they do not outbid each other without end.
+    /// Does nothing while this node may have been replaced, since the slots may belong to its
+    /// successor. Runs at most twice per second, so that two nodes cannot outbid each other in a
+    /// tight loop.
     pub(super) fn reclaim(&mut self, above: u64, now: Now) {
         let is_recent = |at| now.since(at) < RECLAIM_INTERVAL_MS;
         if self.disputes.reclaimed_at.is_some_and(is_recent) || self.may_have_successor(now) {
@@ -473,7 +494,8 @@ impl Bus {
         self.todo.broadcast = true;
     }
 
-    /// Tells a primary that a slot which it claims belongs to another under a greater epoch.
+    /// Sends an `UPDATE` to a primary that claims a slot owned by another node with a greater
+    /// epoch.
     fn correct(&mut self, claimant: Ix, header: &Header<'_>) {
         let newer = SlotSet::from_bitmap(header.slots)
             .iter()
@@ -486,7 +508,7 @@ impl Bus {
         }
     }
 
-    /// `claimant` speaks of slots that are `owner`'s by now.
+    /// Notifies `claimant` that slots it claims now belong to `owner`.
     fn tell_newer_owner(&mut self, claimant: Ix, owner: Ix) {
         debug!(
             "Node {} has old slots configuration, sending an UPDATE message about {}",
@@ -496,7 +518,8 @@ impl Bus {
         self.send_update(claimant, owner, 0);
     }
 
-    /// `UPDATE`: what we claim, or (with `is_news`) only how we see `node`, is out of date.
+    /// Handles `UPDATE`, which reports that our claim is stale or, with `is_news`, only that our
+    /// view of `node` is.
     pub(super) fn on_update(
         &mut self,
         node: &NodeId,
@@ -509,9 +532,10 @@ impl Bus {
             return;
         };
         if self.leads() && epoch >= self.my().config_epoch && !is_news {
-            // Others hold our claim for the older one, and the shard's log may say otherwise. What it is about cannot always be
-            // seen: slots that `node` itself has stopped claiming are not in the message. But if only such are in dispute
-            // that our log has handed off, or must give up, there is nothing to fight for.
+            // Other nodes consider our claim stale, although the shard's log may still own the
+            // slots. The disputed slots are not always visible: the message omits those that `node`
+            // has stopped claiming. Reclaim unless the dispute only concerns slots that our log has
+            // handed off or must give up.
             let claimed = SlotSet::from_bitmap(slots);
             let held = self
                 .log
@@ -538,23 +562,25 @@ impl Bus {
         self.take_claim((ix, before), epoch, slots, now);
     }
 
-    /// Whether a log decides who leads the shard of `primary`.
+    /// Returns whether leadership of the shard of `primary` is decided by a log.
     ///
-    /// A Valkey can be its replica all the same. It becomes one by itself when its last slot goes
-    /// there, and its replicas with it. They may lack writes that the shard has acknowledged.
+    /// A Valkey node can still be a replica of such a primary: when its last slot moves there, it
+    /// becomes one automatically, along with its replicas. These nodes may lack writes that the
+    /// shard has acknowledged.
     pub(super) fn is_led_by_log(&self, primary: Ix) -> bool {
         let node = self.table.node(primary);
-        // A node that has been down since our start has not said so. The others of its shard have.
+        // A node that has been down since our startup has not reported its mode, so infer it from
+        // the other members of its shard.
         let of_shard = |(_, other): (Ix, &Node)| other.shard == node.shard && other.is_of_quorum();
         node.is_of_quorum() || (!node.heard && self.table.iter().any(of_shard))
     }
 
-    /// Votes for a replica that wants to follow its failed primary, by Valkey's rules: once an epoch,
-    /// only as a primary with slots, only if no slot that it claims belongs to somebody newer. Never
-    /// against a shard's log.
+    /// Decides whether to vote for a replica that wants to replace its failed primary. Follows
+    /// Valkey's rules: only primaries with slots vote, once per epoch, and only if no claimed slot
+    /// has an owner with a greater epoch. A vote never overrides a shard's log.
     ///
-    /// A durable shard has one vote as well: that of the leader whom a quorum follows. One that is
-    /// cut off may have a successor, who votes elsewhere.
+    /// A durable shard also has one vote, cast by its leader while it has a quorum. A partitioned
+    /// leader must not vote, because its successor may vote for another candidate.
     pub(super) fn consider_vote(&mut self, candidate: Ix, header: &Header<'_>) {
         if !self.my().votes() || !self.health.safe_to_vote {
             return;
@@ -562,7 +588,7 @@ impl Bus {
         let node = self.table.node(candidate);
         let (epoch, current) = (header.current_epoch, self.current_epoch);
         let name = self.titled(candidate);
-        // The texts are Valkey's, where it has the same reason.
+        // The log messages match Valkey's wherever Valkey denies a vote for the same reason.
         let denied = format!("Failover auth denied to {name}");
         if self.cfg.quorum && !self.my().is_followed() {
             return warn!("{denied} for epoch {epoch}: no quorum of this shard follows this node");
@@ -607,7 +633,8 @@ impl Bus {
         }
         self.last_vote_epoch = current;
         info!("Failover auth granted to {name} for epoch {current}");
-        // On disk before it leaves: a restart must not vote again in this epoch. See `Bus::settle`.
+        // Persist the vote before sending it, so that a restart cannot vote again in this epoch.
+        // See `Bus::settle`.
         self.save(true);
         self.send_vote(candidate);
     }

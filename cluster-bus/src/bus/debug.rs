@@ -1,4 +1,4 @@
-//! What `DEBUG` does to the bus, so that tests can see what becomes of it.
+//! Fault injection for the bus, controlled by `DEBUG` and used in tests.
 
 use super::Bus;
 use crate::api::{LinkId, Now};
@@ -6,20 +6,20 @@ use crate::wire::MessageType;
 use holdfast_ids::NodeId;
 use tracing::warn;
 
-/// One of `DEBUG`'s ways to hinder this node.
+/// A fault that `DEBUG` can inject on this node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Hindrance {
-    /// Messages of this type are dropped that come in, as the protocol numbers them: -2 for all, -1 for none.
+    /// Drop incoming messages with this wire type number; -2 drops all, -1 none.
     DropPackets(i64),
-    /// The link is closed over which such a message came.
+    /// Close the link on which a dropped message arrived.
     CloseOnDrop(bool),
-    /// No node is pinged at random.
+    /// Disable pings to random nodes.
     NoRandomPing(bool),
-    /// Links that are gone are not made anew.
+    /// Do not reconnect closed links.
     NoReconnection(bool),
 }
 
-/// All of them that are in force.
+/// The current fault injection settings.
 #[derive(Debug)]
 pub(super) struct Hindrances {
     dropped: i64,
@@ -40,7 +40,7 @@ impl Default for Hindrances {
 }
 
 impl Bus {
-    /// Changes one of them.
+    /// Changes one fault injection setting.
     pub fn hinder(&mut self, hindrance: Hindrance) {
         match hindrance {
             Hindrance::DropPackets(kind) => self.hindrances.dropped = kind,
@@ -50,7 +50,8 @@ impl Bus {
         }
     }
 
-    /// Whether a message is not to be seen, and does what else is to be done with it.
+    /// Returns whether the debug filter drops a message of this type. Also closes the link if
+    /// configured to.
     pub(super) fn drops(&mut self, link: LinkId, kind: MessageType, now: Now) -> bool {
         let Hindrances {
             dropped, closes, ..
@@ -65,7 +66,8 @@ impl Bus {
         true
     }
 
-    /// Closes the links to a node and from it. `false`: no such node is known.
+    /// Closes the outbound (`to`) and inbound (`from`) links of a node. Returns `false` if the node
+    /// is unknown.
     pub fn cut_links(&mut self, node: &NodeId, to: bool, from: bool, now: Now) -> bool {
         let Some(ix) = self.table.lookup(node) else {
             return false;

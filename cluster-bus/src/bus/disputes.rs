@@ -1,4 +1,5 @@
-//! Slots that two shards own by their logs: an operator gave them to the second while the first could not be asked.
+//! Resolves slots that the logs of two shards both own. This happens when an operator assigns slots
+//! to one shard while their previous owner is unreachable.
 
 use super::{Bus, Ix, Stray, flags};
 use crate::api::{LinkId, Now, OtherNode, ShardTruth};
@@ -7,20 +8,21 @@ use crate::node::{Node, Said};
 use crate::wire::{Extensions, Header, MessageType, PingBody, decode_owned};
 use holdfast_ids::{ALONE, NodeId, SETTLED, ShardId, SlotSet};
 
-/// How long a node that leads its shard for the first time since its start waits at most for others to say that its slots
-/// were given away. Those who can be reached say so within some milliseconds.
+/// How long a node that becomes leader for the first time since startup waits for reports that its
+/// slots were reassigned. Reachable nodes reply within milliseconds.
 const INTRODUCTION_MS: u64 = 500;
-/// How long it waits at most for a node to prove that it serves the same shard.
+/// How long a new leader waits for a node to prove that it serves the same shard.
 const PROOF_MS: u64 = 2000;
-/// A node has been in a cluster for a while when it has known another one for so long.
+/// How long this node must have known another node before it counts as an established cluster
+/// member.
 const SETTLING_MS: u64 = 5000;
-/// Whoever joins a cluster is told of its nodes by and by. It knows all once it was told of nobody new
-/// for so long.
+/// A joining node discovers the other nodes gradually. Discovery counts as complete after this long
+/// without a new node.
 const TOLD_OF_ALL_MS: u64 = 1000;
-/// Claims of others in one message: 28 KiB.
+/// Maximum number of other shards' claims in one message (28 KiB).
 const NEWS_MAX: usize = 512;
 
-/// What a node has said of itself last.
+/// Returns the state that `node` last advertised.
 fn other_node(node: &Node) -> OtherNode {
     OtherNode {
         id: node.id,
@@ -29,7 +31,7 @@ fn other_node(node: &Node) -> OtherNode {
     }
 }
 
-/// What the sender's shard owns by its log.
+/// Returns the slots that the sender's shard owns according to its log.
 fn owned_by_sender(body: &PingBody<'_>) -> SlotClaims {
     let shard = body.extensions.shard;
     if let (Some(shard), false) = (shard, body.owned.is_empty()) {
@@ -48,18 +50,18 @@ fn owned_by_sender(body: &PingBody<'_>) -> SlotClaims {
 /// The slot claims of all shards, and the state needed to assert this shard's claims against them.
 #[derive(Default, Debug)]
 pub(super) struct Disputes {
-    /// The newest claims of all shards that were heard of.
+    /// The newest known claims of all shards.
     claims: SlotClaims,
-    /// How often they have changed.
+    /// Incremented whenever `claims` changes.
     claims_version: u64,
-    /// The last epoch that was drawn for slots, and the cluster's since then if only this node has
-    /// raised it: then the next slots may have the same one.
+    /// The last slot epoch allocated, and the cluster's greatest epoch as last raised by this node.
+    /// The slot epoch can be reused until another node raises the cluster's epoch.
     pub(super) drawn: Option<(u64, u64)>,
-    /// Whoever knows that our slots were given to others has had the time to say so.
+    /// Whether other nodes have had time to report that our slots were reassigned.
     pub(super) introduced: bool,
-    /// When this node led its shard for the first time since its start, under `durability quorum`.
+    /// Under `durability quorum`: when this node first became leader since startup.
     pub(super) led_since: Option<u64>,
-    /// When our claim was last raised above a foreign one.
+    /// When our config epoch was last raised to override another node's claim.
     pub(super) reclaimed_at: Option<u64>,
 }
 
@@ -92,15 +94,15 @@ impl Disputes {
 }
 
 impl Bus {
-    /// What our shard's log owns, if we lead it.
+    /// Returns the claims in this shard's log if this node is the leader, and none otherwise.
     pub(super) fn own_claims(&self) -> impl Iterator<Item = &SlotClaim> {
         let truth = self.log.truth.as_ref().filter(|_| self.leads());
         truth.into_iter().flat_map(|truth| &truth.claims)
     }
 
-    /// Under `durability async`: an operator gives this node slots that a lost shard's log may
-    /// own. If the shard comes back it has to hear that, as from a durable shard that has taken
-    /// slots.
+    /// Under `durability async`: records claims to slots that an operator assigns to this node and
+    /// that a lost shard's log may still own. If that shard returns, it must learn of the
+    /// reassignment, just as if a durable shard had taken the slots.
     pub(super) fn take_from_logs(&mut self, slots: &SlotSet) {
         let taken = self.draw_slot_epoch();
         let claims = slots.ranges().map(|run| SlotClaim::without_log(run, taken));
@@ -109,8 +111,8 @@ impl Bus {
         self.save(true);
     }
 
-    /// Such claims, if this node has slots of theirs. All nodes are to know them, since this one
-    /// may be lost when the shard returns.
+    /// Returns the claims made by `take_from_logs` that cover slots of this node. They are spread
+    /// to all nodes, because this node may be gone when the lost shard returns.
     pub(super) fn claims_without_log(&self) -> impl Iterator<Item = &SlotClaim> {
         let me = self.my();
         let claims = self
@@ -124,20 +126,22 @@ impl Bus {
         })
     }
 
-    /// Whether an operator has given a slot to a node without a log, and no log has had it since.
+    /// Returns whether an operator assigned `slot` to a node without a log, and no durable shard
+    /// has owned it since.
     pub(super) fn is_without_log(&self, slot: u16) -> bool {
         let claim = self.disputes.claims.get(slot);
         claim.is_some_and(SlotClaim::is_without_log)
     }
 
-    /// Whether this node still has such a slot down for a node with a log. Any node without one that
-    /// claims it has it by now, whatever the config epochs are.
+    /// Returns whether `slot` was assigned to a node without a log but is still recorded here as
+    /// owned by a node with one. A claim by any node without a log then wins, regardless of config
+    /// epochs.
     pub(super) fn is_taken_from_log(&self, slot: u16) -> bool {
         let owner = self.table.owner(slot).map(|ix| self.table.node(ix).id);
         self.is_without_log(slot) && owner.is_some_and(|id| self.has_log(&id) == Some(true))
     }
 
-    /// Newer claims of others to slots that the sender of a message speaks for.
+    /// Returns other shards' newer claims to slots that the sender of a message advertises.
     pub(super) fn claims_against(
         &self,
         sender: Option<Ix>,
@@ -159,7 +163,8 @@ impl Bus {
             .collect()
     }
 
-    /// What is left of a claim: the shard may have given slots up since. If nobody of it can be heard, all of it counts.
+    /// Returns the parts of `claim` that its shard still owns. If that shard has no reachable
+    /// leader, returns the whole claim.
     fn standing_parts(&self, claim: &SlotClaim) -> Vec<SlotClaim> {
         let lost = flags::FAIL | flags::PFAIL | flags::HANDSHAKE;
         let speaks = |(_, node): &(Ix, &Node)| {
@@ -178,8 +183,9 @@ impl Bus {
         }
     }
 
-    /// A node is about to be forgotten, though it may be there. Then its slots are not free. It says so
-    /// itself once it has connected anew. An operator may give them away before that.
+    /// Keeps the claims of a reachable node that is about to be forgotten, so that its slots do not
+    /// appear free. The node repeats its claims once it reconnects, but an operator could reassign
+    /// the slots before then.
     pub(super) fn keep_claims(&mut self, ix: Ix, now: Now) {
         let node = self.table.node(ix);
         let is_there =
@@ -195,7 +201,8 @@ impl Bus {
         self.forgotten.strays.insert(node.id, stray);
     }
 
-    /// A forgotten node that goes on leading a shard: its slots are not free.
+    /// Records the claims of a forgotten node that may still lead a shard, so that its slots do not
+    /// appear free.
     pub(super) fn note_stray(
         &mut self,
         link: LinkId,
@@ -222,8 +229,9 @@ impl Bus {
         }
     }
 
-    /// Whether a forgotten node leads a shard with a quorum, and the leader that we know has failed. Then it was made a
-    /// member again since, and its slots are served by nobody else.
+    /// Returns whether the sender is a forgotten node that leads a shard with a quorum, while the
+    /// leader known here has failed. The sender must then have rejoined that shard, and no other
+    /// node serves its slots.
     pub(super) fn is_needed_again(
         &self,
         sender: Option<Ix>,
@@ -241,7 +249,8 @@ impl Bus {
             && self.table.iter().any(|(_, node)| failed(node))
     }
 
-    /// Takes what a node says of shards' logs. Our own slots that turn out to be another's are given up at once.
+    /// Merges the slot claims in a message. Immediately gives up any of our slots that turn out to
+    /// belong to another shard.
     pub(super) fn take_claims(
         &mut self,
         sender: Ix,
@@ -252,7 +261,8 @@ impl Bus {
         let ext = &body.extensions;
         let node = self.table.node_mut(sender);
         if node.holdfast.is_none() && ext.holdfast.is_some() {
-            // What the header claims may count or not, depending on whether a log says so.
+            // Record this early: whether the header's claim wins depends on whether the sender has
+            // a log.
             node.holdfast.clone_from(&ext.holdfast);
             self.save(false);
         }
@@ -273,7 +283,7 @@ impl Bus {
         };
         let shard = ext.shard.filter(|_| leads);
         let heard = self.disputes.claims.hear_all(&own) | self.disputes.claims.hear(&ext.claims);
-        // Beside what the shard has, the message may repeat what was heard of it earlier.
+        // In addition to the shard's current claims, the message may repeat earlier ones.
         let repeated = ext.claims.iter().filter(|it| Some(it.owner) == ext.shard);
         let repeated: Vec<SlotClaim> = repeated.copied().collect();
         let mut all = own.clone();
@@ -292,16 +302,18 @@ impl Bus {
         if !heard && !given_up {
             return;
         }
-        // Whoever takes slots goes above it, also after a restart. And a shard that returns after
-        // all nodes have started again still has to hear that its slots were taken.
+        // Persist the claims: slots taken later need a greater epoch, even after a restart, and a
+        // shard that returns after all nodes have restarted must still learn that its slots were
+        // taken.
         self.current_epoch = self.current_epoch.max(self.disputes.claims.max_taken());
         self.save(true);
         let Some(truth) = &self.log.truth else { return };
         let mut slots = truth.slots.clone();
         slots.extend(&self.log.outranked);
         if truth.outranked(&slots, &self.disputes.claims) != self.log.outranked {
-            // No warning here: the shard may have handed the slots off, and the bus has yet to hear
-            // that from the log. If they were taken, the server warns once the log gives them up.
+            // No warning here: the shard may have handed the slots off, and the log has not
+            // notified the bus yet. If they were taken, the server warns when the log gives them
+            // up.
             let truth = ShardTruth {
                 slots,
                 ..truth.clone()
@@ -310,11 +322,11 @@ impl Bus {
         }
     }
 
-    /// The leader of a shard speaks. Forgets claims of the shard to slots that it has given up since, and
-    /// epochs that its log has lost. When the shard is lost later, nobody could say that they do not count any more.
-    /// Returns whether there were any.
+    /// Handles a message from the leader of `shard`: removes the shard's claims to slots that it
+    /// has given up, and epochs that its log has lost. If the shard were lost later, no node could
+    /// invalidate them. Returns whether anything changed.
     ///
-    /// It goes on speaking for slots that it has handed off until their new owner claims them.
+    /// The leader keeps advertising handed-off slots until their new owner claims them.
     fn note_given_up(&mut self, shard: ShardId, header: &Header<'_>, own: &SlotClaims) -> bool {
         let mut has = SlotSet::from_ranges(own.iter().map(|it| (it.first, it.last)));
         has.extend(&SlotSet::from_bitmap(header.slots));
@@ -322,7 +334,8 @@ impl Bus {
         self.disputes.claims.fall_back(own) || given_up
     }
 
-    /// Whether `node`'s shard has a newer claim to a slot than ours, to which its present owner belongs.
+    /// Returns whether the shard of `node` has a newer claim to `slot` than our shard, and the slot
+    /// is still unassigned or assigned to our shard.
     pub(super) fn is_taken_by(&self, slot: u16, node: Ix) -> bool {
         let ours = |ix| self.table.node(ix).shard == self.my().shard;
         self.log.outranked.contains(slot)
@@ -331,7 +344,8 @@ impl Bus {
                 == Some(self.table.node(node).shard)
     }
 
-    /// The newest claims to those slots that our shard's log owns and is to give up. None if there is no such slot.
+    /// Returns the winning claims to the slots that this shard's log owns but must give up. Empty
+    /// if there are no such slots.
     pub fn claims_over_ours(&self) -> Vec<SlotClaim> {
         let mut claims: Vec<SlotClaim> = Vec::new();
         for slot in self.log.outranked.iter() {
@@ -355,14 +369,15 @@ impl Bus {
         claims
     }
 
-    /// The newest claims that are known.
+    /// Returns the newest known claims.
     pub fn slot_claims(&self) -> &SlotClaims {
         &self.disputes.claims
     }
 
-    /// An epoch above all that this node has heard of. [`ALONE`] if it has never heard of any: nobody disputes its slots.
+    /// Returns a slot epoch greater than any this node has seen, or [`ALONE`] if it has seen none
+    /// and its slots are therefore undisputed.
     pub fn next_slot_epoch(&self) -> u64 {
-        // A node that has forgotten all others is alone, too.
+        // A node that has forgotten all other nodes also counts as alone.
         let never = self.current_epoch == 0 && self.disputes.claims.iter().next().is_none();
         if self.has_met_nobody || self.is_fresh() && never {
             return ALONE;
@@ -376,11 +391,13 @@ impl Bus {
         known.max(SETTLED).saturating_add(1)
     }
 
-    /// Whether this node leads a shard with slots that were assigned before it came into this cluster, where nobody has disputed
-    /// them. Its log is to raise their epochs to [`SETTLED`], lest a node that joins with the same slots has an equal claim.
+    /// Returns whether this node leads a shard with undisputed slots that were assigned before it
+    /// joined the cluster. The log should then raise their epochs to [`SETTLED`], so that a node
+    /// joining with the same slots does not have an equal claim.
     pub fn is_settling(&self, now: Now) -> bool {
         let company = |(ix, node): (Ix, &crate::node::Node)| {
-            // A greeting that broke off may have told of others. They dispute nothing.
+            // Ignore nodes known only from the gossip of an aborted handshake: they cannot dispute
+            // slots.
             let is_known = node.heard && node.is_normal();
             ix != self.me && is_known && now.since(node.created) > SETTLING_MS
         };
@@ -391,12 +408,14 @@ impl Bus {
             && self.table.iter().any(company)
     }
 
-    /// The same, for slots that an operator gives to this shard: the next one will be greater, also after a restart.
+    /// Allocates an epoch for slots that an operator assigns to this shard. Like `next_slot_epoch`,
+    /// but persists the result so that the next epoch is greater, even after a restart.
     ///
-    /// Tools take the slots of a lost shard one by one. All of them get one epoch as long as nobody else
-    /// has a newer one, since each run of slots with an epoch of its own is told with every message.
+    /// Tools take over a lost shard's slots one at a time. They all share one epoch unless another
+    /// node has a newer one, because every slot range with its own epoch adds to the size of each
+    /// message.
     pub fn draw_slot_epoch(&mut self) -> u64 {
-        // Of two equal claims one without a log is the older one.
+        // At equal epochs, a claim without a log counts as older.
         let is_older = |claim: &SlotClaim, epoch: u64| {
             claim.epoch.taken < epoch || claim.epoch.taken == epoch && claim.is_without_log()
         };
@@ -407,7 +426,8 @@ impl Bus {
             return epoch;
         }
         let epoch = self.next_slot_epoch();
-        // A fresh node's own epochs stay zero: tools give it one by `SET-CONFIG-EPOCH`.
+        // A fresh node's own epochs must stay zero, because tools assign one with
+        // `SET-CONFIG-EPOCH`.
         if epoch != ALONE {
             self.current_epoch = epoch;
             self.disputes.drawn = Some((epoch, epoch));
@@ -424,13 +444,15 @@ impl Bus {
             .filter(move |claim| claim.owner != shard)
     }
 
-    /// Without an epoch, and alone: a node that tools have yet to put into a cluster.
+    /// Returns whether this node has no config epoch and knows no other node, as before tools add
+    /// it to a cluster.
     pub(super) fn is_fresh(&self) -> bool {
         self.my().config_epoch == 0 && self.table.len() == 1
     }
 
-    /// A node that leads another shard, answers, and has one of these slots by its shard's log, or is
-    /// about to take it over from ours; and the slot. Also if the node was forgotten.
+    /// Finds one of `slots` that a reachable leader of another shard owns according to its log, or
+    /// is about to take over from this shard. Returns the slot and the node. Forgotten nodes are
+    /// included.
     pub fn served_elsewhere(&self, slots: &SlotSet, now: Now) -> Option<(u16, NodeId)> {
         self.other_nodes(now).into_iter().find_map(|node| {
             let owned = node.claims.iter().flat_map(|it| it.first..=it.last);
@@ -441,31 +463,31 @@ impl Bus {
         })
     }
 
-    /// Another node that may have slots of which this one does not know. Whoever takes slots that look
-    /// free has to wait for it: the newer claim would count.
+    /// Returns a node that may own slots unknown to this node. Callers must wait for it before
+    /// taking apparently free slots, because the newer claim would override its ownership.
     pub fn awaited(&self, now: Now) -> Option<NodeId> {
         let known = self.newcomer(now).or_else(|| self.unknown_peer());
         known.or_else(|| self.first_greeted())
     }
 
-    /// Whom this node greets before it has met anybody.
+    /// Returns a node with a handshake in progress, if this node has never completed one.
     ///
-    /// Until then it knows no epoch, and would take slots under [`ALONE`]. Others may remember a
-    /// newer claim of a lost shard. Then this node would have to give the slots up again.
+    /// Until then this node knows no epochs and would take slots under [`ALONE`]. Other nodes may
+    /// remember a lost shard's newer claim, which would force it to give the slots up again.
     fn first_greeted(&self) -> Option<NodeId> {
         self.find_other(|node| self.has_met_nobody && node.has(flags::HANDSHAKE))
     }
 
-    /// Another node that is there, and has said nothing since this one knows it, or has started. Or
-    /// it became known a moment ago. Then this node may have yet to be told of others.
+    /// Returns a live node that has sent nothing since it was added or since startup, or that was
+    /// discovered very recently. In that case there may be more nodes to discover.
     pub(super) fn newcomer(&self, now: Now) -> Option<NodeId> {
         let gone = flags::HANDSHAKE | flags::NOADDR | flags::FAIL | flags::PFAIL;
         let is_new = |node: &Node| !node.heard || now.since(node.created) < TOLD_OF_ALL_MS;
         self.find_other(|node| !node.has(gone) && is_new(node))
     }
 
-    /// Another node that has never been heard here, and may only be down for now. Nobody tells of
-    /// its slots before this node claims them.
+    /// Returns a node that has never contacted this one and may be only temporarily down. Other
+    /// nodes do not report its slots until this node claims them.
     pub(super) fn unknown_peer(&self) -> Option<NodeId> {
         self.find_other(|node| !node.has(flags::HANDSHAKE) && node.shard_is_guessed)
     }
@@ -476,16 +498,16 @@ impl Bus {
         found.map(|(_, node)| node.id)
     }
 
-    /// Whether a node is there, as far as this one can tell.
+    /// Returns whether `node` appears to be reachable.
     ///
-    /// Whom others have just heard nobody asks again. So a node that is well may be silent here for
-    /// several node time-outs. Its link says that it is there.
+    /// A node is not pinged while gossip reports recent pongs from it, so a healthy node may be
+    /// silent for several node timeouts. An open link therefore also counts.
     fn answers(&self, node: &Node, now: Now) -> bool {
         now.since(node.liveness.data_received) < self.cfg.node_timeout_ms
             || self.is_linked(node) && node.is_normal()
     }
 
-    /// All nodes of other shards that answer. Also those that were forgotten.
+    /// Returns all reachable nodes of other shards, including forgotten ones.
     pub fn other_nodes(&self, now: Now) -> Vec<OtherNode> {
         let is_other = |ix: Ix, node: &Node| ix != self.me && node.shard != self.my().shard;
         let known = self.table.iter();
@@ -499,10 +521,11 @@ impl Bus {
         known.chain(strays.map(|it| it.node.clone())).collect()
     }
 
-    /// What a node has said of itself last. If nobody leads its shard, it also stands for what that
-    /// had last: it has the keys, and may be elected in a moment, or when others are back. An
-    /// operator who gives the shard up forgets all of its nodes. So does a node whose last message
-    /// had no room for its claims, as the first ones over a new link.
+    /// Returns the state that `node` last advertised, plus its shard's last known claims if the
+    /// shard has no leader. The node still has the keys and may be elected soon, or when other
+    /// members return; an operator who abandons the shard forgets all of its nodes. The last known
+    /// claims are also added if the node's latest message had no space for claims, like the first
+    /// messages on a new link.
     fn spoken_for(&self, node: &Node, now: Now) -> OtherNode {
         let leads = |(_, it): (Ix, &Node)| {
             it.shard == node.shard && it.is_followed() && self.answers(it, now)
@@ -521,10 +544,11 @@ impl Bus {
         other
     }
 
-    /// What other shards' logs own, as their leaders say at present; the newest claim to each slot.
+    /// Returns the newest claim to each slot among those that other shards' leaders currently
+    /// advertise.
     ///
-    /// Keys are deleted on the strength of it. So a leader counts only while a quorum follows it: a
-    /// deposed one may speak for slots that its shard has handed off since.
+    /// Keys are deleted based on the result, so only leaders with a quorum count: a deposed leader
+    /// may advertise slots that its shard has since handed off.
     pub fn claims_of_leaders(&self, now: Now) -> ClaimsOfLeaders {
         let shard = self.my().shard;
         let leads = |node: &&Node| {
@@ -536,7 +560,8 @@ impl Bus {
         leaders.map(|leader| leader.claims.clone()).collect()
     }
 
-    /// A slot that this shard's log has handed off, and a known node of the shard that has yet to take it over.
+    /// Finds one of `slots` that this shard's log has handed off but the target has not taken over
+    /// yet. Returns the slot and a known node of the target shard.
     pub fn handed_to(&self, slots: &SlotSet) -> Option<(u16, NodeId)> {
         let truth = self.log.truth.as_ref()?;
         slots.iter().find_map(|slot| {
@@ -546,14 +571,15 @@ impl Bus {
         })
     }
 
-    /// Whether this node may serve as a leader: since its start, whoever can be reached has been asked whether our slots
-    /// were given to others.
+    /// Returns whether this node may serve as leader: since startup, it has asked all reachable
+    /// nodes whether its slots were reassigned.
     pub fn is_introduced(&self) -> bool {
         self.disputes.introduced
     }
 
-    /// This node leads. If it has not done so since its start, it asks the others whether the slots are still its own: to
-    /// followers, who speak for no slots, nobody tells that. Returns whether it asks.
+    /// On becoming leader for the first time since startup, asks all nodes whether this shard's
+    /// slots were reassigned. Followers advertise no slots and so are never told. Returns whether
+    /// it asked.
     pub(super) fn ask_for_claims(&mut self, now: Now) -> bool {
         if self.disputes.led_since.is_some() {
             return false;
@@ -563,7 +589,8 @@ impl Bus {
         true
     }
 
-    /// Has a node say at once what it is. One without a link is asked when it has one.
+    /// Pings a node to refresh its state immediately. A node without a link is pinged once it is
+    /// connected.
     pub fn ping(&mut self, node: &NodeId, now: Now) {
         let known = self.table.lookup(node);
         if let Some(link) = known.and_then(|ix| self.table.node(ix).conn.link) {
@@ -571,7 +598,7 @@ impl Bus {
         }
     }
 
-    /// Has all nodes say at once what they have.
+    /// Pings all nodes to refresh their claims immediately.
     pub fn ping_all(&mut self, now: Now) {
         let links: Vec<(Ix, Option<LinkId>)> = self
             .table
@@ -582,7 +609,7 @@ impl Bus {
         for (ix, link) in links {
             self.table.node_mut(ix).asked = false;
             if let Some(id) = link {
-                // An answer that is on its way says nothing of what is asked now.
+                // A reply that is already in flight must not count as the reply to this ping.
                 if let Some(link) = self.links.get_mut(&id) {
                     link.outdate();
                 }
@@ -603,9 +630,10 @@ impl Bus {
         let silent = flags::NOADDR | flags::HANDSHAKE | flags::FAIL | flags::PFAIL;
         let knows = |(ix, node): (Ix, &crate::node::Node)| {
             let may_answer = match node.shard == self.my().shard {
-                // They know no more of its slots than this node. One of them may just have died.
+                // Members of our own shard know no more about its slots than this node, and one of
+                // them may have just died.
                 true if !self.is_rebuilt() || self.lineage.was_served() => false,
-                // Those that were lost may be back, and be a shard of their own.
+                // After a rebuild, the lost members may have returned and formed a separate shard.
                 true => !node.has(flags::NOADDR | flags::HANDSHAKE),
                 false => !node.has(silent),
             };

@@ -1,7 +1,9 @@
-//! Under `durability async`: a replica follows its failed primary, by Valkey's rules.
+//! Failover elections under `durability async`: a replica replaces its failed primary, following
+//! Valkey's rules.
 //!
-//! It waits for a moment, so that the news of the failure spreads and replicas with newer data come first. Then it
-//! asks all primaries for their vote in a new epoch. With a majority it takes over its primary's slots under that epoch.
+//! The replica first waits briefly, so that the failure report can spread and replicas with newer
+//! data go first. It then requests votes from all primaries in a new epoch. With a majority, it
+//! takes over its primary's slots under that epoch.
 
 use super::{Bus, Ix, flags};
 use crate::api::Now;
@@ -10,47 +12,47 @@ use holdfast_ids::{NodeId, SlotSet};
 use std::collections::BTreeSet;
 use tracing::{info, warn};
 
-/// Votes are waited for at least so long.
+/// Minimum time to wait for votes.
 const VOTES_MIN_MS: u64 = 2000;
-/// The longest unit of the delays before an election.
+/// Upper bound on the unit of election delays.
 const DELAY_MAX_MS: u64 = 500;
-/// An election is put off by one such unit for each so many parts of the node time-out.
+/// The unit of election delays is the node timeout divided by this.
 const DELAYS_PER_TIMEOUT: u64 = 30;
-/// A replica without data waits longer: it may not know the others yet.
+/// Extra delay for a replica without data, which may not know the other replicas yet.
 const EMPTY_DELAY_MS: u64 = 500;
-/// How often a replica says why it does not take over.
+/// Minimum interval between identical log messages about why a replica cannot fail over.
 const RELOG_MS: u64 = 1000;
-/// Who has not voted yet is asked again after so long.
+/// Interval at which vote requests are resent to nodes that have not voted.
 const ASK_AGAIN_MS: u64 = 1000;
 
-/// An election that this node has planned or begun.
+/// An election that this node has scheduled or started.
 #[derive(Default, Debug)]
 pub(super) struct Election {
-    /// When it begins; `None` if there is none.
+    /// The start time; `None` if no election is scheduled.
     at: Option<u64>,
-    /// Its epoch, once votes have been asked for.
+    /// The election's epoch, set once votes have been requested.
     epoch: Option<u64>,
-    /// When they were asked for last.
+    /// When votes were last requested.
     asked_at: u64,
     votes: BTreeSet<NodeId>,
-    /// How many other replicas of our primary come first.
+    /// Number of other replicas of our primary that rank ahead of this node.
     rank: u64,
-    /// How many other shards with a failed primary come first.
+    /// Number of other shards with a failed primary that rank ahead of this shard.
     shard_rank: u64,
-    /// What the log was told last, and when.
+    /// The last logged reason for not failing over, and when it was logged.
     logged: Option<(&'static str, u64)>,
 }
 
 impl Election {
-    /// Whether a node has voted for this one.
+    /// Returns whether `node` has voted for this node.
     pub fn has_vote_of(&self, node: &NodeId) -> bool {
         self.votes.contains(node)
     }
 }
 
 impl Bus {
-    /// Goes on with a failover, if there is a reason for one. Called with each tick, and whenever
-    /// news may matter.
+    /// Advances a failover, if one is needed. Called on every tick and after relevant state
+    /// changes.
     pub(super) fn pursue_failover(&mut self, now: Now) {
         let me = self.my();
         let Some(primary) = me
@@ -63,7 +65,8 @@ impl Bus {
         self.check_caught_up();
         let by_hand = self.manual.may_start(now);
         let node = self.table.node(primary);
-        // A durable shard has acknowledged writes that this node may lack. Its members elect.
+        // A durable shard elects its own leader, and has acknowledged writes that this node may
+        // lack.
         let elects = !self.cfg.no_failover && !node.is_of_quorum();
         let has_failed = node.has(flags::FAIL) && elects;
         if !has_failed && !by_hand {
@@ -114,14 +117,15 @@ impl Bus {
         }
     }
 
-    /// A replica whose data are old would lose too much.
+    /// Returns whether this replica's data is recent enough to fail over without losing too many
+    /// writes.
     fn has_recent_data(&self, now: Now) -> bool {
         let (factor, timeout_ms) = (self.cfg.replica_validity_factor, self.cfg.node_timeout_ms);
         let Some(heard_at) = self.source.heard_at else {
             return factor == 0;
         };
         let age_ms = now.since(heard_at);
-        // The primary has been silent for one time-out at least, or it would not count as failed.
+        // Subtract the node timeout that had to pass before the primary could be marked as failed.
         let age_ms = match age_ms > timeout_ms {
             true => age_ms - timeout_ms,
             false => age_ms,
@@ -130,7 +134,7 @@ impl Bus {
         factor == 0 || age_ms <= self.cfg.stream_ping_ms.saturating_add(limit_ms)
     }
 
-    /// The unit of all delays.
+    /// Returns the unit of all election delays.
     fn delay_ms(&self) -> u64 {
         (self.cfg.node_timeout_ms / DELAYS_PER_TIMEOUT).min(DELAY_MAX_MS)
     }
@@ -169,7 +173,8 @@ impl Bus {
         self.tell_siblings(now);
     }
 
-    /// Others may have told newer offsets since, or other shards may be up again.
+    /// Adjusts the start time, since other replicas may have reported newer offsets or other shards
+    /// may have recovered.
     fn replan_election(&mut self, primary: Ix, now: Now) {
         let (rank, shard_rank) = (self.rank(primary), self.shard_rank(now));
         let Some(at) = self.election.at else { return };
@@ -189,7 +194,8 @@ impl Bus {
         }
     }
 
-    /// How many replicas of our primary have newer data. Of equals the smaller name comes first.
+    /// Returns the number of our primary's replicas that have newer data. Ties go to the smaller
+    /// node ID.
     fn rank(&self, primary: Ix) -> u64 {
         let me = self.my();
         let is_before = |(ix, node): &(Ix, &crate::node::Node)| {
@@ -201,7 +207,8 @@ impl Bus {
         self.table.replicas(primary).filter(is_before).count() as u64
     }
 
-    /// If several primaries fail at once, their replicas would split the votes: the smaller shard name comes first.
+    /// Returns this shard's rank among shards with a failed primary, ordered by shard ID.
+    /// Staggering their elections avoids split votes.
     fn shard_rank(&self, now: Now) -> u64 {
         let factor = self.cfg.replica_validity_factor;
         let valid_ms = self.cfg.node_timeout_ms.saturating_mul(factor);
@@ -221,7 +228,8 @@ impl Bus {
         self.table.iter().filter(is_before).count() as u64
     }
 
-    /// Whether no other replica can have newer data: all of them have seen the failure, so their offsets are final.
+    /// Returns whether this replica is certain to rank first: all replicas have seen the failure,
+    /// so their offsets are final.
     fn is_first(&self, primary: Ix) -> bool {
         let knows = |(_, node): (Ix, &crate::node::Node)| node.has(flags::MY_PRIMARY_FAIL);
         !self.manual.is_under_way()
@@ -230,9 +238,10 @@ impl Bus {
             && self.table.replicas(primary).all(knows)
     }
 
-    /// Whether votes count although the voters take our primary for up. Who is first need not wait
-    /// until everybody has heard of the failure. Later on, and once the primary is heard again, the
-    /// voters know better: it may be back, and this node may have missed that.
+    /// Returns whether to force votes from nodes that still consider our primary up. The
+    /// best-ranked replica need not wait for the failure report to spread. After a node timeout, or
+    /// once the primary responds again, the voters decide: the primary may have recovered without
+    /// this node noticing.
     fn outvotes_news(&self, primary: Ix, now: Now) -> bool {
         let node = self.table.node(primary);
         let has_just_failed = now.since(node.liveness.fail_since) < self.cfg.node_timeout_ms
@@ -251,14 +260,16 @@ impl Bus {
         let force = self.manual.is_under_way() || self.outvotes_news(primary, now);
         self.election.asked_at = now.mono_ms;
         self.ask_for_votes(force);
-        // On disk before the request leaves: see `Bus::settle`.
+        // Persist the epoch before sending the request: see `Bus::settle`.
         self.changed(true);
     }
 
-    /// A voter that has just started has to hear the others before it votes. Or the connection was dead
-    /// on which it was asked. The next election would have to wait for several time-outs.
+    /// Resends the vote request. A voter that has just started does not vote until it has caught up
+    /// with the cluster, and a request can be lost on a dead connection. Without a retry, the next
+    /// election would be several timeouts away.
     ///
-    /// Not once there is a newer epoch: a vote in that one is none in this election's.
+    /// Stops once a newer epoch exists, because a vote in that epoch is not a vote in this
+    /// election.
     fn ask_again(&mut self, now: Now) {
         let is_newest = self.election.epoch == Some(self.current_epoch);
         if is_newest && now.since(self.election.asked_at) >= ASK_AGAIN_MS {
@@ -267,7 +278,7 @@ impl Bus {
         }
     }
 
-    /// `FAILOVER_AUTH_ACK`.
+    /// Handles `FAILOVER_AUTH_ACK`.
     pub(super) fn count_vote(&mut self, voter: Ix, header: &Header<'_>) {
         let node = self.table.node(voter);
         let counts = |epoch| node.votes() && header.current_epoch >= epoch;
@@ -277,7 +288,8 @@ impl Bus {
         }
     }
 
-    /// Another primary has a config epoch that our election cannot exceed any more: the next one may begin at once.
+    /// Abandons the election if another primary's config epoch has reached the election's epoch. A
+    /// new election can then start immediately.
     pub(super) fn give_up_election(&mut self, claimant: Ix) {
         let claimed = self.table.node(claimant).config_epoch;
         if let Some(epoch) = self.election.epoch.filter(|epoch| claimed >= *epoch) {
@@ -292,8 +304,8 @@ impl Bus {
         }
     }
 
-    /// An operator has this node take over. An earlier election may have come to nothing, and
-    /// would not be tried again for a while.
+    /// Resets the election for a manual failover, so that the retry delay of an earlier failed
+    /// election does not apply.
     pub(super) fn reset_election(&mut self) {
         if let Some(epoch) = self.election.epoch {
             warn!(
@@ -311,7 +323,8 @@ impl Bus {
         };
     }
 
-    /// Takes the place of our primary, with all of its slots. Our config epoch is a new one already.
+    /// Replaces our primary and takes over its slots. The caller has already set a new config
+    /// epoch.
     pub(super) fn take_over(&mut self, now: Now) {
         let Some(old) = self.my().replica_of else {
             return;
@@ -324,11 +337,12 @@ impl Bus {
         self.become_primary();
         let node = self.table.node(old);
         let (is_failed, has_log) = (node.has(flags::FAIL), node.is_of_quorum());
-        // Redis, and Valkey before 8.0, which do not tell their replicas which slots are open.
+        // Redis, and Valkey before 8.0, do not replicate the state of open slots.
         let is_old_server = node.heard && !node.has(flags::LIGHT_PUBLISH);
         let mut slots = node.slots.clone();
         if has_log {
-            // It may lead only since its shard gave them up. They are down for the leader before.
+            // The old primary may have become leader after its shard gave the slots up, in which
+            // case they are still assigned to the previous leader.
             for (_, other) in self.table.iter() {
                 if other.shard == node.shard && !self.has_no_log(&other.id) {
                     slots.extend(&other.slots);
@@ -336,30 +350,31 @@ impl Bus {
             }
         }
         for slot in slots.iter() {
-            // What a durable shard does not claim an operator had it give up, for us to take. Or its
-            // next owner has a log, too, which no epoch of ours can outdo.
+            // Also take slots that a durable shard no longer claims. Either an operator released
+            // them for this node, or their next owner also has a log, which our epoch cannot
+            // override.
             if has_log || !self.moves.not_claimed.contains(slot) {
                 self.table.assign(slot, self.me);
                 self.moves.not_claimed.remove(slot);
                 self.moves.importing.remove(&slot);
             } else if is_failed {
-                // It had given the slot away, and this node has yet to hear to whom. Under our new
-                // epoch we would take it from there.
+                // The old primary gave this slot away, and the new owner is not known here yet. Our
+                // new epoch would steal it from that owner.
                 self.table.unassign(slot);
             }
         }
-        // Slots that their owners have given away, and nobody has told to whom. Keys of them may
-        // be here: our old primary had not deleted them yet, or they have just come to it.
-        // Not those that were to come to it by hand: their keys may be nowhere else.
+        // Keys of released slots whose new owner is unknown may be present here: the old primary
+        // either had not deleted them yet or had just received them. Exclude manually imported
+        // slots, whose keys may exist nowhere else.
         let is_left = |slot: &u16| !self.moves.importing.contains_key(slot);
         let left: SlotSet = self.moves.not_claimed.iter().filter(is_left).collect();
         self.moves.vacated.extend(&left);
         if is_old_server {
-            // Any keys may have come by hand, and be nowhere else.
+            // Any key may come from a manual import and exist nowhere else.
             self.moves.vacated = SlotSet::new();
         }
         self.moves.dropped = SlotSet::new();
-        // The news of this is to say whether the cluster is up.
+        // Update the state first, so that the broadcast reports whether the cluster is up.
         self.update_state(now);
         self.changed(true);
         self.todo.broadcast = true;

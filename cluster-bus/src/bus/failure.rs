@@ -1,4 +1,4 @@
-//! Who has failed, and whether the cluster is up.
+//! Failure detection and the cluster state (ok or down).
 
 use super::{Bus, DownReason, Ix, flags};
 use crate::api::{Action, Now};
@@ -7,43 +7,45 @@ use crate::wire::{MessageType, type_of};
 use holdfast_ids::{NodeId, SLOTS};
 use tracing::{info, warn};
 
-/// A failure report counts for so many node time-outs.
+/// How long a failure report stays valid, in node timeouts.
 const REPORT_VALIDITY: u64 = 2;
-/// A failed primary that is back and whose slots nobody took is trusted again after so many node time-outs.
+/// Node timeouts after which `FAIL` is cleared on a primary that is reachable again and still has
+/// its slots.
 const FAIL_UNDO: u64 = 2;
-/// A primary does not call the cluster ok sooner after its start: others may have news about its slots.
+/// How long a primary keeps the cluster down after startup, so that it can learn about changes to
+/// its slots.
 const WRITABLE_DELAY_MS: u64 = 2000;
-/// A node that cannot be reached is suspected after so many node time-outs at most: one for the
-/// connection, and one for the answer.
+/// Maximum number of node timeouts before an unreachable node is suspected: one for the connection
+/// and one for the reply.
 const SILENCE: u64 = 2;
-/// A leader tells all nodes that it has lost its quorum after this part of a node time-out.
-/// Elections are mostly over sooner.
+/// A leader broadcasts the loss of its quorum after the node timeout divided by this. Most
+/// elections finish sooner.
 const UNFOLLOWED_PARTS: u64 = 8;
-/// Bounds of the time that a primary stays down after it was with the minority.
+/// Bounds on how long a primary stays down after leaving a minority partition.
 const REJOIN_DELAY_MS: std::ops::RangeInclusive<u64> = 500..=5000;
 
 /// This node's view of the cluster state, and the times at which it lost or regained contact.
 #[derive(Debug)]
 pub(super) struct Health {
-    /// `None`: the cluster is ok.
+    /// Why the cluster is down; `None` if it is ok.
     pub(super) down: Option<DownReason>,
     pub(super) safe_to_vote: bool,
     pub(super) size: usize,
     started: u64,
-    /// It was in a cluster before its start.
+    /// Whether this node was in a cluster before it was restarted.
     pub(super) is_back: bool,
     minority_at: Option<u64>,
-    /// The same, but for a node that did not know any primary with slots yet. Or when a silence ended:
-    /// see [`Bus::end_silence`].
+    /// When this node was last partitioned. Like `minority_at`, but not set while no primary with
+    /// slots is known, and also set by [`Bus::end_silence`].
     cut_off_at: Option<u64>,
-    /// When anybody was heard last.
+    /// When the last message from any known node arrived.
     heard_at: Option<u64>,
     returned_at: Option<u64>,
-    /// Since when no quorum has followed this node, while it leads.
+    /// When this node lost its quorum while leading; `None` if it has one.
     pub(super) unfollowed_since: Option<u64>,
-    /// All others were told so.
+    /// Whether the loss of quorum has been broadcast.
     pub(super) told_unfollowed: bool,
-    /// What [`Bus::is_well`] said at the last tick.
+    /// The result of [`Bus::is_well`] on the last tick.
     was_well: bool,
 }
 
@@ -68,7 +70,7 @@ impl Health {
 }
 
 impl Bus {
-    /// Notes that `sender`, a primary with slots, cannot reach `ix`.
+    /// Records that `sender`, a primary with slots, cannot reach `ix`.
     pub(super) fn report_failure(&mut self, ix: Ix, sender: Ix, now: Now) {
         let node = self.table.node_mut(ix);
         if !node.has(flags::FAIL)
@@ -82,7 +84,7 @@ impl Bus {
         }
     }
 
-    /// Notes that `sender` can reach `ix`.
+    /// Records that `sender` can reach `ix`.
     pub(super) fn withdraw_report(&mut self, ix: Ix, sender: Ix) {
         let reports = &mut self.table.node_mut(ix).liveness.fail_reports;
         if reports.remove(&sender).is_some() {
@@ -100,7 +102,7 @@ impl Bus {
         );
     }
 
-    /// How many primaries have lately said that they cannot reach `ix`, ourselves not counted.
+    /// Returns the number of other primaries that have recently reported `ix` as unreachable.
     pub(super) fn fail_reports(&mut self, ix: Ix, now: Now) -> usize {
         let valid_ms = self.cfg.node_timeout_ms * REPORT_VALIDITY;
         let reports = &mut self.table.node_mut(ix).liveness.fail_reports;
@@ -108,13 +110,14 @@ impl Bus {
         reports.len()
     }
 
-    /// `CLUSTER COUNT-FAILURE-REPORTS`; `None` if the node is not known.
+    /// Implements `CLUSTER COUNT-FAILURE-REPORTS`. Returns `None` if the node is unknown.
     pub fn count_failure_reports(&mut self, node: &NodeId, now: Now) -> Option<usize> {
         let ix = self.table.lookup(node)?;
         Some(self.fail_reports(ix, now))
     }
 
-    /// A suspect of ours whom a majority of the primaries suspects has failed: say so to everybody.
+    /// Promotes `PFAIL` to `FAIL` and broadcasts it if a majority of the primaries suspects the
+    /// node.
     pub(super) fn mark_failing_if_agreed(&mut self, ix: Ix, now: Now) {
         let node = self.table.node(ix);
         if !node.has(flags::PFAIL) || node.has(flags::FAIL) {
@@ -147,14 +150,15 @@ impl Bus {
         self.changed(false);
     }
 
-    /// Whether `ix` leads a quorum shard and was heard a moment ago, with a quorum behind it. Whoever says that it has failed
-    /// cannot reach it; clients may.
+    /// Returns whether `ix` leads a durable shard with a quorum and has sent a message recently. A
+    /// failure report about it then only means that the reporter cannot reach it; clients may still
+    /// be able to.
     pub(super) fn is_heard_leading(&self, ix: Ix, now: Now) -> bool {
         let node = self.table.node(ix);
         node.is_followed() && now.since(node.liveness.data_received) < self.cfg.node_timeout_ms / 2
     }
 
-    /// A primary is heard that has a quorum behind it: whatever was said of it before is over.
+    /// Clears the failure state and reports of a primary that has just advertised a quorum.
     pub(super) fn revive(&mut self, ix: Ix) {
         let node = self.table.node_mut(ix);
         if !node.has(flags::FAIL) {
@@ -178,7 +182,8 @@ impl Bus {
         self.changed(false);
     }
 
-    /// A failed node has answered us.
+    /// Handles a reply from a node marked `FAIL`, clearing the flag unless a failover may still
+    /// happen.
     pub(super) fn clear_failure(&mut self, ix: Ix, now: Now) {
         let node = self.table.node(ix);
         if node.votes()
@@ -193,10 +198,11 @@ impl Bus {
         self.clear_fail_flag(ix);
     }
 
-    /// Decides whether the cluster is ok.
+    /// Recomputes whether the cluster is ok.
     ///
-    /// A quorum shard's node looks at coverage only: whether it may serve is decided by its lease, not by how many primaries
-    /// of other shards it can reach, and not by how long it has been up. See also [`Bus::serves`].
+    /// A node of a durable shard checks only slot coverage. Whether it may serve depends on its
+    /// lease, not on its uptime or on how many other primaries it can reach. See also
+    /// [`Bus::serves`].
     pub(super) fn update_state(&mut self, now: Now) {
         let guarded = self.my().is_primary() && !self.cfg.quorum;
         if guarded
@@ -210,7 +216,7 @@ impl Bus {
         self.health.safe_to_vote = true;
         self.count_size();
         let has_majority = self.reaches_majority();
-        // Without a majority nobody can find that a silent owner has failed.
+        // Without a majority, `PFAIL` can never be promoted to `FAIL`, so treat it as a failure.
         let failed = match has_majority {
             true => flags::FAIL,
             false => flags::FAIL | flags::PFAIL,
@@ -261,7 +267,8 @@ impl Bus {
         self.todo.view = true;
     }
 
-    /// Whether this moment was so short a time ago that others may have news about our slots.
+    /// Returns whether `since` is so recent that this node may not have learned of changes to its
+    /// slots yet.
     fn is_rejoining(&self, since: Option<u64>, now: Now) -> bool {
         let delay_ms = self
             .cfg
@@ -270,15 +277,16 @@ impl Bus {
         since.is_some_and(|at| now.since(at) < delay_ms)
     }
 
-    /// Under `durability async`: whether this node surely leads its shard. Only then does it take
-    /// a new config epoch by itself, or delete keys of slots that have left.
+    /// Under `durability async`: returns whether this node is certain to still be its shard's
+    /// primary. Only then may it bump its config epoch on its own or delete the keys of slots that
+    /// have moved away.
     ///
-    /// Otherwise others may have elected a replica in its place, or in that of a node that it was
-    /// cut off with, and it has yet to hear of that. Or a replica is about to take over as
-    /// planned. A new epoch would take all slots back, and what has been written since would be
-    /// lost. And the successor's stream may go on behind the keys that are here.
+    /// Otherwise this node, or another node in its partition, may have been replaced without
+    /// knowing it yet, or a manual failover may be in progress. A new epoch would then take all
+    /// slots back and lose the writes made since. Also, the successor's replication stream may
+    /// continue from the keys stored here.
     ///
-    /// What this node would do comes up again with later messages.
+    /// Later messages trigger any skipped work again.
     pub fn surely_leads(&self, now: Now) -> bool {
         self.my().is_primary()
             && !self.manual.is_under_way()
@@ -287,13 +295,12 @@ impl Bus {
             && !self.has_just_started(now)
     }
 
-    /// Under `durability quorum`: whether this node would know if another one had been elected in
-    /// the place of a primary without a log. Its shard may be about to take that place, and nobody
-    /// votes for it.
+    /// Under `durability quorum`: returns whether this node would know of an election that replaced
+    /// a primary without a log. Its own shard may be about to replace that primary without a vote.
     ///
-    /// All others were asked at `asked_ms` ([`Bus::ping_all`]). Those that have not answered must
-    /// be too few to elect anybody. A leader whom no quorum follows does not answer for its shard.
-    /// Whoever was cut off before has yet to hear of an election.
+    /// All nodes were pinged at `asked_ms` ([`Bus::ping_all`]). Those that have not replied must be
+    /// too few to elect a replica; a leader without a quorum counts as not having replied. A node
+    /// that was recently partitioned may also have missed an election.
     pub fn hears_elections(&self, asked_ms: u64, now: Now) -> bool {
         let is_silent = |ix: Ix, node: &Node| {
             let is_late = node.liveness.spoke_at < Some(asked_ms);
@@ -304,32 +311,35 @@ impl Bus {
             && !self.has_just_started(now)
     }
 
-    /// Under `durability quorum`: notes that those who cannot be reached may elect others.
+    /// Under `durability quorum`: records a partition if the unreachable primaries are enough to
+    /// win an election.
     pub(super) fn watch_majority(&mut self, now: Now) {
         if self.are_majority(|_, node| node.has(flags::FAIL | flags::PFAIL)) {
             self.health.cut_off_at = Some(now.mono_ms);
         }
     }
 
-    /// Whether the primaries of which this is true are enough for an election.
+    /// Returns whether the voting primaries that satisfy `is_one` form a majority.
     fn are_majority(&self, is_one: impl Fn(Ix, &Node) -> bool) -> bool {
         let primaries = self.table.iter().filter(|(_, node)| node.votes());
         primaries.filter(|(ix, node)| is_one(*ix, node)).count() > self.health.size / 2
     }
 
-    /// Whether this node is back in its cluster since its start, and may not have heard all others.
+    /// Returns whether this node has just restarted into its cluster and may not have contacted all
+    /// nodes yet.
     fn has_just_started(&self, now: Now) -> bool {
         let age_ms = now.since(self.health.started);
-        // By then it suspects whoever does not answer.
+        // After this long, every unresponsive node is suspected.
         let known_ms = self.cfg.node_timeout_ms * SILENCE + WRITABLE_DELAY_MS;
         let is_heard = |(ix, node): &(Ix, &Node)| node.votes() && (*ix == self.me || node.heard);
         let hears_few = || self.table.iter().filter(is_heard).count() <= self.health.size / 2;
         self.health.is_back && (age_ms < WRITABLE_DELAY_MS || age_ms < known_ms && hears_few())
     }
 
-    /// Somebody is heard. If nobody was for a node time-out, this node was cut off, whether or not it
-    /// has noticed that. It may hear somebody else before its successor. The same is true of the first
-    /// word after its start, since its network may have come later than it.
+    /// Records that a message has arrived. After a node timeout of total silence, this node treats
+    /// itself as having been partitioned, whether or not it noticed: other nodes may reach it
+    /// before its successor does. The same applies to the first message after a restart, since the
+    /// network may have come up late.
     pub(super) fn end_silence(&mut self, now: Now) {
         let before = self.health.heard_at.replace(now.mono_ms);
         let limit_ms = self.cfg.node_timeout_ms;
@@ -338,9 +348,9 @@ impl Bus {
         }
     }
 
-    /// Whether another node may serve in the place of this one, or is about to: see
-    /// [`Bus::surely_leads`]. Nobody takes the place of a node without slots. The leader of a
-    /// durable shard may have been deposed if no quorum follows it.
+    /// Returns whether another node may have replaced this one or is about to; see
+    /// [`Bus::surely_leads`]. A node without slots is never replaced. The leader of a durable shard
+    /// may have been deposed if it has no quorum.
     pub fn may_have_successor(&self, now: Now) -> bool {
         match self.cfg.quorum {
             true => self.health.unfollowed_since.is_some(),
@@ -348,18 +358,20 @@ impl Bus {
         }
     }
 
-    /// This node has heard nobody, and said nothing, for longer than others wait for it.
+    /// Handles a stall in which this node neither sent nor received for longer than other nodes
+    /// wait for it.
     ///
-    /// What it was about to say is as old as that, and is not said any more. A node that it had
-    /// found to have failed may be back, and all others would take its word for it. What each
-    /// message says of this node itself they can judge by its epoch.
+    /// Queued messages are stale and are dropped: a node that they report as failed may have
+    /// recovered, and all recipients would trust the report. Pings, pongs and meets are kept,
+    /// because recipients can check the sender's own state against its epoch.
     ///
-    /// Under `durability async` its shard may have another primary. So it is down until it has
-    /// heard the others, as if it had been with the minority. For so long it does not stand for
-    /// election, either: its primary may be well again. A node that is alone has nobody to hear.
+    /// Under `durability async` the shard may have a new primary, so this node stays down until the
+    /// other nodes have responded, as after a minority partition. It also starts no election during
+    /// that time, since its primary may have recovered. This does not apply to a single-node
+    /// cluster.
     pub fn on_absence(&mut self, now: Now) {
         let stays = |action: &Action| match action {
-            // A node that owes an answer is not asked again.
+            // Keep pings, because a node with an outstanding ping is not pinged again.
             Action::Send { packet, .. } => {
                 let greetings = [MessageType::Ping, MessageType::Pong, MessageType::Meet];
                 type_of(packet).is_some_and(|kind| greetings.contains(&kind))
@@ -370,7 +382,7 @@ impl Bus {
         if self.cfg.quorum {
             return;
         }
-        // The executor may have been told meanwhile to serve nobody.
+        // The executor may have been told to stop serving during the stall.
         self.todo.view = true;
         if self.table.len() > 1 {
             self.health.down = Some(DownReason::Minority);
@@ -383,7 +395,8 @@ impl Bus {
         }
     }
 
-    /// Whether this node was absent, and may not have heard all others since.
+    /// Returns whether this node recently resumed after a stall and may still have a stale view of
+    /// the cluster.
     pub(super) fn has_just_returned(&self, now: Now) -> bool {
         self.is_rejoining(self.health.returned_at, now)
     }
@@ -393,20 +406,20 @@ impl Bus {
         self.health.size = self.table.iter().filter(|(_, node)| node.votes()).count();
     }
 
-    /// Whether a primary can be reached.
+    /// Returns whether a primary is reachable.
     fn is_reached(&self, ix: Ix, node: &Node) -> bool {
-        // This node may have been away for long, and know nobody's address any more.
+        // After a long downtime, this node may have no valid address for any peer.
         let is_lost = node.has(flags::NOADDR) && !node.heard;
         let answers = !node.has(flags::FAIL | flags::PFAIL) && !is_lost;
         answers && (ix == self.me || !self.is_out_of_touch(node))
     }
 
-    /// Under `durability async`: whether a primary may have given up this node, and voted for its
-    /// replica.
+    /// Under `durability async`: returns whether the primary `node` may have declared this node
+    /// failed and voted for its replica.
     ///
-    /// Time in which this node did not run is nobody's silence, so it suspects nobody for that. But
-    /// the others go by the clock, and so does this node when it asks whether it may serve. After
-    /// an absence all of them have yet to speak.
+    /// Time during which this node was stalled does not count toward suspecting other nodes. It
+    /// does count here, because the other nodes' timeouts kept running. After a stall, every node
+    /// is out of touch until its next message arrives.
     fn is_out_of_touch(&self, node: &Node) -> bool {
         let tick = self.ticks.ticked_at.unwrap_or(self.health.started);
         let is_late = node.liveness.unanswered_ms(tick) > Some(self.cfg.node_timeout_ms);
@@ -417,11 +430,11 @@ impl Bus {
         !self.cfg.quorum && (is_late || is_unheard)
     }
 
-    /// Whether this node reaches so many primaries that they can agree on who has failed.
+    /// Returns whether this node can reach enough primaries to agree on failures.
     ///
-    /// Under `durability async` those that may vote elsewhere must also be too few to elect its
-    /// replica. A durable shard may do so although a leader of it is reached here: if no quorum
-    /// follows that one, there may be another.
+    /// Under `durability async`, the primaries that might vote in another partition must also be
+    /// too few to elect this node's replica. These include durable shards whose reachable leader
+    /// has no quorum, because such a shard may have another leader.
     pub fn reaches_majority(&self) -> bool {
         let may_be_elsewhere = |ix: Ix, node: &Node| {
             !self.is_reached(ix, node) || !self.cfg.quorum && node.lacks_quorum
@@ -430,23 +443,24 @@ impl Bus {
             && !self.are_majority(may_be_elsewhere)
     }
 
-    /// Whether the cluster is ok.
+    /// Returns whether the cluster state is ok.
     pub fn is_ok(&self) -> bool {
         self.health.down.is_none()
     }
 
-    /// Whether all slots are served, as far as this node knows. This is for those who watch.
+    /// Returns whether all slots are served, as far as this node knows. Intended for monitoring.
     ///
-    /// Clients look at `cluster_state`, and some connect to no node that says `fail`. So that does
-    /// not tell of another shard's quorum: the other shards serve them.
+    /// Unlike this check, `cluster_state` ignores another shard's loss of quorum: some clients
+    /// refuse to connect to a node that reports `fail`, although the remaining shards could serve
+    /// them.
     pub fn is_well(&self) -> bool {
         let is_whole = self.table.iter().all(|(_, node)| !node.lacks_quorum);
         let is_enough = is_whole || !self.cfg.require_full_coverage;
         self.is_ok() && is_enough && self.shard_is_led()
     }
 
-    /// Notes which primaries with slots say that they have lost their quorum. That is no news for
-    /// one node time-out: elections are over sooner.
+    /// Marks the primaries with slots that have reported having no quorum for at least one node
+    /// timeout. Shorter outages are ignored, since elections finish sooner.
     pub(super) fn watch_quorums(&mut self, now: Now) {
         let limit_ms = self.cfg.node_timeout_ms;
         for ix in self.table.places() {
@@ -454,8 +468,9 @@ impl Bus {
             let since = node.unfollowed_since;
             node.lacks_quorum = node.votes() && since.is_some_and(|at| now.since(at) >= limit_ms);
         }
-        // In a large cluster the next ping to a node may be many time-outs away. Until it hears of
-        // this, a primary without a log may write on, although a replica was elected elsewhere.
+        // Broadcast our own loss of quorum, because in a large cluster the next ping to a node may
+        // be many timeouts away. Until it is notified, a primary without a log may keep accepting
+        // writes although its replica was elected in another partition.
         let is_long = |at| now.since(at) >= limit_ms / UNFOLLOWED_PARTS;
         let is_told = self.health.told_unfollowed || !self.my().is_primary();
         if !is_told && self.health.unfollowed_since.is_some_and(is_long) {
@@ -466,21 +481,21 @@ impl Bus {
         self.todo.view |= std::mem::replace(&mut self.health.was_well, is_well) != is_well;
     }
 
-    /// Whether clients are served, slots permitting.
+    /// Returns whether this node serves clients for the slots that it owns.
     ///
-    /// A node of a quorum shard always does: what a shard's own quorum holds does not depend on what
-    /// the bus thinks of others. It may not know who has their slots, as when it was away for long,
-    /// or while their shard is rebuilt.
+    /// A node of a durable shard always does, because its shard's quorum does not depend on the
+    /// bus's view of other shards. The node may not know who owns the other slots, for example
+    /// after a long downtime or while another shard is being rebuilt.
     pub fn serves(&self) -> bool {
         self.cfg.quorum || self.is_ok()
     }
 
-    /// Why the cluster is down; `None` if it is ok.
+    /// Returns why the cluster is down, or `None` if it is ok.
     pub fn down_reason(&self) -> Option<DownReason> {
         self.health.down
     }
 
-    /// How many primaries with slots there are.
+    /// Returns the number of primaries with slots.
     pub fn size(&self) -> usize {
         self.health.size
     }

@@ -1,20 +1,21 @@
-//! Under `durability async`: whose replica this node is, and what its executor is told of that.
+//! Under `durability async`: chooses the primary that this node replicates and notifies the
+//! executor of changes.
 
 use super::{Bus, Ix, flags};
 use crate::api::{Action, Now};
 use holdfast_ids::{NodeId, ShardId, SlotSet};
 use tracing::info;
 
-/// Why a `CLUSTER REPLICATE` cannot be. The texts are Valkey's.
+/// Error returned by `CLUSTER REPLICATE`. The messages match Valkey's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReplicateError {
-    /// No node of that name is known.
+    /// The target node is unknown.
     #[error("Unknown node {0}")]
     Unknown(NodeId),
-    /// It is this node.
+    /// The target is this node.
     #[error("Can't replicate myself")]
     Myself,
-    /// It is a replica, or a witness.
+    /// The target is a replica or a witness.
     #[error("I can only replicate a master, not a replica.")]
     NotPrimary,
     /// This node is a primary with slots or keys.
@@ -22,33 +23,35 @@ pub enum ReplicateError {
     NotEmpty,
 }
 
-/// Whose data this node copies, as far as the executor has been told.
+/// This node's replication source, as last reported to the executor.
 #[derive(Default, Debug)]
 pub(super) struct Source {
-    /// The primary, its host and its port.
+    /// The primary's ID, host and port.
     told: Option<(NodeId, String, u16)>,
-    /// The next primary's data have another history than ours.
+    /// Whether the next primary's data has a different replication history from ours.
     is_foreign: bool,
-    /// Our data are those of a shard that this node has left.
+    /// Whether our data belongs to a shard that this node has left.
     drops_data: bool,
-    /// When the primary's stream was there last; `None` if it never was.
+    /// When the replication stream was last active; `None` if it never was.
     pub heard_at: Option<u64>,
     pub is_loading: bool,
     pub is_linked: bool,
 }
 
 impl Source {
-    /// This node leaves its shard. If it was a replica, its data are not its own.
+    /// Records that this node is leaving its shard. A former replica must drop its data.
     pub fn leave_shard(&mut self, was_replica: bool) {
         self.drops_data |= was_replica;
     }
 }
 
 impl Bus {
-    /// `CLUSTER REPLICATE` under `durability async`. `is_empty`: this node has no keys.
+    /// Implements `CLUSTER REPLICATE` under `durability async`. `is_empty` says whether this node
+    /// has no keys.
     ///
     /// # Errors
-    /// As Valkey refuses it; nothing has changed then.
+    ///
+    /// Fails in the same cases as Valkey, without changing any state.
     pub fn replicate(&mut self, node: &NodeId, is_empty: bool) -> Result<(), ReplicateError> {
         let ix = self.table.lookup(node);
         let ix = ix.ok_or(ReplicateError::Unknown(*node))?;
@@ -56,7 +59,7 @@ impl Bus {
         if ix == self.me {
             return Err(ReplicateError::Myself);
         }
-        // A witness has no data. It is shown as a replica.
+        // A witness has no data, and is presented to clients as a replica.
         if other.is_replica() || other.is_witness() {
             return Err(ReplicateError::NotPrimary);
         }
@@ -69,8 +72,8 @@ impl Bus {
         Ok(())
     }
 
-    /// `CLUSTER REPLICATE NO ONE` under `durability async`: this node becomes an empty primary in a shard of its own.
-    /// Returns whether it was a replica.
+    /// Implements `CLUSTER REPLICATE NO ONE` under `durability async`: this node becomes an empty
+    /// primary in a new shard. Returns whether it was a replica.
     pub fn replicate_no_one(&mut self) -> bool {
         if self.my().is_primary() {
             return false;
@@ -88,31 +91,34 @@ impl Bus {
         true
     }
 
-    /// What the executor of a replica knows of its data, some times a second at least: how far
-    /// they are in the primary's stream (0 if there are none of it), and how long ago that stream
-    /// was there last. `None`: it never was, or the data have gone since.
+    /// Updates a replica's replication state. The executor reports it at least several times per
+    /// second.
+    ///
+    /// `offset` is the replication offset, or 0 without data from the primary. `silent_ms` is the
+    /// time since the stream was last active, or `None` if it never was or the data has since been
+    /// dropped.
     pub fn set_replica_state(&mut self, offset: u64, silent_ms: Option<u64>, now: Now) {
         self.set_offset(offset);
         self.source.heard_at = silent_ms.map(|ms| now.mono_ms.saturating_sub(ms));
-        // The replica of a primary that has paused may just have reached the end.
+        // During a manual failover, the replica may just have caught up with its paused primary.
         self.todo.failover |= self.manual.is_under_way();
     }
 
-    /// Whether the executor of a replica loads the primary's file, which has come as a whole. A
-    /// primary would give the file up, and may have nothing else. So this node does not stand for
-    /// election before that is done. A Valkey does nothing else meanwhile, either.
+    /// Sets whether the replica is loading a fully received RDB file from its primary. No election
+    /// starts during the load, because promotion would abort it and could leave the node without
+    /// data. Valkey does not fail over while loading either.
     pub fn set_loading(&mut self, is_loading: bool) {
         self.source.is_loading = is_loading;
     }
 
-    /// Whether the primary's stream comes to the executor of a replica. Only then do equal offsets
-    /// mean equal data: a primary with any number of keys is at 0 until it has something to send.
-    /// `false` also while an operator's failover would only have clients wait for this node's disk.
+    /// Sets whether the replica is receiving its primary's stream. Only then do equal offsets imply
+    /// equal data: a primary stays at offset 0 until it has something to send, however many keys it
+    /// has. Also `false` while a manual failover would only make clients wait for this node's disk.
     pub fn set_linked(&mut self, is_linked: bool) {
         self.source.is_linked = is_linked;
     }
 
-    /// Whether this is a replica of the node whose clients come to this address.
+    /// Returns whether this node is a replica of the node with this client address.
     pub fn is_replica_of(&self, host: &[u8], port: i64) -> bool {
         let primary = self.my().replica_of.map(|ix| self.table.node(ix));
         primary.is_some_and(|node| {
@@ -121,7 +127,7 @@ impl Bus {
         })
     }
 
-    /// The primary of this node's shard, itself included.
+    /// Returns the primary of this node's shard, which may be this node.
     pub(super) fn my_leader(&self) -> Option<Ix> {
         let me = self.my();
         match me.is_replica() {
@@ -130,7 +136,8 @@ impl Bus {
         }
     }
 
-    /// Becomes the replica of a primary. `same_history`: it is of our shard, so that the rest of its stream will do.
+    /// Makes this node a replica of `primary`. `same_history` means that the primary is in our
+    /// shard, so a partial resync is sufficient.
     pub(super) fn follow(&mut self, primary: Ix, same_history: bool) {
         let node = self.table.node(primary);
         let (shard, failed) = (node.shard, node.has(flags::FAIL));
@@ -158,7 +165,7 @@ impl Bus {
         self.todo.broadcast = true;
     }
 
-    /// Stops following. Slots, epoch and shard are up to the caller.
+    /// Makes this node a primary. The caller updates the slots, epoch and shard.
     pub(super) fn become_primary(&mut self) {
         self.set_primary_role(self.me);
         self.table
@@ -167,25 +174,27 @@ impl Bus {
         self.forget_failovers();
     }
 
-    /// `claimant` has just taken slots of our shard's primary. If that has none left, this node follows
-    /// another one from now on. Returns whether it does.
+    /// Called after `claimant` has taken slots from our shard's primary. If that primary has none
+    /// left, switches to a new primary. Returns whether it switched.
     pub(super) fn follow_successor(&mut self, claimant: Ix) -> bool {
         // Under `durability quorum` the shard's log decides.
         let Some(leader) = self.my_leader().filter(|_| !self.cfg.quorum) else {
             return false;
         };
         let (me, other) = (self.my(), self.table.node(claimant));
-        // What the old one had given away its successor in our shard has left with it.
+        // A successor in our shard does not claim slots that the old primary had already given
+        // away, so ignore those.
         let is_ours = other.shard == me.shard;
         let keeps = |slot| !(is_ours && self.moves.not_claimed.contains(slot));
         if self.table.node(leader).slots.iter().any(keeps) {
             return false;
         }
-        // It may have been elected while this node was away, and have given slots to other shards
-        // since. This node hears of both in any order.
+        // A successor may have been elected while this node was down, and may have given slots to
+        // other shards since. The two changes can arrive in either order.
         let successor = Some(self.present_primary(leader)).filter(|ix| *ix != leader);
-        // The claimant's data would replace keys that have come by hand, and are nowhere else. A
-        // durable shard is followed like any other: whoever gave way to it keeps a copy that way.
+        // Do not move while importing: the claimant's data would replace manually imported keys
+        // that exist nowhere else. A durable shard is replicated like any other, so that a node
+        // that lost its slots to it keeps a copy.
         let may_move = self.cfg.allow_replica_migration && self.moves.importing.is_empty();
         let Some(next) = successor.or(may_move.then_some(claimant)) else {
             if me.is_primary() {
@@ -201,16 +210,16 @@ impl Bus {
         true
     }
 
-    /// Whether a node has slots that it has not given up.
+    /// Returns whether `node` has slots that it still claims.
     pub(super) fn claims_slots(&self, node: Ix) -> bool {
         let mut slots = self.table.node(node).slots.iter();
         slots.any(|slot| !self.moves.not_claimed.contains(slot))
     }
 
-    /// `sender` has spoken for itself, and said that it is of `shard`. If it leads ours, and our primary
-    /// has no slots, this node follows it.
+    /// Handles a direct message in which `sender` advertises `shard`. If the sender leads our shard
+    /// and our primary has no slots, becomes its replica.
     pub(super) fn follow_present_leader(&mut self, sender: Ix, shard: Option<ShardId>) {
-        // What was known of its shard may be old.
+        // Use the shard ID in the message, since the stored one may be stale.
         if self.cfg.quorum || shard != Some(self.my().shard) {
             return;
         }
@@ -223,7 +232,8 @@ impl Bus {
         }
     }
 
-    /// A replica follows no replica: if our primary has become one, we follow its primary.
+    /// Avoids chained replication: if our primary has become a replica, follows its primary
+    /// instead.
     pub(super) fn shorten_chain(&mut self) {
         let me = self.my();
         let Some(primary) = me.replica_of.filter(|_| !self.cfg.quorum) else {
@@ -241,7 +251,7 @@ impl Bus {
         }
     }
 
-    /// Tells the executor whose data to copy, if that has changed.
+    /// Notifies the executor if the replication source has changed.
     pub(super) fn tell_source(&mut self) {
         if self.cfg.quorum {
             return;
@@ -265,7 +275,7 @@ impl Bus {
         let known = self.source.told.as_ref();
         let is_told =
             known.is_some_and(|(id, host, at)| (id, host, *at) == (&node.id, &node.addr.ip, port));
-        // Until its address is known, the executor does what it did.
+        // Leave the executor's source unchanged until the new primary's address is known.
         if node.addr.ip.is_empty() || port == 0 || (is_told && !self.source.is_foreign) {
             return;
         }

@@ -1,4 +1,5 @@
-//! What others tell of third nodes, and of themselves in extensions.
+//! Processes gossip about third-party nodes, and the ping extensions in which senders describe
+//! themselves.
 
 use super::{Bus, HANDSHAKES_MAX, Ix, NODES_MAX, flags};
 use crate::api::Now;
@@ -7,22 +8,22 @@ use crate::wire::{DropReason, Extensions, Gossip, HoldfastInfo, PingBody, mflags
 use holdfast_ids::ShardId;
 use tracing::{info, warn};
 
-/// How far in the future another node's clock may put a pong.
+/// How far in the future a gossiped pong timestamp may be.
 const CLOCK_TOLERANCE_MS: u64 = 500;
 
-/// A clock that is so far ahead of this node's is worth a warning. Keys expire by the clock of their
-/// primary.
+/// Clock skew at which a warning is logged. Skew matters because keys expire by their primary's
+/// clock.
 const CLOCK_AHEAD_S: u64 = 10;
 
-/// Longest time that a forgotten node stays away by another's word, in seconds, whatever
-/// `cluster-blacklist-ttl` says.
+/// Upper bound on a blacklist TTL received from another node, in seconds, regardless of
+/// `cluster-blacklist-ttl`.
 const FORGOTTEN_TTL_MAX_S: u64 = 24 * 3600;
 
-/// With so many forgotten nodes this one forgets no further ones by another's word. Each message
-/// names all of them, and one that is too long is not heard.
+/// Blacklist size at which further entries from other nodes are ignored. Every message lists all
+/// entries, and an oversized message is rejected.
 const FORGOTTEN_MAX: usize = 4096;
 
-/// What may be taken over from the flags in gossip about a node that is new to us.
+/// The gossip flags that are copied when adding a newly discovered node.
 const TOLD_FLAGS: u16 = flags::PRIMARY
     | flags::REPLICA
     | flags::PFAIL
@@ -35,10 +36,11 @@ const TOLD_FLAGS: u16 = flags::PRIMARY
     | flags::MY_PRIMARY_FAIL;
 
 impl Bus {
-    /// Takes the gossip of a node, which may have just met us.
+    /// Processes the gossip section of a message. The sender may still be in its handshake.
     pub(super) fn take_gossip(&mut self, sender: Ix, body: &PingBody<'_>, now: Now) {
         let Some(entries) = &body.gossip else {
-            // A name that is none: the sender's memory, or the wire, is not to be trusted. Nothing of it is taken.
+            // An invalid node ID indicates corruption on the sender or on the wire, so discard the
+            // whole gossip section.
             self.count_dropped(DropReason::BadNodeId);
             return;
         };
@@ -53,8 +55,9 @@ impl Bus {
         }
     }
 
-    /// `pong_s`: when the sender has last heard another node, by its own clock. Of two clocks that
-    /// differ, the node with the slower one says so.
+    /// Warns if the sender's clock is ahead of ours. `pong_s` is the sender's newest pong
+    /// timestamp, by its own clock. Of two nodes with skewed clocks, the one that lags logs the
+    /// warning.
     fn compare_clocks(&mut self, sender: Ix, pong_s: u64, now: Now) {
         let ahead_s = pong_s.saturating_sub(now.unix_ms / 1000);
         let node = self.table.node_mut(sender);
@@ -81,12 +84,12 @@ impl Bus {
             self.withdraw_report(ix, sender);
         }
         let node = self.table.node_mut(ix);
-        // Only a leader itself says that it has its quorum again, and it may have told nobody else
-        // that it had none.
+        // Keep pinging a leader without a quorum: only the leader itself reports regaining it, and
+        // other nodes may not know that it was lost.
         let lacks_quorum = node.votes() && node.unfollowed_since.is_some();
         let is_well = node.is_normal() && node.liveness.fail_reports.is_empty() && !lacks_quorum;
         if !down && is_well && node.liveness.ping_sent.is_none() {
-            // Somebody else had a pong of it: that saves us a ping.
+            // Another node has received a pong from this one, which saves us a ping.
             let told = u64::from(entry.pong_received_s) * 1000;
             if told <= now.unix_ms + CLOCK_TOLERANCE_MS {
                 let at = now.mono_ms.saturating_sub(now.unix_ms.saturating_sub(told));
@@ -100,14 +103,16 @@ impl Bus {
             && entry.flags & flags::NOADDR == 0
             && !entry.address.is_empty()
         {
-            // We cannot reach it where we thought it was, another can elsewhere.
+            // We cannot reach the node at its known address, but the sender can reach it at
+            // another.
             let (port, tls_port) = self.ordered_ports(entry.port, entry.other_port);
             self.set_address(ix, entry.address, port, tls_port, entry.bus_port, now);
         }
     }
 
-    /// `sender` sees that `failed` has failed. If somebody else has its slots by now, `sender` may not be able to hear that
-    /// from the new owner, and would take the slots for lost: it is told.
+    /// Handles a report from `sender` that `failed` has failed. If a successor owns its slots by
+    /// now, sends `sender` an `UPDATE`: it may be unable to reach the successor and would consider
+    /// the slots lost.
     fn tell_successor(&mut self, sender: Ix, failed: Ix, now: Now) {
         let failed = self.table.node(failed);
         if failed.slot_count > 0 || !self.table.node(sender).is_holdfast {
@@ -134,15 +139,15 @@ impl Bus {
         self.send_update(sender, successor, mflags::NEWS);
     }
 
-    /// A node that we have not heard of. It is added under the name told, not by a handshake with its address: that may
-    /// belong to a node of another cluster by now.
+    /// Adds a node discovered through gossip. Uses the gossiped ID instead of a handshake with its
+    /// address, which may belong to another cluster's node by now.
     fn add_told_node(&mut self, sender: Ix, entry: &Gossip<'_>, now: Now) {
-        // Whoever has just met us must not fill the table. It has yet to show that it is there.
+        // A sender that has not completed its handshake must not be able to fill the node table.
         let nodes_max = match self.table.node(sender).has(flags::HANDSHAKE) {
             true => HANDSHAKES_MAX,
             false => NODES_MAX,
         };
-        // One that has announced no proper address still has a port.
+        // A node that announced an invalid address still has a port.
         let is_nowhere = entry.address.is_empty() && entry.bus_port == 0;
         if entry.flags & flags::NOADDR != 0
             || is_nowhere
@@ -155,7 +160,7 @@ impl Bus {
         let mut node = Node::new(entry.node, shard, entry.flags & TOLD_FLAGS, now.mono_ms);
         node.shard_is_guessed = true;
         node.addr.ip = entry.address.to_owned();
-        // Then its own messages say where it is.
+        // Without an address, the node's own messages supply one later.
         node.set(flags::NOADDR, entry.address.is_empty());
         (node.addr.port, node.addr.tls_port) = self.ordered_ports(entry.port, entry.other_port);
         node.addr.bus_port = entry.bus_port;
@@ -167,14 +172,15 @@ impl Bus {
         self.note();
     }
 
-    /// Takes what a node says of itself. What it does not say, it does not have.
+    /// Applies the sender's ping extensions. An absent extension clears the corresponding field.
     pub(super) fn take_extensions(&mut self, sender: Ix, ext: &Extensions, now: Now) {
         for gone in &ext.forgotten {
             let Some(ix) = self.table.lookup(&gone.node) else {
                 continue;
             };
             let node = self.table.node(ix);
-            // A shard's log knows its members better than somebody who forgot one a while ago.
+            // Membership in a shard's log takes precedence over another node's possibly outdated
+            // `CLUSTER FORGET`.
             let is_member = node.is_followed() || self.members.contains(&gone.node);
             let is_needed = is_member && !node.has(flags::FAIL | flags::PFAIL);
             let is_full = self.forgotten.until.len() >= FORGOTTEN_MAX;
@@ -185,7 +191,8 @@ impl Bus {
                     gone.node,
                     self.table.node(sender).id
                 );
-                // Anybody can say so. Whoever means it for longer repeats it.
+                // Cap the TTL, since any node can send it. A node with a longer TTL repeats the
+                // entry.
                 let ttl_max_s = self.cfg.blacklist_ttl_s.min(FORGOTTEN_TTL_MAX_S);
                 let ttl_s = gone.ttl_s.min(ttl_max_s);
                 self.banish(ix, ttl_s * 1000, now);
@@ -216,7 +223,7 @@ impl Bus {
             news = true;
         }
         if let Some(info) = &ext.holdfast {
-            // Whether it is followed changes often, and nothing depends on it but its failure.
+            // Ignore changes to `followed`: it changes often and only affects failure detection.
             let known = node.holdfast.replace(info.clone());
             let known = known.map(|known| HoldfastInfo {
                 followed: info.followed,
@@ -233,14 +240,14 @@ impl Bus {
         if self.table.node(sender).is_followed() {
             self.revive(sender);
         }
-        // A node older than shard ids has its primary's, or keeps the one that we made up.
+        // A node that predates shard IDs uses its primary's, or keeps the one that we generated.
         let primary = self.table.node(sender).replica_of.unwrap_or(sender);
         let shard = ext.shard.unwrap_or(self.table.node(primary).shard);
         self.table.node_mut(sender).shard_is_guessed = false;
         self.set_shard(sender, shard);
     }
 
-    /// A replica is in its primary's shard, whatever it says: the primary's name for it decides.
+    /// Sets a node's shard ID. For a replica, an ID that differs from its primary's is ignored.
     pub(super) fn set_shard(&mut self, ix: Ix, shard: ShardId) {
         let node = self.table.node(ix);
         if let Some(primary) = node.replica_of.filter(|_| node.is_replica())
@@ -256,7 +263,7 @@ impl Bus {
                 false => self.note(),
             }
         }
-        // Our own shard's name follows our primary's, unless the shard's log gives it.
+        // Adopt our primary's shard ID, unless the shard's log defines it.
         if !self.cfg.quorum
             && self.log.truth.is_none()
             && ix != self.me

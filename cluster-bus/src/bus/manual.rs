@@ -1,14 +1,15 @@
-//! Under `durability async`: `CLUSTER FAILOVER`, on the replica and on its primary.
+//! Manual failover (`CLUSTER FAILOVER`) under `durability async`, on both the replica and its
+//! primary.
 //!
 //! ```text
 //! replica                             primary
 //! MFSTART ──────────────────────────► Action::PauseWrites
-//!                                     on_writes_paused(the stream's end)
-//!         ◄────────────────────────── PING with that offset and the flag PAUSED
-//! has reached the offset: an election that need not wait for a failure
+//!                                     on_writes_paused(final offset)
+//!         ◄────────────────────────── PING with that offset and the PAUSED flag
+//! reaches the offset, then starts an election without waiting for a failure
 //! ```
 //!
-//! Nothing is lost, since no write is answered between the pause and the takeover.
+//! No writes are lost, because none is acknowledged between the pause and the takeover.
 
 use super::{Bus, flags};
 use crate::api::{Action, Now};
@@ -18,50 +19,51 @@ use crate::wire::{MessageType, mflags};
 use holdfast_ids::NodeId;
 use tracing::{info, warn};
 
-/// Clients wait for at most so many time-outs and a node time-out, should this node not end their
-/// pause itself.
+/// Maximum length of the write pause, in manual failover timeouts, if this node does not end it.
+/// One node timeout is added.
 ///
-/// It may have heard who has taken over, and wait for its disk before it can say so. It serves
-/// nobody once it has waited for a node time-out. Until then the pause has to last.
+/// This node may have learned of the takeover but be blocked on its disk before it can notify the
+/// executor. The executor stops serving after one node timeout of such a stall, and the pause must
+/// last until then.
 const PAUSE_TIMEOUTS: u64 = 2;
 
-/// What kind of `CLUSTER FAILOVER`.
+/// The mode of a `CLUSTER FAILOVER`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Failover {
-    /// The primary has its clients wait until this node has everything.
+    /// The default: the primary pauses writes until this replica has caught up.
     Agreed,
-    /// `FORCE`: without the primary, but with the others' votes.
+    /// `FORCE`: skips coordination with the primary, but still requires an election.
     Force,
-    /// `TAKEOVER`: without asking anybody.
+    /// `TAKEOVER`: skips the election as well.
     Takeover,
 }
 
-/// Why a `CLUSTER FAILOVER` cannot be. The texts are Valkey's.
+/// Error returned by `CLUSTER FAILOVER`. The messages match Valkey's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FailoverError {
     /// This node is a primary.
     #[error("You should send CLUSTER FAILOVER to a replica")]
     NotReplica,
-    /// Nothing is known of its primary.
+    /// This node's primary is unknown.
     #[error("I'm a replica but my master is unknown to me")]
     NoPrimary,
-    /// Its primary cannot be asked.
+    /// This node's primary is unreachable.
     #[error("Master is down or failed, please use CLUSTER FAILOVER FORCE")]
     PrimaryDown,
 }
 
-/// A failover that an operator has asked for.
+/// State of a manual failover.
 #[derive(Default, Debug)]
 pub(super) struct Manual {
-    /// When it is given up; `None` if there is none.
+    /// The deadline; `None` if no manual failover is in progress.
     until: Option<u64>,
-    /// On a replica: it may ask for votes.
+    /// On a replica: whether the election may start.
     may_start: bool,
-    /// On a replica: where the primary's stream ends.
+    /// On a replica: the paused primary's final replication offset.
     goal: Option<u64>,
     /// On a primary: the replica that is to take over.
     candidate: Option<NodeId>,
-    /// On a primary: writes wait.
+    /// On a primary: whether writes are paused.
     is_paused: bool,
 }
 
@@ -70,17 +72,20 @@ impl Manual {
         self.until.is_some()
     }
 
-    /// Whether the replica may ask for votes. Once its time is up, its primary takes writes again.
+    /// Returns whether the replica may request votes. It may not after the deadline, when the
+    /// primary resumes writes.
     pub fn may_start(&self, now: Now) -> bool {
         self.may_start && self.until.is_some_and(|until| now.mono_ms <= until)
     }
 }
 
 impl Bus {
-    /// `CLUSTER FAILOVER` under `durability async`. That it was accepted does not say that it will succeed.
+    /// Implements `CLUSTER FAILOVER` under `durability async`. `Ok` means that the request was
+    /// accepted, not that the failover will succeed.
     ///
     /// # Errors
-    /// As Valkey refuses it; nothing has changed then.
+    ///
+    /// Fails in the same cases as Valkey, without changing any state.
     pub fn fail_over(&mut self, how: Failover, now: Now) -> Result<(), FailoverError> {
         let me = self.my();
         if !me.is_replica() {
@@ -105,19 +110,21 @@ impl Bus {
             Failover::Takeover => {
                 info!("Taking over the primary (user request).");
                 let shard = self.my().shard;
-                // Others may have asked it last: its link says that it is there.
+                // Check the link, not the last pong: gossip may have made our own pings
+                // unnecessary.
                 let leads = |(_, node): (_, &Node)| {
                     let is_there = node.is_normal() && self.is_linked(node);
                     node.shard == shard && node.is_followed() && is_there
                 };
                 let is_led = self.table.iter().any(leads);
-                // If nobody of the shard has been heard since this node's start, it may have a log.
+                // If no node of the shard has sent a message since startup, assume that it may have
+                // a log.
                 let may_have_log = self.has_log(&self.table.node(primary).id) != Some(false);
                 let is_lost = may_have_log && !is_led;
                 self.bump_epoch();
                 self.take_over(now);
                 if is_lost {
-                    // The operator has decided that it is. It may still come back.
+                    // The operator has declared the shard lost, but it may still return.
                     self.take_from_logs(&self.my().slots.clone());
                 }
             }
@@ -125,14 +132,14 @@ impl Bus {
         Ok(())
     }
 
-    /// An election may begin, whatever became of an earlier one.
+    /// Allows an election to start, regardless of the outcome of any earlier one.
     fn start_manual_failover(&mut self) {
         self.reset_election();
         self.manual.may_start = true;
         self.todo.failover = true;
     }
 
-    /// On a replica: our primary has said where it has paused.
+    /// On a replica: records the offset at which the primary has paused.
     pub(super) fn note_pause(&mut self, offset: u64) {
         if self.manual.is_under_way() && self.my().is_replica() && self.manual.goal.is_none() {
             info!("Received replication offset for paused primary manual failover: {offset}");
@@ -141,7 +148,7 @@ impl Bus {
         }
     }
 
-    /// On a replica: begins once it has all that the paused primary has.
+    /// On a replica: starts the election once it has caught up with the paused primary.
     pub(super) fn check_caught_up(&mut self) {
         let is_waiting = self.manual.is_under_way() && !self.manual.may_start;
         let is_at_end = self.manual.goal == Some(self.my().offset);
@@ -152,14 +159,14 @@ impl Bus {
         }
     }
 
-    /// On a primary: a replica of ours wants to take over (`MFSTART`).
+    /// On a primary: handles `MFSTART` from one of its replicas by pausing writes.
     pub(super) fn begin_pause(&mut self, replica: NodeId, now: Now) {
         if !self.my().is_primary() {
             return;
         }
         info!("Manual failover requested by replica {replica}.");
         self.end_manual_failover();
-        // The new pause takes the place of one that is under way.
+        // The new pause supersedes any pause in progress, so do not resume writes.
         self.todo.resume = false;
         let limit_ms = self.cfg.manual_failover_timeout_ms;
         self.manual.until = Some(now.mono_ms + limit_ms);
@@ -171,9 +178,10 @@ impl Bus {
         });
     }
 
-    /// [`Action::PauseWrites`] has been carried out: this node's stream ends at `offset`. The replica is told at once.
+    /// Reports that [`Action::PauseWrites`] has taken effect at replication offset `offset`.
+    /// Notifies the replica immediately.
     pub fn on_writes_paused(&mut self, pause: u64, offset: u64, now: Now) {
-        // The answer to an earlier pause has an older offset.
+        // Ignore the completion of an earlier pause, whose offset is stale.
         if pause == self.pauses && self.manual.candidate.is_some() {
             self.manual.is_paused = true;
             self.set_offset(offset);
@@ -181,10 +189,11 @@ impl Bus {
         }
     }
 
-    /// The flag that says, on all messages, that our offset is final.
+    /// Returns the message flag that marks our offset as final, or 0.
     ///
-    /// Not while another node may claim slots of ours. The replica would take them, too. What it
-    /// answers until it hears of that claim would be lost.
+    /// The flag is withheld while some of our slots are granted to a migration target. The replica
+    /// would take those slots too, and writes that it acknowledged before seeing the target's claim
+    /// would be lost.
     pub(super) fn pause_flag(&self) -> u8 {
         let is_final = self.manual.is_paused && self.moves.granted.is_empty();
         match is_final && self.my().is_primary() {
@@ -203,7 +212,7 @@ impl Bus {
         }
     }
 
-    /// What is due with every tick.
+    /// Enforces the manual failover timeout and pings the candidate. Called on every tick.
     pub(super) fn tend_manual_failover(&mut self, now: Now) {
         if self.manual.until.is_some_and(|until| until < now.mono_ms) {
             warn!("Manual failover timed out.");
@@ -217,7 +226,7 @@ impl Bus {
         self.manual = Manual::default();
     }
 
-    /// This node's role has changed: whatever was under way is over.
+    /// Cancels any manual failover or election after a role change.
     pub(super) fn forget_failovers(&mut self) {
         self.end_manual_failover();
         self.end_election();

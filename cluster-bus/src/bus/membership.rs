@@ -1,4 +1,4 @@
-//! Nodes come and go: MEET, FORGET, RESET.
+//! Cluster membership: `CLUSTER MEET`, `FORGET` and `RESET`.
 
 use super::{Bus, HANDSHAKES_MAX, Ix, NODES_MAX, Stray, flags};
 use crate::api::{Action, LinkId, Now};
@@ -9,39 +9,39 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use tracing::{info, warn};
 
-/// Why a `CLUSTER MEET` cannot be.
+/// Error returned by `CLUSTER MEET`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MeetError {
-    /// Not the text of an IP address.
+    /// The address is not a valid IP address.
     BadAddress,
-    /// Too many nodes, or handshakes at one time.
+    /// The limit on nodes or on concurrent handshakes has been reached.
     Full,
-    /// This node of the same shard is still one of a durable server.
+    /// The given node of this shard is still configured as part of a durable server.
     Server(NodeId),
 }
 
-/// Why a `CLUSTER FORGET` cannot be.
+/// Error returned by `CLUSTER FORGET`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ForgetError {
-    /// No node of that name is known, and none was forgotten lately.
+    /// The node is unknown and was not recently forgotten.
     Unknown,
-    /// It is this node.
+    /// The target is this node.
     Myself,
-    /// It is this node's primary.
+    /// The target is this node's primary.
     MyPrimary,
 }
 
 /// What the bus remembers about nodes that `CLUSTER FORGET` removed.
 #[derive(Default, Debug)]
 pub(super) struct Forgotten {
-    /// Forgotten nodes, and until when (monotonic milliseconds) they are not added again.
+    /// The blacklist: forgotten nodes, each with its expiry time in monotonic milliseconds.
     pub(super) until: BTreeMap<NodeId, u64>,
-    /// No node that was ever forgotten here had a greater config epoch.
+    /// Upper bound on the config epochs of all nodes that this node has forgotten.
     pub(super) max_epoch: u64,
-    /// One of them may have been of a shard whose log still owns slots. Or such a shard was forgotten
-    /// before this node came.
+    /// Whether a forgotten node may have belonged to a shard whose log still owns slots, including
+    /// one forgotten before this node joined.
     pub(super) has_log: bool,
-    /// Forgotten nodes that go on speaking.
+    /// Forgotten nodes that are still sending messages.
     pub(super) strays: BTreeMap<NodeId, Stray>,
 }
 
@@ -54,7 +54,8 @@ impl Forgotten {
 }
 
 impl Bus {
-    /// `CLUSTER MEET`: greets a node and asks it to take us in. A greeting under way is left to go on.
+    /// Implements `CLUSTER MEET`: starts a handshake with the given address, unless one is already
+    /// in progress.
     pub fn meet(&mut self, ip: &str, port: u16, bus_port: u16, now: Now) -> Result<(), MeetError> {
         let ip = ip
             .parse::<IpAddr>()
@@ -65,7 +66,7 @@ impl Bus {
         {
             return Err(MeetError::Server(node.id));
         }
-        // The port of the kind that the bus uses; the other one the node will tell.
+        // `port` is the TLS or plain port, matching the bus. The node reports the other one itself.
         let (port, tls_port) = self.ordered_ports(port, 0);
         if self.handshake_with(&ip, (port, tls_port), bus_port) {
             return Ok(());
@@ -75,7 +76,7 @@ impl Bus {
             .ok_or(MeetError::Full)
     }
 
-    /// What this node is part of, if its configuration makes it one of a durable server.
+    /// Sets this node's membership. Ignored unless it is configured as part of a durable server.
     pub fn set_membership(&mut self, membership: Membership) {
         if self.cfg.server {
             self.membership = membership;
@@ -86,7 +87,7 @@ impl Bus {
         self.membership
     }
 
-    /// A node of a durable server that is there.
+    /// Returns a known node that belongs to a durable server and has not failed.
     fn server_node(&self) -> Option<&Node> {
         let mut nodes = self.table.iter().map(|(_, node)| node);
         nodes.find(|node| {
@@ -95,7 +96,7 @@ impl Bus {
         })
     }
 
-    /// Whether a node may be taken in that is not known yet.
+    /// Returns whether an unknown node with this membership may be admitted.
     pub(super) fn may_meet(&self, other: Membership) -> bool {
         let known = match self.server_node().map(|node| node.membership) {
             Some(Membership::Server(shard)) => Some(shard),
@@ -109,10 +110,11 @@ impl Bus {
         !is_foreign && self.membership.admits(other, known)
     }
 
-    /// Ends a link to a node that may not be taken in. Returns why.
+    /// Rejects a node that may not be admitted, and returns the reason.
     ///
-    /// It may be free or have started in a moment. Nodes of durable servers greet each other again
-    /// as soon as the link has ended. Those of clusters would try to connect ten times a second.
+    /// A node of a durable server may soon finish starting or become free to join, and retries the
+    /// handshake when its link closes, so close the link. A cluster node's link stays open, because
+    /// it would reconnect ten times per second.
     pub(super) fn turn_away(&mut self, link: LinkId, other: Membership, now: Now) -> DropReason {
         if !other.is_cluster() {
             self.on_disconnected(link, now);
@@ -133,7 +135,7 @@ impl Bus {
         })
     }
 
-    /// Adds a node under a name made up, until it tells its own.
+    /// Adds a node in the handshake state, with a random ID until it reports its own.
     fn add_handshake(
         &mut self,
         ip: String,
@@ -170,7 +172,7 @@ impl Bus {
         Some(ix)
     }
 
-    /// A `MEET` came: its sender is to be added, or believes that we do not know it.
+    /// Handles `MEET`. The sender is either new or assumes that this node does not know it.
     pub(super) fn on_meet(
         &mut self,
         link_id: LinkId,
@@ -193,17 +195,18 @@ impl Bus {
             }
             return;
         }
-        // It may be the same greeting again.
+        // This may be a repeated `MEET` on the same link.
         let greeted = self.links.get(&link_id).and_then(|link| link.node);
         if let Some(ix) = greeted.or_else(|| self.greet_back(link_id, header, now)) {
-            // As in Valkey, its word counts: this node is to be of its cluster. Both may give the
-            // greeting up. Then this node goes to the others of whom it was told.
+            // As in Valkey, trust the sender's gossip, since this node is being added to its
+            // cluster. If both sides abandon the handshake, this node still joins through the
+            // gossiped nodes.
             self.take_gossip(ix, body, now);
         }
     }
 
-    /// Adds the sender of a `MEET`, under a name made up. `None`: nobody knows where it is, or
-    /// there is no room.
+    /// Starts a handshake with the sender of a `MEET`. Returns `None` if its address is unknown or
+    /// the table is full.
     fn greet_back(&mut self, link_id: LinkId, header: &Header<'_>, now: Now) -> Option<Ix> {
         let link = self.links.get(&link_id)?;
         let ip = match header.address.is_empty() {
@@ -234,7 +237,8 @@ impl Bus {
             .is_some_and(|until| *until > now.mono_ms)
     }
 
-    /// Whether `CLUSTER FORGET` of this node would succeed, without doing it: in a quorum shard the membership comes first.
+    /// Checks whether `CLUSTER FORGET` would succeed, without performing it. A durable shard must
+    /// change its membership first.
     pub fn can_forget(&self, node: &NodeId, now: Now) -> Result<(), ForgetError> {
         match self.table.lookup(node) {
             None if self.is_forgotten(node, now) => Ok(()),
@@ -245,7 +249,8 @@ impl Bus {
         }
     }
 
-    /// `CLUSTER FORGET`: removes a node, tells the others, and does not take it in again for a while.
+    /// Implements `CLUSTER FORGET`: removes a node, blacklists it temporarily and propagates this
+    /// to other nodes.
     pub fn forget(&mut self, node: &NodeId, now: Now) -> Result<(), ForgetError> {
         self.can_forget(node, now)?;
         if let Some(ix) = self.table.lookup(node) {
@@ -254,7 +259,7 @@ impl Bus {
         Ok(())
     }
 
-    /// Removes a node that an operator wants forgotten, and does not take it in again for so long.
+    /// Removes a forgotten node and blacklists it for `for_ms`.
     pub(super) fn banish(&mut self, ix: Ix, for_ms: u64, now: Now) {
         let node = self.table.node(ix).id;
         self.forgotten.until.insert(node, now.mono_ms + for_ms);
@@ -262,24 +267,24 @@ impl Bus {
         self.remove_node(ix, now);
     }
 
-    /// Under `durability quorum`: who is a member of a shard that this node is in, as its log says.
+    /// Under `durability quorum`: sets the members of this node's shards, according to their logs.
     ///
-    /// A shard reaches its members where the bus says that they are. So one that answers is not
-    /// forgotten on the word of others: these may not have asked the shard to remove it. Clients
-    /// are told that a member follows the leader, also before it has said so itself.
+    /// A shard looks up its members' addresses on the bus. A reachable member is therefore not
+    /// forgotten at the request of other nodes, which may not have removed it from the shard.
+    /// Clients see a member as a replica of the leader even before it advertises that role.
     pub fn set_members(&mut self, members: BTreeSet<NodeId>) {
         self.members = members;
     }
 
-    /// Under `durability quorum`: whether a node says that it is of another shard than this one.
-    /// A member says so only once its shard has let it go. What was heard last of a node that
-    /// does not answer may be old, and does not count.
+    /// Under `durability quorum`: returns whether `node` advertises a shard other than `shard`. A
+    /// member does so only after its shard has removed it. Returns `false` for an unreachable node,
+    /// whose last known state may be stale.
     pub fn is_elsewhere(&self, node: &NodeId, shard: &ShardId) -> bool {
         let Some(ix) = self.table.lookup(node) else {
             return false;
         };
         let node = self.table.node(ix);
-        // A replica may be shown in its primary's shard, whatever it says.
+        // A replica may be recorded under its primary's shard, regardless of what it advertises.
         let primary = node.replica_of.map(|primary| self.table.node(primary));
         let is_said = primary.is_none_or(|primary| primary.shard == node.shard);
         let answers = node.is_of_quorum() && node.is_normal() && self.is_linked(node);
@@ -291,7 +296,7 @@ impl Bus {
         for link in [node.conn.link, node.conn.inbound].into_iter().flatten() {
             self.close_link(link, now);
         }
-        // Slots that are open towards it stay open towards its shard.
+        // Redirect open migrations with this node to the current primary of its shard.
         let successor = self.present_primary(ix);
         for open in [&mut self.moves.migrating, &mut self.moves.importing] {
             let peers = open.values_mut().filter(|peer| **peer == ix);
@@ -299,21 +304,23 @@ impl Bus {
             open.retain(|_, peer| *peer != ix);
         }
         let node = self.table.remove(ix);
-        // They are nobody's now. What is left here of their keys may be the last copies.
+        // These slots have no owner now, so any keys left here may be the last copies.
         self.moves.vacated.subtract(&node.slots);
         let shard = node.shard;
         self.forgotten.max_epoch = self.forgotten.max_epoch.max(node.config_epoch);
-        // A node that has not been heard since our start has not said what it is.
+        // A node that has been silent since our startup may belong to a durable shard.
         let is_unknown = !node.heard && !node.has(flags::HANDSHAKE);
         self.forgotten.has_log |= node.is_of_quorum() || is_unknown;
         if !self.table.iter().any(|(_, node)| node.shard == shard) {
-            // What it owned is up to an operator now. Should it come back, it says itself what it owns.
+            // An operator now decides what happens to the shard's slots. If the shard returns, it
+            // advertises its claims again.
             self.disputes.forget(shard);
         }
         self.changed(false);
     }
 
-    /// `CLUSTER RESET`: forgets all nodes, slots and, with a new `id` (a hard reset), all epochs; a shard of its own.
+    /// Implements `CLUSTER RESET`: forgets all nodes and slots, and moves this node to the new
+    /// `shard`. A hard reset passes a new `id` and also clears all epochs.
     pub fn reset(&mut self, id: Option<NodeId>, shard: ShardId, now: Now) {
         self.moves.clear();
         let mine = self.my().slots.clone();
@@ -325,7 +332,7 @@ impl Bus {
                 self.remove_node(ix, now);
             }
         }
-        // Links that came in and were not tied to a node yet.
+        // Close inbound links that are not associated with a node yet.
         let loose: Vec<LinkId> = self.links.keys().copied().collect();
         for link in loose {
             self.close_link(link, now);

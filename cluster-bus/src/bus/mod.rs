@@ -1,14 +1,14 @@
-//! The bus as a state machine.
+//! The cluster bus as a sans-I/O state machine.
 //!
-//! # How to drive it
+//! # Driving the bus
 //!
-//! 1. Tell it what happened: [`Bus::on_accepted`], [`Bus::on_connected`], [`Bus::on_disconnected`],
-//!    [`Bus::on_packet`], every [`TICK_MS`] [`Bus::on_tick`]; or change something: [`Bus::meet`],
-//!    [`Bus::set_self`] ….
-//! 2. Then carry out [`Bus::poll_action`] until it returns `None`, in order.
+//! 1. Report an event ([`Bus::on_accepted`], [`Bus::on_connected`], [`Bus::on_disconnected`],
+//!    [`Bus::on_packet`], or [`Bus::on_tick`] every [`TICK_MS`]), or make a change ([`Bus::meet`],
+//!    [`Bus::set_self`], …).
+//! 2. Call [`Bus::poll_action`] until it returns `None`, and perform the actions in order.
 //!
-//! The bus does nothing by itself and knows no other time than the [`Now`] that comes with each call. Under one seed
-//! and the same calls it gives the same actions.
+//! The bus does no work in the background, and its only source of time is the [`Now`] passed to
+//! each call. It is deterministic: the same seed and calls produce the same actions.
 
 mod claims;
 mod debug;
@@ -42,43 +42,44 @@ pub(crate) use orphans::ReplicaHistory;
 pub use own::{EpochError, SlotError};
 pub use tick::TICK_MS;
 
-/// Nodes beyond this number are not added: ten times what gossip is known to bear.
+/// Maximum number of nodes: ten times the cluster size that gossip is known to handle.
 pub const NODES_MAX: usize = 16_384;
 
-/// Handshakes at one time. An operator starts a handful; a foe that forges `MEET`s must not fill the table.
+/// Maximum number of concurrent handshakes. An operator starts only a few, and forged `MEET`s must
+/// not fill the table.
 const HANDSHAKES_MAX: usize = 1024;
 
 #[derive(Debug)]
 struct Link {
-    /// Whose it is; `None` for an accepted one until its first message.
+    /// The peer node; `None` for an inbound link until its first message.
     node: Option<Ix>,
     inbound: bool,
     created: u64,
     created_unix: u64,
     up: bool,
-    /// The other end, as text of an address; empty if not known.
+    /// The peer's IP address, as text; empty if unknown.
     peer_ip: String,
-    /// Our end, as text of an address; empty if not known.
+    /// The local IP address, as text; empty if unknown.
     local_ip: String,
     extensions: bool,
     holdfast: bool,
-    /// The other node reads what a shard owns by epoch.
+    /// Whether the peer understands slot ownership encoded by epoch.
     reads_epochs: bool,
-    /// This node has asked on it, and said of which shard it is.
+    /// Whether a ping that includes our shard ID has been sent on this link.
     names_shard: bool,
-    /// So many questions of this node (`PING`, `MEET`) have no answer yet. Answers come in their
-    /// order.
+    /// Number of outstanding `PING` and `MEET` messages. Replies arrive in order.
     unanswered: u32,
-    /// The next so many answers do not count, since this node has asked anew.
+    /// Number of upcoming replies that do not count, because a newer ping has superseded their
+    /// pings.
     outdated: u32,
-    /// Bytes that wait to be sent, as the driver says.
+    /// Bytes waiting to be sent, as reported by the driver.
     queued: u64,
-    /// It was opened to the node's host name, since its last address does not answer.
+    /// Whether the link was opened by hostname, because the node's last address is unreachable.
     by_name: bool,
 }
 
 impl Link {
-    /// This node asks. `names_shard`: it says of which shard it is.
+    /// Records an outgoing ping. `names_shard` says whether it includes our shard ID.
     fn ask(&mut self, names_shard: bool) {
         if names_shard && !self.names_shard {
             self.names_shard = true;
@@ -87,12 +88,12 @@ impl Link {
         self.unanswered = self.unanswered.saturating_add(1);
     }
 
-    /// Only answers to later questions count from now on.
+    /// Marks all outstanding pings as superseded, so that only replies to later ones count.
     fn outdate(&mut self) {
         self.outdated = self.unanswered;
     }
 
-    /// An answer has come. Returns whether it counts.
+    /// Records a reply. Returns `false` if its ping was superseded.
     fn take_answer(&mut self) -> bool {
         let counts = self.outdated == 0;
         self.outdated = self.outdated.saturating_sub(1);
@@ -101,16 +102,16 @@ impl Link {
     }
 }
 
-/// A forgotten node that goes on speaking.
+/// A forgotten node that is still sending messages.
 #[derive(Debug)]
 struct Stray {
-    /// Over which link it did so last.
+    /// The link on which its last message arrived.
     link: LinkId,
     heard_at: u64,
     node: OtherNode,
 }
 
-/// What is to be done once, before the next actions are handed out.
+/// Deferred work, performed once before the next actions are returned.
 #[derive(Default, Debug)]
 struct Todo {
     save: bool,
@@ -118,13 +119,13 @@ struct Todo {
     state: bool,
     broadcast: bool,
     view: bool,
-    /// The view has changed in what no client waits for: see [`Bus::note`].
+    /// The view has a non-urgent change: see [`Bus::note`].
     news: bool,
-    /// `nodes.conf` lacks such changes.
+    /// `nodes.conf` is missing a non-urgent change.
     unsaved: bool,
-    /// Under `durability async`: a replica may be able to go on with a failover.
+    /// Under `durability async`: a failover may be able to make progress.
     failover: bool,
-    /// Writes that waited for a manual failover go on.
+    /// Writes paused for a manual failover should resume.
     resume: bool,
 }
 
@@ -135,11 +136,11 @@ pub enum DownReason {
     NotCovered,
     /// The owner of a slot has failed, and `cluster-require-full-coverage` is on.
     OwnerFailed,
-    /// This node can reach a minority of the primaries only.
+    /// This node can reach only a minority of the primaries.
     Minority,
 }
 
-/// The bus. See the [module's documentation](self) for how to drive it.
+/// The cluster bus state machine. See the [module documentation](self) for how to drive it.
 #[derive(Debug)]
 pub struct Bus {
     cfg: BusConfig,
@@ -158,15 +159,16 @@ pub struct Bus {
     moves: own::SlotMoves,
     log: own::LogState,
     disputes: disputes::Disputes,
-    /// Since its first start or the last reset: nobody disputes what it is given, whatever its epochs are.
+    /// Whether this node has completed no handshake since its first start or last reset. If so, its
+    /// slots are undisputed regardless of its epochs.
     has_met_nobody: bool,
     lineage: rivals::Lineage,
     ticks: tick::Ticks,
-    /// Under `durability async`: whose data this node copies.
+    /// Under `durability async`: this node's replication source.
     source: following::Source,
     election: election::Election,
     manual: manual::Manual,
-    /// How many pauses of writes were asked for.
+    /// Number of write pauses requested so far; also the ID of the latest one.
     pauses: u64,
     hindrances: debug::Hindrances,
     todo: Todo,
@@ -176,7 +178,8 @@ pub struct Bus {
 }
 
 impl Bus {
-    /// A node that has never been in a cluster. `seed` need not be secret, only different from other nodes'.
+    /// Creates the bus of a node that has never been in a cluster. `seed` need not be secret, but
+    /// must differ between nodes.
     pub fn new(cfg: BusConfig, id: NodeId, shard: ShardId, seed: u64, now: Now) -> Bus {
         let mut table = Table::new();
         let me = table.insert(Node::new(
@@ -191,7 +194,7 @@ impl Bus {
         bus
     }
 
-    /// A node that comes back with its `nodes.conf`.
+    /// Restores the bus of a restarted node from its `nodes.conf`.
     pub fn restore(cfg: BusConfig, conf: &NodesConf, seed: u64, now: Now) -> Bus {
         let (table, me) = conf.to_table(now);
         let mut bus = Bus::with_table(cfg, table, me, seed, now);
@@ -204,15 +207,17 @@ impl Bus {
         bus.forgotten.has_log = !bus.has_met_nobody;
         for ix in bus.table.places() {
             let node = bus.table.node_mut(ix);
-            // A suspicion of this node's own, from before: it may have been the one that was cut off.
+            // Discard suspicions from before the restart: this node may have been the partitioned
+            // one.
             node.set(flags::PFAIL, false);
-            // Its first slots are no news.
+            // Slots loaded from the file do not count as newly gained.
             node.history.had_slots = node.slot_count > 0;
         }
-        // Earlier builds wrote that when its shard had removed it. Nobody would ever clear it.
+        // Earlier releases set `FAIL` on a node that was removed from its shard. Nothing else would
+        // clear it.
         bus.table.node_mut(bus.me).set(flags::FAIL, false);
-        // The file had a replica in another shard than its primary. Whoever reads it is to find
-        // what we say.
+        // If the file listed a replica in a different shard than its primary, rewrite it to match
+        // the repaired table.
         let is_repaired = conf.nodes.iter().any(|node| {
             let known = node.id.and_then(|id| bus.table.lookup(&id));
             let shard = known.map(|ix| bus.table.node(ix).shard);
@@ -232,8 +237,8 @@ impl Bus {
             }
         }
         if !bus.cfg.quorum {
-            // The last life may have ended before their keys were gone. Or the data file is older
-            // than that.
+            // The previous process may have exited before deleting these slots' keys, or the data
+            // file may predate the deletion.
             bus.moves.vacated.clone_from(&conf.vacated);
         }
         bus
@@ -301,7 +306,8 @@ impl Bus {
         me.addr.port = cfg.port;
         me.addr.tls_port = cfg.tls_port;
         me.addr.bus_port = cfg.bus_port;
-        // One that is taken back is not told any more. Others say where they reach this node.
+        // Clear the address if `cluster-announce-ip` was unset. It is then learned from incoming
+        // connections.
         if !cfg.announce_ip.is_empty() || !self.cfg.announce_ip.is_empty() {
             me.addr.ip.clone_from(&cfg.announce_ip);
         }
@@ -324,14 +330,14 @@ impl Bus {
         self.todo.state = true;
     }
 
-    /// The next thing to do; `None` when all is done. Call it after every event until then.
+    /// Returns the next action to perform. After every event, call this until it returns `None`.
     pub fn poll_action(&mut self, now: Now) -> Option<Action> {
         self.settle(now);
         let action = self.actions.pop_front()?;
         Some(action)
     }
 
-    /// Turns what has been noted into actions. What must be on disk first goes in front of what is waiting.
+    /// Turns deferred work into actions. A synchronous save is queued ahead of all pending actions.
     fn settle(&mut self, now: Now) {
         let is_met = |(ix, node): (Ix, &Node)| ix != self.me && !node.has(flags::HANDSHAKE);
         self.has_met_nobody = self.has_met_nobody && !self.table.iter().any(is_met);
@@ -361,13 +367,15 @@ impl Bus {
             self.view_version += 1;
             self.actions.push_back(Action::ViewChanged);
         }
-        // Behind the news of this node's role: what waited must not be executed by a replica.
+        // Resume only after the role change is published, so that a replica never executes the
+        // paused writes.
         if std::mem::take(&mut self.todo.resume) {
             self.actions.push_back(Action::ResumeWrites);
         }
     }
 
-    /// Notes that `nodes.conf` has changed: written at the next tick, or with `sync` before anything else leaves.
+    /// Marks `nodes.conf` as dirty. It is written on the next tick or, with `sync`, before any
+    /// other action.
     fn save(&mut self, sync: bool) {
         if let Some(leader) = self.my_leader() {
             self.moves.vacated.subtract(&self.table.node(leader).slots);
@@ -377,29 +385,29 @@ impl Bus {
         self.todo.view = true;
     }
 
-    /// Notes a change that clients need not hear of at once: of a node without slots, of names. While
-    /// a large cluster forms there are many. They are shown with the next tick, or when
-    /// [`Bus::show_news`] asks for them, and are written once a second at most.
+    /// Records a non-urgent change, such as a name or a node without slots. These are frequent
+    /// while a large cluster forms, so they are published on the next tick or by
+    /// [`Bus::show_news`], and saved at most once per second.
     fn note(&mut self) {
         self.todo.news = true;
         self.todo.unsaved = true;
     }
 
-    /// Whoever asks next is to know all that this node has heard. Returns whether there is anything
-    /// that was not shown yet.
+    /// Publishes pending non-urgent changes, so that the next view is complete. Returns whether
+    /// there were any.
     pub fn show_news(&mut self) -> bool {
         let is_news = std::mem::take(&mut self.todo.news);
         self.todo.view |= is_news;
         is_news
     }
 
-    /// Notes a change of nodes or slots that the state of the cluster may depend on.
+    /// Records a change to nodes or slots that may affect the cluster state.
     fn changed(&mut self, sync: bool) {
         self.save(sync);
         self.todo.state = true;
     }
 
-    /// `nodes.conf` could not be written: has it written with the next tick.
+    /// Schedules another write of `nodes.conf` on the next tick, after a failed one.
     pub fn save_again(&mut self) {
         self.todo.save = true;
     }
@@ -408,13 +416,14 @@ impl Bus {
         crate::conf::text(self, now)
     }
 
-    /// The whole of `nodes.conf` as it is now: to be written and synced by the caller. That may
-    /// fail, so what is to be saved in any case comes as an [`Action::Persist`] all the same.
+    /// Returns the current contents of `nodes.conf` for the caller to write and sync. That write
+    /// may fail, so pending saves are still emitted as [`Action::Persist`].
     pub fn nodes_conf(&self, now: Now) -> String {
         self.conf_text(now)
     }
 
-    /// A connection was accepted. Both addresses are text without a port, empty if not known.
+    /// Registers an accepted connection. Both addresses are IPs without a port, or empty if
+    /// unknown.
     pub fn on_accepted(&mut self, peer_ip: &str, local_ip: &str, now: Now) -> LinkId {
         let id = self.new_link(None, now);
         if let Some(link) = self.links.get_mut(&id) {
@@ -450,7 +459,8 @@ impl Bus {
         id
     }
 
-    /// A connection that [`Action::Connect`] asked for stands. Both addresses are text without a port.
+    /// Reports that a connection requested by [`Action::Connect`] is established. Both addresses
+    /// are IPs without a port.
     pub fn on_connected(&mut self, id: LinkId, peer_ip: &str, local_ip: &str, now: Now) {
         let Some(link) = self.links.get_mut(&id) else {
             return;
@@ -459,7 +469,7 @@ impl Bus {
         link.peer_ip = peer_ip.into();
         link.local_ip = local_ip.into();
         let Some(ix) = link.node else { return };
-        // A ping at once, so that the time in which no link stood is not counted as silence.
+        // Ping immediately, so that the time without a link does not count against the node.
         let meet = self.table.node(ix).has(flags::MEET);
         let kind = if meet {
             crate::wire::MessageType::Meet
@@ -469,46 +479,48 @@ impl Bus {
         self.send_ping(id, kind, now);
     }
 
-    /// A connection ended, or could not be opened.
+    /// Reports that a connection was closed or could not be opened.
     pub fn on_disconnected(&mut self, id: LinkId, now: Now) {
         let Some(link) = self.links.get(&id) else {
             return;
         };
-        // A connection that was refused counts as a ping without an answer: silence must be noticed.
+        // Treat a refused connection as an unanswered ping, so that failure detection starts.
         if let (false, Some(ix)) = (link.inbound, link.node) {
             let (up, by_name) = (link.up, link.by_name);
             let node = self.table.node_mut(ix);
             node.liveness.await_answer(now);
-            // Address and name are tried in turns.
+            // Alternate between the IP address and the hostname.
             node.conn.try_name = !up && !by_name;
             node.asked = true;
             if self.cfg.server && self.table.node(ix).has(flags::HANDSHAKE) {
-                // It is greeted anew in a moment, if it is wanted still.
+                // A new handshake starts shortly if the node is still needed.
                 return self.remove_node(ix, now);
             }
         }
         self.drop_link(id, now);
     }
 
-    /// Whether the other end of a link is a node that this one knows by its name.
+    /// Returns whether the link's peer is a known node that has completed its handshake.
     pub fn is_of_known_node(&self, id: LinkId) -> bool {
         let node = self.links.get(&id).and_then(|link| link.node);
         node.is_some_and(|ix| !self.table.node(ix).has(flags::HANDSHAKE))
     }
 
-    /// How many bytes wait to be sent on a link, for `CLUSTER LINKS` and `cluster-link-sendbuf-limit`.
+    /// Reports the size of a link's send queue, for `CLUSTER LINKS` and
+    /// `cluster-link-sendbuf-limit`.
     pub fn on_send_queue(&mut self, id: LinkId, bytes: u64) {
         if let Some(link) = self.links.get_mut(&id) {
             link.queued = bytes;
         }
     }
 
-    /// Counts bytes that were not even a message: the driver closes such a connection.
+    /// Counts dropped input. The driver calls this for bytes that cannot be framed, and closes the
+    /// connection.
     pub fn count_dropped(&mut self, reason: DropReason) {
         self.stats.dropped[reason.index()] += 1;
     }
 
-    /// Forgets a link without closing it.
+    /// Removes a link without closing its connection.
     fn drop_link(&mut self, id: LinkId, now: Now) {
         let Some(link) = self.links.remove(&id) else {
             return;
@@ -524,7 +536,7 @@ impl Bus {
         }
     }
 
-    /// Forgets a link and has it closed.
+    /// Removes a link and asks the driver to close its connection.
     fn close_link(&mut self, id: LinkId, now: Now) {
         if self.links.contains_key(&id) {
             self.drop_link(id, now);
@@ -536,7 +548,7 @@ impl Bus {
         &self.stats
     }
 
-    /// Begins to count anew.
+    /// Resets all counters.
     pub fn reset_stats(&mut self) {
         self.stats = Stats::default();
     }
@@ -545,18 +557,18 @@ impl Bus {
         &self.cfg
     }
 
-    /// Sets this node's replication offset, in bytes, as headers carry it.
+    /// Sets the replication offset, in bytes, that this node advertises in message headers.
     pub fn set_offset(&mut self, offset: u64) {
         let me = self.table.node_mut(self.me);
-        // Whether it is zero decides whether a replica is shown to clients.
+        // A replica is shown to clients only if its offset is nonzero.
         let is_news = (me.offset == 0) != (offset == 0);
         me.offset = offset;
         self.todo.view |= is_news;
-        // With the next ping some nodes would hear of it after half a node time-out.
+        // Broadcast now: regular pings could take half a node timeout to reach all nodes.
         self.todo.broadcast |= is_news && self.cfg.quorum;
     }
 
-    /// The greatest config epoch that is known.
+    /// Returns the greatest known epoch.
     fn max_epoch(&self) -> u64 {
         self.table
             .iter()
@@ -570,7 +582,8 @@ impl Bus {
         self.table.node(self.me)
     }
 
-    /// What the log calls a node beside its id: the name that an operator has given it, or its address.
+    /// Returns a node's name for log messages: its `cluster-announce-human-nodename`, or else its
+    /// address.
     fn human_name(&self, ix: Ix) -> String {
         let node = self.table.node(ix);
         if !node.announced.human_nodename.is_empty() {
@@ -583,7 +596,7 @@ impl Bus {
         }
     }
 
-    /// A node in the log: its id, and its name for people.
+    /// Formats a node's ID and human-readable name for log messages.
     fn titled(&self, ix: Ix) -> String {
         format!("{} ({})", self.table.node(ix).id, self.human_name(ix))
     }
@@ -628,7 +641,7 @@ impl Bus {
         (self.current_epoch, self.last_vote_epoch)
     }
 
-    /// Whether a link of ours to the node stands.
+    /// Returns whether our outbound link to `node` is established.
     pub(crate) fn is_linked(&self, node: &Node) -> bool {
         node.conn
             .link

@@ -1,35 +1,37 @@
-//! Under `durability async`: replicas move to primaries that have lost all of theirs.
+//! Replica migration under `durability async`: spare replicas move to orphaned primaries, which
+//! have no working replica.
 
 use super::{Bus, Ix, flags};
 use crate::api::Now;
 use std::collections::BTreeMap;
 use tracing::info;
 
-/// A primary has to be without replicas for so long: after a failover its own need a moment to say that they follow it.
+/// How long a primary must be orphaned before a replica migrates. After a failover, its own
+/// replicas need time to announce that they follow it.
 const MOVE_DELAY_MS: u64 = 5000;
-/// A shard gives a replica away only if it has so many that have not failed.
+/// Minimum number of working replicas that a shard needs in order to give one away.
 const SPARE_MIN: usize = 2;
 
-/// Of each primary that has replicas, how many of them have not failed.
+/// The number of working (not failed) replicas of each primary that has replicas.
 type Working = BTreeMap<Ix, usize>;
 
 /// What replica migration remembers about a primary between ticks.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct ReplicaHistory {
-    /// Under `durability async`: it had replicas, and slots, at the last tick.
+    /// Under `durability async`: whether the node had replicas on the last tick.
     had_replicas: bool,
-    /// See `had_replicas`.
+    /// Under `durability async`: whether the node had slots on the last tick.
     pub had_slots: bool,
-    /// Since when it has been a primary whose replicas have all failed or gone.
+    /// Since when the node has been a primary without a working replica.
     orphaned_since: Option<u64>,
 }
 
 impl Bus {
-    /// What is due with each tick.
+    /// Drives failovers and replica migration. Called on every tick.
     pub(super) fn tend_replicas(&mut self, now: Now) {
         self.tend_manual_failover(now);
         let mut working = Working::new();
-        // Those of quorum shards stay where they are.
+        // Replicas in durable shards never migrate.
         let moves = |node: &crate::node::Node| node.is_replica() && !node.is_of_quorum();
         for (_, node) in self.table.iter().filter(|(_, node)| moves(node)) {
             if let Some(primary) = node.replica_of {
@@ -43,7 +45,8 @@ impl Bus {
         }
     }
 
-    /// Marks the primaries that are supposed to have replicas, and notes since when they have had none that works.
+    /// Flags the primaries that should have replicas, and records since when each has had no
+    /// working one.
     fn note_orphans(&mut self, working: &Working, now: Now) {
         for ix in self.table.places() {
             let node = self.table.node_mut(ix);
@@ -51,14 +54,14 @@ impl Bus {
             if has_replicas {
                 node.set(flags::MIGRATE_TO, true);
             } else if node.history.had_replicas {
-                // The last one was taken away. It has not failed.
+                // The last replica was removed deliberately; it did not fail.
                 node.set(flags::MIGRATE_TO, false);
             } else if has_slots
                 && !node.history.had_slots
                 && !working.is_empty()
                 && node.is_primary()
             {
-                // A new shard, where others have replicas.
+                // A new shard in a cluster whose other shards have replicas.
                 node.set(flags::MIGRATE_TO, true);
             }
             (node.history.had_replicas, node.history.had_slots) = (has_replicas, has_slots);
@@ -72,7 +75,8 @@ impl Bus {
         }
     }
 
-    /// Moves to an orphan, if our shard has replicas to spare and we are the one of them to go.
+    /// Migrates to an orphaned primary if our shard has spare replicas and this node is the chosen
+    /// candidate.
     fn consider_moving(&mut self, working: &Working, now: Now) {
         let Some(primary) = self.my().replica_of else {
             return;
@@ -108,7 +112,7 @@ impl Bus {
         if stay.count() <= self.cfg.migration_barrier {
             return;
         }
-        // Of all that could go, the one with the smallest name does.
+        // The candidate with the smallest node ID migrates.
         let could_go = |node: &crate::node::Node| {
             node.is_replica()
                 && !node.is_of_quorum()

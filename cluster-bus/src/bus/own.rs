@@ -1,4 +1,5 @@
-//! This node's own slots, role and epoch: by command under `durability async`, by the shard's log under `quorum`.
+//! Changes to this node's own slots, role and epoch. They come from commands under
+//! `durability async`, and from the shard's log under `durability quorum`.
 
 use super::{Bus, Ix, flags};
 use crate::api::{Action, Now, ShardTruth};
@@ -9,21 +10,21 @@ use holdfast_ids::{NodeId, SETTLED, SLOTS, ShardId, ShardRole, SlotSet};
 use std::collections::BTreeMap;
 use tracing::info;
 
-/// Why `CLUSTER ADDSLOTS` cannot be.
+/// Error returned by `CLUSTER ADDSLOTS`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SlotError {
-    /// The slot has an owner.
+    /// The slot already has an owner.
     Busy(u16),
-    /// A replica is about to take this node's place, and may not hear of the slots in time.
+    /// A replica is about to replace this node and may not learn of the slots in time.
     Replaced,
 }
 
-/// Why `CLUSTER SET-CONFIG-EPOCH` cannot be.
+/// Error returned by `CLUSTER SET-CONFIG-EPOCH`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum EpochError {
-    /// The node knows others.
+    /// This node already knows other nodes.
     NotAlone,
-    /// The node has an epoch.
+    /// This node already has a config epoch.
     NotZero,
 }
 
@@ -32,24 +33,26 @@ pub enum EpochError {
 pub(super) struct SlotMoves {
     pub(super) migrating: BTreeMap<u16, Ix>,
     pub(super) importing: BTreeMap<u16, Ix>,
-    /// Under `durability quorum`: the slots that are open by the shard's log. The other nodes may
-    /// have been forgotten here.
+    /// Under `durability quorum`: the slots that are migrating or importing according to the
+    /// shard's log. Their peers may have been forgotten here.
     pub(super) open_in_log: OpenSlots,
-    /// Slots that their owner no longer claims: not to be spread as its own.
+    /// Slots that their owner no longer claims. They are not advertised as belonging to it.
     pub(super) not_claimed: SlotSet,
-    /// Under `durability async`: slots that this node's shard has lost, and to which no key can have
-    /// come since. What is left here of their keys goes by [`Bus::drop_lost_keys`].
+    /// Under `durability async`: slots that this shard has lost and that cannot have received keys
+    /// since. [`Bus::drop_lost_keys`] deletes their remaining keys.
     pub(super) vacated: SlotSet,
-    /// Of these, those whose keys the executor was told to delete since this node leads.
+    /// The subset of `vacated` whose key deletion has been requested since this node became
+    /// primary.
     pub(super) dropped: SlotSet,
-    /// Under `durability async`: slots of ours that a shard may claim, whatever its epoch is.
+    /// Under `durability async`: our slots that the given shard may claim regardless of its epoch.
     pub(super) granted: BTreeMap<u16, ShardId>,
-    /// Under `durability async`: slots that an operator has added here, and that others may have.
+    /// Under `durability async`: slots added by an operator that may turn out to have another
+    /// owner.
     added: SlotSet,
-    /// When the last of them were.
+    /// When slots were last inserted into `added`.
     added_at: u64,
-    /// Slots that such a grant brought us, or that came by hand, until the shard that gave them
-    /// says that it has them no more.
+    /// Slots gained by a grant or a manual migration, with their source shard, until that shard
+    /// stops claiming them.
     pub(super) gained: BTreeMap<u16, ShardId>,
 }
 
@@ -71,20 +74,20 @@ impl SlotMoves {
 /// Under `durability quorum`: the state that the shard's log last reported.
 #[derive(Default, Debug)]
 pub(super) struct LogState {
-    /// Under `durability quorum`: what the shard's log says, without `outranked`.
+    /// Under `durability quorum`: the state in the shard's log, excluding the `outranked` slots.
     pub(super) truth: Option<ShardTruth>,
-    /// Slots that the shard's log owns, and to which another shard has a newer claim.
+    /// Slots that the shard's log owns but to which another shard has a newer claim.
     pub(super) outranked: SlotSet,
-    /// What our shard's log owns, as other nodes are told: see [`crate::wire::encode_owned`].
+    /// The slots that the shard's log owns, in wire format: see [`crate::wire::encode_owned`].
     pub(super) owned: Vec<u8>,
-    /// How many of its slots have been settled in a cluster.
+    /// Number of the shard's slots whose epoch is at least `SETTLED`.
     pub(super) settled: usize,
-    /// A leader that the log names and the table does not know yet.
+    /// A leader named by the log that is not in the node table yet.
     pub(super) leader_wanted: Option<NodeId>,
 }
 
 impl Bus {
-    /// Under `durability quorum`: leads its shard, by the log.
+    /// Under `durability quorum`: returns whether this node leads its shard according to the log.
     pub(super) fn leads(&self) -> bool {
         self.log
             .truth
@@ -92,12 +95,14 @@ impl Bus {
             .is_some_and(|truth| truth.role == ShardRole::Primary)
     }
 
-    /// Under `durability quorum`: what the shard's log says about this node, whenever that has changed.
+    /// Under `durability quorum`: updates this node's state from the shard's log. Call this on
+    /// every change.
     ///
-    /// A new leader, and one that has gained slots, takes a config epoch above all that are known and tells everybody at
-    /// once. Slots that `truth` no longer holds lose their owner, unless [`Bus::hand_over`] named the new one before.
-    /// While no leader is known, or only a witness that will hand its leadership over, this node goes on saying on the bus
-    /// what it said before: a witness is nobody's primary there.
+    /// A new leader, or one that has gained slots, takes a config epoch above all known ones and
+    /// broadcasts it. Slots that are no longer in `truth` become unassigned, unless
+    /// [`Bus::hand_over`] has already named their new owner. While there is no known leader, or the
+    /// leader is a witness that will transfer leadership, this node keeps advertising its previous
+    /// state: a witness never has replicas on the bus.
     pub fn set_self(&mut self, mut truth: ShardTruth, now: Now) {
         self.log.outranked = truth.outranked(&truth.slots, self.disputes.claims());
         truth.slots.subtract(&self.log.outranked);
@@ -125,8 +130,8 @@ impl Bus {
             self.enter_shard(truth.shard);
         }
         if truth.leaves_more_than(self.log.truth.as_ref()) {
-            // What was handed off and is taken again needs a greater epoch than it had. This node
-            // may hear of the hand-off between two terms in which it leads.
+            // A slot that is handed off and later taken back needs a greater epoch than before.
+            // This node may learn of the handoff between two terms as leader.
             self.disputes.drawn = None;
         }
         match truth.role {
@@ -134,7 +139,7 @@ impl Bus {
                 self.log.leader_wanted = None;
                 let mut slots = truth.slots.clone();
                 for slot in truth.leaving.iter().flat_map(|(leaving, _)| leaving.iter()) {
-                    // Still answered for by this shard, unless its new owner has claimed it already.
+                    // Keep advertising the slot until its new owner claims it.
                     let ours = |owner| owner == me || self.table.node(owner).shard == truth.shard;
                     if self.table.owner(slot).is_none_or(ours) {
                         slots.insert(slot);
@@ -142,7 +147,8 @@ impl Bus {
                 }
                 self.log.truth = Some(truth);
                 let has_lost = self.lead(&slots, led);
-                // Whoever has them now may have said so before this node believed it.
+                // The new owner of the lost slots may have claimed them before this node could
+                // accept the claim, so ask again.
                 if !self.ask_for_claims(now) && has_lost && !led {
                     self.ping_all(now);
                 }
@@ -156,7 +162,7 @@ impl Bus {
             }
             ShardRole::Witness => self.log.truth = Some(truth),
             ShardRole::Removed => {
-                // What it says of slots and leaders is as old as its data.
+                // A removed node's view of slots and leaders is as stale as its data.
                 for slot in self.my().slots.clone().iter() {
                     self.table.unassign(slot);
                 }
@@ -166,25 +172,27 @@ impl Bus {
         }
     }
 
-    /// Under `durability quorum`: which shard's log this node has. Others are to hear no other one,
-    /// though the log has yet to say more.
+    /// Under `durability quorum`: sets the shard whose log this node holds, so that no other shard
+    /// ID is advertised before the rest of the log's state is known.
     pub fn enter_shard(&mut self, shard: ShardId) {
         if self.my().shard != shard {
             self.table.node_mut(self.me).shard = shard;
-            // Others may remember the old shard's claim to a slot that this one is given next. Of
-            // two under one epoch the names of the shards decide.
+            // Other nodes may remember the old shard's claim to a slot that the new shard is given
+            // next. Do not reuse the epoch, or the shard IDs would break the tie.
             self.disputes.drawn = None;
             self.save(true);
         }
     }
 
-    /// Under `durability quorum`: another node leads the shard, or nobody. For when the log's word on the
-    /// slots has to wait: until then this node does not defend them any more.
+    /// Under `durability quorum`: records that another node, or no node, leads the shard. Used when
+    /// the log's slot state is not available yet, so that this node stops defending its slots in
+    /// the meantime.
     pub fn step_down(&mut self, leader: Option<NodeId>, now: Now) {
         let Some(mut truth) = self.log.truth.clone() else {
             return;
         };
-        // An old leader mostly hears first that it leads no longer, and then who does.
+        // Also update a replica: a deposed leader usually learns that it lost leadership before it
+        // learns the new leader.
         if matches!(truth.role, ShardRole::Primary | ShardRole::Replica) {
             (truth.role, truth.primary) = (ShardRole::Replica, leader);
             truth.slots.extend(&self.log.outranked);
@@ -192,15 +200,16 @@ impl Bus {
         }
     }
 
-    /// Under `durability quorum`: whether another node leads this shard, and has said so itself. It
-    /// tells all nodes at once.
+    /// Under `durability quorum`: returns whether another node leads this shard and has announced
+    /// it. That announcement is broadcast to all nodes.
     pub fn has_heard_leader(&self) -> bool {
         let leader = self.my_leader().filter(|leader| *leader != self.me);
         leader.is_some_and(|leader| self.table.node(leader).heard_epoch != 0)
     }
 
-    /// Under `durability quorum`: whether this node leads and a quorum follows it, by its lease now. Others are told with
-    /// each ping: whoever has taken this node for failed is wrong then.
+    /// Under `durability quorum`: sets whether this node currently leads with a quorum, according
+    /// to its lease. Every ping carries this flag, and it overrides failure reports about this
+    /// node.
     pub fn set_followed(&mut self, followed: bool, now: Now) {
         let Some(info) = &mut self.table.node_mut(self.me).holdfast else {
             return;
@@ -211,18 +220,20 @@ impl Bus {
         info.followed = followed;
         self.health.unfollowed_since = (!followed).then_some(now.mono_ms);
         if followed {
-            // Who was told of the silence need not wait for the next ping.
+            // If the loss of quorum was broadcast, broadcast the recovery too.
             self.todo.broadcast |= std::mem::take(&mut self.health.told_unfollowed);
         }
     }
 
-    /// Whether slots are left without an owner by it.
+    /// Makes this node the primary of `slots`. Returns whether any of the shard's previous slots
+    /// became unassigned.
     fn lead(&mut self, slots: &SlotSet, led: bool) -> bool {
         let me = self.me;
         self.set_primary_role(me);
         self.table.node_mut(me).set(flags::MY_PRIMARY_FAIL, false);
-        // Of this shard's slots the log decides, also of those that another of its nodes had when it was heard last.
-        // A node without a log may have followed this shard, and taken its slots since.
+        // The log decides ownership of this shard's slots, including those last seen assigned to
+        // another member. Exclude nodes without a log, which may have replicated this shard and
+        // then taken over its slots.
         let shard = self.my().shard;
         let is_member = |node: &Node| node.shard == shard && !self.has_no_log(&node.id);
         let ours = |owner| owner == me || is_member(self.table.node(owner));
@@ -243,8 +254,8 @@ impl Bus {
         if gained.is_empty() && gone.is_empty() && led {
             return false;
         }
-        // A fresh node's first slots need no epoch of their own: collisions of new clusters sort themselves out, and tools
-        // give epochs by SET-CONFIG-EPOCH, which wants them to be zero until then.
+        // A fresh node's first slots need no new epoch: collisions in a new cluster resolve
+        // themselves, and `SET-CONFIG-EPOCH`, which tools use, requires the epoch to be zero.
         if (!gained.is_empty() || !led) && !self.is_fresh() {
             let before = self.max_epoch();
             self.current_epoch = before.saturating_add(1);
@@ -261,15 +272,17 @@ impl Bus {
                 self.current_epoch
             );
         }
-        // The log says so after a restart as well: the others need not wait for the disk.
+        // No sync is needed before the broadcast, because the log restores this state after a
+        // restart.
         self.changed(false);
         self.todo.broadcast = true;
-        // Its followers' answers may wait to be looked at. The others are told once they are.
+        // The followers' acknowledgements may not have been processed yet. Broadcast again once the
+        // quorum is confirmed.
         self.health.told_unfollowed |= !self.my().is_followed();
         !gone.is_empty()
     }
 
-    /// Becomes the replica of the leader that the log names, as soon as the table knows that node.
+    /// Becomes a replica of the leader named by the log, once that node is in the table.
     pub(super) fn follow_wanted_leader(&mut self, _now: Now) {
         let Some(leader) = self
             .log
@@ -286,7 +299,8 @@ impl Bus {
         if self.my().is_replica() && self.my().replica_of == Some(leader) {
             return;
         }
-        // Slots of this shard's go with its leadership; their old owner may be dead, and the leader's own word is on its way.
+        // The shard's slots move with its leadership. Their old owner may be dead, and the new
+        // leader's announcement is still in flight.
         let mut moving = self.my().slots.clone();
         if let Some(truth) = &self.log.truth {
             moving.extend(&truth.slots);
@@ -301,7 +315,8 @@ impl Bus {
                 self.table.assign(slot, leader);
             }
         }
-        // A node cannot follow a replica: the leader is a primary now, whatever the bus has heard of it so far.
+        // A node cannot follow a replica, so mark the leader as a primary even if it has not
+        // announced that yet.
         self.set_primary_role(leader);
         let node = self.table.node_mut(me);
         node.replica_of = Some(leader);
@@ -314,21 +329,21 @@ impl Bus {
             self.table.node_mut(leader).shard = shard;
         }
         info!("Following node {}", self.table.node(leader).id);
-        // As for a leader.
+        // As in `lead`, no sync is needed.
         self.changed(false);
         self.todo.broadcast = true;
     }
 
-    /// Records that slots now belong to another shard's primary, before [`Bus::set_self`] drops them: clients are
-    /// then sent there at once. A node that the table does not know leaves them without an owner.
+    /// Assigns slots to another shard's primary before [`Bus::set_self`] drops them, so that
+    /// clients are redirected immediately. If `to` is unknown, the slots become unassigned.
     pub fn hand_over(&mut self, slots: &SlotSet, to: &NodeId) {
-        // What was handed off and is taken again needs a greater epoch than it had.
+        // A slot that is handed off and later taken back needs a greater epoch than before.
         self.disputes.drawn = None;
         let target = self.table.lookup(to).filter(|ix| *ix != self.me);
         let shard = self.my().shard;
         for slot in slots.iter() {
             self.moves.migrating.remove(&slot);
-            // A node that starts reads old decisions again. The slots may have moved on since.
+            // Old handoffs are replayed at startup, and the slot may have moved again since.
             let elsewhere = |ix| self.table.node(ix).shard != shard;
             if self.table.owner(slot).is_some_and(elsewhere) {
                 continue;
@@ -346,7 +361,8 @@ impl Bus {
         self.todo.broadcast = true;
     }
 
-    /// Whether a slot has no owner. One that our shard has handed to another one of which no node is left has none.
+    /// Returns whether `slot` has no owner. This includes a slot handed off to a shard that has no
+    /// known nodes left.
     pub fn is_unassigned(&self, slot: u16) -> bool {
         let is_lost = || {
             let to = self
@@ -360,22 +376,23 @@ impl Bus {
         self.table.owner(slot).is_none() || is_lost()
     }
 
-    /// Whether a log decides about a node's slots. None does if it is a Valkey, or under
-    /// `durability async`. `None` is returned while nobody knows: the node has not been heard since
-    /// this one's start.
+    /// Returns whether a log decides the slots of `node`: `false` for a Valkey node or under
+    /// `durability async`. Returns `None` if the node has not reported its mode since this node
+    /// started.
     pub fn has_log(&self, node: &NodeId) -> Option<bool> {
         let node = self.table.node(self.table.lookup(node)?);
-        // One of ours says what it is once it knows that this node understands it.
+        // A Holdfast node reports its mode only once it knows that this node understands the
+        // extension.
         let is_known = node.holdfast.is_some() || !node.is_holdfast;
         (node.heard && is_known).then(|| node.is_of_quorum())
     }
 
-    /// Whether it is known that no log decides about a node's slots.
+    /// Returns whether `node` is known to have no log.
     pub fn has_no_log(&self, node: &NodeId) -> bool {
         self.has_log(node) == Some(false)
     }
 
-    /// Whether all these slots have no owner.
+    /// Checks that none of `slots` has an owner.
     pub fn check_unassigned(&self, slots: &SlotSet) -> Result<(), SlotError> {
         match slots.iter().find(|slot| !self.is_unassigned(*slot)) {
             Some(slot) => Err(SlotError::Busy(slot)),
@@ -383,17 +400,19 @@ impl Bus {
         }
     }
 
-    /// Under `durability async`: takes slots that have no owner.
+    /// Under `durability async`: takes unassigned slots.
     ///
-    /// They may have been those of a lost node. Whoever was away when that was forgotten still tells
-    /// of its claim, and this node would delete their keys for a greater epoch. So it takes one above
-    /// those of all forgotten nodes. So does a node that has come since: it has none, which is 0. A
-    /// node that has met nobody leaves its epoch to tools.
+    /// The slots may have belonged to a lost node. Nodes that were down when it was forgotten still
+    /// spread its claim, and a greater epoch there would make this node delete the keys. This node
+    /// therefore takes a config epoch above those of all forgotten nodes. A node that joined later
+    /// also takes one, since its epoch is 0. A node that has never met another leaves its epoch to
+    /// tools.
     ///
-    /// The log of a lost shard does not go by that epoch. It has to hear of a slot epoch, too.
+    /// A lost durable shard ignores config epochs, so a new slot epoch is needed as well.
     ///
-    /// A node that has just come, or started, may have yet to hear whose the slots are. That one
-    /// would delete their keys. So both epochs have to wait until all others were heard.
+    /// A node that has just joined or started may not know yet that the slots have an owner, which
+    /// would then delete its keys. Both epochs are therefore deferred until all other nodes have
+    /// responded.
     pub fn add_slots(&mut self, slots: &SlotSet, now: Now) -> Result<(), SlotError> {
         self.check_unassigned(slots)?;
         if self.manual.is_under_way() {
@@ -411,12 +430,12 @@ impl Bus {
         Ok(())
     }
 
-    /// Takes the epochs for slots that were added here, once nobody can have them. Not while a
-    /// replica takes over, whose epoch they would be above.
+    /// Takes new epochs for the slots in `added` once no other node can own them. Waits during a
+    /// manual failover, because the new epoch would exceed the replica's.
     ///
-    /// One may have taken over already, and this node has yet to hear of that. Then its config
-    /// epoch grows no further than it has to. Above that of the election it would take all slots
-    /// back, and what was written since would be lost.
+    /// A replica may already have taken over without this node knowing. In that case the config
+    /// epoch is raised only as far as necessary: exceeding the election's epoch would take all
+    /// slots back and lose the writes made since.
     pub(super) fn outbid_forgotten(&mut self, now: Now) {
         if self.moves.added.is_empty() || self.manual.is_under_way() || self.awaits_owners(now) {
             return;
@@ -431,7 +450,7 @@ impl Bus {
         }
         let (mine, theirs) = (self.my().config_epoch, self.forgotten.max_epoch);
         if !self.has_met_nobody && mine <= theirs {
-            // Nobody takes the place of a node that had no slots, and has no replica since.
+            // A node that had no slots and has no replica cannot have been replaced.
             let had_slots = self.my().slots.len() > added.len();
             let may_be_replaced = had_slots || self.table.replicas(self.me).next().is_some();
             if !may_be_replaced || self.surely_leads(now) {
@@ -445,20 +464,21 @@ impl Bus {
         }
     }
 
-    /// Whether slots that were added here may yet turn out to be another node's. That one says so
-    /// itself. If it is down and was never heard here, those who know it say so: for them its claim
-    /// is the newer one. They hear this node's within a node time-out.
+    /// Returns whether the slots in `added` may still turn out to have another owner. A live owner
+    /// reports that itself. For an owner that is down and has never contacted this node, the nodes
+    /// that know its newer claim report it once they see ours, which takes at most one node
+    /// timeout.
     ///
-    /// Such a node may be lost for good. If this one waited for it, a shard whose slots were given
-    /// up could return and take them from here.
+    /// The wait is bounded because such a node may be permanently lost. Otherwise a shard whose
+    /// slots were abandoned could return and take them back.
     fn awaits_owners(&self, now: Now) -> bool {
         let is_told = now.since(self.moves.added_at) >= self.cfg.node_timeout_ms;
         let is_told = is_told && self.reaches_majority();
         self.newcomer(now).is_some() || !is_told && self.unknown_peer().is_some()
     }
 
-    /// Leaves slots without an owner in this node's view, whoever had them. Under `durability quorum` those
-    /// that the shard's log holds are not touched: drop them there.
+    /// Unassigns slots in this node's view, regardless of their owner. Under `durability quorum`,
+    /// skips slots that the shard's log owns; those must be removed through the log.
     pub fn del_slots(&mut self, slots: &SlotSet) {
         for slot in slots.iter() {
             if !self
@@ -474,8 +494,9 @@ impl Bus {
         self.changed(true);
     }
 
-    /// `SETSLOT <slot> NODE <node>` in this node's view; never for a slot that the shard's log holds or another's log decides.
-    /// Under `durability async`, a slot that was being imported by this node gets it a new epoch, announced at once.
+    /// Applies `SETSLOT <slot> NODE <node>` to this node's view. Not for slots whose ownership a
+    /// shard's log decides. Under `durability async`, completing an import bumps this node's config
+    /// epoch and broadcasts it.
     pub fn assign_slot(&mut self, slot: u16, node: &NodeId) {
         let Some(ix) = self.table.lookup(node) else {
             return;
@@ -495,10 +516,12 @@ impl Bus {
         let is_open = self.moves.migrating.contains_key(&slot)
             || is_ours && self.moves.importing.contains_key(&slot);
         if before == Some(ix) && !is_open && !self.moves.not_claimed.contains(slot) {
-            // Its own claim was here first. Tools tell every primary: there is nothing to save.
+            // The owner's claim has already arrived. Tools send `SETSLOT` to every primary, so
+            // avoid a needless save.
             return;
         }
-        // Or its primary's, which has told this replica.
+        // On a replica, this means that the slot belonged to its primary, which forwarded the
+        // command.
         let was_mine = before == leader;
         if was_mine && before.is_some() && !is_ours {
             self.note_vacated(slot);
@@ -509,11 +532,12 @@ impl Bus {
         if was_mine && self.follow_successor(ix) {
             return;
         }
-        // A primary tells its replicas before it takes the slot, and may fail in between. So there
-        // the slot stays open until the primary claims it: see `Bus::close_taken_slots`.
+        // A primary notifies its replicas before it takes the slot, and may fail in between. On a
+        // replica the slot therefore stays open until the primary claims it: see
+        // `Bus::close_taken_slots`.
         if ix == self.me && self.moves.importing.remove(&slot).is_some() {
-            // Its owner may take a greater epoch before it hears of this, as in `take_granted`. No
-            // claim counts against a log.
+            // As in `take_granted`, the old owner may take a greater epoch before it learns of the
+            // move. This only applies to an owner without a log, since no claim overrides a log.
             let source = before.map(|ix| self.table.node(ix));
             let source = source.filter(|it| it.shard != self.my().shard && self.has_no_log(&it.id));
             if let Some(shard) = source.map(|it| it.shard) {
@@ -522,13 +546,13 @@ impl Bus {
             self.bump_epoch();
             self.todo.broadcast = true;
         }
-        // Of a slot that moves between others the new owner tells anyhow.
+        // No sync is needed for a move between other shards, which the new owner announces anyway.
         self.changed(is_ours || was_mine);
     }
 
-    /// Whether `SETSLOT <slot> NODE <node>` is about a slot that this node's shard has nothing to
-    /// do with, and the new owner has claimed it. Then it changes nothing here. Nor need replicas
-    /// hear of it: in this node's place they would claim no more than its slots.
+    /// Returns whether `SETSLOT <slot> NODE <node>` is a no-op here: the slot does not involve this
+    /// shard, and the new owner has already claimed it. Replicas need not be notified either, since
+    /// after a failover they would claim only this node's slots.
     pub fn moved_elsewhere(&self, slot: u16, node: &NodeId) -> bool {
         let is_open =
             self.moves.migrating.contains_key(&slot) || self.moves.importing.contains_key(&slot);
@@ -540,10 +564,10 @@ impl Bus {
             && !is_open
     }
 
-    /// This node's shard has lost a slot. Keys of it may be left here, also after the next start.
+    /// Records that this shard has lost `slot`. Its keys may remain here, even after a restart.
     ///
-    /// Keys that come by hand may be nowhere else. A replica may have been told by its primary that
-    /// the slot is open for them before it hears from others who has it.
+    /// Skips an importing slot, because manually imported keys may exist nowhere else. A replica
+    /// may learn from its primary that the slot is importing before it learns who owns the slot.
     pub(super) fn note_vacated(&mut self, slot: u16) {
         if !self.cfg.quorum && !self.moves.importing.contains_key(&slot) {
             self.moves.vacated.insert(slot);
@@ -551,28 +575,29 @@ impl Bus {
         }
     }
 
-    /// Under `durability async`: whether keys that are here of a slot are left from when it was
-    /// our shard's, and are about to go.
+    /// Under `durability async`: returns whether any keys in `slot` are leftovers from when this
+    /// shard owned it, pending deletion.
     pub fn is_vacated(&self, slot: u16) -> bool {
         self.moves.vacated.contains(slot)
     }
 
-    /// Under `durability async`: `owner` has said of itself which slots it has, and of which shard
-    /// it is. What is left here of the keys of slots that it has from our shard goes now.
+    /// Under `durability async`: deletes the leftover keys of slots that moved from this shard to
+    /// `owner`. Called after `owner` has advertised its slots and shard ID.
     ///
-    /// This is the only place where the bus has keys deleted. They may be the last copies, so all
-    /// of this has to be true:
+    /// This is the only place where the bus requests key deletion. The keys may be the last copies,
+    /// so all of these conditions must hold:
     ///
-    /// - Our shard has lost the slot, and no key of it can have come since. Keys that have come by
-    ///   hand may be nowhere else.
-    /// - The slot's owner says so itself. It may be lost for good. Or it has taken this node's
-    ///   place, and this node follows it once it has heard that.
-    /// - The owner is of another shard. One of ours may be about to follow this node.
-    /// - This node surely leads its shard. A replica leaves that to its primary's stream.
+    /// - This shard has lost the slot, and no keys can have arrived for it since. Manually imported
+    ///   keys may exist nowhere else.
+    /// - The owner itself claims the slot. An owner known only through other nodes may be
+    ///   permanently lost, or may be this node's successor, which this node will then replicate.
+    /// - The owner is in another shard. A node in this shard may be about to become our replica.
+    /// - This node is certain to be its shard's primary. A replica gets the deletions from the
+    ///   replication stream.
     ///
-    /// How many keys the owner has would prove nothing. Clients may have deleted all of them there,
-    /// or made others. And an operator may give a slot to an empty node. As with Valkey, the keys
-    /// here go then.
+    /// The owner's key count is not checked, because it proves nothing: clients may have deleted or
+    /// created keys there, and an operator may assign a slot to an empty node. As in Valkey, the
+    /// local keys are deleted in that case too.
     pub(super) fn drop_lost_keys(&mut self, owner: Ix, now: Now) {
         let node = self.table.node(owner);
         if node.shard == self.my().shard || !self.moves.vacated.intersects(&node.slots) {
@@ -596,35 +621,35 @@ impl Bus {
         self.actions.push_back(Action::SlotsLost { slots });
     }
 
-    /// Under `durability async`: another node may take these slots from this one (`CLUSTER MIGRATESLOTS`). The
-    /// claim of its shard counts whatever its epoch is, until [`Bus::end_grant`]: slots may have come to this node
-    /// under a greater one meanwhile.
+    /// Under `durability async`: allows `to` to take these slots (`CLUSTER MIGRATESLOTS`). Until
+    /// [`Bus::end_grant`], its shard's claim wins regardless of epoch, because this node may raise
+    /// its own epoch for other slots in the meantime.
     pub fn grant(&mut self, slots: &SlotSet, to: &NodeId) {
         if let Some(ix) = self.table.lookup(to) {
             let shard = self.table.node(ix).shard;
             self.moves
                 .granted
                 .extend(slots.iter().map(|slot| (slot, shard)));
-            // They may go back to where they came from, before that node has said that it had them
-            // no more. Both would insist on them for ever.
+            // The slots may be returning to their source before it has confirmed giving them up.
+            // Both nodes would otherwise defend them forever.
             self.moves
                 .gained
                 .retain(|slot, from| *from != shard || !slots.contains(*slot));
         }
     }
 
-    /// These slots have been taken, or are to stay here.
+    /// Ends a grant, because the slots were taken or the migration was aborted.
     pub fn end_grant(&mut self, slots: &SlotSet) {
         self.moves.granted.retain(|slot, _| !slots.contains(*slot));
     }
 
-    /// Under `durability async`: takes slots whose owner has given them to this node
-    /// (`CLUSTER MIGRATESLOTS`). It does so under a config epoch above all that are known, and
-    /// tells everybody at once. Returns `false`, and takes none, unless this node surely leads. A
-    /// replica that is about to take its place may not hear of them in time.
+    /// Under `durability async`: takes slots that their owner has granted to this node
+    /// (`CLUSTER MIGRATESLOTS`), under a config epoch above all known ones, and broadcasts the
+    /// claim. Returns `false` and takes nothing unless this node is certain to be the primary: a
+    /// replica that is about to replace it may not learn of the slots in time.
     ///
-    /// The owner may have raised its own epoch meanwhile, for slots that have come to it. Its claims to
-    /// these slots do not count until it has heard of this one. It has let no write through since.
+    /// The owner may have raised its own epoch for other slots in the meantime. Its claims to these
+    /// slots are ignored until it has seen ours. It has accepted no writes to them since the grant.
     pub fn take_granted(&mut self, slots: &SlotSet, now: Now) -> bool {
         if !self.surely_leads(now) {
             info!("No slots are taken while a replica may take this node's place");
@@ -649,18 +674,20 @@ impl Bus {
         );
         self.changed(true);
         self.broadcast_pong(now);
-        // Whoever has read that does not claim the slots in its answer. They may go back there soon.
+        // Request replies, which confirm that the source no longer claims the slots. The slots may
+        // move back there soon.
         self.ping_all(now);
         true
     }
 
-    /// `SETSLOT … MIGRATING`: where clients find keys of the slot that are not here. False if the node is not known.
+    /// Implements `SETSLOT … MIGRATING`: sets the node to which clients are redirected for missing
+    /// keys. Returns `false` if the node is unknown.
     pub fn set_migrating(&mut self, slot: u16, to: &NodeId) -> bool {
         let Some(ix) = self.table.lookup(to) else {
             return false;
         };
         self.moves.migrating.insert(slot, ix);
-        // As in `Bus::grant`.
+        // The slot may be returning to its source: see `Bus::grant`.
         if self.moves.gained.get(&slot) == Some(&self.table.node(ix).shard) {
             self.moves.gained.remove(&slot);
         }
@@ -668,19 +695,20 @@ impl Bus {
         true
     }
 
-    /// `SETSLOT … IMPORTING`: serve clients that say `ASKING`. False if the node is not known.
+    /// Implements `SETSLOT … IMPORTING`: serves the slot to clients that send `ASKING`. Returns
+    /// `false` if the node is unknown.
     pub fn set_importing(&mut self, slot: u16, from: &NodeId) -> bool {
         let Some(ix) = self.table.lookup(from) else {
             return false;
         };
         self.moves.importing.insert(slot, ix);
-        // Should the move be given up, there may be the only copies of keys here.
+        // If the migration is aborted, this node may hold the only copies of some keys.
         self.moves.vacated.remove(slot);
         self.save_open_slots();
         true
     }
 
-    /// `SETSLOT … STABLE`: ends both.
+    /// Implements `SETSLOT … STABLE`: clears the migrating and importing state.
     pub fn set_stable(&mut self, slot: u16) {
         self.moves.migrating.remove(&slot);
         self.moves.importing.remove(&slot);
@@ -688,19 +716,20 @@ impl Bus {
         self.save_open_slots();
     }
 
-    /// Without a log only `nodes.conf` says which slots are open. A node that has forgotten that would
-    /// take a key that has left for one that never was, and let clients make it anew.
+    /// Saves the open slots, synchronously on a node without a log, where only `nodes.conf` records
+    /// them. A node that lost this state would treat migrated keys as missing and let clients
+    /// recreate them.
     fn save_open_slots(&mut self) {
         self.save(!self.cfg.quorum);
     }
 
-    /// Who leads the shard of a node: the primary that has its slots. If several have some, or
-    /// none has any, the one with the newest epoch.
+    /// Returns the current primary of the shard of `node`: the one that claims slots or, if several
+    /// or none do, the one with the greatest epoch.
     ///
-    /// After a failover both nodes count as primaries for a moment. The old one may have had a
-    /// newer epoch, for slots that are elsewhere by now. Slots that a node has given up do not
-    /// count. Only the node itself knows at once that it has none left, and each of the two would
-    /// follow the other one.
+    /// Right after a failover, both nodes appear as primaries. The old one may have a greater
+    /// epoch, for slots that have since moved. Slots that a node no longer claims are ignored: only
+    /// that node knows immediately that it has none left, so the two nodes would otherwise follow
+    /// each other.
     pub(super) fn present_primary(&self, node: Ix) -> Ix {
         let shard = self.table.node(node).shard;
         let leads = |node: &Node| node.shard == shard && node.is_primary() && !node.is_witness();
@@ -713,8 +742,8 @@ impl Bus {
         places.max_by_key(|ix| rank(*ix)).unwrap_or(node)
     }
 
-    /// Where clients reach the node that has taken the place of the primary at this address, if one
-    /// has, and no log decides about its slots.
+    /// Returns the client address of the node that has replaced the primary at this address, if
+    /// there is one and it has no log.
     pub fn successor_of(&self, host: &str, port: u16) -> Option<(String, u16)> {
         let is_there = |node: &Node| {
             node.addr.ip == host && [node.addr.port, node.addr.tls_port].contains(&port)
@@ -730,13 +759,13 @@ impl Bus {
         (next.id != known.id && leads && is_found).then(|| (next.addr.ip.clone(), port))
     }
 
-    /// Exactly these slots are open. Under `durability quorum` the shard's log says so, and on a
-    /// replica without a log the file that its primary has sent.
+    /// Replaces the set of open slots. The source is the shard's log under `durability quorum`, or
+    /// the primary's RDB file on a replica without a log.
     ///
-    /// Both name the other shard's primary as it was then. Clients are to be sent to the present
-    /// one. When the one that is named has been forgotten, its shard goes by the node that was
-    /// known as its primary last. If there is none, the slot is left out, and only `CLUSTER NODES`
-    /// shows that the log has it open.
+    /// Both name the peer shard's primary at the time of writing, so this resolves each peer to its
+    /// shard's current primary. If the named node has been forgotten, the previously recorded peer
+    /// identifies the shard. If there is none, the slot is omitted, and only `CLUSTER NODES` shows
+    /// that it is open in the log.
     pub fn set_open_slots(&mut self, migrating: &[(u16, NodeId)], importing: &[(u16, NodeId)]) {
         if self.cfg.quorum {
             self.moves.open_in_log =
@@ -756,15 +785,15 @@ impl Bus {
             self.moves.migrating = migrating;
             self.moves.importing = importing;
             for slot in self.moves.importing.keys() {
-                // As in `Bus::set_importing`.
+                // Keep imported keys: see `Bus::set_importing`.
                 self.moves.vacated.remove(*slot);
             }
             self.save_open_slots();
         }
     }
 
-    /// Nodes that were forgotten come back, for example when they are met again. The log has had
-    /// the slots open all the time.
+    /// Restores open slots whose peer was forgotten and has since rejoined, for example through
+    /// `MEET`. The log kept those slots open throughout.
     pub(super) fn find_open_slots(&mut self) {
         if self.moves.open_in_log.len() <= self.moves.migrating.len() + self.moves.importing.len() {
             return;
@@ -778,12 +807,13 @@ impl Bus {
         self.set_open_slots(&migrating, &importing);
     }
 
-    /// Takes a new config epoch without asking anybody, unless ours is the greatest already: `CLUSTER BUMPEPOCH`.
-    /// Returns our epoch and whether it is new.
+    /// Implements `CLUSTER BUMPEPOCH`: takes a new config epoch without consensus, unless ours is
+    /// already the greatest. Returns our epoch and whether it changed.
     ///
-    /// As in Valkey, others hear of it with the next messages only. `valkey-cli --cluster fix` adds
-    /// an open slot where most of its keys are, and raises the epoch there. Then it has the old
-    /// owner send the other keys. If that one heard of the claim first, it would delete them.
+    /// As in Valkey, the epoch is not broadcast and spreads only with regular messages.
+    /// `valkey-cli --cluster fix` assigns an open slot to the node with most of its keys, bumps the
+    /// epoch there, and then migrates the remaining keys from the old owner. The old owner would
+    /// delete them if it saw the claim first.
     pub fn raise_epoch(&mut self) -> (u64, bool) {
         let mine = self.my().config_epoch;
         if mine != 0 && mine == self.max_epoch() {
@@ -793,7 +823,7 @@ impl Bus {
         (self.current_epoch, true)
     }
 
-    /// The same for what others are to hear at once.
+    /// Like `raise_epoch`, but broadcasts a new epoch immediately.
     pub fn bump_epoch(&mut self) -> (u64, bool) {
         let (epoch, is_new) = self.raise_epoch();
         self.todo.broadcast |= is_new;
@@ -806,7 +836,8 @@ impl Bus {
         self.save(true);
     }
 
-    /// `CLUSTER SET-CONFIG-EPOCH`, for a node that is new and alone.
+    /// Implements `CLUSTER SET-CONFIG-EPOCH`, which is allowed only on a new node that knows no
+    /// others.
     pub fn set_config_epoch(&mut self, epoch: u64) -> Result<(), EpochError> {
         if self.table.len() > 1 {
             return Err(EpochError::NotAlone);
@@ -820,12 +851,12 @@ impl Bus {
         Ok(())
     }
 
-    /// A shard name that nobody has.
+    /// Generates a random shard ID.
     pub fn new_shard_id(&mut self) -> ShardId {
         ShardId(self.rng.bytes20())
     }
 
-    /// A node name that nobody has.
+    /// Generates a random node ID.
     pub fn new_node_id(&mut self) -> NodeId {
         NodeId(self.rng.bytes20())
     }

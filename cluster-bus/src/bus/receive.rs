@@ -1,4 +1,4 @@
-//! What a message does.
+//! Handles incoming bus messages.
 
 use super::{Bus, Ix, Link, flags};
 use crate::api::{Action, LinkId, Now};
@@ -9,32 +9,33 @@ use bytes::Bytes;
 use std::net::IpAddr;
 use tracing::{debug, info};
 
-/// Epochs up to this one are believed in any case, whatever the wall clock says.
+/// Epochs up to this value are always accepted, regardless of the wall clock.
 const EPOCHS_MIN: u64 = 1 << 40;
-/// So many more are believed with each millisecond of the wall clock. No cluster needs them as fast,
-/// and they last for centuries.
+/// Growth of the accepted epoch limit per millisecond of wall-clock time. No cluster consumes
+/// epochs this fast, and the range lasts for centuries.
 const EPOCHS_PER_MS: u64 = 1 << 20;
 
 /// Progress of learning this node's own address from incoming connections.
 #[derive(Default, Debug)]
 pub(super) struct AddressDiscovery {
-    /// Since its start it has learned by which address others come.
+    /// Whether this node has confirmed, since startup, the address at which peers reach it.
     is_located: bool,
-    /// Until then: since when they have come by another one than it knows.
+    /// Until `is_located` is set: when a peer first connected to an address other than the stored
+    /// one.
     elsewhere_since: Option<u64>,
 }
 
 impl Bus {
-    /// Takes one whole message, cut out of the stream by [`crate::wire::frame_len`].
+    /// Processes one complete message, as framed by [`crate::wire::frame_len`].
     ///
-    /// An error says that it was dropped and why; it has been counted. The connection may stay open: a bad message says
-    /// nothing about the next one.
+    /// An error gives the reason why the message was dropped, and has already been counted. The
+    /// connection may stay open, since a bad message does not affect the next one.
     pub fn on_packet(&mut self, link: LinkId, packet: &[u8], now: Now) -> Result<(), DropReason> {
         if !self.links.contains_key(&link) {
             return Ok(());
         }
         if let Some(kind) = type_of(packet) {
-            // As in Valkey, also if nothing comes of it.
+            // As in Valkey, count the message even if it is dropped later.
             self.stats.count_received(kind, packet.len());
             if self.drops(link, kind, now) {
                 return Ok(());
@@ -50,11 +51,11 @@ impl Bus {
         taken
     }
 
-    /// Puts ports into the order of this node's own messages ([`Bus::ordered_ports`]).
+    /// Normalizes the order of the plain and TLS ports to this node's ([`Bus::ordered_ports`]).
     ///
-    /// The sender's is another one while an operator changes `tls-cluster` on one node after the
-    /// other. Its ports would seem to have changed, and our link to it would be closed. No new one
-    /// can be made before both nodes agree.
+    /// The sender's order differs during a rolling change of `tls-cluster`. Without this, its ports
+    /// would appear to have changed and our link to it would be closed, and no new link can be
+    /// established until both nodes have the same setting.
     fn arrange_ports(&self, message: &mut Message<'_>) {
         let Some(header) = &mut message.header else {
             return;
@@ -74,12 +75,13 @@ impl Bus {
         }
     }
 
-    /// Whether the epochs of a message can be. All others would go above them, and the last one has
-    /// none above it.
+    /// Returns whether the epochs in a message are plausible. All nodes must be able to exceed any
+    /// accepted epoch, so a value near the maximum would exhaust the range.
     ///
-    /// What this node has heard does not matter. Otherwise an unknown peer could raise the epochs of one
-    /// node step by step, and the others would never hear that node again. The limit grows with the
-    /// time. So others hear a node soon that has gone on from there.
+    /// The limit depends on the wall clock, not on the epochs seen so far. Otherwise an unknown
+    /// peer could raise one node's epochs step by step until all other nodes rejected its messages.
+    /// Since the limit grows over time, a node that continues from an epoch at the limit is soon
+    /// accepted again.
     fn is_credible(&self, header: &Header<'_>, body: &Body<'_>, now: Now) -> bool {
         let (claims, other) = match body {
             Body::Ping(body) | Body::Pong(body) | Body::Meet(body) => {
@@ -161,8 +163,8 @@ impl Bus {
             }
             Body::MfStart => {
                 sender.ok_or(DropReason::UnknownSender)?;
-                // By its own word, which may be newer than what we have heard of it. The shard's log knows whether it is a
-                // member.
+                // Use the role in the header, which may be newer than our table. The shard's log
+                // checks whether the sender is a member.
                 if self.leads() && header.replica_of == Some(self.my().id) {
                     info!("Manual failover requested by replica {}", header.sender);
                     self.actions.push_back(Action::FailoverRequested {
@@ -179,7 +181,7 @@ impl Bus {
                 }
                 Ok(())
             }
-            // We have no modules.
+            // Holdfast does not support module messages.
             Body::Module => Ok(()),
         }
     }
@@ -210,11 +212,10 @@ impl Bus {
         });
     }
 
-    /// Ends a link if another node speaks on it than the one that it was to lead to. Returns
-    /// whether that is so.
+    /// Closes a link if the sender is not the node expected on it. Returns whether it did.
     ///
-    /// An address proves nothing: any server may have it by now. So nothing that is said there
-    /// counts for the node that was looked for.
+    /// Any server may have taken over the address, so nothing received there is attributed to the
+    /// expected node.
     fn ends_with_another(&mut self, link_id: LinkId, header: &Header<'_>, now: Now) -> bool {
         let link = self.links.get(&link_id);
         let Some((ix, inbound)) = link.and_then(|link| Some((link.node?, link.inbound))) else {
@@ -231,7 +232,8 @@ impl Bus {
         true
     }
 
-    /// The node that speaks: the link's, once its name is known; else by the name in the header.
+    /// Returns the sender of a message: the link's node once its handshake is complete, or else the
+    /// node named in the header.
     fn sender_of(&mut self, link_id: LinkId, header: &Header<'_>, now: Now) -> Option<Ix> {
         let link = self.links.get(&link_id)?;
         if let Some(ix) = link.node
@@ -246,7 +248,8 @@ impl Bus {
         Some(ix)
     }
 
-    /// Ties an accepted link to its node. An older one of that node is more likely dead than this one.
+    /// Associates an inbound link with its node, closing any older one, which is more likely to be
+    /// dead.
     fn bind_inbound(&mut self, ix: Ix, link_id: LinkId, now: Now) {
         if let Some(old) = self.table.node(ix).conn.inbound {
             self.close_link(old, now);
@@ -257,7 +260,7 @@ impl Bus {
         }
     }
 
-    /// What every full message tells of its sender.
+    /// Updates the sender's state from the header of a full (not light) message.
     fn note_sender(&mut self, ix: Ix, link: LinkId, header: &Header<'_>, now: Now) {
         if ix == self.me {
             return;
@@ -268,7 +271,8 @@ impl Bus {
         let node = self.table.node_mut(ix);
         node.liveness.note_data(now);
         node.liveness.spoke_at = Some(now.mono_ms);
-        // Where slots were given out before this node came, shards may also have been lost before.
+        // If slots were assigned before this node joined, shards may also have been lost before
+        // then.
         let had_slots = !node.heard && header.slots.iter().any(|slots| *slots != 0);
         self.forgotten.has_log |= had_slots;
         node.heard = true;
@@ -297,11 +301,11 @@ impl Bus {
         if header.replica_of.is_none() && header.config_epoch > node.config_epoch {
             let was_older = node.config_epoch < my_epoch;
             node.config_epoch = header.config_epoch;
-            // The log had said before that this node follows now. It told the others so under the
-            // leader's old epoch, and they took that for an old message.
+            // This node has already announced that it follows the sender, but under the sender's
+            // old epoch, so other nodes discarded the message as stale. Announce it again.
             self.todo.broadcast |= self.cfg.quorum && was_older && self.my().replica_of == Some(ix);
             match self.table.node(ix).slot_count {
-                // It counts from when the node claims slots. Then it is written.
+                // The epoch only matters once the node claims slots, and is saved then.
                 0 => {}
                 _ => self.save(!self.is_logged(ix)),
             }
@@ -327,7 +331,7 @@ impl Bus {
             if kind == MessageType::Meet {
                 self.on_meet(link, sender, header, body, now);
             }
-            // Everybody is answered, known or not: a node that has met us learns our name from the answer.
+            // Reply to unknown nodes too: a node that sent `MEET` learns our ID from the reply.
             let news = self.claims_against(sender, header, &body.extensions);
             self.send_ping_with(link, MessageType::Pong, &news, now);
         }
@@ -361,8 +365,8 @@ impl Bus {
             && self.table.node(ix).has(flags::HANDSHAKE)
         {
             if let Some(known) = sender {
-                // We have met somebody that we know: that one's address is news, this placeholder
-                // is not needed.
+                // The handshake reached a node that is already known. Update its address and remove
+                // the placeholder.
                 debug!(
                     "Handshake: we already know node {}",
                     self.table.node(known).id
@@ -379,18 +383,17 @@ impl Bus {
             node.set(flags::HANDSHAKE, false);
             node.flags |= header.flags & (flags::PRIMARY | flags::REPLICA);
             node.membership = header.membership;
-            // Clients are told of it from now on.
+            // The node is visible to clients from now on, so record whether it is a witness.
             node.hear_kind(header.holdfast, body.extensions.holdfast.as_ref());
             let is_needed = std::mem::take(&mut node.is_needed);
             debug!("Handshake with node {} completed", header.sender);
             self.todo.state = true;
             self.note();
-            // Valkey processes the rest at the next message. So do we; what the handshake itself
-            // brought is in.
+            // Like Valkey, apply only the handshake now and process the rest with the next message.
             sender = None;
             if is_needed {
-                // Others go on to say that it was forgotten. That counts until it is known to
-                // lead.
+                // Process this message now: other nodes keep gossiping that the node was forgotten,
+                // which applies until it is known to lead.
                 self.note_sender(ix, link, header, now);
                 sender = Some(ix);
             }
@@ -412,7 +415,7 @@ impl Bus {
             let info = body.extensions.holdfast.as_ref();
             self.todo.news |= self.table.node_mut(ix).hear_kind(header.holdfast, info);
             self.note_line(ix, &body.extensions, !inbound, now);
-            // Before the claims of the header, which may be right against our log.
+            // Process slot epochs first: they may make the header's claims override our log.
             self.take_claims(ix, header, body, now);
             self.take_config(ix, header, body.extensions.shard, now);
             self.take_gossip(ix, body, now);
@@ -425,10 +428,10 @@ impl Bus {
         Ok(())
     }
 
-    /// Others reach us under the address that they connected to, so an incoming connection tells us our own.
+    /// Learns this node's IP address from the local address of an inbound connection.
     fn learn_own_address(&mut self, kind: MessageType, link: LinkId, sender: Option<Ix>, now: Now) {
-        // Nodes of durable servers greet all places of their list again and again. They find
-        // themselves there as well, by whatever address their machine has for its own name.
+        // Nodes of a durable server repeatedly send `MEET` to every address in their node list.
+        // That includes themselves, at whatever address their own hostname resolves to.
         let greets_again = self.cfg.server && sender.is_some();
         if self.cfg.server && sender == Some(self.me) {
             return;
@@ -458,16 +461,16 @@ impl Bus {
         }
     }
 
-    /// Whether this is our address, now that a known node has come by it.
+    /// Returns whether to adopt `local`, to which a known node has connected, as our address.
     ///
-    /// `nodes.conf` may have an old one, and clients would be sent there. But some nodes may come
-    /// by another network than clients do. So the one in the file stays if anybody comes by it
-    /// within a node time-out.
+    /// `nodes.conf` may contain a stale address, to which clients would be redirected. But some
+    /// nodes may connect over a different network than clients do, so the stored address is kept if
+    /// any node uses it within a node timeout.
     fn is_found_at(&mut self, local: &str, now: Now) -> bool {
         if self.my().addr.ip == local {
             return true;
         }
-        // Clients of other machines could not use it.
+        // A loopback address is useless to remote clients.
         if local.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()) {
             return false;
         }
@@ -495,8 +498,9 @@ impl Bus {
             self.save(false);
         }
         let counts = self.links.get_mut(&link).is_some_and(Link::take_answer);
-        // The first message after a start does not name the shard, since not every server reads
-        // that. So its answer does not say whether the shard's slots were given to others.
+        // The first ping after startup omits the shard ID, since not all servers support
+        // extensions. Its reply therefore does not say whether the shard's slots were reassigned,
+        // so ping again.
         let is_vague = |link: &Link| link.holdfast && !link.names_shard;
         let asks_again = counts && self.leads() && self.links.get(&link).is_some_and(is_vague);
         let node = self.table.node_mut(ix);
@@ -514,14 +518,16 @@ impl Bus {
         }
     }
 
-    /// Another node has the address of this one, which was reset, or has moved.
+    /// Clears the address of `ix` after a different node ID answered there, because the node was
+    /// reset or has moved.
     ///
-    /// It may be well elsewhere, so this is no failure. It is silent until it is heard, and fails
-    /// like any other node: if a majority misses it for long enough.
+    /// This is not a failure, since the node may be healthy elsewhere. It counts as silent until
+    /// its next message, and is marked as failed in the usual way if a majority cannot reach it for
+    /// long enough.
     fn lose_address(&mut self, ix: Ix) {
         let node = self.table.node_mut(ix);
         if node.has(flags::NOADDR) {
-            // Its host name leads to that one as well, for now.
+            // The address is already cleared; for now the hostname also resolves to the wrong node.
             return;
         }
         info!(
@@ -538,8 +544,8 @@ impl Bus {
         self.changed(false);
     }
 
-    /// An operator has this node greet one that it knows. Our link to that one may be half open. No
-    /// time-out shows it while greetings are answered.
+    /// Closes an unresponsive link to a known node after an operator's `MEET` to it. The link may
+    /// be half-open, and no timeout detects that while handshakes are being answered.
     fn renew_silent_link(&mut self, ix: Ix, now: Now) {
         let node = self.table.node(ix);
         let is_long_ago = |at| now.since(at) > self.cfg.node_timeout_ms / 2;
@@ -555,7 +561,7 @@ impl Bus {
         }
     }
 
-    /// Takes a node's address from a message of its own, if it is news.
+    /// Updates a node's address from one of its own messages.
     fn update_address(&mut self, ix: Ix, link_id: LinkId, header: &Header<'_>, now: Now) {
         if ix == self.me || self.table.node(ix).conn.link == Some(link_id) {
             return;
@@ -576,11 +582,11 @@ impl Bus {
         self.set_address(ix, &ip, port, tls_port, header.bus_port, now);
     }
 
-    /// Our link to a node is made anew if its bus is elsewhere.
+    /// Sets a node's address, and reconnects if its bus address has changed.
     ///
-    /// Other ports for clients alone are no reason. An operator may have given the node a
-    /// `tls-port` and turned `tls-cluster` on at once. Then no new link can be made before that is
-    /// on here as well, and the node would seem to be silent.
+    /// A change to the client ports alone keeps the link. An operator may have set `tls-port` and
+    /// enabled `tls-cluster` on that node at once. No new link can then be established until
+    /// `tls-cluster` is enabled here too, and the node would appear to be down.
     pub(super) fn set_address(
         &mut self,
         ix: Ix,

@@ -1,23 +1,24 @@
-//! A shard that was rebuilt from two of its nodes goes on as two shards with the same slots. This finds
-//! it out, and decides which of the two has to stop.
+//! Detects split brain after a shard was rebuilt separately from two of its nodes, leaving two
+//! shards with the same slots, and decides which one must stop.
 //!
-//! Each rebuild begins a new *line*: a number that all members of the shard have in common from there on.
-//! Whoever serves the shard says its line with every message, and so do those that have heard it lately. A
-//! leader of a rebuilt shard that hears another line than its own is one of two. If its line has not been
-//! served since its start, it gives way to the one that is. If both have been, as after a partition, the one
-//! with the greater line gives way.
+//! Each rebuild starts a new *lineage* (`line` in the code): a number shared by all members of the
+//! shard from then on. The node that serves the shard includes its lineage in every message, as do
+//! members that have recently received it. If the leader of a rebuilt shard sees a different
+//! lineage, it has a rival. It yields if its own lineage has not been served since its startup. If
+//! both have been served, as after a partition, the leader with the greater lineage yields.
 //!
-//! The lines that the shard had before do not count. Their nodes were given up, and learn that from the
-//! shard's log. Members that have joined since are told of these lines by the others, so that whoever
-//! leads can tell them from a rival's.
+//! The shard's earlier lineages are ignored. Their nodes were abandoned, and learn that from the
+//! shard's log. Members that joined later get these lineages from the others, so that any leader
+//! can distinguish them from a rival's.
 //!
-//! Those who were given up may know none of the present members, and be a majority of what they
-//! know of. Their leader then learns it here. If it knows of no rebuild, any other line is a later
-//! one. If it knows of one, it is one of two, as above. Each rebuild gives the shard a line that is
-//! less than the one before, so this leader gives way.
+//! The abandoned nodes may know none of the current members and still form a majority of their old
+//! configuration. Their leader then learns of the rebuild here. If it knows of no rebuild, any
+//! other lineage is newer. If it knows of one, it is treated as a rival, as above, and yields
+//! because each rebuild produces a smaller lineage than the previous one.
 //!
-//! The bus believes whoever speaks to it, and a node that gives way stops for good. So what is heard here
-//! is only a reason to ask that node over a connection on which it has to prove the line.
+//! The bus does not authenticate messages, and a node that yields stops permanently. A lineage seen
+//! on the bus therefore only triggers a check over a separate connection, on which the sender must
+//! prove it.
 
 use super::{Bus, Ix};
 use crate::api::Now;
@@ -29,7 +30,7 @@ use holdfast_ids::NodeId;
 #[derive(Default, Debug)]
 pub(super) struct Lineage {
     lines: Vec<u64>,
-    /// When another member was heard last that leads our shard with our line.
+    /// When another member last reported that our shard is served under our lineage.
     line_served_at: Option<u64>,
     other_line: Option<NodeId>,
     rival: Option<NodeId>,
@@ -44,29 +45,30 @@ impl Lineage {
 }
 
 impl Bus {
-    /// Under `durability quorum`: the present line of our shard's log, and behind it those that ended when
-    /// the shard was rebuilt. Each has 56 bits and is not 0. Empty if they are not known.
+    /// Under `durability quorum`: sets the lineages of our shard's log: the current one, followed
+    /// by those that rebuilds have ended. Each is a nonzero 56-bit number. Empty if unknown.
     pub fn set_lines(&mut self, lines: Vec<u64>) {
         if lines.first() != self.lineage.lines.first() {
-            // This node has another log now.
+            // This node has a different log now, so earlier findings no longer apply.
             (self.lineage.rival, self.lineage.line_served_at) = (None, None);
             (self.lineage.is_outlived, self.lineage.other_line) = (false, None);
         }
         self.lineage.lines = lines;
     }
 
-    /// The present line, as it was told last.
+    /// Returns the current lineage, as last set by `set_lines`.
     pub fn own_line(&self) -> Option<u64> {
         self.lineage.lines.first().copied()
     }
 
-    /// A node that speaks of another line of our shard, which it has yet to prove. The caller asks it, and
-    /// then says so by [`Bus::on_line_proven`].
+    /// Returns a node that advertises a different, unproven lineage of our shard. The caller
+    /// verifies it and then calls [`Bus::on_line_proven`].
     pub fn other_line_at(&self) -> Option<NodeId> {
         self.lineage.other_line
     }
 
-    /// That node was asked when `ours` was our line. `line`: what it has proven, if anything.
+    /// Reports the result of verifying `node`. `ours` is our lineage at the time of the request,
+    /// and `line` is the lineage that the node proved, if any.
     pub fn on_line_proven(&mut self, ours: u64, node: NodeId, line: Option<u64>) {
         if self.lineage.other_line == Some(node) {
             self.lineage.other_line = None;
@@ -83,26 +85,28 @@ impl Bus {
         }
     }
 
-    /// A node of the same shard with another line, if this one has to give way to it. This node must not
-    /// serve any more.
+    /// Returns the node with a different lineage of this shard to which this node must yield, if
+    /// any. This node must then stop serving.
     pub fn rival(&self) -> Option<NodeId> {
         self.lineage.rival
     }
 
-    /// Whether the shard was rebuilt without this node, which leads those that were given up. It
-    /// must not serve any more.
+    /// Returns whether this node leads the abandoned members of a shard that was rebuilt without
+    /// them. It must then stop serving.
     pub fn is_outlived(&self) -> bool {
         self.lineage.is_outlived
     }
 
-    /// Whether our shard was rebuilt at some time.
+    /// Returns whether our shard has ever been rebuilt.
     pub(super) fn is_rebuilt(&self) -> bool {
         self.lineage.lines.len() > 1
     }
 
-    /// What others are told: our line if this node serves it, or another member has until lately. Else 0.
+    /// Returns the lineage to advertise: ours if this node serves it or another member recently
+    /// did, and 0 otherwise.
     ///
-    /// A node that was rebuilt from an old log may not know the present leader yet.
+    /// Followers advertise it too, because a node rebuilt from an old log may not know the current
+    /// leader yet.
     pub(super) fn served_line(&self, now: Now) -> u64 {
         let serves = self.leads() && self.disputes.introduced && self.my().is_followed();
         let lately = |at: u64| now.since(at) < self.cfg.node_timeout_ms;
@@ -110,16 +114,17 @@ impl Bus {
         self.own_line().filter(|_| is_served).unwrap_or(0)
     }
 
-    /// Takes what a node says of the line that its shard is served with.
+    /// Processes the lineage that `sender` advertises for its shard.
     ///
-    /// `is_asked`: it answers where this node looks for it. Anybody can connect and speak for a node.
+    /// `is_asked` means that the message arrived on our outbound link. Inbound links are not
+    /// trusted, since anyone can connect and impersonate a node.
     pub(super) fn note_line(&mut self, sender: Ix, ext: &Extensions, is_asked: bool, now: Now) {
         let is_same_shard = ext.shard == Some(self.my().shard);
         let Some(ours) = self.own_line().filter(|_| is_same_shard) else {
             return;
         };
         let theirs = ext.line;
-        // From others it may be an echo of what this node has said.
+        // Only a leader's report counts: a follower may be echoing this node's own.
         let is_leader = ext.holdfast.as_ref().is_some_and(|info| info.followed);
         if theirs == ours && is_leader {
             self.lineage.line_served_at = Some(now.mono_ms);
@@ -127,7 +132,7 @@ impl Bus {
         let is_other = is_asked && theirs != 0 && !self.lineage.lines.contains(&theirs);
         if is_other && self.leads() && (is_leader || self.is_rebuilt()) {
             let node = self.table.node(sender).id;
-            // One after the other: each has its chance.
+            // Verify one node at a time, without displacing a pending one.
             self.lineage.other_line.get_or_insert(node);
         }
     }

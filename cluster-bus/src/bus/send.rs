@@ -1,4 +1,4 @@
-//! Building and sending messages.
+//! Builds and sends bus messages.
 
 use super::{Bus, Ix, flags};
 use crate::api::{Action, LinkId, Now};
@@ -11,11 +11,12 @@ use crate::wire::{
 use bytes::Bytes;
 use tracing::trace;
 
-/// The fewest gossip entries in a ping, if there are as many nodes to tell of.
+/// Minimum number of gossip entries in a ping, if that many nodes are known.
 const GOSSIP_MIN: usize = 3;
 
 impl Bus {
-    /// The header of everything that we send. A replica speaks of its primary's slots and epoch.
+    /// Builds the header for an outgoing message. A replica advertises its primary's slots and
+    /// epoch.
     fn header(&self) -> HeaderOut<'_> {
         let me = self.my();
         let speaks_of = self
@@ -47,14 +48,16 @@ impl Bus {
         }
     }
 
-    /// The config epoch under which others are told of a primary's slots. 0 if its claim is not to count.
+    /// Returns the config epoch under which to advertise a primary's slots, or 0 if the claim must
+    /// not take effect.
     ///
-    /// An operator may have given the slots of a lost durable shard to a node without a log. That one
-    /// deletes their keys for a greater epoch. So a member of the shard that has started again does not
-    /// repeat what `nodes.conf` says. It claims the slots once it leads, or once it has heard the leader.
+    /// An operator may have given a lost durable shard's slots to a node without a log, which
+    /// deletes their keys on seeing a greater epoch. A restarted member of that shard therefore
+    /// does not advertise the epoch from `nodes.conf`. It claims the slots only once it leads or
+    /// has received a message from the leader.
     fn told_epoch(&self, primary: Ix) -> u64 {
         let node = self.table.node(primary);
-        // A witness is a member of shards that have other names than its own.
+        // A witness is a member of shards whose IDs differ from its own.
         let may_be_member = self.cfg.witness || node.shard == self.my().shard;
         if !self.cfg.quorum || !may_be_member || node.slot_count == 0 {
             return node.config_epoch;
@@ -66,8 +69,8 @@ impl Bus {
         }
     }
 
-    /// Plain and TLS port in the order in which messages name them, or the other way round: first comes the one of the kind that the
-    /// bus itself uses.
+    /// Converts between (plain, TLS) order and wire order, in which the port that matches the bus's
+    /// transport comes first.
     pub(crate) fn ordered_ports(&self, first: u16, second: u16) -> (u16, u16) {
         if self.cfg.tls {
             (second, first)
@@ -81,7 +84,7 @@ impl Bus {
         self.actions.push_back(Action::Send { link, packet });
     }
 
-    /// Sends to every node that has a link of ours and whose name is known.
+    /// Sends a packet to every node that has completed its handshake and has an outbound link.
     fn broadcast(&mut self, kind: MessageType, packet: &Bytes) {
         let links: Vec<LinkId> = self.live_links().map(|(_, link)| link).collect();
         for link in links {
@@ -97,12 +100,14 @@ impl Bus {
             .filter(|(_, link)| self.links.get(link).is_some_and(|link| link.up))
     }
 
-    /// Sends a `PING`, `PONG` or `MEET` with news of some other nodes, and of all suspects.
+    /// Sends a `PING`, `PONG` or `MEET` with gossip about a sample of nodes and about all suspected
+    /// nodes.
     pub(super) fn send_ping(&mut self, link_id: LinkId, kind: MessageType, now: Now) {
         self.send_ping_with(link_id, kind, &[], now);
     }
 
-    /// As [`Bus::send_ping`], with claims of other shards to slots that the receiver says are its own.
+    /// Like [`Bus::send_ping`], but includes `news`: other shards' claims to slots that the
+    /// receiver advertises as its own.
     pub(super) fn send_ping_with(
         &mut self,
         link_id: LinkId,
@@ -120,7 +125,8 @@ impl Bus {
         let inbound = link.inbound;
         let reads_epochs = link.reads_epochs;
 
-        // A node that is greeted may be of a cluster. It would go on to look for those it is told of.
+        // A durable server sends no gossip during a handshake: the peer may belong to a cluster and
+        // would keep contacting the gossiped nodes.
         let is_greeted = peer.is_none_or(|node| node.has(flags::HANDSHAKE));
         let told = match self.cfg.server && is_greeted {
             true => Vec::new(),
@@ -160,8 +166,9 @@ impl Bus {
         self.push(link_id, kind, packet);
     }
 
-    /// A tenth of the nodes (by default), but at least three, from a random place on; then every suspect, so that failure
-    /// reports spread fast.
+    /// Selects the nodes to gossip about: a tenth of all nodes by default, but at least three,
+    /// starting at a random index. All suspected nodes are added, so that failure reports spread
+    /// quickly.
     fn pick_gossip(&mut self, to: Option<Ix>) -> Vec<Ix> {
         let places = self.table.places();
         let wanted = (places.len() * usize::from(self.cfg.gossip_percent) / 100)
@@ -206,7 +213,8 @@ impl Bus {
         }
     }
 
-    /// `reads_epochs`: the receiver is told in another way what our shard's log owns.
+    /// Builds the ping extensions. With `reads_epochs`, our shard's own claims are omitted, because
+    /// the receiver gets them in `OWNED_SLOTS`.
     fn extensions(
         &self,
         (to_holdfast, reads_epochs): (bool, bool),
@@ -214,8 +222,8 @@ impl Bus {
         now: Now,
     ) -> Extensions {
         let me = self.my();
-        // In whole seconds that are left. Rounded up they would never be over: each node would tell
-        // the next one to forget a moment longer.
+        // Round the remaining TTL down to whole seconds. If it were rounded up, each hop would
+        // extend it and it would never expire.
         let forgotten = self
             .forgotten
             .until
@@ -249,7 +257,7 @@ impl Bus {
         }
     }
 
-    /// Tells every node our role, slots and epoch now, without waiting for the next ping.
+    /// Announces our role, slots and epoch to every node without waiting for the next ping.
     pub(super) fn broadcast_pong(&mut self, now: Now) {
         let links: Vec<LinkId> = self.live_links().map(|(_, link)| link).collect();
         for link in links {
@@ -257,7 +265,7 @@ impl Bus {
         }
     }
 
-    /// The same, to the other replicas of our primary only: they compare offsets.
+    /// Like `broadcast_pong`, but only to the other replicas of our primary, which compare offsets.
     pub(super) fn tell_siblings(&mut self, now: Now) {
         let primary = self.my().replica_of;
         let siblings = self
@@ -274,8 +282,8 @@ impl Bus {
         self.broadcast(MessageType::Fail, &packet);
     }
 
-    /// Tells `to` who owns what it claims. Slots that the owner itself has stopped claiming are left out.
-    /// `mflags`: see [`crate::wire::mflags`].
+    /// Sends `to` an `UPDATE` with the slots of `about`, excluding those that `about` no longer
+    /// claims. For `mflags`, see [`crate::wire::mflags`].
     pub(super) fn send_update(&mut self, to: Ix, about: Ix, mflags: u8) {
         let Some(link) = self
             .table
@@ -301,10 +309,10 @@ impl Bus {
         self.push(link, MessageType::Update, packet);
     }
 
-    /// The link to send a part of an election over: ours, or else the one that the node has made.
+    /// Returns a link for election messages: the outbound one if it is up, or else the inbound one.
     ///
-    /// After a partition the two come back up to a node time-out apart. A vote that is not told is
-    /// lost, and the next election has to wait for several time-outs.
+    /// After a partition, the two links can recover up to a node timeout apart. An unsent vote is
+    /// lost, and the next election would be several timeouts away.
     fn any_link(&self, node: &Node) -> Option<LinkId> {
         let is_up = |link: &LinkId| self.links.get(link).is_some_and(|l| l.up);
         [node.conn.link, node.conn.inbound]
@@ -321,8 +329,8 @@ impl Bus {
         self.push(link, MessageType::FailoverAuthAck, packet);
     }
 
-    /// Asks everybody for a vote who has not given it; only primaries with slots have one. `force`: also
-    /// if our primary is up.
+    /// Requests a vote from every node that has not voted yet; only primaries with slots can vote.
+    /// With `force`, they vote even if our primary is up.
     pub(super) fn ask_for_votes(&mut self, force: bool) {
         let header = HeaderOut {
             mflags: if force { mflags::FORCE_ACK } else { 0 },
@@ -341,8 +349,9 @@ impl Bus {
         }
     }
 
-    /// Asks our primary to hand its leadership to us: the message with which a Valkey replica begins a manual failover. False if
-    /// there is no primary, or no link to it.
+    /// Asks our primary to transfer leadership to this node by sending `MFSTART`, as a Valkey
+    /// replica does to start a manual failover. Returns `false` if there is no primary or no link
+    /// to it.
     pub fn request_failover(&mut self) -> bool {
         let link = self
             .my()
@@ -356,9 +365,9 @@ impl Bus {
         true
     }
 
-    /// Passes a client's message on: to all nodes, or with `sharded` to those of this node's shard.
-    /// A durable server sends both kinds to all nodes: its witness has subscribers, but is listed in
-    /// a shard of its own.
+    /// Forwards a pub/sub message to all nodes or, with `sharded`, to those in this node's shard. A
+    /// durable server sends both kinds to all nodes, because its witness has subscribers but is
+    /// listed in a separate shard.
     pub fn publish(&mut self, sharded: bool, channel: &[u8], message: &[u8]) {
         let kind = if sharded {
             MessageType::PublishShard
@@ -371,7 +380,8 @@ impl Bus {
             if sharded && node.shard != shard && !self.config().server {
                 continue;
             }
-            // A light message says nothing of its sender, so the other end must know it by this very link.
+            // A light message does not identify its sender, so the peer must already have
+            // associated this link with us.
             let greeted = self.links.get(&link).is_some_and(|l| {
                 node.liveness
                     .pong_received

@@ -1,38 +1,39 @@
-//! What happens by the clock, eight times a second.
+//! Periodic work, run about eight times per second.
 
 use super::{Bus, Ix, Link, flags};
 use crate::api::{Action, Now};
 use crate::wire::MessageType;
 use tracing::{info, warn};
 
-/// Every so many ticks a node picked at random is pinged: once a second.
+/// Ticks between pings to a random node (about one second).
 const RANDOM_PING_TICKS: u64 = 8;
-/// What others tell again anyhow is written with the next tick, but not more often than once in so
-/// many: once a second.
+/// Minimum number of ticks between saves of non-urgent changes, which gossip repeats anyway (about
+/// one second).
 const NEWS_TICKS: u64 = 8;
-/// Of so many random nodes, the one whose last pong is oldest is pinged.
+/// Number of random nodes to sample; the one with the oldest pong is pinged.
 const RANDOM_PING_SAMPLE: usize = 5;
-/// How often a node that cannot be connected is tried within half a node time-out.
+/// Connection attempts to an unreachable node per half node timeout.
 const CONNECTS_PER_HALF_TIMEOUT: u64 = 10;
 /// The time between two calls of [`Bus::on_tick`], in milliseconds.
 pub const TICK_MS: u64 = 128;
-/// A tick that is later than this was kept from running.
+/// A tick that is later than this indicates that the process was stalled.
 const LATE_MS: u64 = 50;
-/// A handshake gets at least so long, and so does a connection.
+/// Minimum timeout for handshakes and connection attempts.
 const HANDSHAKE_TIMEOUT_MIN_MS: u64 = 1000;
-/// A connection to a node that may be elsewhere gets this part of the node time-out.
+/// For a node with a hostname, whose address may have changed, the connect timeout is the node
+/// timeout divided by this.
 const PLACES_PER_TIMEOUT: u64 = 4;
-/// What a link takes of memory without any message. As in Valkey it counts for
-/// `cluster-link-sendbuf-limit`, so that a limit of 1 has all links made anew.
+/// Memory used by a link with an empty queue. As in Valkey, it counts toward
+/// `cluster-link-sendbuf-limit`, so a limit of 1 forces all links to reconnect.
 const LINK_BYTES: u64 = size_of::<Link>() as u64;
 
 /// Counters and times that [`Bus::on_tick`] maintains.
 #[derive(Default, Debug)]
 pub(super) struct Ticks {
-    /// When the last tick was.
+    /// The time of the last tick.
     pub(super) ticked_at: Option<u64>,
     iteration: u64,
-    /// Not before this tick is `nodes.conf` written for [`Bus::note`] alone.
+    /// The earliest tick at which `nodes.conf` is written for [`Bus::note`] changes alone.
     news_due: u64,
     pub(super) suspects: usize,
 }
@@ -42,8 +43,8 @@ impl Bus {
         self.cfg.node_timeout_ms.max(HANDSHAKE_TIMEOUT_MIN_MS)
     }
 
-    /// Reconnects, pings, suspects; writes `nodes.conf` if something in it has changed. To be
-    /// called every [`TICK_MS`].
+    /// Reconnects links, sends pings, detects failures and saves `nodes.conf` if it has changed.
+    /// Must be called every [`TICK_MS`].
     pub fn on_tick(&mut self, now: Now) {
         self.ticks.iteration += 1;
         self.excuse_own_absence(now);
@@ -70,7 +71,7 @@ impl Bus {
         } else {
             self.outbid_forgotten(now);
             self.tend_replicas(now);
-            // Also if it suspects nobody yet: see `Bus::is_out_of_touch`.
+            // The majority can be lost before any node is suspected: see `Bus::is_out_of_touch`.
             self.todo.state |= !self.reaches_majority();
         }
         self.watch_quorums(now);
@@ -90,7 +91,8 @@ impl Bus {
         }
     }
 
-    /// While this node itself did not run, what others sent waited unread. Such time is nobody's silence.
+    /// Excludes time during which this node was stalled from other nodes' timeouts, since their
+    /// messages were waiting unread.
     fn excuse_own_absence(&mut self, now: Now) {
         let since = self.ticks.ticked_at.replace(now.mono_ms);
         let late = since.map_or(0, |at| now.since(at).saturating_sub(TICK_MS));
@@ -102,7 +104,7 @@ impl Bus {
         }
     }
 
-    /// Keeps a link of ours to a node, and gives up on handshakes that take too long.
+    /// Maintains the outbound link to a node, and abandons handshakes that time out.
     fn tend_link(&mut self, ix: Ix, connects_left: &mut u64, now: Now) {
         let limit = self.cfg.link_sendbuf_limit;
         let node = self.table.node(ix);
@@ -125,7 +127,8 @@ impl Bus {
         }
         self.ticks.suspects += usize::from(node.has(flags::PFAIL));
         if node.is_nowhere() {
-            // Nobody can ask it. It is silent until it is heard.
+            // Without an address the node cannot be pinged, so it counts as silent until it
+            // contacts us.
             self.table.node_mut(ix).liveness.await_answer(now);
             return;
         }
@@ -138,7 +141,8 @@ impl Bus {
             return;
         }
         if let Some(link) = node.conn.link {
-            // A link to it but none from it, for long: it does not know us. Valkey asks the same way, from 8.1 on.
+            // A long-standing outbound link without an inbound one means that the peer does not
+            // know us. Send `MEET`, as Valkey does since 8.1.
             if node.is_normal()
                 && node.conn.inbound.is_none()
                 && now.since(node.conn.inbound_freed) > timeout_ms
@@ -167,7 +171,7 @@ impl Bus {
             return;
         }
         *connects_left = connects_left.saturating_sub(1);
-        // Where addresses are given out anew, the name is what stays.
+        // Fall back to the hostname, which stays stable in environments that reassign addresses.
         let by_name =
             !node.addr.hostname.is_empty() && (node.conn.try_name || node.has(flags::NOADDR));
         let host = if by_name {
@@ -176,7 +180,8 @@ impl Bus {
             &node.addr.ip
         };
         let (host, port) = (host.clone(), node.addr.bus_port);
-        // After a restart of all nodes at new addresses nobody may answer at the old ones.
+        // Use a shorter timeout: if all nodes restarted at new addresses, nothing may answer at the
+        // old ones.
         let limit_ms = match node.addr.hostname.is_empty() {
             true => timeout_ms,
             false => (timeout_ms / PLACES_PER_TIMEOUT).max(HANDSHAKE_TIMEOUT_MIN_MS),
@@ -220,7 +225,8 @@ impl Bus {
         }
     }
 
-    /// Pings a node that has not answered for a while, makes its link anew, and suspects it.
+    /// Checks a node's liveness: pings it when due, reconnects a silent link, and sets `PFAIL`
+    /// after the node timeout.
     fn watch(&mut self, ix: Ix, now: Now) {
         let timeout_ms = self.cfg.node_timeout_ms;
         let node = self.table.node(ix);
@@ -242,7 +248,7 @@ impl Bus {
             && now.since(sent) > timeout_ms / 2
             && silent_ms > timeout_ms / 2
         {
-            // Perhaps only the connection is dead. The next tick makes a new one.
+            // Only the connection may be dead. The next tick reconnects.
             self.close_link(id, now);
         }
         let node = self.table.node(ix);
@@ -252,7 +258,8 @@ impl Bus {
             }
             return;
         };
-        // Any data proves that it lives: under load a pong may queue behind messages for subscribers.
+        // Any received data proves liveness, since under load a pong may be queued behind pub/sub
+        // messages.
         if now.since(sent).min(silent_ms) > timeout_ms && !node.has(flags::PFAIL | flags::FAIL) {
             let name = self.human_name(ix);
             info!("NODE {} ({name}) possibly failing.", node.id);

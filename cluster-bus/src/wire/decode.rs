@@ -1,4 +1,5 @@
-//! Bytes to messages. No input makes this panic or allocate more than a small multiple of its own length.
+//! Decodes bus messages. No input causes a panic or an allocation larger than a small multiple of
+//! the input's length.
 
 use super::*;
 use holdfast_ids::{BITMAP_LEN, ID_TEXT_LEN, NodeId};
@@ -6,39 +7,41 @@ use holdfast_ids::{BITMAP_LEN, ID_TEXT_LEN, NodeId};
 /// Why a message was dropped; counted, and logged at most once a minute by the driver.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, thiserror::Error)]
 pub enum DropReason {
-    /// Does not begin with "RCmb": not this protocol. The connection is closed.
+    /// The message does not start with "RCmb". The connection is closed.
     #[error("bad signature. Is 'tls-cluster' the same on all nodes?")]
     BadSignature,
-    /// The total length is smaller than a header or larger than any message. The connection is closed.
+    /// The total length is smaller than a header or exceeds the maximum. The connection is closed.
     #[error("bad length")]
     BadLength,
-    /// Not version 1.
+    /// The protocol version is not 1.
     #[error("unknown protocol version")]
     BadVersion,
-    /// A type that does not exist, or not with a light header.
+    /// The type is unknown, or has a light header but no light form.
     #[error("unknown message type")]
     UnknownType,
     /// The parts do not add up to the total length.
     #[error("length does not match content")]
     LengthMismatch,
-    /// An extension is cut, not padded, or holds what no extension may.
+    /// An extension is truncated, unpadded or has invalid contents.
     #[error("bad extension")]
     BadExtension,
-    /// A name is not 40 digits and lower-case letters.
+    /// A node or shard ID does not consist of 40 digits and lowercase letters.
     #[error("bad node name")]
     BadNodeId,
-    /// A light message on a link whose node is not known: it has no sender.
+    /// A light message, which names no sender, arrived on a link whose node is unknown.
     #[error("light message from an unknown node")]
     LightFromUnknown,
-    /// A well-formed message that only known nodes may send. Common while nodes join or after a reset.
+    /// A well-formed message that only known nodes may send came from an unknown node. This is
+    /// common while nodes join or after a reset.
     #[error("sender is not a known node")]
     UnknownSender,
-    /// Its sender is not known, and may not be: see [`Membership`].
+    /// The sender is unknown and may not be admitted: see [`Membership`].
     #[error(
         "its sender is of another cluster or durable server, or has another 'cluster-name' or 'durable-nodes'"
     )]
     NotOurs,
-    /// An epoch that no cluster reaches by itself so soon. After the last one nothing could come.
+    /// An epoch is higher than any cluster could have reached by now. Accepting it could exhaust
+    /// the epoch range.
     #[error("an epoch that no cluster can have reached by now. Is a machine's clock wrong?")]
     EpochTooHigh,
 }
@@ -59,19 +62,19 @@ impl DropReason {
         DropReason::EpochTooHigh,
     ];
 
-    /// The reason's place in a table of counters.
+    /// Returns the reason's index in a table of counters.
     pub fn index(self) -> usize {
         self as usize
     }
 }
 
-/// A full header, checked.
+/// A validated full header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header<'a> {
     pub sender: NodeId,
-    /// Clients' port (the TLS one where the bus is TLS).
+    /// The client port: the TLS one if the bus uses TLS, or else the plain one.
     pub port: u16,
-    /// The other of plain and TLS; 0 if none.
+    /// The client port of the other kind (plain or TLS); 0 if none.
     pub other_port: u16,
     pub bus_port: u16,
     /// The greatest epoch that the sender has seen.
@@ -84,7 +87,7 @@ pub struct Header<'a> {
     pub slots: &'a [u8; BITMAP_LEN],
     /// The sender's primary, if it is a replica.
     pub replica_of: Option<NodeId>,
-    /// The announced address; empty: take the socket's.
+    /// The announced address; if empty, use the connection's source address.
     pub address: &'a str,
     /// The sender's flags; see [`super::flags`].
     pub flags: u16,
@@ -92,38 +95,40 @@ pub struct Header<'a> {
     pub state: u8,
     /// Message flags; see [`super::mflags`].
     pub mflags: u8,
-    /// The sender is a Holdfast node.
+    /// Whether the sender is a Holdfast node.
     pub holdfast: bool,
     pub membership: Membership,
 }
 
-/// A gossip entry: what the sender knows of a third node.
+/// A gossip entry: the sender's view of another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gossip<'a> {
     pub node: NodeId,
     /// When the sender's pending ping was sent, in Unix seconds; 0 if none is pending.
     pub ping_sent_s: u32,
-    /// When the sender had its last pong, in Unix seconds.
+    /// When the sender last received a pong from the node, in Unix seconds.
     pub pong_received_s: u32,
-    /// The node's address; empty if it has announced a text that is none.
+    /// The node's address; empty if it announced an invalid one.
     pub address: &'a str,
-    /// Clients' port (the TLS one where the bus is TLS).
+    /// The client port: the TLS one if the bus uses TLS, or else the plain one.
     pub port: u16,
     pub bus_port: u16,
     /// The node's flags, as the sender sees them.
     pub flags: u16,
-    /// The other of plain and TLS; 0 if none.
+    /// The client port of the other kind (plain or TLS); 0 if none.
     pub other_port: u16,
 }
 
-/// The data of a `PING`, `PONG` or `MEET`.
+/// The body of a `PING`, `PONG` or `MEET`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PingBody<'a> {
-    /// The entries; `None` if one of them has a name that is none, which makes all of them untrustworthy.
+    /// The gossip entries; `None` if any has an invalid node ID, which makes all of them
+    /// untrustworthy.
     pub gossip: Option<Vec<Gossip<'a>>>,
     pub extensions: Extensions,
-    /// What the sender's shard owns by its log, for [`decode_owned`]. Empty if it says so in
-    /// `extensions`, as earlier versions do, or leads no quorum shard.
+    /// The slots that the sender's shard owns according to its log; see [`decode_owned`]. Empty if
+    /// the sender leads no durable shard, or lists its claims in `extensions` as earlier releases
+    /// do.
     pub owned: &'a [u8],
 }
 
@@ -135,7 +140,7 @@ pub enum Body<'a> {
     Pong(PingBody<'a>),
     /// `MEET`.
     Meet(PingBody<'a>),
-    /// `FAIL`: this node has failed.
+    /// `FAIL`: the given node has failed.
     Fail(NodeId),
     /// `PUBLISH` and `PUBLISHSHARD`.
     Publish {
@@ -147,7 +152,7 @@ pub enum Body<'a> {
     FailoverAuthRequest,
     /// `FAILOVER_AUTH_ACK`.
     FailoverAuthAck,
-    /// `UPDATE`: a node's claim, told by another.
+    /// `UPDATE`: a node's claim, relayed by another node.
     Update {
         node: NodeId,
         config_epoch: u64,
@@ -155,7 +160,7 @@ pub enum Body<'a> {
     },
     /// `MFSTART`.
     MfStart,
-    /// `MODULE`; we have no modules, so the payload is not kept.
+    /// `MODULE`. Module messages are not supported, so the payload is discarded.
     Module,
 }
 
@@ -179,7 +184,7 @@ impl Body<'_> {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message<'a> {
-    /// The header; `None` if it is light, so that the link alone says who speaks.
+    /// The full header; `None` for a light message, whose sender is identified by the link.
     pub header: Option<Header<'a>>,
     pub body: Body<'a>,
 }
@@ -215,10 +220,10 @@ fn id_at(data: &[u8], at: usize) -> Result<NodeId, DropReason> {
     NodeId::parse(chunk_at::<ID_TEXT_LEN>(data, at)?).ok_or(DropReason::BadNodeId)
 }
 
-/// The text of an address. One that is no address counts as none.
+/// Reads an address field. An invalid address is returned as empty.
 ///
-/// Valkey lets an operator announce any text. That is no reason not to hear the node: others would
-/// take it for failed. Nor is it one not to hear what others tell together with it.
+/// Valkey lets an operator announce any text. Rejecting the message would make the node appear
+/// failed, and would discard other gossip sent along with its address.
 fn address_at(data: &[u8], at: usize) -> Result<&str, DropReason> {
     let field: &[u8; ADDRESS_LEN] = chunk_at(data, at)?;
     let text = field.split(|byte| *byte == 0).next().unwrap_or_default();
@@ -228,9 +233,11 @@ fn address_at(data: &[u8], at: usize) -> Result<&str, DropReason> {
     Ok(text.unwrap_or_default())
 }
 
-/// The length of the message that begins with `data`, in bytes; `None` while fewer than 16 bytes are there.
+/// Returns the length in bytes of the message at the start of `data`, or `None` if fewer than 16
+/// bytes are available.
 ///
-/// An error means that this is not the protocol, or that the place of the next message cannot be known: close the connection.
+/// An error means that the stream is not this protocol or cannot be framed. The caller must close
+/// the connection.
 pub fn frame_len(data: &[u8]) -> Result<Option<usize>, DropReason> {
     let head = &data[..data.len().min(SIGNATURE.len())];
     if *head != SIGNATURE[..head.len()] {
@@ -257,7 +264,7 @@ pub fn frame_len(data: &[u8]) -> Result<Option<usize>, DropReason> {
     }
 }
 
-/// Reads one whole message, whose length is [`frame_len`].
+/// Decodes one complete message, whose length was determined by [`frame_len`].
 pub fn decode(packet: &[u8]) -> Result<Message<'_>, DropReason> {
     match frame_len(packet)? {
         Some(len) if len == packet.len() => {}

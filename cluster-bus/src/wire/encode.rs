@@ -1,16 +1,16 @@
-//! Messages to bytes.
+//! Encodes bus messages.
 
 use super::*;
 use bytes::Bytes;
 use holdfast_ids::{ID_TEXT_LEN, NodeId, SlotSet};
 
-/// What a full header is made of.
+/// The fields of an outgoing full header.
 #[derive(Clone, Debug)]
 pub struct HeaderOut<'a> {
     pub sender: NodeId,
-    /// Clients' port (the TLS one where the bus is TLS).
+    /// The client port: the TLS one if the bus uses TLS, or else the plain one.
     pub port: u16,
-    /// The other of plain and TLS; 0 if none.
+    /// The client port of the other kind (plain or TLS); 0 if none.
     pub other_port: u16,
     pub bus_port: u16,
     /// The greatest epoch seen.
@@ -23,7 +23,7 @@ pub struct HeaderOut<'a> {
     pub slots: &'a SlotSet,
     /// The sender's primary, if it is a replica.
     pub replica_of: Option<NodeId>,
-    /// The announced address; empty to let the receiver take the socket's.
+    /// The announced address; if empty, the receiver uses the connection's source address.
     pub address: &'a str,
     pub flags: u16,
     /// The cluster's state: 0 ok, 1 fail.
@@ -32,7 +32,7 @@ pub struct HeaderOut<'a> {
     pub membership: Membership,
 }
 
-/// What a gossip entry is made of.
+/// An outgoing gossip entry.
 pub type GossipOut<'a> = super::Gossip<'a>;
 
 fn put_address(out: &mut Vec<u8>, address: &str) {
@@ -77,7 +77,7 @@ fn finish(mut out: Vec<u8>) -> Bytes {
     out.into()
 }
 
-/// A `PING`, `PONG` or `MEET`. Without `extensions` it still says that we read them.
+/// Encodes a `PING`, `PONG` or `MEET`. It advertises extension support even without `extensions`.
 pub fn encode_ping(
     kind: MessageType,
     from: &HeaderOut<'_>,
@@ -87,7 +87,8 @@ pub fn encode_ping(
     encode_greeting(kind, from, gossip, extensions, &[])
 }
 
-/// The same with what the sender's shard owns ([`encode_owned`]), for nodes that read it.
+/// Like [`encode_ping`], but includes the slots that the sender's shard owns ([`encode_owned`]),
+/// for peers that support that extension.
 pub fn encode_greeting(
     kind: MessageType,
     from: &HeaderOut<'_>,
@@ -121,14 +122,14 @@ pub fn encode_greeting(
     finish(out)
 }
 
-/// A `FAIL`.
+/// Encodes a `FAIL`.
 pub fn encode_fail(from: &HeaderOut<'_>, failed: &NodeId) -> Bytes {
     let mut out = header(MessageType::Fail, from, 0, 0, ID_TEXT_LEN);
     out.extend_from_slice(&failed.text());
     finish(out)
 }
 
-/// An `UPDATE` about `node`.
+/// Encodes an `UPDATE` about `node`.
 pub fn encode_update(
     from: &HeaderOut<'_>,
     node: &NodeId,
@@ -148,7 +149,7 @@ pub fn encode_update(
     finish(out)
 }
 
-/// A message without data: `FAILOVER_AUTH_REQUEST`, `FAILOVER_AUTH_ACK`, `MFSTART`.
+/// Encodes a message without a body: `FAILOVER_AUTH_REQUEST`, `FAILOVER_AUTH_ACK` or `MFSTART`.
 pub fn encode_bare(kind: MessageType, from: &HeaderOut<'_>) -> Bytes {
     finish(header(kind, from, 0, 0, 0))
 }
@@ -160,7 +161,7 @@ fn put_publish(out: &mut Vec<u8>, channel: &[u8], message: &[u8]) {
     out.extend_from_slice(message);
 }
 
-/// A `PUBLISH` or `PUBLISHSHARD` with a full header.
+/// Encodes a `PUBLISH` or `PUBLISHSHARD` with a full header.
 pub fn encode_publish(
     from: &HeaderOut<'_>,
     sharded: bool,
@@ -177,7 +178,7 @@ pub fn encode_publish(
     finish(out)
 }
 
-/// A `PUBLISH` or `PUBLISHSHARD` with a light header.
+/// Encodes a `PUBLISH` or `PUBLISHSHARD` with a light header.
 pub fn encode_publish_light(sharded: bool, channel: &[u8], message: &[u8]) -> Bytes {
     let kind = if sharded {
         MessageType::PublishShard

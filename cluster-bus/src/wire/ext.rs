@@ -1,17 +1,18 @@
 //! The extensions of `PING`, `PONG` and `MEET`.
 //!
 //! ```text
-//! 0  u32  length   this head included; a multiple of 8
+//! 0  u32  length   includes this header; a multiple of 8
 //! 4  u16  type
-//! 6  u16  spare
-//! 8  …    data     texts end with NUL; zero-padded to a multiple of 8
+//! 6  u16  reserved
+//! 8  …    data     strings are NUL-terminated; zero-padded to a multiple of 8
 //! ```
 //!
-//! `SLOT_CLAIMS` is a list of `{ u16 first | u16 last | u64 taken | 20 B by | u32 moves | 20 B owner }`.
-//! `OWNED_SLOTS` is drawn in `owned.rs`.
+//! `SLOT_CLAIMS` is a list of `{ u16 first | u16 last | u64 taken | 20 B by | u32 moves | 20 B
+//! owner }`. The layout of `OWNED_SLOTS` is in `owned.rs`.
 //!
-//! Valkey's types are 0 to 8. Ours begin at 0x4846 ("HF"); Valkey (8.0 as well as 9.1) skips a type that it does not
-//! know by its length, after a warning in its log. So they are sent to Holdfast nodes only; see [`super::HOLDFAST_MARK`].
+//! Valkey uses types 0 to 8, and Holdfast's start at 0x4846 ("HF"). Valkey (both 8.0 and 9.1) skips
+//! an unknown type but logs a warning, so Holdfast's extensions are sent only to Holdfast nodes;
+//! see [`super::HOLDFAST_MARK`].
 
 use super::{DropReason, owned};
 use crate::claim::SlotClaim;
@@ -28,15 +29,16 @@ const CLIENT_IPV6: u16 = 5;
 const CLIENT_PORT: u16 = 6;
 const CLIENT_TLS_PORT: u16 = 7;
 const AVAILABILITY_ZONE: u16 = 8;
-/// A byte of bits (`WITNESS_BIT` and the following), and seven of [`Extensions::line`]. Then the port
-/// for questions to a Sentinel, if there is one.
+/// One byte of flags (`WITNESS_BIT` and the following constants), seven bytes of
+/// [`Extensions::line`], and then the Sentinel port, if any.
 const HOLDFAST_INFO: u16 = 0x4846;
 
-/// What shards' logs own, and under which epochs: the sender's own slots, and those that it has reason to believe the receiver is
-/// wrong about.
+/// Slot claims with their epochs: the sender's own, and those about which the receiver appears to
+/// be wrong.
 const SLOT_CLAIMS: u16 = 0x4847;
 const SLOT_CLAIM_LEN: usize = 56;
-/// What the sender's shard owns, for nodes that have shown [`super::mflags::OWNED_BY_EPOCH`]. It stands last.
+/// The slots that the sender's shard owns, for nodes that set [`super::mflags::OWNED_BY_EPOCH`].
+/// Always the last extension.
 const OWNED_SLOTS: u16 = 0x4848;
 const _: () =
     assert!(SLOT_CLAIM_LEN.is_multiple_of(8) && 2 + 2 + 8 + 20 + 4 + 20 == SLOT_CLAIM_LEN);
@@ -47,40 +49,42 @@ const REMOVED_BIT: u8 = 4;
 const FOLLOWED_BIT: u8 = 8;
 const LINE_MAX: u64 = (1 << 56) - 1;
 
-/// Longest text that is taken from an extension (a DNS name's 255 bytes, as Valkey's `NET_HOST_STR_LEN`).
+/// Maximum length of a string in an extension: the 255 bytes of a DNS name, as in Valkey's
+/// `NET_HOST_STR_LEN`.
 const TEXT_MAX: usize = 255;
 
-/// A node that was forgotten, and for how long it is not to be added again.
+/// A blacklist entry: a forgotten node, and how long it must not be re-added.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ForgottenNode {
     pub node: NodeId,
-    /// For how long, in seconds.
+    /// The remaining time, in seconds.
     pub ttl_s: u64,
 }
 
-/// What Holdfast nodes tell each other beside Valkey's protocol.
+/// State that Holdfast nodes exchange in addition to Valkey's protocol.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct HoldfastInfo {
-    /// Votes in shards but keeps no data: no client is ever sent there.
+    /// The node votes in shards but stores no data. Clients are never sent there.
     pub witness: bool,
-    /// The node's shard is under `durability quorum`.
+    /// The node's shard uses `durability quorum`.
     pub quorum: bool,
-    /// The shard has gone on without the node, which serves nothing until it has joined again.
+    /// The node was removed from its shard, and serves nothing until it rejoins.
     pub removed: bool,
-    /// The node leads its shard, and a quorum has followed it until a moment ago: nobody's failure report counts.
+    /// The node leads its shard and has recently confirmed a quorum. This overrides failure reports
+    /// about it.
     pub followed: bool,
     /// `sentinel-port`; 0 if none.
     pub sentinel_port: u16,
 }
 
-/// All extensions of one message. Absent and empty texts are the same.
+/// All extensions of one message. An absent string is represented as empty.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Extensions {
     /// The announced host name.
     pub hostname: String,
-    /// The announced name for humans.
+    /// The announced human-readable name.
     pub human_nodename: String,
-    /// Nodes that were forgotten.
+    /// The sender's blacklist of forgotten nodes.
     pub forgotten: Vec<ForgottenNode>,
     pub shard: Option<ShardId>,
     /// The IPv4 address for clients.
@@ -92,12 +96,12 @@ pub struct Extensions {
     /// The TLS port for clients; 0 if none.
     pub client_tls_port: u16,
     pub availability_zone: String,
-    /// What a Holdfast node adds.
+    /// Holdfast-specific node state.
     pub holdfast: Option<HoldfastInfo>,
-    /// Beside `holdfast`: with which line of its log the sender's shard is served (`bus/rivals.rs`). 56
-    /// bits; 0 if the sender knows of none, or is of an earlier version.
+    /// The 56-bit lineage under which the sender's shard is served (`bus/rivals.rs`), sent with
+    /// `holdfast`. 0 if the sender knows of none or runs an earlier release.
     pub line: u64,
-    /// Claims to slots, of the sender's shard and of others.
+    /// Slot claims of the sender's shard and of other shards.
     pub claims: Vec<SlotClaim>,
 }
 
@@ -133,11 +137,11 @@ fn claim_bytes(claim: &SlotClaim) -> Vec<u8> {
     parts.concat()
 }
 
-/// A text, which is written into lines and replies later. One that does not fit there counts as
-/// none.
+/// Reads a string that will later be embedded in `nodes.conf` lines and replies. A string that is
+/// unsafe there is returned as empty.
 ///
-/// An operator may give a node nearly any name. That is no reason not to hear the node: others
-/// would take it for failed.
+/// An operator can give a node almost any name. Rejecting the message would make the node appear
+/// failed.
 fn text_of(data: &[u8]) -> String {
     let text = data.split(|byte| *byte == 0).next().unwrap_or_default();
     let is_refused = |c: char| c.is_whitespace() || c.is_control() || ",\"'=".contains(c);
@@ -147,8 +151,8 @@ fn text_of(data: &[u8]) -> String {
     }
 }
 
-/// The text of an address. Redis 8 has a secret of its own under the number of the IPv4 address,
-/// and clients would be sent there.
+/// Reads an IP address, returning an empty string if it is invalid. Redis 8 sends an internal
+/// secret under the type number of `CLIENT_IPV4`, which must not be given to clients as an address.
 fn address_of<A: FromStr>(data: &[u8]) -> String {
     let text = text_of(data);
     match text.parse::<A>().is_ok() {
@@ -164,8 +168,8 @@ fn port_of(data: &[u8]) -> Result<u16, DropReason> {
 }
 
 impl Extensions {
-    /// Reads `count` extensions; returns them, what the sender's shard owns as it stands there, and
-    /// how many bytes they took.
+    /// Decodes `count` extensions. Returns them, the raw `OWNED_SLOTS` data, and the number of
+    /// bytes consumed.
     pub(super) fn decode(
         mut data: &[u8],
         count: u16,
@@ -226,7 +230,7 @@ impl Extensions {
                     quorum: bits[0] & QUORUM_BIT != 0,
                     removed: bits[0] & REMOVED_BIT != 0,
                     followed: bits[0] & FOLLOWED_BIT != 0,
-                    // Earlier versions end before it.
+                    // Earlier releases omit this field.
                     sentinel_port: data.get(8..).and_then(|it| port_of(it).ok()).unwrap_or(0),
                 });
             }
@@ -237,14 +241,14 @@ impl Extensions {
                     .filter(|_| rest.is_empty())
                     .ok_or(DropReason::BadExtension)?;
             }
-            // A type of a later version: skipped by its length, as Valkey does.
+            // Skip unknown types from later releases, as Valkey does.
             _ => {}
         }
         Ok(())
     }
 
-    /// Appends all extensions in Valkey's order, ours last; returns how many there are. `owned`: what
-    /// the sender's shard owns, by epoch.
+    /// Appends all extensions in Valkey's order, followed by Holdfast's, and returns their number.
+    /// `owned` is the encoded `OWNED_SLOTS` data.
     pub(super) fn encode(&self, owned: &[u8], out: &mut Vec<u8>) -> u16 {
         let mut count = 0;
         let mut put = |kind: u16, data: &[u8]| {

@@ -1,26 +1,27 @@
-//! What a node is part of: a cluster, or a durable server whose nodes clients see as one.
+//! Whether a node belongs to a cluster or to a durable server, a group of nodes that clients see as
+//! a single server.
 
 use holdfast_ids::ShardId;
 
-/// See the module's description. It decides which nodes may meet.
+/// The kind of deployment that a node belongs to. Determines which nodes may meet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Membership {
-    /// A node of a cluster without a name. Also what earlier versions and Valkey say.
+    /// A node of an unnamed cluster. Valkey and earlier releases always advertise this.
     #[default]
     Cluster,
-    /// A node of a cluster, with a digest of its `cluster-name`. Earlier versions read this as
+    /// A node of a cluster, with a digest of its `cluster-name`. Earlier releases read this as
     /// [`Membership::Cluster`].
     NamedCluster([u8; 20]),
-    /// A node that is to be in a durable server, and is in none. With a digest of the server's
-    /// name and list of nodes: two lists may have some of them in common by mistake.
+    /// A node configured for a durable server that has not joined one yet. Holds a digest of the
+    /// server's name and node list, since two lists may overlap by mistake.
     Free([u8; 20]),
-    /// A node of the durable server whose shard this is.
+    /// A node of the durable server with this shard ID.
     Server(ShardId),
-    /// A node of a durable server that has yet to read in which one it is.
+    /// A node of a durable server that has not loaded its shard ID yet.
     Starting,
 }
 
-/// Bytes of a membership in a header.
+/// Encoded size of a membership in the header, in bytes.
 pub(super) const MEMBERSHIP_LEN: usize = 22;
 
 impl Membership {
@@ -49,19 +50,20 @@ impl Membership {
             0 => Membership::NamedCluster(*more),
             1 => Membership::Free(*more),
             2 => Membership::Server(ShardId(*more)),
-            // Of a later version, which may say more.
+            // Treat unknown kinds from later releases like `Starting`.
             _ => Membership::Starting,
         }
     }
 
-    /// Whether a node that is not known yet may be taken in. `known`: the durable server whose
-    /// members are known here already, if any.
+    /// Returns whether an unknown node with membership `other` may be admitted. `known` is the
+    /// durable server whose members are already known here, if any.
     ///
-    /// All slots belong to the one shard of a durable server. If two servers met, or one met a
-    /// cluster, the older claim would lose, and its shard would put all of its keys aside.
+    /// A durable server's single shard owns all slots. If it met another server or a cluster, the
+    /// older claim would lose and that shard would quarantine all of its keys.
     ///
-    /// A server becomes a cluster's first shard node by node. Others are taken in when all are nodes
-    /// of that: one that is not would go on to serve slots that the shard has given away.
+    /// A server is converted into a cluster's first shard one node at a time. New nodes are
+    /// admitted only once the conversion is complete, because an unconverted node would keep
+    /// serving slots that the shard has given away.
     pub(crate) fn admits(self, other: Membership, known: Option<ShardId>) -> bool {
         match (self, other) {
             (Membership::Cluster | Membership::NamedCluster(_), _) => {

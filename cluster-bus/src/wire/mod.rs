@@ -1,12 +1,13 @@
-//! The bus protocol's messages, byte for byte as Valkey's `clusterMsg` (`cluster_legacy.h`).
+//! The bus wire format, byte-for-byte compatible with Valkey's `clusterMsg` (`cluster_legacy.h`).
 //!
-//! All integers are big-endian; times in gossip are Unix seconds; addresses are NUL-padded text.
+//! All integers are big-endian, gossip timestamps are Unix seconds, and addresses are NUL-padded
+//! text.
 //!
 //! ```text
 //!    0  "RCmb"                 signature
 //!    4  u32  total length      of this message, header included
 //!    8  u16  version           1
-//!   10  u16  port              clients' port (the TLS one where the bus is TLS)
+//!   10  u16  port              client port (the TLS one if the bus uses TLS)
 //!   12  u16  type              0x8000: light header
 //!   14  u16  count             gossip entries
 //!   16  u64  current epoch
@@ -15,30 +16,31 @@
 //!   40  40B  sender
 //!   80  2 KiB slots            of the sender, or of its primary
 //! 2128  40B  replica of        zeros for a primary
-//! 2168  46B  sender's address  zeros: take it from the socket
-//! 2214  u16  extensions        how many
-//! 2216  8B   mark              of Holdfast nodes (`HOLDFAST_MARK`); others send zeros here, and look away
+//! 2168  46B  sender's address  zeros: use the connection's source address
+//! 2214  u16  extensions        count
+//! 2216  8B   mark              `HOLDFAST_MARK`; other servers send zeros and ignore it
 //! 2224  u8   membership        of a Holdfast node: see `Membership`
 //! 2225  20B  shard             of a durable server's member, or a digest of name and node list
 //! 2245  1B   reserved
-//! 2246  u16  other port        TLS if `port` is plain, and the other way round
+//! 2246  u16  other port        TLS if `port` is plain, and vice versa
 //! 2248  u16  bus port
 //! 2250  u16  flags             of the node
 //! 2252  u8   state             of the cluster: 0 ok, 1 fail
 //! 2253  3B   message flags
-//! 2256  …    data              by type; a light message has it at 16
+//! 2256  …    data              depends on the type; at offset 16 in a light message
 //! ```
 //!
 //! | type | data |
 //! |---|---|
 //! | `PING`, `PONG`, `MEET` | `count` gossip entries of 104 bytes, then the extensions |
-//! | `FAIL` | the failed node's name |
+//! | `FAIL` | the failed node's ID |
 //! | `PUBLISH`, `PUBLISHSHARD` | u32 channel length, u32 message length, channel, message |
-//! | `UPDATE` | u64 config epoch, name, slots: of the node that it is about |
+//! | `UPDATE` | u64 config epoch, ID and slots of the node being described |
 //! | `MODULE` | u64 module, u32 length, u8 type, payload |
 //! | `FAILOVER_AUTH_REQUEST`, `FAILOVER_AUTH_ACK`, `MFSTART` | none |
 //!
-//! An extension is a u32 length (its 8-byte head included, a multiple of 8), a u16 type, two spare bytes and its data.
+//! An extension consists of a u32 length (a multiple of 8, including the 8-byte header), a u16
+//! type, two reserved bytes and its data.
 
 mod decode;
 mod encode;
@@ -55,37 +57,39 @@ pub use ext::{Extensions, ForgottenNode, HoldfastInfo};
 pub use membership::Membership;
 pub use owned::{decode_owned, encode_owned, max_taken};
 
-/// What every message begins with.
+/// The first four bytes of every message.
 pub const SIGNATURE: [u8; 4] = *b"RCmb";
 pub const VERSION: u16 = 1;
-/// Bytes of a full header, which is the smallest full message.
+/// Size of a full header in bytes, and the minimum size of a full message.
 pub const HEADER_LEN: usize = 2256;
-/// Bytes of a light header, which is also what must have come to know a message's length.
+/// Size of a light header in bytes, and the prefix needed to determine any message's length.
 pub const LIGHT_HEADER_LEN: usize = 16;
-/// Bytes of an address field.
+/// Size of an address field in bytes.
 pub const ADDRESS_LEN: usize = 46;
-/// Bytes of a gossip entry.
+/// Size of a gossip entry in bytes.
 pub const GOSSIP_LEN: usize = 104;
-/// The bit of the type field that says that the header is light.
+/// The bit in the type field that marks a light header.
 pub const LIGHT: u16 = 0x8000;
-/// The largest message with a payload of a user's (`PUBLISH`, `MODULE`): a bulk string of 512 MiB, a channel, the header.
+/// Maximum size of a message with a user payload (`PUBLISH`, `MODULE`): a 512 MiB bulk string plus
+/// the channel and header.
 pub const PAYLOAD_MESSAGE_MAX: usize = (512 << 20) + (1 << 20);
-/// The largest message of any other type: gossip about 65535 nodes and a mebibyte of extensions fit in.
+/// Maximum size of any other message: enough for 65535 gossip entries and 1 MiB of extensions.
 pub const MESSAGE_MAX: usize = 8 << 20;
-/// What Holdfast nodes put at the start of the reserved bytes, so that they know each other: the extensions
-/// of our own go to such nodes only, since Valkey would skip them but log a warning for each.
+/// Marker that Holdfast nodes put at the start of the header's reserved bytes to recognize each
+/// other. Holdfast's own extensions go only to such nodes, since Valkey would skip them but log a
+/// warning for each.
 pub const HOLDFAST_MARK: [u8; 8] = *b"Holdfst1";
 
 const _: () = assert!(HEADER_LEN + 65535 * GOSSIP_LEN + (1 << 20) <= MESSAGE_MAX);
 const _: () = assert!(80 + holdfast_ids::BITMAP_LEN == 2128 && 2168 + ADDRESS_LEN == 2214);
 
-/// The types of messages.
+/// The type of a bus message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u16)]
 pub enum MessageType {
-    /// "Are you there?", with news.
+    /// A liveness probe that carries gossip.
     Ping = 0,
-    /// The answer, or news unasked.
+    /// The reply to a ping, or an unsolicited announcement.
     Pong = 1,
     /// A ping that asks to be added to the cluster.
     Meet = 2,
@@ -96,7 +100,7 @@ pub enum MessageType {
     /// A replica asks primaries for their vote.
     FailoverAuthRequest = 5,
     FailoverAuthAck = 6,
-    /// "What you claim belongs to this node by now."
+    /// Reports that slots claimed by the receiver now belong to another node.
     Update = 7,
     /// A replica asks its primary to pause its clients for a manual failover.
     MfStart = 8,
@@ -105,7 +109,7 @@ pub enum MessageType {
     PublishShard = 10,
 }
 
-/// How many types there are.
+/// Number of message types.
 pub const MESSAGE_TYPES: usize = 11;
 
 impl MessageType {
@@ -124,12 +128,12 @@ impl MessageType {
         MessageType::PublishShard,
     ];
 
-    /// The type with this number, without the light bit.
+    /// Returns the type with this wire number, which must not include the light bit.
     pub fn from_wire(number: u16) -> Option<MessageType> {
         Self::ALL.get(usize::from(number)).copied()
     }
 
-    /// The name in `CLUSTER INFO`'s `cluster_stats_messages_<name>_sent`.
+    /// Returns the name used in the `CLUSTER INFO` field `cluster_stats_messages_<name>_sent`.
     pub fn name(self) -> &'static str {
         match self {
             MessageType::Ping => "ping",
@@ -154,7 +158,7 @@ impl MessageType {
     }
 }
 
-/// The type of a message, whatever else is wrong with it.
+/// Returns the type of a message without validating the rest of it.
 pub fn type_of(packet: &[u8]) -> Option<MessageType> {
     let number = packet.get(12..14)?;
     MessageType::from_wire(u16::from_be_bytes([number[0], number[1]]) & !LIGHT)
@@ -166,29 +170,29 @@ pub mod flags {
     pub const PRIMARY: u16 = 1 << 0;
     /// The node is a replica.
     pub const REPLICA: u16 = 1 << 1;
-    /// The speaker cannot reach the node.
+    /// The sender cannot reach the node.
     pub const PFAIL: u16 = 1 << 2;
     /// A majority could not reach the node.
     pub const FAIL: u16 = 1 << 3;
-    /// The node is the speaker.
+    /// The node is the sender.
     pub const MYSELF: u16 = 1 << 4;
-    /// The node's name is not known yet.
+    /// The handshake is in progress, so the node's ID is not known yet.
     pub const HANDSHAKE: u16 = 1 << 5;
     /// The node's address is not known.
     pub const NOADDR: u16 = 1 << 6;
-    /// The node is to be sent a `MEET`.
+    /// A `MEET` must be sent to the node.
     pub const MEET: u16 = 1 << 7;
-    /// Replicas may move to this primary.
+    /// Replicas may migrate to this primary.
     pub const MIGRATE_TO: u16 = 1 << 8;
     /// The replica never starts a failover.
     pub const NOFAILOVER: u16 = 1 << 9;
-    /// The node reads extensions.
+    /// The node supports extensions.
     pub const EXTENSIONS: u16 = 1 << 10;
-    /// The node reads `PUBLISH` with a light header.
+    /// The node supports `PUBLISH` with a light header.
     pub const LIGHT_PUBLISH: u16 = 1 << 11;
-    /// The node reads `MODULE` with a light header, and takes more than one `MEET`.
+    /// The node supports `MODULE` with a light header, and accepts repeated `MEET`s.
     pub const LIGHT_MODULE: u16 = 1 << 12;
-    /// The node's primary has failed, in its own view.
+    /// The node considers its primary failed.
     pub const MY_PRIMARY_FAIL: u16 = 1 << 13;
 }
 
@@ -196,16 +200,16 @@ pub mod flags {
 pub mod mflags {
     /// A primary has paused its clients for a manual failover.
     pub const PAUSED: u8 = 1 << 0;
-    /// Vote although the primary is up.
+    /// Requests a vote even if the sender's primary is up.
     pub const FORCE_ACK: u8 = 1 << 1;
-    /// The sender reads extensions, and may have sent some.
+    /// The sender supports extensions, and the message may contain some.
     pub const EXT_DATA: u8 = 1 << 2;
-    /// Of a Holdfast node: it reads what a shard owns by epoch.
+    /// Holdfast only: the sender supports the `OWNED_SLOTS` extension.
     pub const OWNED_BY_EPOCH: u8 = 1 << 4;
-    /// Of a Holdfast node: it names nodes' plain ports first, since its bus is plain.
+    /// Holdfast only: plain ports come first, because the sender's bus does not use TLS.
     pub const PLAIN_FIRST: u8 = 1 << 5;
-    /// The same for TLS.
+    /// Holdfast only: TLS ports come first, because the sender's bus uses TLS.
     pub const TLS_FIRST: u8 = 1 << 6;
-    /// Of an `UPDATE` between Holdfast nodes: it is news about others, and corrects no claim of the receiver's.
+    /// Holdfast only: this `UPDATE` is informational and does not dispute a claim of the receiver.
     pub const NEWS: u8 = 1 << 7;
 }

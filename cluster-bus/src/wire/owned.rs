@@ -1,19 +1,21 @@
-//! What the sender's shard owns by its log, in `PING`, `PONG` and `MEET`.
+//! The `OWNED_SLOTS` extension of `PING`, `PONG` and `MEET`: the slots that the sender's shard owns
+//! according to its log.
 //!
-//! After many moves a shard may have every other slot, and every message repeats all of them. So
-//! they are told by epoch, of which there are few:
+//! After many migrations a shard may own alternating slots, and every message repeats all of them.
+//! They are therefore grouped by epoch, of which there are few:
 //!
 //! ```text
 //!  0  u64  taken
 //!  8  20B  by
 //! 28  u32  moves
-//! 32  u32  runs    how many
-//! 36  u32  spare
-//! 40  …    { u16 first | u16 last } for each run, zero-padded to a multiple of 8;
-//!          with 0 runs a bitmap of all slots, as in the header
+//! 32  u32  runs    number of slot ranges
+//! 36  u32  reserved
+//! 40  …    { u16 first | u16 last } for each range, zero-padded to a multiple of 8;
+//!          if runs is 0, a bitmap of all slots, as in the header
 //! ```
 //!
-//! No slot has two epochs. Nodes of earlier versions are told claims one by one (`SLOT_CLAIMS`).
+//! No slot appears under two epochs. Earlier releases receive the claims individually
+//! (`SLOT_CLAIMS`).
 
 use crate::claim::{SlotClaim, SlotClaims};
 use holdfast_ids::{BITMAP_LEN, SLOTS, ShardId, SlotEpoch, SlotSet};
@@ -32,7 +34,7 @@ enum Slots<'a> {
     Bitmap(&'a [u8; BITMAP_LEN]),
 }
 
-/// Cuts the first group off. `None` if it is not whole.
+/// Splits off the first group. Returns `None` if it is truncated or malformed.
 fn split(data: &[u8]) -> Option<(Group<'_>, &[u8])> {
     let (head, rest) = data.split_first_chunk::<HEAD_LEN>()?;
     let (epoch, runs) = head.split_first_chunk()?;
@@ -86,7 +88,7 @@ impl Group<'_> {
         }
     }
 
-    /// `None` if they are no slots.
+    /// Returns the group's slots, or `None` if a range is invalid.
     fn slots(&self) -> Option<SlotSet> {
         let runs = match self.slots {
             Slots::Bitmap(bitmap) => return Some(SlotSet::from_bitmap(bitmap)),
@@ -101,8 +103,8 @@ impl Group<'_> {
     }
 }
 
-/// Whether these are claims of one shard. What they take as a list is bounded by that: no slot is
-/// named twice.
+/// Returns whether `data` is a valid encoding of one shard's claims. No slot may appear twice,
+/// which bounds the decoded size.
 pub(super) fn is_valid(data: &[u8]) -> bool {
     let mut all = SlotSet::new();
     groups(data).all(|group| {
@@ -115,13 +117,13 @@ pub(super) fn is_valid(data: &[u8]) -> bool {
     })
 }
 
-/// The greatest [`SlotEpoch::taken`].
+/// Returns the greatest [`SlotEpoch::taken`].
 pub fn max_taken(data: &[u8]) -> u64 {
     let taken = groups(data).flatten().map(|group| group.taken());
     taken.max().unwrap_or(0)
 }
 
-/// The claims of the shard `owner`, as [`encode_owned`] has written them.
+/// Decodes the output of [`encode_owned`] as claims of the shard `owner`.
 pub fn decode_owned(data: &[u8], owner: ShardId) -> SlotClaims {
     let mut claims = Vec::new();
     for group in groups(data).flatten() {
@@ -138,7 +140,7 @@ pub fn decode_owned(data: &[u8], owner: ShardId) -> SlotClaims {
     SlotClaims::sorted(claims)
 }
 
-/// Writes claims of one shard.
+/// Encodes the claims of one shard.
 pub fn encode_owned(claims: &[SlotClaim]) -> Vec<u8> {
     let mut by_epoch: Vec<&SlotClaim> = claims.iter().collect();
     by_epoch.sort_by_key(|claim| claim.epoch);
@@ -218,7 +220,7 @@ mod tests {
             data[at] = byte;
             data
         };
-        // Too many runs, runs that are not there, a first slot behind the last one, no such slot.
+        // Too many ranges, missing ranges, `first > last`, and a slot out of range.
         let bad = [with(32, 1), with(35, 9), with(41, 10), with(42, 0x40)];
         for data in bad.into_iter().chain([twice, cut]) {
             assert!(!is_valid(&data), "{data:?}");

@@ -1,4 +1,4 @@
-//! How the leader of a shard tells other nodes what its log owns.
+//! Tests for how a shard's leader advertises the slots that its log owns.
 
 use holdfast_cluster_bus::wire::{
     Body, HeaderOut, Membership, MessageType, decode, decode_owned, encode_ping, mflags,
@@ -11,7 +11,7 @@ const NOW: Now = Now {
     unix_ms: 1_700_000_000_000,
 };
 
-/// A leader that has every other slot.
+/// Builds a leader that owns every second slot.
 fn leader() -> (Bus, Vec<SlotClaim>) {
     let shard = ShardId([1; 20]);
     let claim = |slot| SlotClaim {
@@ -43,7 +43,7 @@ fn leader() -> (Bus, Vec<SlotClaim>) {
     (bus, claims)
 }
 
-/// What a node is answered whose message has these flags.
+/// Returns the reply to a ping with these message flags.
 fn answer(bus: &mut Bus, mflags: u8) -> bytes::Bytes {
     let slots = SlotSet::new();
     let header = HeaderOut {
@@ -64,7 +64,7 @@ fn answer(bus: &mut Bus, mflags: u8) -> bytes::Bytes {
     };
     let link = bus.on_accepted("127.0.0.1", "127.0.0.1", NOW);
     let ping = encode_ping(MessageType::Ping, &header, &[], None);
-    // It is not known, and is answered all the same.
+    // The sender is unknown, but still gets a reply.
     let _ = bus.on_packet(link, &ping, NOW);
     let mut actions = std::iter::from_fn(|| bus.poll_action(NOW));
     let answer = actions.find_map(|action| match action {
@@ -74,7 +74,7 @@ fn answer(bus: &mut Bus, mflags: u8) -> bytes::Bytes {
     answer.expect("an answer")
 }
 
-/// Each message repeats all claims. One by one these would be 448 KiB.
+/// Every message repeats all claims. Listed individually, these would take 448 KiB.
 #[test]
 fn scattered_slots_make_no_long_messages() {
     let (mut bus, claims) = leader();

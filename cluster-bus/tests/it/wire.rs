@@ -1,4 +1,5 @@
-//! The codec against packets captured from real servers, against itself, and against noise.
+//! Tests the codec against packets captured from real servers, with round trips, and with random
+//! input.
 
 use holdfast_cluster_bus::SlotClaim;
 use holdfast_cluster_bus::wire::{
@@ -22,9 +23,10 @@ fn id(text: &str) -> NodeId {
     text.parse().unwrap()
 }
 
-/// A `PONG` that valkey-server 9.1.2 sent: three nodes, so one gossip entry; host name, human name and shard as extensions.
+/// A `PONG` from valkey-server 9.1.2 in a three-node cluster. It has one gossip entry, and the
+/// hostname, human nodename and shard ID extensions.
 const VALKEY_9_1: &str = include_str!("../golden/pong-valkey-9.1.2.hex");
-/// The same of 8.0.1, which sends extensions only where it knows that they are read.
+/// A `PONG` from Valkey 8.0.1, which sends extensions only to peers known to support them.
 const VALKEY_8_0: &str = include_str!("../golden/pong-valkey-8.0.1.hex");
 
 fn header_out<'a>(header: &Header<'a>, slots: &'a SlotSet) -> HeaderOut<'a> {
@@ -46,7 +48,7 @@ fn header_out<'a>(header: &Header<'a>, slots: &'a SlotSet) -> HeaderOut<'a> {
     }
 }
 
-/// Our encoding of what was decoded, with the mark that tells Holdfast nodes apart taken out.
+/// Decodes and re-encodes a packet, and clears the Holdfast marker.
 fn encoded_again(packet: &[u8], with_extensions: bool) -> Vec<u8> {
     let message = decode(packet).unwrap();
     let header = message.header.unwrap();
@@ -240,7 +242,7 @@ fn every_extension_comes_back() {
     assert_eq!(body.extensions, all);
     assert_eq!(packet.len() % 8, 0);
 
-    // A type of the future is skipped by its length, as Valkey skips ours.
+    // An unknown extension type is skipped, just as Valkey skips ours.
     let mut packet = encode_ping(MessageType::Ping, &sample(&slots), &[], None).to_vec();
     packet[2214..2216].copy_from_slice(&1u16.to_be_bytes());
     packet.extend_from_slice(&[0, 0, 0, 16, 0x7f, 0xff, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8]);
@@ -252,8 +254,8 @@ fn every_extension_comes_back() {
     assert_eq!(body.extensions, Extensions::default());
 }
 
-/// Valkey and Holdfast let an operator choose them. Others would take a node for failed of which
-/// they read nothing.
+/// Operators can choose these names freely in Valkey and Holdfast. A node whose messages were
+/// rejected would be marked as failed.
 #[test]
 fn no_name_keeps_a_node_from_being_heard() {
     let slots = SlotSet::new();
@@ -267,7 +269,7 @@ fn no_name_keeps_a_node_from_being_heard() {
         let said = Extensions {
             human_nodename: name.into(),
             availability_zone: name.into(),
-            // What Redis 8 sends under this number looks like that.
+            // Resembles the secret that Redis 8 sends under this extension type.
             client_ipv4: "5e".repeat(20),
             ..Extensions::default()
         };
@@ -284,7 +286,8 @@ fn no_name_keeps_a_node_from_being_heard() {
     }
 }
 
-/// Valkey lets an operator choose it, too. And all who know the node tell of it with every message.
+/// Valkey also lets an operator announce any address, which every node that knows the node then
+/// gossips.
 #[test]
 fn no_address_keeps_a_node_or_others_from_being_heard() {
     let slots = SlotSet::new();
@@ -351,7 +354,7 @@ fn what_is_dropped_and_why() {
     assert_eq!(broken(&|p| p[40] = b'G'), DropReason::BadNodeId);
     assert_eq!(broken(&|p| p[2128] = b' '), DropReason::BadNodeId);
     assert_eq!(broken(&|p| p[2215] = 1), DropReason::BadExtension);
-    // A message longer than any can be is refused before it is waited for.
+    // An oversized message is rejected from its header, without waiting for the body.
     let mut head = good[..16].to_vec();
     head[4..8].copy_from_slice(&(MESSAGE_MAX as u32 + 1).to_be_bytes());
     assert_eq!(frame_len(&head), Err(DropReason::BadLength));
@@ -389,7 +392,7 @@ fn gossip_with_a_bad_name_is_dropped_as_a_whole() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Noise behind a good beginning, of every type, never panics and is never taken for more than it is.
+    /// Random bytes after a valid prefix never cause a panic, for any message type.
     #[test]
     fn noise_never_panics(kind in 0u16..16, light: bool, body in proptest::collection::vec(any::<u8>(), 0..600), full: bool) {
         let mut packet = b"RCmb\0\0\0\0\0\x01".to_vec();
@@ -401,7 +404,7 @@ proptest! {
         let _ = decode(&packet);
     }
 
-    /// A captured packet with bytes flipped anywhere never panics.
+    /// A captured packet with corrupted bytes or truncation never causes a panic.
     #[test]
     fn damage_never_panics(flips in proptest::collection::vec((0usize..2448, any::<u8>()), 1..8), cut in 0usize..2448) {
         let mut packet = hex(VALKEY_9_1);

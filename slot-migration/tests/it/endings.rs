@@ -1,5 +1,5 @@
-//! What ends a move: every event in every state of either side, what becomes of the job, of its link and of the writes
-//! that wait.
+//! Tests for how migrations end: the effect of every event in every state, on the job, its link and
+//! paused writes.
 
 use crate::sides::{
     JOB, NODES, SOURCE, TARGET, at, handed_off, source, source_actions, target, target_actions,
@@ -13,8 +13,8 @@ use holdfast_slot_migration::{
 
 const ABORT: SlotRecord = SlotRecord::Abort { job: JOB };
 
-/// `.` it goes on, `a` it is being aborted, `e` it has ended, `x` it is left to the next primary, `d` it goes on and
-/// tells the target's shard by itself.
+/// Encodes a transition as a letter: `.` continues, `a` aborting, `e` ended, `x` abandoned to the
+/// next primary, `d` continues and notifies the target shard separately.
 fn source_letter(before: SourceState, after: SourceState, actions: &[SourceAction]) -> char {
     let delivers = |it: &SourceAction| matches!(it, SourceAction::Deliver(_));
     match after {
@@ -27,7 +27,7 @@ fn source_letter(before: SourceState, after: SourceState, actions: &[SourceActio
     }
 }
 
-/// Writes that wait go on as soon as the slots stay here, and no earlier.
+/// Paused writes resume as soon as it is certain that the slots stay on the source, and no earlier.
 #[test]
 fn whatever_ends_a_source_lets_writes_go_on() {
     use SourceState::*;
@@ -51,7 +51,7 @@ fn whatever_ends_a_source_lets_writes_go_on() {
             |it| it.on_link_down("gone", at(1)),
             "aaaaaaaaa.d",
         ),
-        // The executor cannot do what was asked of it: then a hand-off is not in the log either.
+        // If the executor refuses, no handoff is in the log, so even `Deciding` aborts.
         ("refused", |it| it.on_refused("no", at(1)), "aaaaaaaaaa."),
         ("flushed", |it| it.on_flushed(at(1)), ".aaaaaaaa.."),
         ("cancelled", |it| _ = it.cancel(at(1)), "aaaaaaaaa.."),
@@ -65,7 +65,7 @@ fn whatever_ends_a_source_lets_writes_go_on() {
             |it| it.on_leadership_lost(at(1)),
             "xxxxxxxxxxx",
         ),
-        // The target asked, and the log decided so.
+        // The target queried the outcome, and the resulting `Abort` was committed.
         (
             "aborted",
             |it| it.on_applied(&ABORT, &Ok(Applied::Staged(JOB)), at(1)),
@@ -93,7 +93,7 @@ fn whatever_ends_a_source_lets_writes_go_on() {
             if is_left && state != Preparing {
                 assert!(has(&SourceAction::CloseLink), "{name} in {state:?}");
             }
-            // Nothing was exported yet, or the log says that all is over.
+            // An aborting job ends whether the `Abort` applies or finds no export.
             for result in [Ok(Applied::Staged(JOB)), Err(SlotError::UnknownJob(JOB))] {
                 let mut it = source(state);
                 event(&mut it);
@@ -105,7 +105,7 @@ fn whatever_ends_a_source_lets_writes_go_on() {
     }
 }
 
-/// `r`: the source's shard is asked what was decided. The others are those of [`source_letter`].
+/// Like [`source_letter`], plus `r` for querying the source shard and `A` for adopting.
 fn target_letter(before: TargetState, after: TargetState) -> char {
     match after {
         _ if after == before => '.',
@@ -118,7 +118,7 @@ fn target_letter(before: TargetState, after: TargetState) -> char {
     }
 }
 
-/// What is not whole is never adopted, and what may have been decided is never given up.
+/// Incomplete data is never adopted, and a job that may have been handed off is never aborted.
 #[test]
 fn a_target_gives_up_what_is_not_whole_and_asks_about_the_rest() {
     use TargetState::*;
@@ -192,7 +192,7 @@ fn a_target_gives_up_what_is_not_whole_and_asks_about_the_rest() {
     }
 }
 
-/// The older way: a hand-off that another shard asks for.
+/// Covers the source's side of a legacy migration.
 #[test]
 fn a_grant_answers_and_lets_writes_go_on_whatever_ends_it() {
     let slots = SlotRanges::single(7);
@@ -251,7 +251,7 @@ fn a_grant_answers_and_lets_writes_go_on_whatever_ends_it() {
     }
 }
 
-/// `CLUSTER SETSLOT … NODE` has one answer, which is what the log says.
+/// `CLUSTER SETSLOT … NODE` gets exactly one reply, which matches the log.
 #[test]
 fn a_claim_ends_as_the_log_says() {
     let applied = |record: &SlotRecord| {
@@ -325,7 +325,7 @@ fn a_claim_ends_as_the_log_says() {
     assert!(refused.is_over());
 }
 
-/// Has a node without a log take a slot in, up to where it claims it.
+/// Drives an import on a node without a log, up to the point where it claims the slot.
 fn claim(it: &mut PlainMigrations) {
     let (now, slots) = (at(0), SlotRanges::single(7));
     let source = (SOURCE, NODES[0]);
@@ -343,7 +343,8 @@ fn claim(it: &mut PlainMigrations) {
     assert!(actions.any(|it| it == PlainAction::Claim(JOB, slots.clone())));
 }
 
-/// Keys of slots that never became this node's. Left behind, they would appear with the next move of these slots.
+/// Keys of slots that never became this node's must be dropped, or they would reappear with the
+/// next migration of those slots.
 #[test]
 fn a_primary_without_a_log_drops_what_an_import_leaves() {
     let (now, slots) = (at(0), SlotRanges::single(7));
@@ -360,14 +361,14 @@ fn a_primary_without_a_log_drops_what_an_import_leaves() {
         actions.iter().any(|it| matches!(it, PlainAction::Drop(..)))
     };
     it.on_view(true, |_| Some(NODES[0]), now);
-    // A file ends in the midst of the import.
+    // A loaded file ends in the middle of an import.
     it.on_notice(begun(), now);
     assert!(it.is_importing() && dropped(&mut it));
-    // The slots are no longer the source's when they are claimed.
+    // The source no longer owns the slots when they are claimed.
     claim(&mut it);
     it.on_claimed(JOB, false, now);
     assert!(dropped(&mut it));
-    // The whole data come anew from this node's primary.
+    // A full resync replaces the data.
     it.on_view(false, |_| Some(NODES[0]), now);
     it.on_notice(begun(), now);
     assert!(it.is_importing());
@@ -375,7 +376,7 @@ fn a_primary_without_a_log_drops_what_an_import_leaves() {
     assert!(!it.is_importing());
 }
 
-/// The slots may be this node's by now, with what its clients have written since.
+/// This node may own the slots by now, and its clients may have written to them.
 #[test]
 fn nothing_is_dropped_while_slots_are_being_claimed() {
     let now = at(0);
@@ -392,7 +393,7 @@ fn nothing_is_dropped_while_slots_are_being_claimed() {
     assert!(!actions.any(|it| matches!(it, PlainAction::Drop(..))));
 }
 
-/// The target would have the keys still.
+/// Otherwise the target would still have the flushed keys.
 #[test]
 fn a_flush_ends_the_moves_from_here() {
     let (now, slots) = (at(0), SlotRanges::single(7));
@@ -405,7 +406,7 @@ fn a_flush_ends_the_moves_from_here() {
     assert!(!it.is_exporting());
 }
 
-/// A replica has what its primary says, and deletes no keys by itself.
+/// A replica mirrors its primary and never deletes keys on its own.
 #[test]
 fn slots_come_to_a_primary_without_a_log_only() {
     let (now, slots) = (at(0), SlotRanges::single(7));

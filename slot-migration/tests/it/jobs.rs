@@ -1,4 +1,4 @@
-//! One side of a move, and what it does as time goes by.
+//! Tests for the timing behavior of one side of a migration.
 
 use crate::sides::{JOB, at, source, source_actions, target, target_actions};
 use holdfast_slot_migration::{
@@ -6,8 +6,8 @@ use holdfast_slot_migration::{
     TargetState,
 };
 
-/// Clients write all the time, so that this much is always on its way. After how many seconds do
-/// their writes wait?
+/// Returns the number of seconds until the source pauses, under continuous writes that keep `lag`
+/// bytes in flight.
 fn pause_after_s(lag: u64) -> Option<u64> {
     let mut it = source(SourceState::WaitingToPause);
     for tenth in 1..=600 {
@@ -25,7 +25,8 @@ fn pause_after_s(lag: u64) -> Option<u64> {
     None
 }
 
-/// It would never end otherwise. But the more is on its way, the longer they wait.
+/// The pause threshold must grow, or the migration would never finish. A greater lag delays the
+/// pause for longer.
 #[test]
 fn steady_writes_put_a_move_off_and_do_not_prevent_it() {
     let limits = Limits::default();
@@ -37,7 +38,7 @@ fn steady_writes_put_a_move_off_and_do_not_prevent_it() {
     assert_eq!(pause_after_s(limits.pause_lag_bytes_max + 5000), None);
 }
 
-/// Writes go on at the source, and nothing is left of the job.
+/// The source aborts the job and resumes writes.
 #[test]
 fn a_source_gives_up_a_target_that_says_nothing() {
     use SourceState::*;
@@ -55,7 +56,7 @@ fn a_source_gives_up_a_target_that_says_nothing() {
         let mut it = source(state);
         it.hold_pause(true, at(0));
         let mut acks = 0;
-        // As a node does, which sleeps until something is due.
+        // Tick only when a timeout is due, like a real node.
         let failed_at = loop {
             let due = it.poll_timeout().expect("it does not wait for ever");
             it.on_tick(at(due));
@@ -85,7 +86,7 @@ fn a_source_gives_up_a_target_that_says_nothing() {
     }
 }
 
-/// Before it has all data it gives up by itself. Later on the source may have decided.
+/// The target aborts on its own until it has all data. After that, the source may have handed off.
 #[test]
 fn a_target_gives_up_or_asks_when_the_source_says_nothing() {
     use TargetState::*;
@@ -124,7 +125,8 @@ fn a_target_gives_up_or_asks_when_the_source_says_nothing() {
     }
 }
 
-/// The source's shard may be without a leader for long. It is asked again and again, ever more rarely.
+/// The source shard may be leaderless for a long time. The target keeps querying, with exponential
+/// backoff.
 #[test]
 fn a_target_in_doubt_asks_until_it_has_an_answer() {
     let limits = Limits::default();
@@ -150,7 +152,7 @@ fn a_target_in_doubt_asks_until_it_has_an_answer() {
     assert!(target_actions(&mut it).contains(&adopt));
 }
 
-/// The rest of the snapshot would wait in this node's memory.
+/// Otherwise the rest of the snapshot would be buffered in the source's memory.
 #[test]
 fn a_snapshot_waits_for_a_slow_link() {
     let window = Limits::default().window_bytes;
@@ -162,7 +164,7 @@ fn a_snapshot_waits_for_a_slow_link() {
     assert!(it.wants_snapshot_step());
 }
 
-/// A key goes in one piece, and may have more bytes than may wait otherwise.
+/// A key is sent whole, and may be larger than the backlog limit.
 #[test]
 fn a_move_fails_if_writes_come_too_fast_and_not_for_a_large_key() {
     let max = Limits::default().backlog_bytes_max;

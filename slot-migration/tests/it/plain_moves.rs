@@ -1,7 +1,9 @@
-//! Slots that nodes without logs move among them, a step at a time. Links break at any moment, operators
-//! cancel and flush, and the bus's news are late, but for less than a second. Then no write may be lost.
+//! Randomized slot migrations between nodes without logs, one step at a time. Links break at any
+//! moment, operators cancel and flush, and bus updates are delayed by less than a second. Under
+//! these conditions no write may be lost.
 //!
-//! One seed is one run. `HOLDFAST_SEEDS=from..to` widens the search; a failure prints its seed.
+//! Each seed defines one run. `HOLDFAST_SEEDS=from..to` widens the search; a failure prints its
+//! seed.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -11,7 +13,7 @@ use holdfast_slot_migration::{
 };
 
 const NODES: usize = 3;
-/// Later than that no news come.
+/// Maximum delay of a bus update.
 const NEWS_MS: u64 = 900;
 
 fn node_id(n: usize) -> NodeId {
@@ -22,7 +24,7 @@ fn shard_id(n: usize) -> ShardId {
     ShardId([n as u8 + 1; 20])
 }
 
-/// All of them move together.
+/// Returns the slots under test, which always migrate together.
 fn slots() -> SlotRanges {
     SlotRanges::new(&[(5, 7)]).unwrap()
 }
@@ -30,9 +32,9 @@ fn slots() -> SlotRanges {
 struct Node {
     jobs: PlainMigrations,
     keys: BTreeSet<u64>,
-    /// Keys that come in, hidden from clients.
+    /// Imported keys, hidden from clients.
     staged: BTreeSet<u64>,
-    /// How many claims it has heard of.
+    /// Number of claims that this node has received.
     heard: usize,
     is_paused: bool,
     is_granted: bool,
@@ -49,7 +51,7 @@ enum Back {
     Message(LinkMessage),
 }
 
-/// The link of the only job that runs.
+/// The link of one job.
 struct Link {
     job: JobId,
     ends: [usize; 2],
@@ -68,7 +70,7 @@ struct World {
     now_ms: u64,
     nodes: Vec<Node>,
     links: Vec<Link>,
-    /// Who has claimed the slots, and when. The last one has them.
+    /// The history of claims, as (node, time). The last claimant owns the slots.
     claims: Vec<(usize, u64)>,
     acked: BTreeSet<u64>,
     next: u64,
@@ -118,12 +120,12 @@ impl World {
         self.claims[self.claims.len() - 1].0
     }
 
-    /// Whom a node takes for the owner.
+    /// Returns the owner in the view of node `n`.
     fn known_owner(&self, n: usize) -> usize {
         self.claims[self.nodes[n].heard - 1].0
     }
 
-    /// The next claim reaches a node. If it has lost the slots, their keys are deleted there.
+    /// Delivers the next claim to node `n`, which deletes its keys if it has lost the slots.
     fn hear(&mut self, n: usize) {
         if self.nodes[n].heard == self.claims.len() {
             return;
@@ -162,7 +164,7 @@ impl World {
         }
     }
 
-    /// A client writes to whoever takes it.
+    /// Simulates a client write to node `n`, if that node accepts it.
     fn write(&mut self, n: usize) {
         if self.known_owner(n) != n || self.nodes[n].is_paused {
             return;
@@ -204,7 +206,7 @@ impl World {
         started.is_ok()
     }
 
-    /// Something happens on a link.
+    /// Performs one event on a random link.
     fn deliver(&mut self) {
         if self.links.is_empty() {
             return;
@@ -278,7 +280,7 @@ impl World {
         }
     }
 
-    /// One step of each snapshot that may make one.
+    /// Advances each snapshot that may advance by one key.
     fn snapshot_step(&mut self) {
         for i in 0..self.links.len() {
             let now = self.now();
@@ -387,7 +389,7 @@ impl World {
                 let keys: VecDeque<u64> = self.nodes[n].keys.iter().copied().collect();
                 let count = keys.len() as u64;
                 if let Some(link) = self.link(job) {
-                    // From now on writes are streamed, too.
+                    // A nonzero `keys_sent` means that new writes are streamed too.
                     (link.snapshot, link.keys_sent) = (keys, 1);
                 }
                 let jobs = &mut self.nodes[n].jobs;
@@ -435,7 +437,7 @@ impl World {
                 let _ = self.nodes[n].jobs.cancel_all(now);
                 self.drive(n);
             }
-            // It waits while writes do.
+            // A flush is blocked while writes are paused.
             82 if !self.nodes[n].is_paused => {
                 if self.known_owner(n) == n {
                     self.acked.clear();
@@ -454,7 +456,7 @@ impl World {
         assert_eq!(lost, None, "{owner} lacks a write");
     }
 
-    /// Nothing disturbs the jobs any more.
+    /// Runs the jobs to completion without further faults.
     fn settle(&mut self) {
         for _ in 0..1000 {
             self.deliver();
@@ -482,7 +484,7 @@ fn no_write_is_lost_and_every_move_ends() {
             assert!(!is_busy && !node.is_paused && !node.is_granted, "node {n}");
             assert!(node.staged.is_empty() && node.jobs.poll_timeout().is_none());
         }
-        // The next one finds nothing in its way.
+        // No leftover state blocks the next migration.
         let (from, before) = (world.owner(), world.moves);
         assert!(world.start(from, (from + 1) % NODES));
         world.settle();

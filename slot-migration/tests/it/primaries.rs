@@ -1,5 +1,5 @@
-//! All jobs of a shard's primary: what users may start, and what it answers to other shards. Every answer stands in the
-//! log before it is given.
+//! Tests for `Migrations` on a shard's primary: which jobs may start, and how it answers other
+//! shards. Every answer is committed to the log before it is sent.
 
 use crate::sides::{JOB, NODES, SOURCE, TARGET, at};
 use holdfast_ids::{ALONE, JobId, SETTLED, SlotEpoch, SlotRanges};
@@ -52,7 +52,7 @@ fn claim(job: JobId, at: u16) -> SlotRecord {
     }
 }
 
-/// The source's primary, or the target's, whose shard has this in its log.
+/// Returns the source's or the target's primary, for a shard with this log.
 fn primary(is_source: bool, log: &[SlotRecord]) -> Migrations {
     let (shard, node) = match is_source {
         true => (SOURCE, NODES[0]),
@@ -71,7 +71,7 @@ fn actions(it: &mut Migrations) -> Vec<Action> {
     std::iter::from_fn(|| it.poll_action()).collect()
 }
 
-/// What other shards are told by now.
+/// Returns the pending replies to other shards.
 fn replies(it: &mut Migrations) -> Vec<(u64, Result<Answer, String>)> {
     let replies = actions(it).into_iter().filter_map(|action| match action {
         Action::Reply(RequestId(id), answer) => Some((id, answer)),
@@ -93,7 +93,7 @@ fn establish(it: &mut Migrations, job: JobId, at_slot: u16) -> Result<(), String
     it.establish(job, slots, SOURCE, NODES[0], epochs(at_slot), at(0))
 }
 
-/// The target would drop the only copy of the keys, or there would be two.
+/// A premature answer could make the target drop the only copy of the keys, or leave two copies.
 #[test]
 fn what_became_of_a_move_is_said_once_it_is_decided() {
     for decision in [
@@ -108,7 +108,7 @@ fn what_became_of_a_move_is_said_once_it_is_decided() {
         let abort = Action::Propose(SlotRecord::Abort { job: JOB });
         assert_eq!(actions(&mut it), [abort]);
         ask(&mut it, 2, Request::Outcome(JOB));
-        // It was proposed twice.
+        // A duplicate `Export` record does not decide the job.
         it.on_record(&export(JOB, 7), at(0));
         assert_eq!(actions(&mut it), []);
         it.on_record(&decision, at(0));
@@ -124,7 +124,7 @@ fn what_became_of_a_move_is_said_once_it_is_decided() {
     }
 }
 
-/// The source forgets the hand-off then. Asked later, it would say that nothing was handed off.
+/// The source forgets the handoff on confirmation, and would answer a later query with "aborted".
 #[test]
 fn a_source_is_told_that_slots_were_adopted_once_they_are() {
     let staged = SlotRecord::Staged {
@@ -177,7 +177,7 @@ fn slots_are_handed_over_in_the_older_way_as_the_log_says() {
     let done = actions(&mut it);
     let reply = Action::Reply(RequestId(3), Ok(Answer::Done));
     assert!(done.contains(&reply), "{done:?}");
-    // The other shard may not have heard the answer.
+    // The reply may be lost, so the handoff is also delivered separately.
     let delivers = |it: &Action| matches!(it, Action::Source(_, SourceAction::Deliver(_)));
     assert!(done.iter().any(delivers), "{done:?}");
     ask(&mut it, 4, Request::HandOff(JOB));
@@ -189,7 +189,8 @@ fn slots_are_handed_over_in_the_older_way_as_the_log_says() {
     );
 }
 
-/// A tool may have died between the two. Writes to the slot would be refused to others for ever.
+/// A tool may die between the export and the handoff request. The export would otherwise block the
+/// slot forever.
 #[test]
 fn an_older_hand_over_that_nobody_asks_for_is_given_up() {
     let mut it = primary(true, &[assign(7)]);
@@ -291,7 +292,7 @@ fn moves_can_be_cancelled_until_they_are_decided() {
     assert!(actions(&mut it).contains(&finished));
     assert!(!it.is_exporting() && it.source_job(JOB).is_none());
 
-    // The other shard may have the slot by now.
+    // After the handoff, the target may already own the slot.
     assert_eq!(start(&mut it, OTHER_JOB, 7), Ok(()));
     it.on_record(&export(OTHER_JOB, 7), at(0));
     it.on_record(&SlotRecord::HandOff { job: OTHER_JOB }, at(0));
@@ -299,7 +300,7 @@ fn moves_can_be_cancelled_until_they_are_decided() {
     assert!(it.cancel_all(at(0)).is_err());
 }
 
-/// Keys that were deleted would appear at the other shard.
+/// Otherwise flushed keys would reappear on the other shard.
 #[test]
 fn a_flush_ends_moves_on_both_sides() {
     let abort = SlotRecord::Abort { job: JOB };
@@ -320,7 +321,7 @@ fn a_flush_ends_moves_on_both_sides() {
     }
 }
 
-/// They would wait for ever, and another node leads.
+/// Otherwise the requesters would wait forever instead of asking the new leader.
 #[test]
 fn who_has_asked_hears_that_this_node_leads_no_longer() {
     let mut coming = claim(OTHER_JOB, 9);
@@ -358,7 +359,8 @@ fn who_has_asked_hears_that_this_node_leads_no_longer() {
     it.on_record(&SlotRecord::Unassign { slots: slot(7) }, at(0));
 }
 
-/// Nobody else ends what an earlier primary has begun: its slots would be hidden, or closed, for ever.
+/// No other node finishes a previous primary's jobs, so their slots would stay hidden or blocked
+/// forever.
 #[test]
 fn a_new_primary_takes_up_what_the_last_one_has_left() {
     let staged = |job| SlotRecord::Staged { job, position: 5 };
@@ -418,7 +420,7 @@ fn finished_moves_are_shown_for_a_while() {
     assert_eq!((followed.len(), followed[0].job), (1, JOB));
 }
 
-/// What belongs to one move would be done to all.
+/// An event for one job must not affect the others.
 #[test]
 fn moves_go_on_by_themselves() {
     let mut it = primary(false, &[]);
@@ -440,7 +442,8 @@ fn moves_go_on_by_themselves() {
     assert!(!it.is_importing());
 }
 
-/// It would wait for an answer, and nothing else could come to the slot.
+/// Otherwise the source would keep waiting for a reply, and the job would block other imports of
+/// the slot.
 #[test]
 fn a_source_hears_that_its_slots_are_not_taken() {
     let mut it = primary(false, &[]);
@@ -458,7 +461,7 @@ fn a_source_hears_that_its_slots_are_not_taken() {
     assert!(!it.is_importing());
 }
 
-/// The slot could come in no other way before that.
+/// Until the claim ends, the slot cannot be imported in any other way.
 #[test]
 fn a_claim_ends_when_either_shard_refuses_it() {
     let is_over = |it: &mut Migrations| {
@@ -488,7 +491,7 @@ fn a_claim_ends_when_either_shard_refuses_it() {
     assert!(is_over(&mut it));
 }
 
-/// The record would be refused again and again, since a job moves the slot.
+/// A `PutAside` for slots that are being exported would be rejected repeatedly.
 #[test]
 fn slots_that_leave_are_given_up_behind_their_job() {
     let mut shard = ShardSlots::new(SOURCE);
@@ -518,7 +521,7 @@ fn slots_that_leave_are_given_up_behind_their_job() {
     assert_eq!(records, [SlotRecord::Abort { job: JOB }, aside]);
 }
 
-/// Another node that was alone may have the same slots, and an equal claim.
+/// Another formerly standalone node may have an equal claim to the same slots.
 #[test]
 fn slots_of_before_the_cluster_are_to_be_settled_unless_they_leave() {
     let mut shard = ShardSlots::new(SOURCE);

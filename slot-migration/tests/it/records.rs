@@ -1,4 +1,4 @@
-//! Which records are legal steps of a shard's slots, and what they come to.
+//! Tests for which slot records are valid in which state, and for their results.
 
 use holdfast_ids::{JobId, NodeId, ShardId, SlotEpoch, SlotRanges};
 use holdfast_slot_migration::{Applied, JobOutcome, ShardSlots, SlotEpochs, SlotError, SlotRecord};
@@ -7,7 +7,7 @@ const ME: ShardId = ShardId([1; 20]);
 const OTHER: ShardId = ShardId([2; 20]);
 const NODE: NodeId = NodeId([3; 20]);
 
-/// Jobs of a shard that has one of each kind.
+/// The job IDs in `one_of_each`.
 const EXPORTED: JobId = JobId([10; 20]);
 const HANDED_OFF: JobId = JobId([20; 20]);
 const STAGED: JobId = JobId([30; 20]);
@@ -16,7 +16,7 @@ const CLAIMED: JobId = JobId([50; 20]);
 const ASIDE: JobId = JobId([60; 20]);
 const NEW: JobId = JobId([90; 20]);
 
-/// Under which the shard's own slots were taken.
+/// The epoch under which the shard took its own slots.
 const TAKEN: u64 = 5;
 
 fn ranges(first: u16) -> SlotRanges {
@@ -78,7 +78,8 @@ fn staged(job: JobId) -> SlotRecord {
     SlotRecord::Staged { job, position: 7 }
 }
 
-/// A shard with two slots of each kind: the first one is ten times the job's number.
+/// Builds a shard with two slots in each state. A job's first slot equals the byte that makes up
+/// its ID.
 fn one_of_each() -> ShardSlots {
     let mut shard = ShardSlots::new(ME);
     let node = NODE;
@@ -104,7 +105,7 @@ fn one_of_each() -> ShardSlots {
     shard
 }
 
-/// What a slot is to the shard.
+/// Returns the state of `slot` in the shard.
 fn kind(shard: &ShardSlots, slot: u16) -> &'static str {
     let mut kinds = Vec::new();
     if shard.exports().values().any(|it| it.slots.contains(slot)) {
@@ -152,8 +153,8 @@ const KINDS: [(u16, &str); 10] = [
     (90, "free"),
 ];
 
-/// Applies a record to a shard with one of each kind. `becomes` is what the slots from `first` on are
-/// then. All others are what they were.
+/// Applies a record to `one_of_each` and checks the result. `becomes` is the expected error, or the
+/// new state of the two slots starting at `first`. All other slots must be unchanged.
 fn check(record: &SlotRecord, first: u16, becomes: Result<&str, SlotError>) {
     let before = one_of_each();
     let mut shard = before.clone();
@@ -252,7 +253,7 @@ fn a_move_begins_only_with_slots_that_nothing_else_moves() {
             Err(BeingImported(50)),
         ),
         (60, Err(NotOwned(60)), Err(PutAside(60)), Err(PutAside(60))),
-        // Keys may be at that node already, which is of the target.
+        // A migrating slot can be exported to the same node that may already have some of its keys.
         (
             70,
             Ok("exported"),
@@ -428,7 +429,7 @@ fn a_slot_is_opened_where_its_keys_are_or_may_come() {
             assert_eq!((shard.migrating(slot), shard.importing(slot)), (None, None));
         }
     }
-    // What leaves the shard, or comes to it, is not open any more.
+    // A slot that leaves or joins the shard is no longer open.
     let mut shard = one_of_each();
     assert!(shard.apply(&unassign(70)).is_ok() && shard.apply(&assign(80, 9)).is_ok());
     assert_eq!(
@@ -456,7 +457,8 @@ fn slots_take_their_epochs_along() {
     assert_eq!(shard.epoch(60), SlotEpoch::taken(9, ME));
 }
 
-/// The target may come back and ask, unless it has passed the slot on itself.
+/// The handoff is kept in case the target returns and queries it, unless the slots came back
+/// through the target.
 #[test]
 fn a_hand_off_is_forgotten_when_its_slots_are_back_from_the_target() {
     let outcome = |slots: &mut ShardSlots, record: &SlotRecord| {
@@ -502,7 +504,7 @@ fn a_shard_knows_what_no_client_may_see_and_what_should_not_be_there() {
     assert!(shard.has_settled(NEW));
 }
 
-/// A node of an earlier version reads a snapshot only if it is in the old form.
+/// An earlier release can read only snapshots in the old format.
 #[test]
 fn a_snapshot_has_the_new_form_only_if_something_needs_it() {
     let none = SlotEpochs::default;

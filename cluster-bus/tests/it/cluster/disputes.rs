@@ -1,11 +1,12 @@
-//! Slots that two shards claim by their logs: shards that come back, and shards that were rebuilt.
+//! Tests for slots that two shards' logs both claim, after a lost shard returns or a shard is
+//! rebuilt.
 
 use super::{follow, half, lead, owning, quorum, three_shards};
 use crate::world::{World, config, name, shard};
 use holdfast_cluster_bus::{BusConfig, Failover, Hindrance, ShardTruth};
 use holdfast_ids::{ALONE, SETTLED, ShardRole, SlotEpoch, SlotSet};
 
-/// A shard is lost, the operator forgets it and gives its slots to another one, and it comes back.
+/// A shard is lost, the operator forgets it and reassigns its slots, and then it returns.
 #[test]
 fn a_shard_that_returns_gives_way_to_whoever_was_given_its_slots() {
     let mut world = three_shards();
@@ -39,7 +40,7 @@ fn a_shard_that_returns_gives_way_to_whoever_was_given_its_slots() {
     world.run(5000);
     world.agreed(50, 1);
 
-    // Its log has put them aside.
+    // The shard's log has now quarantined the slots.
     let now = world.now;
     let nothing = ShardTruth {
         slots: SlotSet::new(),
@@ -58,7 +59,7 @@ fn a_shard_that_returns_gives_way_to_whoever_was_given_its_slots() {
     world.agreed(50, 1);
 }
 
-/// The keys of all its other slots are nowhere else.
+/// The returning shard holds the only copies of the keys in its remaining slots.
 #[test]
 fn a_shard_that_returns_gives_up_no_more_than_was_taken() {
     let mut world = three_shards();
@@ -99,7 +100,8 @@ fn a_shard_that_returns_gives_up_no_more_than_was_taken() {
     assert_eq!(back.myself().slots, left);
 }
 
-/// The shard of node 0 is lost, and that of node 1 was given its slots.
+/// Builds a cluster in which node 0's shard is lost and its slots were reassigned to node 1's
+/// shard.
 fn shard_without_slots() -> World {
     let mut world = three_shards();
     world.kill(0);
@@ -113,7 +115,8 @@ fn shard_without_slots() -> World {
     world
 }
 
-/// It is elected while answers are on their way. Those say nothing of its slots.
+/// The node is elected while replies to its earlier pings are in flight. Those replies say nothing
+/// about its slots.
 #[test]
 fn a_shard_that_returns_goes_by_no_answers_to_earlier_questions() {
     let mut world = shard_without_slots();
@@ -132,7 +135,8 @@ fn a_shard_that_returns_goes_by_no_answers_to_earlier_questions() {
     assert!(back.is_introduced() && back.myself().slots.is_empty());
 }
 
-/// Whoever was given its slots is down. It serves nobody before the others have told it of that.
+/// The new owner is down. The returning shard must not serve until other nodes have reported the
+/// reassignment.
 #[test]
 fn a_shard_that_returns_is_told_by_others_whose_its_slots_are() {
     let mut world = shard_without_slots();
@@ -147,8 +151,8 @@ fn a_shard_that_returns_is_told_by_others_whose_its_slots_are() {
     assert!(back.is_introduced() && back.myself().slots.is_empty());
 }
 
-/// Node 0 is a durable shard with the first half of the slots. The others have no log, and node 2
-/// has no slots. So many of them have met.
+/// Builds a cluster in which node 0 is a durable shard with the first half of the slots. The other
+/// nodes have no log, and node 2 has no slots. Only the first `nodes` nodes have met.
 fn one_durable_shard(nodes: usize) -> World {
     let mut world = World::new(3, |n| BusConfig {
         quorum: n == 0,
@@ -163,7 +167,8 @@ fn one_durable_shard(nodes: usize) -> World {
     world
 }
 
-/// By its log, and with a quorum. It does so under an epoch above those of the others.
+/// Makes node 0 the leader of the first half of the slots, with a quorum and an epoch above all
+/// others.
 fn lead_first_half(world: &mut World) {
     let now = world.now;
     let bus = &mut world.buses[0];
@@ -173,7 +178,7 @@ fn lead_first_half(world: &mut World) {
     }
 }
 
-/// The shard of node 0 is back. What an operator has decided meanwhile counts.
+/// Restarts node 0's shard and checks that the operator's reassignment wins.
 fn comes_back_without_slots(mut world: World) {
     world.run(2000);
     world.agreed(5, 2);
@@ -190,7 +195,7 @@ fn comes_back_without_slots(mut world: World) {
     assert_eq!(runs, [(0, 8191)]);
 }
 
-/// It would have its keys deleted there, with all that was written since.
+/// Otherwise the new owner would delete its keys, including all writes since the reassignment.
 #[test]
 fn a_shard_that_returns_gives_way_to_a_node_without_a_log() {
     let mut world = one_durable_shard(3);
@@ -199,7 +204,8 @@ fn a_shard_that_returns_gives_way_to_a_node_without_a_log() {
     for n in [1, 2] {
         world.buses[n].forget(&name(0), now).unwrap();
     }
-    // Some one by one, as tools do. Each run of claims is told with every message.
+    // Add some slots one at a time, as tools do. They must merge into one range, since every
+    // message carries each range.
     for (first, last) in [(0, 8189), (8190, 8190), (8191, 8191)] {
         let slots = SlotSet::from_ranges([(first, last)]);
         world.buses[2].add_slots(&slots, world.now).unwrap();
@@ -208,7 +214,7 @@ fn a_shard_that_returns_gives_way_to_a_node_without_a_log() {
     comes_back_without_slots(world);
 }
 
-/// It has never heard of the shard, since that was forgotten before it came.
+/// The new owner does not know the shard, which was forgotten before it joined.
 #[test]
 fn a_shard_that_returns_gives_way_to_a_node_that_has_come_since() {
     let mut world = one_durable_shard(2);
@@ -222,8 +228,8 @@ fn a_shard_that_returns_gives_way_to_a_node_that_has_come_since() {
     comes_back_without_slots(world);
 }
 
-/// A node was cut off together with the shard. It remembers a greater epoch of that than the one under
-/// which the slots were taken, and tells whoever has them.
+/// A node was partitioned together with the lost shard. It remembers an epoch of that shard above
+/// the one under which the slots were taken, and reports it to the new owner.
 #[test]
 fn slots_do_not_go_back_to_a_lost_shard_that_somebody_remembers() {
     for starts_again in [false, true] {
@@ -238,7 +244,7 @@ fn slots_do_not_go_back_to_a_lost_shard_that_somebody_remembers() {
         assert!(epochs[0] > epochs[1], "{epochs:?}");
         world.kill(0);
         if starts_again {
-            // Nobody has told it since that the shard has a log.
+            // After the restart, node 1 does not know that the shard has a log.
             world.kill(1);
             world.restart(1);
         }
@@ -247,7 +253,7 @@ fn slots_do_not_go_back_to_a_lost_shard_that_somebody_remembers() {
         assert!(world.buses[2].node(&name(0)).is_some(), "it was told of it");
         assert!(world.lost.is_empty(), "{:?}", world.lost);
         if starts_again {
-            // The operator gives the shard up there as well.
+            // The operator forgets the shard on node 1 as well.
             let now = world.now;
             world.buses[1].forget(&name(0), now).unwrap();
             world.run(3000);
@@ -256,7 +262,7 @@ fn slots_do_not_go_back_to_a_lost_shard_that_somebody_remembers() {
     }
 }
 
-/// Node 2 follows the shard without a log.
+/// Builds a cluster in which node 2, which has no log, replicates the durable shard.
 fn followed_shard() -> World {
     let mut world = one_durable_shard(3);
     world.buses[2].replicate(&name(0), true).unwrap();
@@ -269,7 +275,7 @@ fn take_over(world: &mut World) {
     world.buses[2].fail_over(Failover::Takeover, now).unwrap();
 }
 
-/// Nobody has forgotten the shard. So its claim is heard as soon as it is back.
+/// No node has forgotten the shard, so its claim is processed as soon as it returns.
 #[test]
 fn a_shard_that_returns_gives_way_to_a_replica_that_was_told_to_take_over() {
     for starts_again in [false, true] {
@@ -277,7 +283,7 @@ fn a_shard_that_returns_gives_way_to_a_replica_that_was_told_to_take_over() {
         world.kill(0);
         world.run(5000);
         if starts_again {
-            // Nobody has told it since that the shard has a log.
+            // After the restart, node 2 does not know that the shard has a log.
             world.kill(2);
             world.restart(2);
             world.run(1000);
@@ -287,8 +293,8 @@ fn a_shard_that_returns_gives_way_to_a_replica_that_was_told_to_take_over() {
     }
 }
 
-/// A node was cut off together with the shard, and remembers a greater epoch of that. The replica has
-/// started again, and does not know any more that the shard has a log. It would follow a dead node.
+/// A node was partitioned together with the shard and remembers a greater epoch of it. The
+/// restarted replica no longer knows that the shard has a log, and must not follow the dead node.
 #[test]
 fn a_replica_that_has_taken_over_does_not_go_back_to_a_lost_shard() {
     let mut world = followed_shard();
@@ -306,8 +312,8 @@ fn a_replica_that_has_taken_over_does_not_go_back_to_a_lost_shard() {
     comes_back_without_slots(world);
 }
 
-/// The shard has given its slots up for the replica, and loses its leader right then. The next one
-/// has never had them.
+/// The shard releases its slots for the replica and immediately loses its leader. The next leader
+/// never owned the slots.
 #[test]
 fn a_replica_gets_what_an_earlier_leader_has_given_up() {
     let mut world = World::new(3, |n| BusConfig {
@@ -333,8 +339,8 @@ fn a_replica_gets_what_an_earlier_leader_has_given_up() {
     assert_eq!(world.buses[2].myself().slots, SlotSet::full());
 }
 
-/// A shard has given its slots up, and who followed it has them. A member was cut off, and has yet to
-/// hear that it leads no longer. Under a greater epoch all would go back to it.
+/// A shard has released its slots to its plain replica. A partitioned member still considers itself
+/// the leader, and would take all slots back if it raised its epoch.
 #[test]
 fn a_leader_that_nobody_follows_outbids_nobody() {
     let mut world = World::new(3, |n| BusConfig {
@@ -367,8 +373,8 @@ fn a_leader_that_nobody_follows_outbids_nobody() {
     assert_eq!(world.sources[2], None);
 }
 
-/// All nodes start again, and the shard first. To nodes that it has yet to hear it does not say that
-/// it has a log.
+/// All nodes restart, the shard first. It does not advertise its log to nodes that have not
+/// contacted it yet.
 #[test]
 fn a_shard_that_is_back_first_gives_way_as_well() {
     let mut world = followed_shard();
@@ -388,7 +394,8 @@ fn a_shard_that_is_back_first_gives_way_as_well() {
     assert!(world.lost.is_empty(), "{:?}", world.lost);
 }
 
-/// It has yet to give its slots up. For a while only others have asked whether it is there.
+/// The shard has not released its slots yet. The replica has had no recent message from it, because
+/// only other nodes have pinged it.
 #[test]
 fn a_shard_that_answers_is_not_lost_because_a_replica_is_told_to_take_over() {
     let mut world = followed_shard();
@@ -399,7 +406,8 @@ fn a_shard_that_answers_is_not_lost_because_a_replica_is_told_to_take_over() {
     assert!(world.buses[0].claims_over_ours().is_empty());
 }
 
-/// A shard takes slots again that it has handed to one that was lost. If that returns it must see that they are not its own.
+/// A shard takes back slots that it handed off to a shard that was then lost. If the lost shard
+/// returns, its claim must lose.
 #[test]
 fn slots_that_are_taken_again_have_a_greater_epoch() {
     let mut world = three_shards();
@@ -419,8 +427,9 @@ fn slots_that_are_taken_again_have_a_greater_epoch() {
     assert_eq!(bus.draw_slot_epoch(), again);
 }
 
-/// The same, if its leader was without a leadership when the hand-off was committed. The shard would
-/// take the slots for returned, and forget the hand-off. Then the other one would delete the keys.
+/// As above, but the node is not the leader when the handoff commits. With the old epoch, the shard
+/// would treat the slots as returned and forget the handoff, and the other shard would then delete
+/// the keys.
 #[test]
 fn slots_that_left_between_two_terms_have_a_greater_epoch_when_they_are_taken_again() {
     let mut world = three_shards();
@@ -441,8 +450,8 @@ fn slots_that_left_between_two_terms_have_a_greater_epoch_when_they_are_taken_ag
     assert!(bus.draw_slot_epoch() > given);
 }
 
-/// Its old shard has given the slots up, and a node that was down has yet to hear that. If both
-/// shards had them under one epoch, the new one might have to put the keys aside.
+/// The node's old shard has released the slots, but a node that was down does not know yet. If both
+/// shards claimed them under the same epoch, the new one might have to quarantine the keys.
 #[test]
 fn slots_have_a_greater_epoch_once_their_node_leads_another_shard() {
     let mut world = three_shards();
@@ -459,13 +468,13 @@ fn slots_have_a_greater_epoch_once_their_node_leads_another_shard() {
     assert!(bus.draw_slot_epoch() > given);
 }
 
-/// A shard that has given slots up has no claim to them any more, whoever remembers it.
+/// A shard that has released slots has no claim to them, even if other nodes remember one.
 #[test]
 fn claims_that_were_given_up_are_not_told() {
     give_slots_up(false);
 }
 
-/// It cannot say so any more.
+/// As above, but the shard is lost and can no longer retract its claim.
 #[test]
 fn claims_of_a_lost_shard_that_were_given_up_are_not_told() {
     give_slots_up(true);
@@ -497,7 +506,7 @@ fn give_slots_up(is_lost: bool) {
             world.buses[n].forget(&name(0), now).unwrap();
         }
     }
-    // It brings the slots, and data in them.
+    // The joining node already owns the slots and has data in them.
     let now = world.now;
     world.buses[3].set_self(owning(3, 0, 99, 1), now);
     world.meet(usize::from(is_lost), 3);
@@ -506,8 +515,9 @@ fn give_slots_up(is_lost: bool) {
     world.agreed(50, 3);
 }
 
-/// Slots had left the shard and come back. Then it was rebuilt from a log that lacks both. Whoever
-/// gets the slots next would have to put their keys aside, and nobody would have them.
+/// Slots left the shard and came back, and the shard was then rebuilt from a log that lacks both
+/// moves. The stale epochs would force the next owner to quarantine the keys, leaving them
+/// unserved.
 #[test]
 fn epochs_that_a_rebuilt_shard_has_lost_do_not_count_against_the_next_one() {
     let mut world = three_shards();
@@ -533,7 +543,7 @@ fn epochs_that_a_rebuilt_shard_has_lost_do_not_count_against_the_next_one() {
     assert!(world.buses[1].myself().slots.contains(50));
 }
 
-/// Nodes 0 and 1 were members of one shard. Node `n` leads it, with these lines of its log.
+/// Makes node `n` the leader of shard 0, with the given lineages.
 fn lead_line(world: &mut World, n: usize, lines: &[u64]) {
     let now = world.now;
     world.set_lines(n, lines);
@@ -543,7 +553,7 @@ fn lead_line(world: &mut World, n: usize, lines: &[u64]) {
     world.run(1000);
 }
 
-/// Node `n` follows `leader` in the same shard.
+/// Makes node `n` a follower of `leader` in shard 0, with the given lineages.
 fn follow_line(world: &mut World, n: usize, leader: usize, lines: &[u64]) {
     let now = world.now;
     let following = ShardTruth {
@@ -555,7 +565,8 @@ fn follow_line(world: &mut World, n: usize, leader: usize, lines: &[u64]) {
     world.buses[n].set_self(following, now);
 }
 
-/// The lost nodes of a shard return after it was rebuilt, and the operator rebuilds it from one of them, too.
+/// The lost nodes of a shard return after it was rebuilt, and the operator rebuilds it again from
+/// one of them.
 #[test]
 fn of_two_that_were_rebuilt_from_one_shard_the_later_one_gives_way() {
     let before = 7;
@@ -593,7 +604,7 @@ fn one_of_two_rebuilt_shards_gives_way_when_a_partition_heals() {
     }
 }
 
-/// A node that is rebuilt from an old log does not know who leads the shard now.
+/// A node rebuilt from an old log does not know the shard's current leader.
 #[test]
 fn followers_tell_a_rebuilt_node_that_its_shard_is_served() {
     let before = 7;
@@ -610,7 +621,7 @@ fn followers_tell_a_rebuilt_node_that_its_shard_is_served() {
     assert!(!world.buses[2].is_introduced(), "it has never served");
 }
 
-/// Its shard has been served all the time, though not by this node.
+/// The shard has been served continuously, although not by this node.
 #[test]
 fn a_new_leader_does_not_give_way_to_a_shard_that_was_rebuilt_later() {
     let before = 7;
@@ -622,7 +633,8 @@ fn a_new_leader_does_not_give_way_to_a_shard_that_was_rebuilt_later() {
     world.run(5000);
     world.kill(0);
     world.run(3000);
-    // The operator rebuilds the shard from another node, too, and starts that while nobody leads.
+    // The operator also rebuilds the shard from another node, and starts it while there is no
+    // leader.
     lead_line(&mut world, 2, &[5, before]);
     assert!(world.buses[2].is_introduced());
     lead_line(&mut world, 1, &[3, before]);
@@ -631,7 +643,7 @@ fn a_new_leader_does_not_give_way_to_a_shard_that_was_rebuilt_later() {
     assert_eq!(world.buses[2].rival(), Some(name(1)));
 }
 
-/// They learn from the shard's log that they were given up.
+/// The lost nodes learn from the shard's log that they were abandoned.
 #[test]
 fn a_rebuilt_shard_does_not_give_way_to_its_lost_nodes() {
     let mut world = World::new(2, quorum);
@@ -644,15 +656,15 @@ fn a_rebuilt_shard_does_not_give_way_to_its_lost_nodes() {
     assert!(world.buses[1].is_introduced());
 }
 
-/// They are a majority of what they know of, and none is left of those who could tell them by the
-/// log.
+/// The lost nodes are a majority of their old configuration, and no member that could notify them
+/// through the log remains.
 #[test]
 fn the_lost_nodes_of_a_rebuilt_shard_hear_that_it_goes_on_without_them() {
     let mut world = World::new(3, quorum);
     world.meet_all();
     world.run(2000);
     lead_line(&mut world, 1, &[3, 7]);
-    // It has just joined, and has yet to be told which lines have ended.
+    // Node 2 has just joined and does not know the ended lineages yet.
     follow_line(&mut world, 2, 1, &[3]);
     lead_line(&mut world, 0, &[7]);
     world.run(5000);
@@ -660,7 +672,7 @@ fn the_lost_nodes_of_a_rebuilt_shard_hear_that_it_goes_on_without_them() {
     assert_eq!(outlived, [true, false, false]);
 }
 
-/// It has joined after the rebuild, and is told late which line has ended.
+/// The leader joined after the rebuild and learns the ended lineage late.
 #[test]
 fn a_leader_that_has_yet_to_hear_of_a_rebuild_is_not_outlived_by_the_lost_nodes() {
     let mut world = World::new(2, quorum);
@@ -676,7 +688,8 @@ fn a_leader_that_has_yet_to_hear_of_a_rebuild_is_not_outlived_by_the_lost_nodes(
     assert_eq!(outlived, [false, true]);
 }
 
-/// The bus knows no passwords: an unknown peer can have a leader call it, and then speak for its shard.
+/// The bus is unauthenticated: an unknown peer can get a leader to connect to it and then
+/// impersonate a member of its shard.
 #[test]
 fn nobody_gives_way_to_a_unknown_peer() {
     for lines in [vec![7], vec![7, 9]] {
@@ -700,7 +713,8 @@ fn nobody_gives_way_to_a_unknown_peer() {
     }
 }
 
-/// One node has no epoch of its own, as the least of a new cluster. It is not fresh when it is the only one that is left.
+/// In a new cluster one node keeps config epoch 0. It must not count as fresh when it is the only
+/// node left.
 #[test]
 fn whoever_is_left_alone_takes_slots_under_a_new_epoch() {
     let mut world = three_shards();
@@ -715,7 +729,8 @@ fn whoever_is_left_alone_takes_slots_under_a_new_epoch() {
     assert!(world.buses[last].next_slot_epoch() > SETTLED);
 }
 
-/// Nobody disputes what a node is given that has left its cluster. When it joins another one, it must not take its slots.
+/// Slots given to a node that has left its cluster are undisputed. They must not override existing
+/// claims when the node joins another cluster.
 #[test]
 fn a_node_that_was_reset_begins_with_the_least_epoch() {
     let mut world = three_shards();
@@ -730,7 +745,8 @@ fn a_node_that_was_reset_begins_with_the_least_epoch() {
     assert!(world.buses[2].next_slot_epoch() > SETTLED);
 }
 
-/// A greeting that broke off has told it of others. These do not know what slots it has.
+/// The node discovered other nodes through an aborted handshake. Those nodes do not know which
+/// slots it has.
 #[test]
 fn slots_settle_only_among_nodes_that_were_heard() {
     let mut world = three_shards();
@@ -753,7 +769,7 @@ fn slots_settle_only_among_nodes_that_were_heard() {
     assert!(bus.node(&name(2)).is_some() && !bus.is_settling(world.now));
 }
 
-/// Slots of a shard that answers are not free, whatever the own table says.
+/// The slots of a reachable shard are not free, regardless of the local slot table.
 #[test]
 fn a_forgotten_shard_that_answers_still_has_its_slots() {
     let mut world = three_shards();
@@ -780,7 +796,8 @@ fn a_forgotten_shard_that_answers_still_has_its_slots() {
     assert_eq!(world.buses[1].served_elsewhere(&theirs, now), None);
 }
 
-/// It says so again once it has connected anew. An operator may give its slots away before that.
+/// The forgotten node repeats its claims once it reconnects, but an operator could reassign its
+/// slots before then.
 #[test]
 fn a_shard_that_answers_has_its_slots_from_the_moment_in_which_it_is_forgotten() {
     let mut world = three_shards();
@@ -797,8 +814,8 @@ fn a_shard_that_answers_has_its_slots_from_the_moment_in_which_it_is_forgotten()
     assert_eq!(serves(300), None, "its node has died");
 }
 
-/// Its leader has died, and is forgotten before another node is elected. That one has the keys, and
-/// would have to put them aside.
+/// The leader dies and is forgotten before a successor is elected. The successor has the keys, and
+/// would have to quarantine them if the slots were reassigned.
 #[test]
 fn a_shard_without_a_leader_has_its_slots_until_all_of_it_is_forgotten() {
     let mut world = World::new(3, quorum);
@@ -821,7 +838,7 @@ fn a_shard_without_a_leader_has_its_slots_until_all_of_it_is_forgotten() {
     }
 }
 
-/// The same where others are the first to say that it was forgotten.
+/// As above, but the node learns of the `CLUSTER FORGET` through gossip.
 #[test]
 fn a_shard_that_answers_has_its_slots_when_others_have_it_forgotten() {
     let mut world = three_shards();
@@ -835,7 +852,7 @@ fn a_shard_that_answers_has_its_slots_when_others_have_it_forgotten() {
     assert_eq!(bus.served_elsewhere(&slots, now), Some((5, name(0))));
 }
 
-/// It has yet to take them over, and answers.
+/// The forgotten shard is reachable but has not taken the slots over yet.
 #[test]
 fn slots_that_were_handed_to_a_forgotten_shard_are_not_free() {
     let mut world = three_shards();
@@ -856,7 +873,8 @@ fn slots_that_were_handed_to_a_forgotten_shard_are_not_free() {
     assert_eq!(bus.served_elsewhere(&slots, now), Some((5, name(1))));
 }
 
-/// Three shards of one node each, as in [`three_shards`]. Node 3 has yet to meet them.
+/// Builds three single-node shards, as in [`three_shards`], plus node 3, which has not met them
+/// yet.
 fn three_shards_and_a_newcomer() -> World {
     let mut world = World::new(4, quorum);
     let now = world.now;
@@ -869,8 +887,9 @@ fn three_shards_and_a_newcomer() -> World {
     world
 }
 
-/// It would take slots under a newer epoch than that of their owners. Or, right after `MEET`, under
-/// the least one, and lose them to whatever others remember of a lost shard.
+/// Without the wait, the new node would take slots under a newer epoch than their owners'. Right
+/// after `MEET` it would instead use the lowest epoch, and lose them to a lost shard's remembered
+/// claims.
 #[test]
 fn a_newcomer_that_awaits_nobody_knows_whose_the_slots_are() {
     let mut world = three_shards_and_a_newcomer();
@@ -889,7 +908,7 @@ fn a_newcomer_that_awaits_nobody_knows_whose_the_slots_are() {
     assert_eq!(owners, [0, 1, 2].map(Some));
 }
 
-/// It is alone, and may be given slots.
+/// After the handshake times out, the node is alone and may be given slots.
 #[test]
 fn a_node_does_not_await_for_long_whom_it_greets_in_vain() {
     let mut world = three_shards_and_a_newcomer();
@@ -900,7 +919,7 @@ fn a_node_does_not_await_for_long_whom_it_greets_in_vain() {
     assert_eq!(world.buses[3].awaited(world.now), None);
 }
 
-/// It is told that the node is there, and not which slots it has.
+/// Gossip reports that the down node exists, but not which slots it owns.
 #[test]
 fn a_newcomer_awaits_a_shard_that_is_down_until_it_is_to_forget_it() {
     let mut world = three_shards_and_a_newcomer();
@@ -915,7 +934,8 @@ fn a_newcomer_awaits_a_shard_that_is_down_until_it_is_to_forget_it() {
     assert_eq!(bus.awaited(now), None);
 }
 
-/// It has joined a shard that is well, and leads it. Nobody can tell it whose the other slots are.
+/// The new node has joined a healthy shard and leads it. It cannot learn who owns the down shard's
+/// slots.
 #[test]
 fn a_newcomer_serves_although_another_shard_is_down() {
     let mut world = three_shards_and_a_newcomer();
@@ -930,7 +950,7 @@ fn a_newcomer_serves_although_another_shard_is_down() {
     assert!(world.buses[3].serves() && !world.buses[3].is_ok());
 }
 
-/// Its nodes are forgotten, or its leader alone, while it is rebuilt from the node that is left.
+/// A shard's nodes, or only its leader, are forgotten while it is rebuilt from the remaining node.
 #[test]
 fn others_serve_while_a_shards_slots_have_no_owner() {
     let mut world = three_shards_and_a_newcomer();
@@ -943,7 +963,8 @@ fn others_serve_while_a_shards_slots_have_no_owner() {
     assert!(world.buses[0].serves() && !world.buses[0].is_ok());
 }
 
-/// Nobody asks a node that others have just heard. So it may be silent for several node time-outs.
+/// A node is not pinged while gossip reports recent pongs from it, so it may be silent for several
+/// node timeouts.
 #[test]
 fn a_shard_that_is_well_but_silent_still_has_its_slots() {
     let mut world = three_shards();
@@ -960,7 +981,7 @@ fn a_shard_that_is_well_but_silent_still_has_its_slots() {
     }
 }
 
-/// A deposed leader may speak for slots that its shard has handed off.
+/// A deposed leader may advertise slots that its shard has handed off.
 #[test]
 fn only_leaders_with_a_quorum_say_who_has_keys() {
     let mut world = three_shards();

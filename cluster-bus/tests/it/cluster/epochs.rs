@@ -1,28 +1,28 @@
-//! Under which epochs slots are taken.
+//! Tests for the epochs under which slots are taken.
 
 use super::{follow, lead, owning, quorum, third, three_shards};
 use crate::world::{World, config, name, shard};
 use holdfast_cluster_bus::BusConfig;
 use holdfast_ids::SlotSet;
 
-/// An assignment under a lesser one would lose against any that somebody remembers.
+/// An assignment under a lower epoch would lose to any claim that another node remembers.
 #[test]
 fn slots_are_taken_under_an_epoch_above_all_that_are_known() {
-    // In the shard's own log. `nodes.conf` may be older than that.
+    // An epoch in the shard's own log, which may be newer than `nodes.conf`.
     let mut world = three_shards();
     let now = world.now;
     world.buses[1].set_self(owning(1, 100, 199, 1000), now);
     assert!(world.buses[1].next_slot_epoch() > 1000);
     assert!(world.buses[1].draw_slot_epoch() > 1000);
 
-    // In another shard's log.
+    // An epoch in another shard's log.
     let mut world = three_shards();
     let now = world.now;
     world.buses[2].set_self(owning(2, 200, 16383, 1000), now);
     world.run(3000);
     assert!(world.buses[1].next_slot_epoch() > 1000);
 
-    // That of a node's claims.
+    // Another node's config epoch.
     let mut world = three_shards();
     while world.buses[2].myself().epoch < 50 {
         world.buses[0].bump_epoch();
@@ -33,8 +33,8 @@ fn slots_are_taken_under_an_epoch_above_all_that_are_known() {
     assert!(world.buses[1].next_slot_epoch() > 50);
 }
 
-/// Tools take the slots of a lost shard one by one, all under one epoch. That ends once somebody else
-/// has come up to it: a claim under the same epoch could count more.
+/// Tools take a lost shard's slots one at a time, all under one epoch. Reuse must stop once another
+/// node reaches that epoch, because its claim could win the tie.
 #[test]
 fn an_epoch_is_drawn_anew_once_others_have_reached_it() {
     for by_log in [true, false] {
@@ -54,8 +54,8 @@ fn an_epoch_is_drawn_anew_once_others_have_reached_it() {
     }
 }
 
-/// A node is told to take slots, and has yet to hear the others. One of them has a slot by then. A
-/// new claim to that one would have its owner's shard give it up.
+/// A node is asked to add slots before it has contacted the others, and one of the slots turns out
+/// to have an owner. A new claim to that slot would make the owner's shard give it up.
 #[test]
 fn slots_that_were_lost_meanwhile_are_not_claimed_anew() {
     let mut world = World::new(3, |n| BusConfig {
@@ -73,7 +73,7 @@ fn slots_that_were_lost_meanwhile_are_not_claimed_anew() {
     world.buses[1].add_slots(&slots, world.now).unwrap();
     assert!(world.buses[1].bump_epoch().1);
     world.run(1000);
-    // It does not know any more whom others have forgotten.
+    // After a restart, the node does not know which nodes were forgotten.
     world.restart(2);
     let slots = SlotSet::from_ranges([(50, 51)]);
     world.buses[2].add_slots(&slots, world.now).unwrap();
@@ -87,8 +87,8 @@ fn slots_that_were_lost_meanwhile_are_not_claimed_anew() {
     assert!(world.buses[2].node(&name(1)).is_some());
 }
 
-/// It has yet to hear the others, and takes the same epoch as one that led last, and is lost. Clients
-/// would be sent to that one for ever.
+/// The new leader has not contacted the other nodes yet and takes the same epoch as its lost
+/// predecessor. Clients must not be redirected to the predecessor forever.
 #[test]
 fn a_leader_that_is_elected_right_after_its_start_is_known_by_all() {
     let mut world = World::new(5, quorum);
@@ -122,7 +122,8 @@ fn a_leader_that_is_elected_right_after_its_start_is_known_by_all() {
     );
 }
 
-/// Clients are not sent to such a node. In a new cluster these epochs change for minutes.
+/// Clients are never sent to such a node, and in a new cluster these epochs keep changing for
+/// minutes.
 #[test]
 fn the_epoch_of_a_node_without_slots_makes_no_new_table() {
     let mut world = World::new(3, config);

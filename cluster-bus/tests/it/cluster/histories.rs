@@ -1,10 +1,12 @@
-//! Random histories of a cluster of durable shards. Nodes and their machines fail and come back, the
-//! network breaks, leaders change, and slots move from log to log.
+//! Randomized histories of a cluster of durable shards. Processes and machines crash and restart,
+//! the network partitions, leaders change, and slots move between shards.
 //!
-//! No operator takes slots here. So no shard may ever hear that its own slots are another one's: its log
-//! would give them up. Soon after the last fault all nodes have to know who serves which slot.
+//! No operator reassigns slots here, so no shard may ever see a newer claim to its own slots, which
+//! would make its log give them up. Soon after the last fault, all nodes must agree on the owner of
+//! each slot.
 //!
-//! One seed is one history. `HOLDFAST_SEEDS=from..to` widens the search; a failure prints its seed.
+//! Each seed defines one history. `HOLDFAST_SEEDS=from..to` widens the search; a failure prints its
+//! seed.
 
 use super::quorum;
 use crate::world::{World, name, shard};
@@ -15,9 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 const SHARDS: usize = 3;
 const MEMBERS: usize = 3;
 const NODES: usize = SHARDS * MEMBERS;
-/// Slots move in runs. Each shard begins with two.
+/// Number of slot ranges. Slots move a range at a time, and each shard starts with two.
 const RUNS: usize = 2 * SHARDS;
-/// After so long without a quorum behind its leader a shard elects another one.
+/// How long a leader may lack a quorum before its shard elects another.
 const ELECTION_MS: u64 = 700;
 
 fn run_of(run: usize) -> (u16, u16) {
@@ -25,14 +27,14 @@ fn run_of(run: usize) -> (u16, u16) {
     (at(run), at(run + 1) - 1)
 }
 
-/// A shard's log, which has a majority of its members' disks.
+/// A model of a shard's log, as committed on a majority of its members.
 #[derive(Clone, Debug, Default)]
 struct Log {
     owned: BTreeMap<usize, SlotEpoch>,
-    /// Runs that were handed off, and to which shard, until that says that it has them.
+    /// Handed-off ranges and their target shards, until the target confirms ownership.
     leaving: BTreeMap<usize, usize>,
     leader: Option<usize>,
-    /// Since when no quorum has followed the leader.
+    /// When the leader lost its quorum.
     lost_at: Option<u64>,
 }
 
@@ -40,7 +42,7 @@ struct History {
     world: World,
     seed: u64,
     logs: Vec<Log>,
-    /// Nodes that have yet to read what their log says by now.
+    /// Nodes that have not yet applied the current state of their log.
     behind: BTreeSet<usize>,
 }
 
@@ -74,12 +76,12 @@ impl History {
         ((z ^ (z >> 31)) % n as u64) as usize
     }
 
-    /// What has happened is printed if the test fails.
+    /// Logs an event. The output is shown if the test fails.
     fn note(&self, what: &str) {
         println!("{}: {what}", self.world.now.mono_ms);
     }
 
-    /// Has a node read its log.
+    /// Applies the current log state to node `n`.
     fn tell(&mut self, n: usize) {
         let (of, now) = (n / MEMBERS, self.world.now);
         let log = &self.logs[of];
@@ -133,7 +135,7 @@ impl History {
         reached.count() > MEMBERS / 2
     }
 
-    /// All members of a shard read something new in their log, some of them later.
+    /// Delivers a log change to all members of a shard, to some of them with a delay.
     fn commit(&mut self, of: usize) {
         let members: Vec<usize> = self.members(of).collect();
         for n in members {
@@ -174,7 +176,7 @@ impl History {
         let members: Vec<usize> = self.members(of).filter(|n| *n != next).collect();
         for n in members {
             self.world.buses[n].set_followed(false, now);
-            // A node that is cut off reads nothing, and goes on by its own account.
+            // A partitioned node receives nothing and keeps its old view.
             if self.world.reachable(n, next) {
                 self.world.buses[n].step_down(Some(name(next)), now);
             }
@@ -199,7 +201,7 @@ impl History {
         }
     }
 
-    /// A shard's own slots are never in doubt.
+    /// Checks that the leader never loses ownership of its shard's slots.
     fn check_leader(&self, of: usize) {
         let Some(leader) = self.logs[of].leader.filter(|n| self.has_quorum(*n)) else {
             return;
@@ -219,7 +221,7 @@ impl History {
         }
     }
 
-    /// The next step of some move.
+    /// Performs the next step of a random slot migration.
     fn move_slots(&mut self) {
         let (of, to) = (self.below(SHARDS), self.below(SHARDS));
         let leader = |of: usize| self.logs[of].leader.filter(|n| self.has_quorum(*n));
@@ -238,7 +240,7 @@ impl History {
                 let slots = SlotSet::from_ranges([run_of(run)]);
                 self.world.buses[source].hand_over(&slots, &name(target));
                 self.commit(of);
-                // The target adopts them under this one.
+                // The target adopts the slots under the incremented epoch.
                 let moves = epoch.moves + 1;
                 self.adopting(to, run, SlotEpoch { moves, ..epoch });
             }
@@ -251,7 +253,8 @@ impl History {
         self.world.settle();
     }
 
-    /// The target hears of the hand-off at once, or a little later. It needs a leader with a quorum.
+    /// Has the target adopt a handed-off range, immediately or after a delay, once it has a leader
+    /// with a quorum.
     fn adopting(&mut self, to: usize, run: usize, epoch: SlotEpoch) {
         let ms = [0, 0, 300, 2000][self.below(4)];
         self.run(ms);
@@ -282,14 +285,14 @@ impl History {
                 self.world.cut.insert((n.min(other), n.max(other)));
             }
             7 => {
-                // Two sides that do not hear each other.
+                // Split the nodes into two partitions.
                 let side: Vec<bool> = (0..NODES).map(|_| self.below(3) == 0).collect();
                 let pairs = (0..NODES).flat_map(|a| (a + 1..NODES).map(move |b| (a, b)));
                 self.world.cut = pairs.filter(|(a, b)| side[*a] != side[*b]).collect();
             }
             8..11 => self.world.cut.clear(),
             11..16 => self.move_slots(),
-            // As planned.
+            // A planned leadership transfer.
             16 | 17 if !is_dead && self.has_quorum(n) => {
                 let of = n / MEMBERS;
                 if self.logs[of].leader != Some(n) {
@@ -307,7 +310,7 @@ impl History {
         self.note(&format!("{n} is back"));
         self.world.restart(n);
         self.behind.insert(n);
-        // It leads no longer, whatever the others have noticed.
+        // A restarted node is no longer the leader, whether or not the others have noticed.
         let log = &mut self.logs[n / MEMBERS];
         log.leader = log.leader.filter(|leader| *leader != n);
     }

@@ -1,4 +1,4 @@
-//! Durable shards: who leads them, and who is believed to.
+//! Tests for leadership of durable shards and how other nodes learn of it.
 
 use super::{follow, half, lead, quorum, set_self, third, three_shards, two_quorum_shards};
 use crate::world::{World, config, name, shard};
@@ -12,7 +12,7 @@ fn a_new_leader_is_followed_at_once() {
     assert!(seen.replica && seen.primary == Some(name(0)) && seen.shard == shard(0) && seen.quorum);
     world.kill(0);
     set_self(&mut world, 1, 0, ShardRole::Primary, half(true));
-    // No tick has passed: the news has been sent, not gossiped.
+    // No tick has passed, so the change arrived by broadcast, not by gossip.
     world.agreed(0, 1);
     assert!(world.buses[3].myself().replica);
 
@@ -35,7 +35,7 @@ fn a_new_leader_is_followed_at_once() {
     );
 }
 
-/// Clients that read from replicas are sent there from then on, whichever node they ask.
+/// From then on, any node directs clients that read from replicas to this replica.
 #[test]
 fn all_hear_at_once_that_a_replica_has_its_data() {
     let mut world = two_quorum_shards();
@@ -58,7 +58,8 @@ fn a_replica_asks_its_leader_for_the_leadership() {
     assert_eq!(world.failovers, [(0, name(1))]);
 }
 
-/// The log says who leads before the bus does. So the old leader first speaks under an old epoch.
+/// The log names the new leader before the bus does, so the old leader first announces its new role
+/// under a stale epoch.
 #[test]
 fn an_old_leader_is_a_replica_for_all_as_soon_as_the_new_one_is_heard() {
     let mut world = two_quorum_shards();
@@ -73,7 +74,8 @@ fn an_old_leader_is_a_replica_for_all_as_soon_as_the_new_one_is_heard() {
     }
 }
 
-/// To sync `nodes.conf` takes many milliseconds. Clients would be sent to the old leader meanwhile.
+/// Syncing `nodes.conf` takes many milliseconds, during which clients would be sent to the old
+/// leader.
 #[test]
 fn nobody_waits_for_a_disk_to_hear_who_leads_a_durable_shard() {
     let mut world = two_quorum_shards();
@@ -91,7 +93,8 @@ fn nobody_waits_for_a_disk_to_hear_who_leads_a_durable_shard() {
     assert!((0..4).all(|n| saves(&world, n)));
 }
 
-/// Before it ends it waits for that. All others hear it at the same time.
+/// An old leader waits for this before it shuts down. All other nodes get the announcement at the
+/// same time.
 #[test]
 fn an_old_leader_knows_when_the_new_one_has_told_the_others() {
     let mut world = two_quorum_shards();
@@ -102,7 +105,7 @@ fn an_old_leader_knows_when_the_new_one_has_told_the_others() {
     assert!(world.buses[0].has_heard_leader());
 }
 
-/// The executor, which tells what the log owns, may be busy for long.
+/// The executor, which reports the log's slots, may be busy for a long time.
 #[test]
 fn an_old_leader_follows_the_new_one_before_the_log_has_spoken() {
     let mut world = two_quorum_shards();
@@ -113,7 +116,8 @@ fn an_old_leader_follows_the_new_one_before_the_log_has_spoken() {
     assert_eq!(world.buses[0].myself().primary, Some(name(1)));
 }
 
-/// Members know from the log who leads. Whoever has just joined, or led before, says so later.
+/// Members know the leader from the log. A new member or a former leader advertises its role on the
+/// bus only later.
 #[test]
 fn a_member_is_listed_as_a_replica_before_it_says_so() {
     let mut world = two_quorum_shards();
@@ -132,7 +136,7 @@ fn a_member_is_listed_as_a_replica_before_it_says_so() {
     assert!(old.replica && old.primary == Some(name(1)));
 }
 
-/// The new leader has not heard yet that the old one follows it; the request itself says so.
+/// The new leader does not know yet that the old one follows it; the request's header says so.
 #[test]
 fn an_old_leader_may_ask_for_the_leadership_at_once() {
     let mut world = two_quorum_shards();
@@ -149,7 +153,7 @@ fn an_old_leader_may_ask_for_the_leadership_at_once() {
 #[test]
 fn a_new_leader_wins_even_if_the_old_one_had_a_greater_epoch() {
     let mut world = two_quorum_shards();
-    // The old leader has moved far ahead, unheard by its follower.
+    // The old leader raises its epoch far ahead without its follower seeing it.
     world.cut.insert((0, 1));
     world.run(100);
     for _ in 0..5 {
@@ -170,7 +174,7 @@ fn a_new_leader_wins_even_if_the_old_one_had_a_greater_epoch() {
     world.agreed(0, 1);
 }
 
-/// Node 0 leads a durable shard that is about to take the place of a primary without a log.
+/// Node 0 leads a durable shard that is about to replace a primary without a log.
 #[test]
 fn a_shard_knows_when_others_may_have_elected_somebody() {
     let mut world = World::new(4, |n| BusConfig {
@@ -195,7 +199,7 @@ fn a_shard_knows_when_others_may_have_elected_somebody() {
     world.run(100);
     assert!(hears(&mut world), "one alone elects nobody");
 
-    // Long before it suspects them.
+    // The check must fail long before node 0 suspects the unreachable nodes.
     world.cut = [(0, 2), (0, 3), (1, 2), (1, 3)].into();
     world.run(100);
     assert!(!hears(&mut world));
@@ -216,7 +220,7 @@ fn a_shard_knows_when_others_may_have_elected_somebody() {
     world.run(8000);
     assert!(hears(&mut world));
 
-    // It is suspended before anybody can answer.
+    // Node 0 is suspended before any reply arrives.
     world.cut = [(0, 2), (0, 3), (1, 2), (1, 3)].into();
     world.run(100);
     for (suspended_ms, is_absence) in [(1500, false), (20_000, true)] {
@@ -232,7 +236,7 @@ fn a_shard_knows_when_others_may_have_elected_somebody() {
     }
 }
 
-/// They may have been deposed, and others may have elected somebody together with their successors.
+/// Such leaders may have been deposed, and their successors may have voted in an election.
 #[test]
 fn a_shard_does_not_go_by_leaders_whom_nobody_follows() {
     let mut world = World::new(4, |n| if n < 3 { quorum(n) } else { config(n) });
@@ -255,9 +259,9 @@ fn a_shard_does_not_go_by_leaders_whom_nobody_follows() {
     }
 }
 
-/// Shards 0 and 2 have logs, and two members each. Node 4 is a primary without a log, and node 5 is
-/// its replica. One of these is cut off together with the two leaders. The shards go on with new
-/// ones.
+/// Builds a cluster in which shards 0 and 2 are durable, with two members each, node 4 is a primary
+/// without a log, and node 5 is its replica. `node` (4 or 5) is then partitioned together with the
+/// two leaders, and both shards elect new leaders.
 fn cut_off_with_leaders(node: usize) -> World {
     let mut world = World::new(6, |n| if n < 4 { quorum(n) } else { config(n) });
     world.buses[4].add_slots(&third(2), world.now).unwrap();
@@ -289,8 +293,8 @@ fn cut_off_with_leaders(node: usize) -> World {
     world
 }
 
-/// The primary is well, and reaches the new ones. When all meet again, what it has acknowledged
-/// since would be lost.
+/// The primary is healthy and reaches the new leaders. Electing its replica would lose acknowledged
+/// writes when the partition heals.
 #[test]
 fn leaders_whom_nobody_follows_elect_nobody() {
     let world = cut_off_with_leaders(5);
@@ -298,7 +302,7 @@ fn leaders_whom_nobody_follows_elect_nobody() {
     assert!(world.buses[4].serves());
 }
 
-/// The new ones have elected its replica.
+/// The new leaders have elected the primary's replica.
 #[test]
 fn a_primary_that_reaches_such_leaders_only_serves_nobody() {
     let world = cut_off_with_leaders(4);
@@ -324,7 +328,7 @@ fn a_witness_is_a_node_without_slots() {
     assert!(world.buses[0].is_ok());
 }
 
-/// Tools send to every master what changes data, and a witness refuses that.
+/// Tools send write commands to every master, and a witness rejects them.
 #[test]
 fn a_witness_is_never_listed_as_a_master() {
     let mut world = World::new(3, |n| BusConfig {
@@ -336,15 +340,15 @@ fn a_witness_is_never_listed_as_a_master() {
         line.split(' ').nth(2).map(str::to_owned)
     };
     let is_master = |flags: Option<String>| flags.is_some_and(|flags| flags.contains("master"));
-    // Node 0 meets the witness, and node 1 is told of it.
+    // Node 0 meets the witness, and node 1 discovers it through gossip.
     world.meet_all();
     for _ in 0..30 {
         world.run(100);
         assert!(!is_master(flags(&world, 0, 2)) && !is_master(flags(&world, 1, 2)));
-        // Who has data is listed as soon as its name is known.
+        // A data node is listed as soon as its ID is known.
         assert!(flags(&world, 0, 1).is_none_or(|flags| flags == "master"));
     }
-    // `nodes.conf` does not say who is a witness.
+    // `nodes.conf` does not record which nodes are witnesses.
     world.kill(0);
     world.restart(0);
     for _ in 0..30 {
@@ -357,7 +361,7 @@ fn a_witness_is_never_listed_as_a_master() {
     }
 }
 
-/// It has said nothing since the start of the node that is asked.
+/// The dead node has sent nothing since the queried node restarted.
 #[test]
 fn a_dead_node_without_slots_is_listed_as_failed() {
     let mut world = World::new(4, config);
@@ -379,14 +383,15 @@ fn a_dead_node_without_slots_is_listed_as_failed() {
     assert!(!world.buses[0].node(&name(3)).unwrap().undeclared);
 }
 
-/// It has started again in between. Some clients connect to no node that says `cluster_state:fail`.
+/// The node restarts in between. Some clients refuse to connect to a node that reports
+/// `cluster_state:fail`.
 #[test]
 fn a_node_that_was_removed_and_has_joined_again_is_well() {
     let mut world = two_quorum_shards();
     set_self(&mut world, 1, 0, ShardRole::Removed, half(true));
     assert!(world.buses[1].myself().failed);
     world.kill(1);
-    // Earlier builds wrote that it has failed.
+    // Earlier releases wrote the `fail` flag for a removed node.
     let written = world.disks[1].replace("myself,slave ", "myself,slave,fail ");
     assert_ne!(written, world.disks[1]);
     world.disks[1] = written;
@@ -397,7 +402,7 @@ fn a_node_that_was_removed_and_has_joined_again_is_well() {
     assert!(!world.buses[1].myself().failed && world.buses[1].is_ok());
 }
 
-/// What it says of slots is as old as its data. Clients would be sent to it.
+/// A removed leader's slots are as stale as its data. Claiming them would draw clients to it.
 #[test]
 fn a_leader_that_was_removed_claims_no_slots() {
     let mut world = two_quorum_shards();
@@ -408,7 +413,7 @@ fn a_leader_that_was_removed_claims_no_slots() {
     world.agreed(0, 1);
 }
 
-/// Nobody is left who could find that it has failed.
+/// No primary remains that could mark the dead one as failed.
 #[test]
 fn the_only_shard_is_down_without_its_primary() {
     let mut world = World::new(3, |n| BusConfig {
@@ -456,7 +461,7 @@ fn a_witness_that_leads_for_a_moment_is_nobodys_primary() {
         assert_eq!(seen(1).primary, Some(name(0)), "as seen by {n}");
         assert_eq!((seen(1).shard, seen(2).shard), (shard(0), shard(2)));
     }
-    // What is heard before the log has spoken does not name this node's shard.
+    // Messages received before the log's state is known must not change this node's shard ID.
     world.kill(1);
     world.restart(1);
     world.run(1000);
@@ -467,7 +472,7 @@ fn a_witness_that_leads_for_a_moment_is_nobodys_primary() {
     assert_eq!((seen.replica, seen.shard), (false, shard(0)));
 }
 
-/// A node that comes back alone, or with a cluster that comes back as a whole, serves at once.
+/// A node that restarts alone, or together with the whole cluster, serves immediately.
 #[test]
 fn nobody_waits_for_nodes_that_do_not_answer() {
     let mut world = three_shards();
@@ -484,7 +489,7 @@ fn nobody_waits_for_nodes_that_do_not_answer() {
         "the others refuse connections"
     );
     world.kill(0);
-    // Here nothing comes back at all.
+    // This time connection attempts hang instead of being refused.
     for n in 1..3 {
         world.restart(n);
         world.cut.insert((0, n));
@@ -497,7 +502,8 @@ fn nobody_waits_for_nodes_that_do_not_answer() {
     assert!(world.buses[0].is_introduced());
 }
 
-/// Shard 0 is nodes 0 and 1, shard 2 nodes 2 and 3, shard 4 nodes 4 and 5; the first of each leads.
+/// Builds three durable shards: 0 (nodes 0 and 1), 2 (nodes 2 and 3) and 4 (nodes 4 and 5). The
+/// first node of each leads.
 fn three_quorum_shards() -> World {
     let mut world = World::new(6, quorum);
     world.meet_all();
@@ -516,7 +522,8 @@ fn three_quorum_shards() -> World {
     world
 }
 
-/// It was removed from its shard and has joined it again, which others hear of by a word that they do not take.
+/// The node was removed from its shard and has rejoined it, but the other nodes have it blacklisted
+/// and ignore gossip about it.
 #[test]
 fn a_forgotten_node_is_taken_back_once_it_has_to_lead_its_shard() {
     let mut world = three_quorum_shards();
@@ -530,7 +537,7 @@ fn a_forgotten_node_is_taken_back_once_it_has_to_lead_its_shard() {
     lead(&mut world, 1, 0, third(0));
     world.cut.insert((1, 5));
     world.run(4000);
-    // That another node goes on to say that it was forgotten changes nothing.
+    // Further gossip that the node was forgotten has no effect.
     for _ in 0..50 {
         world.run(100);
         assert!((2..5).all(|n| world.owner(n, 0) == Some(1)));
@@ -541,12 +548,13 @@ fn a_forgotten_node_is_taken_back_once_it_has_to_lead_its_shard() {
     assert!((1..6).all(|n| world.buses[n].is_ok()));
 }
 
-/// Whether each slot has an owner, as far as a node knows.
+/// Returns whether every slot has an owner in this node's view.
 fn is_covered(bus: &Bus) -> bool {
     bus.down_reason() != Some(DownReason::NotCovered)
 }
 
-/// Its shard has kept it. The old leader lives on, so that nobody sees a shard without one.
+/// The forgotten node is still a member of its shard. The old leader stays up, so no node ever sees
+/// the shard without a leader.
 #[test]
 fn a_shard_is_covered_while_others_have_forgotten_its_new_leader() {
     let mut world = three_quorum_shards();
@@ -555,7 +563,7 @@ fn a_shard_is_covered_while_others_have_forgotten_its_new_leader() {
     }
     let now = world.now;
     world.buses[2].forget(&name(1), now).unwrap();
-    // Soon it greets the others again.
+    // The forgotten node sends `MEET` again soon after this.
     world.run(1500);
     assert!(world.buses[2].node(&name(1)).is_none());
     let now = world.now;
@@ -569,8 +577,8 @@ fn a_shard_is_covered_while_others_have_forgotten_its_new_leader() {
     world.agreed(0, 1);
 }
 
-/// It has come from another shard, which one node has yet to hear. The old leader lives on, or is
-/// started again. The first word that it says then does not name its shard.
+/// The new leader came from another shard, which one node does not know yet. The old leader either
+/// stays up or restarts; after a restart, its first message omits its shard ID.
 #[test]
 fn a_shard_is_covered_while_its_new_leader_is_taken_for_a_node_of_another_one() {
     for starts_again in [false, true] {
@@ -601,7 +609,7 @@ fn a_shard_is_covered_while_its_new_leader_is_taken_for_a_node_of_another_one() 
 #[test]
 fn a_primary_with_a_quorum_behind_it_is_believed_as_soon_as_it_is_heard() {
     let mut world = three_quorum_shards();
-    // Shard 4 is alone on its side, and there its replica takes over.
+    // Partition shard 4 from the rest and let its replica take over.
     let sides = (0..4).flat_map(|a| [(a, 4), (a, 5)]);
     world.cut = sides.collect();
     world.run(1000);
@@ -616,7 +624,7 @@ fn a_primary_with_a_quorum_behind_it_is_believed_as_soon_as_it_is_heard() {
     }
     assert!(world.buses[5].serves());
     world.cut.clear();
-    // In this time every connection that hangs is made anew.
+    // Long enough for every hung connection to be re-established.
     for _ in 0..22 {
         world.run(100);
         for bus in &world.buses[..4] {
@@ -632,7 +640,8 @@ fn a_primary_with_a_quorum_behind_it_is_believed_as_soon_as_it_is_heard() {
     world.agreed(16383, 5);
 }
 
-/// In a large cluster a node is pinged once in many time-outs.
+/// Disables regular pings, to mimic a large cluster in which a node is pinged only once in many
+/// timeouts.
 fn end_pings(world: &mut World) {
     for (n, bus) in world.buses.iter_mut().enumerate() {
         bus.hinder(Hindrance::NoRandomPing(true));
@@ -644,7 +653,8 @@ fn end_pings(world: &mut World) {
     world.run(300);
 }
 
-/// A primary without a log may write on until it hears that others can elect its replica.
+/// A primary without a log may keep accepting writes until it learns that other nodes can elect its
+/// replica.
 #[test]
 fn a_leader_tells_all_nodes_that_it_has_lost_its_quorum() {
     let mut world = three_quorum_shards();
@@ -658,8 +668,8 @@ fn a_leader_tells_all_nodes_that_it_has_lost_its_quorum() {
     }
 }
 
-/// It lacks its quorum too briefly to tell all nodes, and one happens to hear of it. That one must
-/// not rely on others, who say only that the leader answers.
+/// The leader loses its quorum too briefly to broadcast it, but one node happens to see it. That
+/// node must not rely on gossip, which only says that the leader responds.
 #[test]
 fn a_leader_that_has_lost_its_quorum_is_asked_whether_it_has_it_again() {
     let mut world = three_quorum_shards();
@@ -682,7 +692,7 @@ fn a_leader_that_has_lost_its_quorum_is_asked_whether_it_has_it_again() {
     }
 }
 
-/// It may be so busy when it is elected that it has yet to look at its followers' answers.
+/// A busy new leader may announce itself before it has processed its followers' acknowledgements.
 #[test]
 fn a_new_leader_tells_all_nodes_that_a_quorum_follows_it() {
     let mut world = three_quorum_shards();
@@ -696,8 +706,8 @@ fn a_new_leader_tells_all_nodes_that_a_quorum_follows_it() {
     assert!(world.buses[..4].iter().all(Bus::is_well));
 }
 
-/// Whoever watches the cluster may ask any node. Clients of other shards are served all the same,
-/// and some of them, such as ioredis, connect to no node whose `cluster_state` is `fail`.
+/// Monitoring may query any node. Clients of other shards are still served, and some, such as
+/// ioredis, refuse to connect to a node whose `cluster_state` is `fail`.
 #[test]
 fn all_nodes_say_that_a_shard_has_lost_its_quorum() {
     let mut world = three_quorum_shards();
@@ -736,7 +746,7 @@ fn a_failure_report_about_a_primary_that_is_heard_is_not_believed() {
         world.cut = [(0, 4), (2, 4)].into();
         world.run(5000);
         assert!(world.buses[0].node(&name(4)).unwrap().failed);
-        // Without a quorum behind it, it counts as any other.
+        // Without a quorum, the leader is treated like any other node.
         assert_eq!(world.buses[1].node(&name(4)).unwrap().failed, !followed);
     }
 }
@@ -759,7 +769,8 @@ fn a_shard_hears_who_has_followed_a_primary_that_it_cannot_reach() {
     );
 }
 
-/// A witness gives a shard up when its data nodes have gone to others, not when they are silent.
+/// A witness leaves a shard when its data nodes have moved to other shards, but not when they are
+/// merely silent.
 #[test]
 fn only_a_node_that_answers_is_of_another_shard() {
     let mut world = two_quorum_shards();

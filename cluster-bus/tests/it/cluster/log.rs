@@ -1,4 +1,4 @@
-//! What the log says of other nodes.
+//! Tests for log messages about other nodes.
 
 use super::third;
 use crate::world::{World, config, name, shard};
@@ -8,15 +8,16 @@ use std::sync::{Arc, Mutex};
 use tracing::field::{Field, Visit};
 use tracing::{Dispatch, Event, Metadata, Subscriber, span};
 
-/// Keeps what is logged.
+/// A subscriber that captures log messages.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<String>>>);
 
 impl Log {
-    /// Keeps what is logged by this thread meanwhile.
+    /// Captures the messages that this thread logs while `f` runs.
     fn keep_while(&self, f: impl FnOnce()) {
-        // While there is only one subscriber, the first thread that comes by a line decides for all
-        // whether anybody wants it. That may be another test's. With two, both are asked.
+        // With a single subscriber, the first thread to reach a callsite caches its interest for
+        // all threads, and that thread may belong to another test. With two subscribers, both are
+        // consulted.
         let _second = Dispatch::new(self.clone());
         tracing::subscriber::with_default(self.clone(), f);
     }
@@ -65,7 +66,7 @@ fn the_log_calls_nodes_by_the_names_that_people_have_given_them() {
     });
     let log = Log::default();
     log.keep_while(|| {
-        // Those that are left are no majority. So they only suspect the others.
+        // The remaining nodes are not a majority, so they only suspect the dead ones.
         world.kill(0);
         world.kill(1);
         world.run(6000);
@@ -86,7 +87,7 @@ fn the_log_calls_nodes_by_the_names_that_people_have_given_them() {
     }
 }
 
-/// Keys expire by the clock of their primary. The other two say so, once each.
+/// Keys expire by their primary's clock. Each of the other two nodes warns once.
 #[test]
 fn a_clock_that_is_far_ahead_is_reported() {
     for (ahead_ms, told) in [(3000, 0), (60_000, 2)] {
@@ -103,7 +104,7 @@ fn a_clock_that_is_far_ahead_is_reported() {
     }
 }
 
-/// Three primaries. Nodes 3 and 4 are replicas of node 0.
+/// Builds three primaries, with nodes 3 and 4 as replicas of node 0.
 fn with_replicas() -> World {
     let mut world = World::new(5, config);
     for n in 0..3 {
@@ -122,7 +123,7 @@ fn with_replicas() -> World {
     world
 }
 
-/// Tools and people look for Valkey's words.
+/// Tools and operators search the log for Valkey's messages.
 #[test]
 fn the_log_tells_of_a_failover_that_the_old_primary_tells_first() {
     let mut world = with_replicas();
@@ -173,7 +174,7 @@ fn the_log_says_why_nobody_votes_for_a_replica() {
     log.keep_while(|| {
         world.buses[1].bump_epoch();
         world.run(1000);
-        // It does not hear of its primary's newer epoch.
+        // Node 3 misses its primary's new epoch.
         world.cut = [(0, 3), (1, 3), (2, 3), (3, 4)].into();
         assert!(world.buses[0].bump_epoch().1);
         world.run(500);
@@ -185,7 +186,7 @@ fn the_log_says_why_nobody_votes_for_a_replica() {
             world.run(500);
         }
     });
-    // It was told.
+    // The `UPDATE` corrected node 3's epoch, so its second attempt won.
     world.agreed(0, 3);
     let replica = format!("{} (127.0.0.1:7003)", name(3));
     let lines = log.0.lock().unwrap();

@@ -1,4 +1,4 @@
-//! Single messages: votes, updates, what clients publish, and what no node would send.
+//! Tests for individual messages: votes, updates, pub/sub and invalid input.
 
 use super::{lead, quorum, third, three_shards, two_quorum_shards};
 use crate::world::{World, config, name, shard};
@@ -9,7 +9,7 @@ use holdfast_cluster_bus::wire::{
 use holdfast_cluster_bus::{Action, Bus, Hindrance, Now, Reach};
 use holdfast_ids::{NodeId, SlotSet};
 
-/// A message as another node would send it.
+/// Builds a header as node `from` would send it.
 fn forged<'a>(from: usize, slots: &'a SlotSet) -> HeaderOut<'a> {
     HeaderOut {
         sender: name(from),
@@ -102,7 +102,8 @@ fn a_vote_is_on_disk_before_it_is_sent_and_given_once_an_epoch() {
     assert!(!drain(bus, now).iter().any(is_vote), "once an epoch");
 }
 
-/// A Valkey follows a durable primary by itself once its last slot has gone there.
+/// A Valkey node automatically becomes a replica of a durable primary once its last slot has moved
+/// there.
 #[test]
 fn nobody_votes_for_a_replica_of_which_the_shards_log_does_not_know() {
     let mut world = World::new(4, |n| if n == 3 { config(n) } else { quorum(n) });
@@ -118,7 +119,7 @@ fn nobody_votes_for_a_replica_of_which_the_shards_log_does_not_know() {
         replica_of: Some(name(2)),
         flags: flags::REPLICA,
         config_epoch: bus.node(&name(2)).unwrap().epoch,
-        // It does not wait for a failure: `CLUSTER FAILOVER FORCE`.
+        // As in `CLUSTER FAILOVER FORCE`, request votes without waiting for a failure.
         mflags: mflags::FORCE_ACK,
         ..forged(3, &slots)
     };
@@ -181,7 +182,7 @@ fn foreign_bytes_change_nothing() {
     assert_eq!(world.buses[0].stats().dropped.iter().sum::<u64>(), 6);
 }
 
-/// `CLUSTER INFO` shows that a greeting is repeated.
+/// `CLUSTER INFO` counts dropped messages, and so shows that a `MEET` is being retried.
 #[test]
 fn a_message_that_is_dropped_has_been_received() {
     let mut world = World::new(2, config);
@@ -200,7 +201,7 @@ fn a_message_that_is_dropped_has_been_received() {
     assert_eq!(received(&world), sent);
 }
 
-/// Nothing could ever come after the last epoch.
+/// No node could ever exceed the maximum epoch.
 #[test]
 fn epochs_far_above_all_others_are_not_believed() {
     let mut world = three_shards();
@@ -221,8 +222,8 @@ fn epochs_far_above_all_others_are_not_believed() {
     assert_eq!(world.buses[1].next_slot_epoch(), before);
 }
 
-/// An unknown peer raises the epochs of one node, in small steps or at once. The others would take that
-/// node for failed for good.
+/// An unknown peer raises one node's epochs, in small steps or all at once. The other nodes must
+/// not reject that node and mark it as permanently failed.
 #[test]
 fn a_node_is_heard_whose_epochs_a_unknown_peer_has_raised() {
     let mut world = three_shards();
@@ -245,7 +246,8 @@ fn a_node_is_heard_whose_epochs_a_unknown_peer_has_raised() {
     }
 }
 
-/// It may have data, and slots that others could claim for ever under the last epoch.
+/// The node may have data and slots, which another node could claim forever under the maximum
+/// epoch.
 #[test]
 fn a_node_that_is_alone_does_not_believe_in_the_last_epoch() {
     let mut world = World::new(1, quorum);
@@ -261,8 +263,8 @@ fn a_node_that_is_alone_does_not_believe_in_the_last_epoch() {
     assert_eq!(taken, Err(DropReason::EpochTooHigh));
 }
 
-/// Anybody can connect and speak for a node. A leader that is told that its shard was rebuilt
-/// without it would serve nothing any more, or stop.
+/// Anyone can connect and impersonate a node. A leader that trusted a report that its shard was
+/// rebuilt without it would stop serving or shut down.
 #[test]
 fn a_leader_does_not_end_for_whoever_connects_to_it() {
     for lines in [vec![7], vec![7, 9]] {
@@ -288,7 +290,7 @@ fn a_leader_does_not_end_for_whoever_connects_to_it() {
     }
 }
 
-/// What others tell of a primary.
+/// Builds a gossip entry about a primary.
 fn told(node: NodeId) -> Gossip<'static> {
     Gossip {
         node,
@@ -310,8 +312,8 @@ fn forgotten(nodes: impl IntoIterator<Item = NodeId>, ttl_s: u64) -> Extensions 
     }
 }
 
-/// An unknown peer can say that on the cluster bus. An operator who has the nodes meet again would see
-/// them part at once, for as long as one of them remembers it.
+/// An unknown peer can send a blacklist entry over the bus. With an unbounded TTL, nodes that an
+/// operator rejoins would separate again immediately, for as long as any of them keeps the entry.
 #[test]
 fn no_node_is_forgotten_for_long_by_anothers_word() {
     let mut world = World::settled(3, config);
@@ -335,7 +337,7 @@ fn no_node_is_forgotten_for_long_by_anothers_word() {
     }
 }
 
-/// Each message names them. Others would not hear this node any more if it were too long.
+/// Every message lists all forgotten nodes, and other nodes would reject an oversized message.
 #[test]
 fn others_have_only_so_many_nodes_forgotten() {
     const AT_ONCE: u32 = 2000;
@@ -370,7 +372,8 @@ fn others_have_only_so_many_nodes_forgotten() {
     assert_eq!(named, Some(4096));
 }
 
-/// Valkey announces any text. Such a node is where its own messages come from.
+/// Valkey can announce any text as its address. Such a node is located by the source address of its
+/// own messages.
 #[test]
 fn a_node_that_announces_no_proper_address_is_found() {
     let mut world = World::settled(2, config);
@@ -416,7 +419,7 @@ fn published_messages_reach_all_nodes_or_the_shard() {
     assert_eq!(heard(b"to the shard"), [1]);
 }
 
-/// Valkey before 8.0 does not read the short form.
+/// Valkey before 8.0 does not support the light header.
 #[test]
 fn an_old_server_gets_published_messages_with_a_full_header() {
     let mut world = World::settled(2, config);

@@ -1,4 +1,4 @@
-//! Clusters of buses in memory. Here is what several subjects share.
+//! Tests on in-memory clusters of buses. This file has the shared helpers.
 
 mod disputes;
 mod epochs;
@@ -65,7 +65,8 @@ fn follow(world: &mut World, n: usize, of_shard: usize, leader: usize, slots: Sl
     world.settle();
 }
 
-/// Shard 0 is nodes 0 and 1, led by 0, with the first half of the slots; shard 2 is nodes 2 and 3, led by 2.
+/// Builds two durable shards. Shard 0 (nodes 0 and 1, led by 0) has the first half of the slots,
+/// and shard 2 (nodes 2 and 3, led by 2) has the rest.
 fn two_quorum_shards() -> World {
     let mut world = World::new(4, quorum);
     world.meet_all();
@@ -83,7 +84,7 @@ fn two_quorum_shards() -> World {
     world
 }
 
-/// What a leader's log says: these slots, assigned under an epoch of the cluster.
+/// Returns the log state of a leader that owns `first..=last` under cluster epoch `taken`.
 fn owning(n: usize, first: u16, last: u16, taken: u64) -> ShardTruth {
     let claim = SlotClaim {
         first,
@@ -106,7 +107,7 @@ fn owning(n: usize, first: u16, last: u16, taken: u64) -> ShardTruth {
     }
 }
 
-/// Three shards of one node each; node 0 has the slots 0 to 99.
+/// Builds three single-node shards. Node 0 owns slots 0 to 99.
 fn three_shards() -> World {
     let mut world = World::new(3, quorum);
     let now = world.now;

@@ -1,4 +1,4 @@
-//! Nodes find each other, fail, come back, and are forgotten. What `nodes.conf` says of them.
+//! Tests for node discovery, failure, recovery and `CLUSTER FORGET`, and for `nodes.conf`.
 
 use super::two_quorum_shards;
 use crate::world::{World, config, name, shard};
@@ -40,7 +40,7 @@ fn thirty_nodes_find_each_other() {
     }
 }
 
-/// The node that was met goes to the others of whom it was told.
+/// The node that received the `MEET` contacts the other nodes in its gossip.
 #[test]
 fn a_greeting_that_both_sides_give_up_is_made_up_for() {
     let mut world = World::new(3, config);
@@ -62,7 +62,7 @@ fn a_greeting_that_both_sides_give_up_is_made_up_for() {
     }
 }
 
-/// Each greeting is answered on a connection of its own, so the node never seems to be silent.
+/// Each handshake is answered on a new connection, so the node never appears silent.
 #[test]
 fn a_link_that_is_half_open_is_made_anew_though_somebody_goes_on_to_greet() {
     let mut world = World::settled(3, config);
@@ -76,7 +76,7 @@ fn a_link_that_is_half_open_is_made_anew_though_somebody_goes_on_to_greet() {
     assert_eq!(world.links(0, 1), 2);
 }
 
-/// Operators have all links made anew in this way, as in Valkey.
+/// As in Valkey, operators use this to force all links to reconnect.
 #[test]
 fn a_limit_below_what_a_link_takes_closes_all_of_them() {
     let mut world = World::settled(3, config);
@@ -91,8 +91,8 @@ fn a_limit_below_what_a_link_takes_closes_all_of_them() {
     assert_eq!(world.buses[0].link_views().len(), 4);
 }
 
-/// Two nodes whose `tls-cluster` differs can make no new link. A node may get its `tls-port` by the
-/// same command.
+/// Two nodes with different `tls-cluster` settings cannot establish a new link. The same command
+/// may also set a node's `tls-port`.
 #[test]
 fn links_stay_while_tls_is_turned_on_at_one_node_after_the_other() {
     for had_port in [true, false] {
@@ -169,13 +169,13 @@ fn one_suspicion_is_no_failure_and_a_minority_is_down() {
     assert!(world.buses.iter().all(Bus::is_ok));
 }
 
-/// Monitoring and tools go by it.
+/// Monitoring and tools rely on these counts.
 #[test]
 fn cluster_info_counts_slots_and_nodes_by_their_state() {
     let mut world = World::settled(5, config);
     world.kill(4);
     world.run(6000);
-    // One more, that all others reach.
+    // Node 3 is unreachable only from node 0, so it stays a suspect.
     world.cut.insert((0, 3));
     world.run(4000);
     let epochs = world.buses.iter().map(|bus| bus.myself().epoch);
@@ -207,7 +207,7 @@ fn cluster_info_counts_slots_and_nodes_by_their_state() {
     assert_eq!(bytes, expect);
 }
 
-/// Its replica may have taken over meanwhile.
+/// The primary's replica may have taken over during the stall.
 #[test]
 fn a_primary_that_nobody_has_heard_is_down_for_a_moment() {
     let mut world = World::settled(3, config);
@@ -221,7 +221,7 @@ fn a_primary_that_nobody_has_heard_is_down_for_a_moment() {
     assert!(world.buses[0].serves());
 }
 
-/// They have had the time to elect its replica. Clients may still reach it.
+/// The other nodes have had time to elect its replica, while clients may still reach the primary.
 #[test]
 fn a_primary_that_was_absent_serves_nobody_before_it_hears_the_others() {
     let mut world = World::settled(3, config);
@@ -239,7 +239,8 @@ fn a_primary_that_was_absent_serves_nobody_before_it_hears_the_others() {
     }
 }
 
-/// The next pings may be half a node time-out away. Clients would wait for so long.
+/// The next regular pings may be half a node timeout away, and clients would have to wait that
+/// long.
 #[test]
 fn a_primary_that_was_absent_asks_the_others_at_once() {
     let mut world = World::settled(3, |n| BusConfig {
@@ -256,8 +257,8 @@ fn a_primary_that_was_absent_asks_the_others_at_once() {
     assert!(world.buses[0].serves());
 }
 
-/// It is stopped now and then, each time for less than a node time-out. The others do not wait for
-/// it.
+/// The primary stalls repeatedly, each time for less than a node timeout. The other nodes' timeouts
+/// keep running.
 #[test]
 fn a_primary_that_is_cut_off_goes_by_the_clock() {
     let mut world = World::settled(3, config);
@@ -273,7 +274,8 @@ fn a_primary_that_is_cut_off_goes_by_the_clock() {
     assert!(!suspects, "it knows too little of them");
 }
 
-/// Nobody else can have its slots. Its executor may have been told meanwhile to serve nobody.
+/// No other node can have taken its slots. The view is republished because the executor may have
+/// stopped serving during the stall.
 #[test]
 fn a_primary_that_is_alone_goes_on_at_once() {
     let mut world = World::settled(1, config);
@@ -286,7 +288,8 @@ fn a_primary_that_is_alone_goes_on_at_once() {
     assert!(log.iter().any(|it| it == "0 ViewChanged"), "{log:?}");
 }
 
-/// Somebody whom it calls failed may be well again, and all would believe it.
+/// A node that a queued message reports as failed may have recovered, and all recipients would
+/// trust the report.
 #[test]
 fn a_node_that_was_absent_does_not_say_what_it_was_about_to() {
     let mut world = World::settled(3, config);
@@ -301,11 +304,11 @@ fn a_node_that_was_absent_does_not_say_what_it_was_about_to() {
 fn a_starved_node_suspects_nobody() {
     let mut world = World::settled(5, config);
     world.starved.insert(0);
-    // Shorter than what makes the others suspect it, then so long that they do.
+    // First a stall too short for the others to suspect the node, then one long enough.
     for ms in [1500, 20_000] {
         world.run(ms);
         world.starved.remove(&0);
-        // Its timer fires before it has read anything.
+        // The node's timer fires before it has read any pending messages.
         let now = world.now;
         world.buses[0].on_tick(now);
         for n in 1..5 {
@@ -323,15 +326,17 @@ fn a_starved_node_suspects_nobody() {
         world.starved.insert(0);
     }
     world.starved.clear();
-    // Others are still found out.
+    // Real failures are still detected.
     world.kill(3);
     world.run(6000);
     assert!(world.buses[0].node(&name(3)).unwrap().failed);
 }
 
-/// A forgotten node that runs asks to be taken in again, but not before a node time-out is over.
-/// From then on it is known now and then, until another node says that it was forgotten. Who knows
-/// it at one moment depends on when pings are sent. By the end of this time all have forgotten it.
+/// Time after which all nodes have forgotten a running node, and before which it does not ask to
+/// rejoin (one node timeout).
+///
+/// From then on it is briefly re-added until gossip removes it again, so which nodes know it at a
+/// given moment depends on ping timing.
 const UNTIL_IT_ASKS_MS: u64 = 2000;
 
 #[test]
@@ -344,9 +349,9 @@ fn a_forgotten_node_stays_away_for_a_while() {
         world.run(100);
         assert!(!knows(&world, 0), "whatever the others tell of it");
     }
-    // The others learn it by an extension.
+    // The other nodes learn of the `FORGET` through a ping extension.
     assert!(!knows(&world, 1) && !knows(&world, 2));
-    // It asks again and again, and nobody keeps it.
+    // The forgotten node keeps asking to rejoin, but no node keeps it.
     let mut known_ms = [0; 3];
     for _ in 0..100 {
         world.run(100);
@@ -364,7 +369,7 @@ fn a_forgotten_node_stays_away_for_a_while() {
     );
 }
 
-/// Its shard reaches it where the bus says that it is.
+/// The shard looks up its members' addresses on the bus.
 #[test]
 fn a_shard_keeps_a_member_that_others_were_told_to_forget() {
     let mut world = two_quorum_shards();
@@ -381,13 +386,14 @@ fn a_shard_keeps_a_member_that_others_were_told_to_forget() {
         world.run(100);
         assert!(knows(&world, 0));
     }
-    // The others hear of it again once they may, and nobody goes on to say that it was forgotten.
+    // Once the blacklist entry expires, the others rediscover the node, and the entry is no longer
+    // gossiped.
     world.run(70_000);
     for _ in 0..50 {
         world.run(100);
         assert!((0..4).all(|n| knows(&world, n)));
     }
-    // Its shard has removed it.
+    // Now the shard has removed the node too.
     world.buses[0].set_members([name(0)].into());
     let now = world.now;
     world.buses[2].forget(&name(1), now).unwrap();
@@ -415,7 +421,7 @@ fn reset_makes_a_node_new() {
     assert!(world.buses[0].node(&name(2)).unwrap().failed);
 }
 
-/// What it knew of its old cluster would count in the next one: votes, claims, keys that may go.
+/// Leftover state would affect the next cluster: votes, claims and keys pending deletion.
 #[test]
 fn nothing_of_the_old_cluster_outlives_a_reset() {
     let cfg = |n| BusConfig {
@@ -438,8 +444,8 @@ fn nothing_of_the_old_cluster_outlives_a_reset() {
     assert_eq!(bus.nodes_conf(now), new.nodes_conf(now));
 }
 
-/// Under that one's greater epoch nobody would believe the node any more, not even that it follows
-/// its successor. It would get no votes.
+/// If the other node's greater epoch were attributed to it, the original node's messages would look
+/// stale, even the announcement that it follows its successor. It would get no votes.
 #[test]
 fn whoever_has_a_nodes_address_now_does_not_speak_for_it() {
     let mut world = World::settled(3, config);
@@ -453,13 +459,13 @@ fn whoever_has_a_nodes_address_now_does_not_speak_for_it() {
     assert_eq!(seen(&world).epoch, epoch);
 }
 
-/// It starts again, and has missed that another node has moved. If it told the others of a
-/// failure, the replica of that node would take over.
+/// A node restarts and has missed another node's address change. If it broadcast a failure, that
+/// node's replica would take over.
 #[test]
 fn who_looks_at_an_old_address_tells_nobody_of_a_failure() {
     let mut world = World::settled(4, config);
     world.kill(0);
-    // Node 2 is there by now.
+    // Give node 1 a stale address, which now belongs to node 2.
     world.disks[0] = world.disks[0].replace("7001@17001", "7002@17002");
     world.cut.insert((0, 1));
     world.restart(0);
@@ -480,7 +486,7 @@ fn who_looks_at_an_old_address_tells_nobody_of_a_failure() {
     }
 }
 
-/// Clients that ask it for the cluster's nodes would be sent to its old address.
+/// Otherwise clients that ask the node for the topology would get its old address.
 #[test]
 fn a_node_that_comes_back_elsewhere_learns_its_own_address() {
     let mut world = World::settled(3, config);
@@ -490,16 +496,16 @@ fn a_node_that_comes_back_elsewhere_learns_its_own_address() {
         world.run(6000);
         world.buses[0].myself().ip
     };
-    // Somebody comes by another network.
+    // One peer connects over a different network.
     world.networks.insert((1, 0), "10.0.0.1");
     assert_eq!(ip_after_restart(&mut world), "127.0.0.1");
     world.networks.insert((2, 0), "10.0.0.1");
     assert_eq!(ip_after_restart(&mut world), "10.0.0.1");
-    // Clients of other machines could not use that one.
+    // A loopback address is not adopted, because remote clients could not use it.
     world.networks.clear();
     assert_eq!(ip_after_restart(&mut world), "10.0.0.1");
 
-    // An announced address is taken back.
+    // Set an announced address, then unset it.
     world.buses[0].reconfigure(BusConfig {
         announce_ip: "10.0.0.2".into(),
         ..config(0)
@@ -547,7 +553,7 @@ fn nodes_conf_of_valkey_and_back() {
         "e27ab0642835a025b72c35eda2b207e413d2db80"
     );
     let mut again = NodesConf::parse(&bus.nodes_conf(now)).unwrap();
-    // The settings of the node that reads it are newer than the file.
+    // The loading node's own settings override the file, so reset them before comparing.
     for node in again
         .nodes
         .iter_mut()
@@ -587,7 +593,8 @@ fn nodes_conf_of_valkey_and_back() {
     );
 }
 
-/// Whoever has its address now may say nothing. Its shard cannot elect anybody before it is found.
+/// Connections to the node's old address may hang, and its shard cannot hold an election until the
+/// node is found.
 #[test]
 fn a_node_with_a_host_name_is_soon_looked_for_there() {
     let line = |n: usize, flags: &str| {

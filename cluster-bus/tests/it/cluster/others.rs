@@ -1,10 +1,11 @@
-//! What nodes of other shards are heard to have. Keys that are put aside go on the strength of it.
+//! Tests for the reported claims of other shards' nodes. Quarantined keys are deleted based on
+//! them.
 
 use super::{owning, quorum};
 use crate::world::{World, name, shard};
 use holdfast_ids::ShardRole;
 
-/// Nodes 0 and 1 are one shard. This is what its log says to each of them.
+/// Applies the log state of shard 0, which consists of nodes 0 and 1, to node `n`.
 fn read_log(world: &mut World, n: usize) {
     let mut truth = owning(0, 0, 99, 3);
     if n == 1 {
@@ -15,8 +16,8 @@ fn read_log(world: &mut World, n: usize) {
     world.buses[n].set_followed(n == 0, now);
 }
 
-/// Links break, the leader is cut off, starts again, or is without a quorum for a moment. If any of the shard's nodes
-/// answers, one of them stands for what the shard has.
+/// Links break, and the leader is partitioned, restarts or briefly loses its quorum. Whenever any
+/// of the shard's nodes is reachable, one of them must carry the shard's claims.
 #[test]
 fn a_shard_that_answers_never_seems_to_have_lost_its_slots() {
     let mut world = World::new(3, quorum);

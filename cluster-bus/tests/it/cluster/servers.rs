@@ -1,9 +1,9 @@
-//! Which nodes come to know each other: those of a cluster, or those of one durable server.
+//! Tests for admission: only nodes of the same cluster or the same durable server may meet.
 
 use crate::world::{World, config, name, shard};
 use holdfast_cluster_bus::{BusConfig, Membership};
 
-/// `memberships`: `None` is a node of a cluster.
+/// Builds one node per membership. `None` creates a cluster node.
 fn world(memberships: &[Option<Membership>]) -> World {
     let mut world = World::new(memberships.len(), |n| BusConfig {
         server: memberships[n].is_some(),
@@ -16,7 +16,7 @@ fn world(memberships: &[Option<Membership>]) -> World {
     world
 }
 
-/// Each node greets each other one, again and again.
+/// Has every node repeatedly send `MEET` to every other node.
 fn greet(world: &mut World) {
     for _ in 0..10 {
         for a in 0..world.buses.len() {
@@ -49,7 +49,7 @@ fn free_nodes_come_to_know_each_other_and_the_members_of_a_server() {
     assert_eq!(seen.membership, server);
 }
 
-/// A node is in two lists by mistake.
+/// A node appears in two node lists by mistake.
 #[test]
 fn free_nodes_with_other_lists_stay_apart() {
     let lists = [1, 1, 2].map(|n| Some(Membership::Free([n; 20])));
@@ -61,7 +61,7 @@ fn free_nodes_with_other_lists_stay_apart() {
     }
 }
 
-/// A machine may have another address for its own name than the one by which others come.
+/// A machine's own hostname may resolve to a different address than the one that its peers use.
 #[test]
 fn a_node_that_greets_itself_keeps_its_address() {
     let mut world = world(&[Some(Membership::Free([1; 20])); 2]);
@@ -74,7 +74,7 @@ fn a_node_that_greets_itself_keeps_its_address() {
     assert_eq!(world.buses[0].myself().ip, before);
 }
 
-/// A typo in a list, or `CLUSTER MEET` with a wrong address.
+/// Models a typo in a node list, or `CLUSTER MEET` with the wrong address.
 #[test]
 fn a_cluster_and_a_durable_server_stay_apart() {
     for membership in [Membership::Free([1; 20]), Membership::Server(shard(1))] {
@@ -87,7 +87,7 @@ fn a_cluster_and_a_durable_server_stay_apart() {
     }
 }
 
-/// The free one would tell each of the other's claim to all slots.
+/// Otherwise the free node would relay each server's claim to all slots to the other server.
 #[test]
 fn a_free_node_comes_to_one_of_two_servers_only() {
     let [a, b] = [0, 1].map(|n| Some(Membership::Server(shard(n))));
@@ -97,7 +97,7 @@ fn a_free_node_comes_to_one_of_two_servers_only() {
     assert!(knows(&world, 2, 0) != knows(&world, 2, 1));
 }
 
-/// Each may have its disk back from a backup, or another address.
+/// Either node may have had its disk restored from a backup, or may have a new address.
 #[test]
 fn members_that_know_each_other_talk_whatever_they_say_they_are() {
     let mut world = world(&[

@@ -1,4 +1,4 @@
-//! Who has a slot after it was moved, added or given up.
+//! Tests for slot ownership after slots are moved, added or released.
 
 use super::{follow, half, quorum, set_self, third, two_quorum_shards};
 use crate::world::{World, config, name, shard};
@@ -26,7 +26,7 @@ fn the_greater_epoch_takes_slots_under_async() {
     assert_eq!(lost, SlotSet::from_ranges([(0, 9)]));
 }
 
-/// Tools tell every primary where a slot has gone, and wait for each. To sync a file takes long.
+/// Tools send `SETSLOT` to every primary and wait for each reply, and syncing a file is slow.
 #[test]
 fn what_a_node_has_heard_already_is_not_saved_again() {
     let mut world = World::settled(3, config);
@@ -40,7 +40,7 @@ fn what_a_node_has_heard_already_is_not_saved_again() {
         assert!(bus.poll_action(now).is_none());
     }
 
-    // It is between two others, and can wait for the next tick.
+    // A move between two other nodes can be saved on the next tick.
     let bus = &mut world.buses[2];
     bus.assign_slot(6, &name(1));
     let actions: Vec<Action> = std::iter::from_fn(|| bus.poll_action(now)).collect();
@@ -50,7 +50,8 @@ fn what_a_node_has_heard_already_is_not_saved_again() {
     assert!(bus.poll_action(now).as_ref().is_some_and(saves));
 }
 
-/// Keys leave as soon as both sides have answered. Either may be killed right after that.
+/// Keys start moving as soon as both sides have acknowledged `SETSLOT`, and either node may be
+/// killed right afterwards.
 #[test]
 fn nodes_remember_open_slots_from_their_answer_on() {
     let mut world = World::settled(3, config);
@@ -70,8 +71,9 @@ fn nodes_remember_open_slots_from_their_answer_on() {
     assert!(world.buses[0].migrating().is_empty());
 }
 
-/// They are deleted once `nodes.conf` says who has the slots. The process may end in between, or start
-/// from an older file. Nobody would tell it again, and no migration brings slots to where keys are.
+/// The keys are deleted after `nodes.conf` records the new owner. The process may exit in between,
+/// or restart from an older data file. Nothing would trigger the deletion again, and leftover keys
+/// block migrating the slots back.
 #[test]
 fn keys_of_lost_slots_are_deleted_at_the_next_start_as_well() {
     let mut world = World::settled(3, config);
@@ -80,7 +82,7 @@ fn keys_of_lost_slots_are_deleted_at_the_next_start_as_well() {
         world.buses[1].assign_slot(slot, &name(1));
     }
     world.run(1000);
-    // One comes back. Of another one, keys do.
+    // Slot 6 comes back, and slot 7 may have received imported keys.
     assert!(world.buses[0].set_importing(6, &name(1)));
     world.buses[0].assign_slot(6, &name(0));
     assert!(world.buses[0].set_importing(7, &name(1)));
@@ -89,15 +91,15 @@ fn keys_of_lost_slots_are_deleted_at_the_next_start_as_well() {
     world.lost.clear();
     world.kill(0);
     world.restart(0);
-    // Once it has heard the others.
+    // The deletion waits until the node has caught up with the cluster.
     world.run(1000);
     assert!(world.lost.is_empty(), "{:?}", world.lost);
     world.run(4000);
     assert_eq!(world.lost, [(0, SlotSet::from_ranges([(5, 5)]))]);
 }
 
-/// Whoever had the slot is lost for good. This node may start from a file with the last copies.
-/// They stay if an operator gives the slot to another node, too.
+/// The slot's owner is permanently lost, and this node may start from a file with the last copies
+/// of its keys. They are kept even if an operator assigns the slot to another node.
 #[test]
 fn keys_of_lost_slots_stay_if_nobody_has_them_any_more() {
     let mut world = World::settled(3, config);
@@ -121,31 +123,32 @@ fn keys_of_lost_slots_stay_if_nobody_has_them_any_more() {
     assert!(world.lost.is_empty(), "{:?}", world.lost);
 }
 
-/// `SETSLOT … IMPORTING` says from whom a slot is to come. That node has never had this one.
+/// `SETSLOT … IMPORTING` names a source that never owned the slot.
 #[test]
 fn a_slot_does_not_come_from_a_node_without_it() {
     let mut world = World::settled(3, config);
     assert!(world.buses[2].set_importing(5, &name(1)));
-    // Its slots change.
+    // Change the named source's slots, so that its claim is processed again.
     assert!(world.buses[1].set_importing(7, &name(0)));
     world.buses[1].assign_slot(7, &name(1));
     world.run(3000);
     world.agreed(7, 1);
     world.agreed(5, 0);
 
-    // The slot was its own, and the end of the move was missed here.
+    // This time the source does own the slot, and the importing node misses the final `SETSLOT`.
     assert!(world.buses[2].set_importing(6001, &name(1)));
     world.buses[1].assign_slot(6001, &name(2));
     world.run(3000);
     world.agreed(6001, 2);
 }
 
-/// Slots move both ways at once. Each side takes an epoch for what comes to it before it hears the other's claim.
+/// Slots move in both directions at once. Each side takes a new epoch for its incoming slots before
+/// it sees the other's claim.
 #[test]
 fn granted_slots_change_their_owner_whatever_the_epochs_are() {
     let mut world = World::settled(3, config);
     let one = |slot| SlotSet::from_ranges([(slot, slot)]);
-    // Slots of node 0, of node 1 and of node 2.
+    // One slot each from nodes 0, 1 and 2.
     let [mine, theirs, third] = [5, 6000, 16000].map(one);
     world.buses[0].grant(&mine, &name(1));
     world.buses[1].grant(&theirs, &name(0));
@@ -173,8 +176,9 @@ fn granted_slots_change_their_owner_whatever_the_epochs_are() {
     }
 }
 
-/// Slots move by hand both ways at once. Two nodes take one epoch then, and one of them the next.
-/// That one has yet to hear that a slot of its own has gone. Who has it now would delete the keys.
+/// Slots move manually in both directions at once. Two nodes take the same epoch, and one of them
+/// then takes the next, before it knows that one of its slots has moved. Its stale claim would make
+/// the new owner delete the keys.
 #[test]
 fn a_slot_that_has_come_by_hand_does_not_go_back_for_an_epoch() {
     let mut world = World::settled(3, config);
@@ -192,8 +196,8 @@ fn a_slot_that_has_come_by_hand_does_not_go_back_for_an_epoch() {
     assert!(world.lost.iter().all(|(n, _)| *n != 1), "{:?}", world.lost);
 }
 
-/// `valkey-cli --cluster fix` adds a half-moved slot where most of its keys are. Then it tells the
-/// old owner, and has it send the others.
+/// `valkey-cli --cluster fix` assigns a half-migrated slot to the node with most of its keys. It
+/// then notifies the old owner and migrates the remaining keys.
 #[test]
 fn keys_that_a_tool_is_about_to_move_are_not_deleted() {
     let mut world = World::settled(3, config);
@@ -216,7 +220,7 @@ fn keys_that_a_tool_is_about_to_move_are_not_deleted() {
     assert!(world.lost.is_empty(), "{:?}", world.lost);
 }
 
-/// A replica may have taken the place of a node that was cut off. A new epoch would end that.
+/// A partitioned node may have been replaced by its replica. A new epoch would undo that failover.
 #[test]
 fn nobody_takes_granted_slots_in_a_minority_or_right_after_that() {
     let mut world = World::settled(5, config);
@@ -234,7 +238,7 @@ fn nobody_takes_granted_slots_in_a_minority_or_right_after_that() {
     };
     assert!(!takes(&mut world));
 
-    // Some of the others answer. One that does not yet may have its place.
+    // Only some nodes have responded. One of the others may be this node's successor.
     world.cut.clear();
     while !world.buses[1].reaches_majority() {
         world.run(100);
@@ -248,7 +252,7 @@ fn nobody_takes_granted_slots_in_a_minority_or_right_after_that() {
     world.agreed(5, 1);
 }
 
-/// Its replica may have taken its place while it was down.
+/// The node's replica may have replaced it while it was down.
 #[test]
 fn nobody_takes_granted_slots_right_after_a_start() {
     let mut world = World::settled(3, config);
@@ -266,7 +270,7 @@ fn nobody_takes_granted_slots_right_after_a_start() {
     world.agreed(5, 1);
 }
 
-/// It has yet to find out that the others do not answer.
+/// The restarted node has not yet detected that the other nodes are unreachable.
 #[test]
 fn nobody_takes_granted_slots_before_a_majority_is_heard() {
     let mut world = World::settled(5, config);
@@ -286,8 +290,8 @@ fn nobody_takes_granted_slots_before_a_majority_is_heard() {
     world.agreed(5, 1);
 }
 
-/// Its replica may have been elected. A slot that has come by hand has to wait, though its old owner
-/// claims it again.
+/// The node's replica may have been elected. Defending a manually imported slot has to wait, even
+/// though its old owner claims it again.
 #[test]
 fn a_node_that_is_back_hears_the_others_before_it_takes_a_new_epoch() {
     let mut world = World::settled(3, config);
@@ -312,7 +316,7 @@ fn a_node_that_is_back_hears_the_others_before_it_takes_a_new_epoch() {
     world.agreed(8000, 0);
 }
 
-/// Slots go to it as soon as it has met the others.
+/// A new node can take slots as soon as it has met the others.
 #[test]
 fn a_new_node_has_missed_no_elections() {
     let mut world = World::new(4, config);
@@ -336,7 +340,7 @@ fn a_new_node_has_missed_no_elections() {
     world.agreed(5, 3);
 }
 
-/// Two nodes hear of each other from a third one only, and too late for those that wait for it.
+/// Two nodes learn of each other's claims only through a third, after the grant has already ended.
 #[test]
 fn a_slot_goes_back_to_a_node_that_cannot_be_heard() {
     let mut world = World::settled(3, config);
@@ -352,7 +356,7 @@ fn a_slot_goes_back_to_a_node_that_cannot_be_heard() {
     }
 }
 
-/// The same for a slot that is moved by hand. The second time nobody tells the old owner.
+/// As above, for a manual migration. The second time, the old owner gets no final `SETSLOT`.
 #[test]
 fn a_slot_that_came_by_hand_goes_back_to_a_node_that_cannot_be_heard() {
     let mut world = World::settled(3, config);
@@ -387,7 +391,7 @@ fn no_epoch_takes_a_slot_from_a_quorum_shard() {
     assert!(world.buses[0].myself().epoch > before);
 }
 
-/// A durable shard gives slots only to those that have one.
+/// A durable shard hands off slots only to nodes that have a log.
 #[test]
 fn a_node_that_has_started_does_not_know_who_has_a_log() {
     let mut world = World::new(3, |n| if n == 2 { config(n) } else { quorum(n) });
@@ -403,7 +407,7 @@ fn a_node_that_has_started_does_not_know_who_has_a_log() {
     assert_eq!(known(&world), [Some(true), Some(false)]);
 }
 
-/// A slot was to come to a durable node by hand, and went elsewhere while that was down.
+/// A durable node was manually importing a slot, which moved elsewhere while the node was down.
 #[test]
 fn a_durable_node_takes_no_slot_before_it_has_read_its_log() {
     let mut world = World::settled(3, |n| if n == 0 { quorum(n) } else { config(n) });
@@ -419,11 +423,12 @@ fn a_durable_node_takes_no_slot_before_it_has_read_its_log() {
     assert!(world.lost.iter().all(|(n, _)| *n != 2), "{:?}", world.lost);
 }
 
-/// A slot was to come to a node without a log, and another one got it while that was down. Its new
-/// owner would delete the keys.
+/// A node without a log was importing a slot, which moved elsewhere while the node was down. Taking
+/// it would make the new owner delete the keys.
 #[test]
 fn a_node_that_has_just_started_takes_no_slot_that_went_elsewhere() {
-    // The last node has no slots. If nobody else gets this one, it goes to the node after all.
+    // Node 3 has no slots. If the slot does not move elsewhere, the importing node gets it after
+    // all.
     for (target, successor) in [(0, 2), (3, 2), (0, 0), (3, 3)] {
         let mut world = World::new(4, config);
         for n in 0..3 {
@@ -450,8 +455,8 @@ fn a_node_that_has_just_started_takes_no_slot_that_went_elsewhere() {
     }
 }
 
-/// The first nodes are those of a shard with the first half of the slots. It is given up for lost, and
-/// the last node gets its slots. As with `ADDSLOTS` on a Valkey, it keeps its epoch.
+/// Abandons the shard formed by the first `nodes` nodes, and assigns its half of the slots to the
+/// last node. As with `ADDSLOTS` on Valkey, that node keeps its epoch.
 fn give_up_shard(world: &mut World, nodes: usize) {
     let now = world.now;
     for lost in 0..nodes {
@@ -468,13 +473,14 @@ fn give_up_shard(world: &mut World, nodes: usize) {
     world.run(2000);
 }
 
-/// A node was away while another one was given up for lost. It remembers who had the slots.
+/// A node was down while a lost node was forgotten, and still remembers the lost node's claim.
 #[test]
 fn added_slots_are_not_lost_to_what_somebody_remembers_of_a_forgotten_node() {
     add_slots_of_a_lost_node(false);
 }
 
-/// Whoever gets the slots has just started, and waits for those who may have them. They do not answer.
+/// The new owner has just restarted and waits for possible owners of the slots, which never
+/// respond.
 #[test]
 fn slots_that_are_added_right_after_a_start_are_not_lost_either() {
     add_slots_of_a_lost_node(true);
@@ -512,8 +518,8 @@ fn add_slots_of_a_lost_node(starts_again: bool) {
     assert!(world.lost.is_empty(), "{:?}", world.lost);
 }
 
-/// A new node is told to take a slot. It knows the newest epoch already, and not yet whose the slot is.
-/// Its owner would delete the keys.
+/// A new node is asked to add a slot. It already knows the newest epoch, but not yet the slot's
+/// owner, which would delete the keys if outbid.
 #[test]
 fn a_new_node_does_not_outbid_an_owner_that_it_has_yet_to_hear() {
     let mut world = World::new(4, config);
@@ -539,7 +545,7 @@ fn a_new_node_does_not_outbid_an_owner_that_it_has_yet_to_hear() {
     assert!(world.lost.iter().all(|(n, _)| *n != 1), "{:?}", world.lost);
 }
 
-/// Three primaries share the slots. Node 1 has died, and node 3 has come since.
+/// Builds three primaries that share the slots. Node 1 has died, and node 3 joined afterwards.
 fn newcomer_while_one_is_down() -> World {
     let mut world = World::new(4, |n| BusConfig {
         blacklist_ttl_s: 1,
@@ -561,7 +567,7 @@ fn newcomer_while_one_is_down() -> World {
     world
 }
 
-/// They look free there. Their owner would delete the keys when it is back.
+/// The slots look free to the new node. Their owner would delete the keys on its return.
 #[test]
 fn a_new_node_takes_no_slots_of_one_that_is_down() {
     let mut world = newcomer_while_one_is_down();
@@ -574,8 +580,8 @@ fn a_new_node_takes_no_slots_of_one_that_is_down() {
     assert!(world.lost.iter().all(|(n, _)| *n != 1), "{:?}", world.lost);
 }
 
-/// A lost shard was forgotten, and the new node got its slots. It takes an epoch for them although
-/// it has yet to hear the other one. The lost shard would take them back otherwise.
+/// A lost shard was forgotten and the new node got its slots. It must take an epoch for them even
+/// though another node has never responded, or the lost shard would take them back.
 #[test]
 fn a_new_node_keeps_added_slots_although_another_one_stays_down() {
     let mut world = newcomer_while_one_is_down();
@@ -591,7 +597,8 @@ fn a_new_node_keeps_added_slots_although_another_one_stays_down() {
     world.agreed(5, 3);
 }
 
-/// A shard was given up for lost. A node without a log got its slots. Then one of its nodes is started.
+/// A lost shard was abandoned and a node without a log got its slots. One of the shard's nodes then
+/// restarts.
 #[test]
 fn a_durable_node_without_a_quorum_takes_nobodys_slots() {
     let mut world = World::new(3, |n| BusConfig {
@@ -615,7 +622,7 @@ fn a_durable_node_without_a_quorum_takes_nobodys_slots() {
     assert_eq!([1, 2].map(|n| world.owner(n, 5)), [Some(2); 2]);
 }
 
-/// The same with a node that has not led. It remembers what its lost leader had, and under which epoch.
+/// As above, but a follower restarts. It remembers its lost leader's slots and epoch.
 #[test]
 fn a_durable_node_takes_no_slots_for_a_leader_that_it_has_not_heard() {
     let mut world = World::new(4, |n| BusConfig {
@@ -655,7 +662,7 @@ fn slots_handed_over_by_the_log_move_at_once() {
     assert!(world.buses.iter().all(Bus::is_ok));
     set_self(&mut world, 2, 2, ShardRole::Primary, target);
     assert_eq!((world.owner(2, 50), world.owner(3, 50)), (Some(2), Some(2)));
-    // The followers' logs come a moment later.
+    // The follower applies the log entry a moment later.
     follow(&mut world, 1, 0, 0, source);
     world.run(5000);
     world.agreed(50, 2);
@@ -696,7 +703,8 @@ fn handed_off_slots_are_answered_for_until_their_new_owner_claims_them() {
     assert!(handed.is_some_and(|(slot, _)| slot == 0), "{handed:?}");
     assert_eq!(world.buses[0].handed_to(&source), None);
     set_self(&mut world, 2, 2, ShardRole::Primary, target);
-    // Whoever has heard of the source's epoch tells the target, which then goes above it.
+    // A node that knows the source's epoch reports it to the target, which then raises its own
+    // above it.
     world.cut.clear();
     world.run(5000);
     assert_eq!(world.owner(0, 50), Some(2));
@@ -711,7 +719,7 @@ fn handed_off_slots_are_answered_for_until_their_new_owner_claims_them() {
     world.agreed(100, 0);
 }
 
-/// Its other keys are at the target's shard, whoever leads that.
+/// The slot's migrated keys are in the target shard, regardless of which node leads it.
 #[test]
 fn a_slot_stays_open_when_the_node_that_it_was_opened_for_is_forgotten() {
     let mut world = two_quorum_shards();
@@ -726,8 +734,8 @@ fn a_slot_stays_open_when_the_node_that_it_was_opened_for_is_forgotten() {
     assert_eq!(world.buses[0].migrating(), [(50, name(3))].into());
 }
 
-/// The whole shard is forgotten that a slot was moving to. The log has the slot open still, and
-/// `valkey-cli --cluster fix` closes only what it is shown.
+/// The entire target shard of a migration is forgotten. The slot is still open in the log, and
+/// `valkey-cli --cluster fix` closes only the open slots that it can see.
 #[test]
 fn an_open_slot_is_shown_though_the_other_shard_is_forgotten() {
     let mut world = two_quorum_shards();
@@ -742,13 +750,13 @@ fn an_open_slot_is_shown_though_the_other_shard_is_forgotten() {
     assert!(is_shown(&world.buses[0]));
     world.run(100);
     assert!(world.buses[0].migrating().is_empty());
-    // A start would take the node for a known one.
+    // `nodes.conf` must omit it, or a restart would re-add the forgotten node.
     assert!(!world.buses[0].nodes_conf(now).contains(&mark));
     world.buses[0].set_stable(50);
     assert!(!is_shown(&world.buses[0]));
 }
 
-/// The log has had the slot open all the time, and its keys are at that shard.
+/// The log has kept the slot open throughout, and its migrated keys are in that shard.
 #[test]
 fn a_slot_is_open_again_when_the_other_shard_is_met_again() {
     let mut world = two_quorum_shards();
@@ -766,7 +774,8 @@ fn a_slot_is_open_again_when_the_other_shard_is_met_again() {
     assert_eq!(world.buses[0].migrating(), open.into());
 }
 
-/// The old leader gave it up, and then its leadership: nobody claims the slot, and the new leader can take it again.
+/// The old leader releases a slot and then steps down. No node claims the slot, so the new leader
+/// can take it again.
 #[test]
 fn a_slot_that_was_given_up_is_free_after_a_failover() {
     let mut world = two_quorum_shards();

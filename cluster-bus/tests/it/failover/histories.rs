@@ -1,10 +1,11 @@
-//! Random histories of clusters without logs. Nodes and their machines fail and come back, the network
-//! breaks, slots move, and operators have replicas take over.
+//! Randomized histories of clusters without logs. Processes and machines crash and restart, the
+//! network partitions, slots move, and operators trigger failovers.
 //!
-//! Whatever has happened, the cluster is whole soon after the last fault, and no slot has lost what was
-//! there from the start. Writes of the last moments may be lost, as in Valkey.
+//! The cluster must be fully healthy soon after the last fault, and no slot may lose its initial
+//! keys. As in Valkey, the most recent writes may be lost.
 //!
-//! One seed is one history. `HOLDFAST_SEEDS=from..to` widens the search; a failure prints its seed.
+//! Each seed defines one history. `HOLDFAST_SEEDS=from..to` widens the search; a failure prints its
+//! seed.
 
 use super::{cluster, seen};
 use crate::world::{World, config, name};
@@ -12,18 +13,18 @@ use holdfast_cluster_bus::{Failover, Reach};
 use holdfast_ids::SlotSet;
 use std::collections::BTreeSet;
 
-/// Slots that move. Each primary begins with two of them.
+/// The slots that get migrated. Each primary starts with two of them.
 const SLOTS: [u16; 6] = [0, 5000, 5500, 10_000, 11_000, 16_383];
 const NODES: usize = 7;
 
 struct History {
     world: World,
     seed: u64,
-    /// Of which of these slots each node has the keys.
+    /// For each node, the subset of `SLOTS` whose keys it has.
     keys: Vec<BTreeSet<u16>>,
-    /// Slots that one node lets another one claim, and until when.
+    /// Active grants: the granting node, the slot and the expiry time.
     granted: Vec<(usize, u16, u64)>,
-    /// What each node has said of itself last.
+    /// The last logged state of each node.
     said: Vec<String>,
 }
 
@@ -89,7 +90,8 @@ impl History {
         }
     }
 
-    /// Replicas get what their primaries have, as [`World::run`] says to their buses next.
+    /// Copies each primary's keys to its reachable replicas, matching the offsets that
+    /// [`World::run`] reports next.
     fn replicate(&mut self) {
         for n in 0..NODES {
             let source = self.world.sources[n].filter(|source| {
@@ -104,7 +106,7 @@ impl History {
         }
     }
 
-    /// What has happened is printed if the test fails.
+    /// Logs an event. The output is shown if the test fails.
     fn note(&self, what: &str) {
         println!("{}: {what}", self.world.now.mono_ms);
     }
@@ -113,7 +115,7 @@ impl History {
         self.world.dead.contains(&n)
     }
 
-    /// As `CLUSTER MIGRATESLOTS`, at its end.
+    /// Models the final step of `CLUSTER MIGRATESLOTS`.
     fn move_slot(&mut self, from: usize, to: usize, slot: u16) {
         let leads = |n: usize| !self.is_dead(n) && self.world.sources[n].is_none();
         let is_its = self.world.owner(from, slot) == Some(from) && self.world.buses[from].serves();
@@ -123,7 +125,7 @@ impl History {
         if from == to || !leads(from) || !leads(to) || !is_its || !is_known || !is_linked {
             return;
         }
-        // Writes wait only once the target's replicas have the keys, too.
+        // The source pauses writes only once the target's replicas also have the keys.
         let copies = |n: &usize| self.world.sources[*n] == Some(to) && !self.is_dead(*n);
         let copies: Vec<usize> = (0..NODES).filter(copies).collect();
         if !copies.iter().all(|n| self.world.reachable(*n, to)) {
@@ -163,7 +165,7 @@ impl History {
                 self.world.cut.insert((n.min(other), n.max(other)));
             }
             6 => {
-                // Two sides that do not hear each other.
+                // Split the nodes into two partitions.
                 let side: Vec<bool> = (0..NODES).map(|_| self.below(3) == 0).collect();
                 let pairs = (0..NODES).flat_map(|a| (a + 1..NODES).map(move |b| (a, b)));
                 self.world.cut = pairs.filter(|(a, b)| side[*a] != side[*b]).collect();
@@ -177,7 +179,7 @@ impl History {
             14 | 15 if !self.is_dead(n) => {
                 let how = [Failover::Agreed, Failover::Force][self.below(2)];
                 let now = self.world.now;
-                // Most of them are no replicas.
+                // This is rejected unless the node is a replica.
                 let accepted = self.world.buses[n].fail_over(how, now).is_ok();
                 self.note(&format!("{n} is to take over, {how:?}: {accepted}"));
                 self.world.settle();

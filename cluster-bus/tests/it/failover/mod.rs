@@ -1,4 +1,5 @@
-//! Replicas under `durability async`: whom they follow, elections, `CLUSTER FAILOVER`, and moves to orphans.
+//! Tests for replicas under `durability async`: replication sources, elections, `CLUSTER FAILOVER`
+//! and replica migration.
 
 mod histories;
 mod returning;
@@ -13,7 +14,8 @@ use holdfast_cluster_bus::{
 use holdfast_ids::{ShardRole, SlotSet};
 use std::collections::BTreeMap;
 
-/// The first `primaries` nodes share the slots. Each later one is a replica of the node that `of` names.
+/// Builds a cluster whose first `primaries` nodes share the slots. Each further node replicates the
+/// corresponding node in `of`.
 fn cluster(primaries: usize, of: &[usize], cfg: impl Fn(usize) -> BusConfig) -> World {
     let mut world = World::new(primaries + of.len(), cfg);
     for n in 0..primaries {
@@ -49,7 +51,7 @@ fn seen(world: &World, by: usize, node: usize) -> NodeView {
     world.buses[by].node(&name(node)).unwrap()
 }
 
-/// Node `by` hears a primary on a new connection. What it answers there reaches nobody.
+/// Delivers a ping from `primary` to node `by` on a new connection. The reply is discarded.
 fn hear_ping(world: &mut World, by: usize, primary: &NodeView, current_epoch: u64) {
     let header = HeaderOut {
         sender: primary.id,
@@ -73,7 +75,7 @@ fn hear_ping(world: &mut World, by: usize, primary: &NodeView, current_epoch: u6
     bus.on_packet(link, &said, now).unwrap();
 }
 
-/// Node `n` leads a durable shard of its own, whose log has these slots.
+/// Makes node `n` the leader of its own durable shard, which owns `slots`.
 fn lead(world: &mut World, n: usize, slots: SlotSet) {
     let truth = ShardTruth {
         shard: shard(n),
@@ -88,7 +90,7 @@ fn lead(world: &mut World, n: usize, slots: SlotSet) {
     world.buses[n].set_self(truth, now);
 }
 
-/// `CLUSTER FAILOVER TAKEOVER` on a replica.
+/// Runs `CLUSTER FAILOVER TAKEOVER` on a replica.
 fn take_over(world: &mut World, replica: usize) {
     let now = world.now;
     world.buses[replica]
@@ -96,13 +98,14 @@ fn take_over(world: &mut World, replica: usize) {
         .unwrap();
 }
 
-/// Its bus has had no key deleted there.
+/// Asserts that the bus of `node` has requested no key deletion.
 fn keeps_keys(world: &World, node: usize) {
     let deletes = world.lost.iter().any(|(n, _)| *n == node);
     assert!(!deletes, "{:?}", world.lost);
 }
 
-/// Every living node knows `replica` as a replica of `primary`, and so does its executor.
+/// Asserts that every live node, and the replica's own executor, sees `replica` as a replica of
+/// `primary`.
 fn follows(world: &World, replica: usize, primary: usize) {
     assert_eq!(world.sources[replica], Some(primary));
     for by in (0..world.buses.len()).filter(|n| !world.dead.contains(n)) {
@@ -148,7 +151,7 @@ fn replicate_is_refused_as_by_valkey() {
     assert_eq!(refusal(1, 3, true), chain);
     let full = "To set a master the node must be empty and without assigned slots.";
     assert_eq!(refusal(1, 0, true), full);
-    // A replica may change its primary with all of its data. Those are of no use there.
+    // A replica with data may switch primaries, but needs a full sync from the new one.
     assert_eq!(world.buses[3].replicate(&name(1), false), Ok(()));
     world.log = Some(Vec::new());
     world.run(2000);
@@ -171,7 +174,7 @@ fn a_plain_replica_of_a_quorum_shard_is_not_elected() {
         quorum: n == 0,
         ..config(n)
     });
-    // A vote that the replica could have.
+    // Give node 2 slots, so that it could vote for the replica.
     let all = SlotSet::from_ranges([(0, 16383)]);
     world.buses[2].add_slots(&all, world.now).unwrap();
     world.meet_all();
@@ -238,7 +241,7 @@ fn the_replica_with_the_newest_data_follows_a_failed_primary() {
     let won = seen(&world, 1, 4).epoch;
     assert_eq!(epochs.iter().max(), Some(&won));
 
-    // The old primary is told, and follows.
+    // The old primary learns of the failover and becomes a replica.
     world.restart(0);
     world.run(6000);
     follows(&world, 0, 4);
@@ -264,7 +267,7 @@ fn an_election_begins_at_once_if_all_replicas_know_of_the_failure() {
 
 #[test]
 fn nobody_is_elected_without_a_majority_data_or_permission() {
-    // The replica is with a minority.
+    // The replica is in a minority partition.
     let mut world = cluster(3, &[0], config);
     world.cut = [(0, 1), (0, 2), (0, 3), (1, 3), (2, 3)].into();
     world.run(20_000);
@@ -285,7 +288,8 @@ fn nobody_is_elected_without_a_majority_data_or_permission() {
     world.run(20_000);
     assert!(world.buses[3].myself().replica);
 
-    // Its link has been down for longer than ten time-outs and the stream's pings allow.
+    // The replication link has been down for longer than ten node timeouts plus the replication
+    // ping period.
     for (factor, is_elected) in [(10, false), (0, true)] {
         let old = |n| BusConfig {
             replica_validity_factor: factor,
@@ -318,8 +322,8 @@ fn one_link_between_two_nodes_is_enough_for_a_vote() {
     }
 }
 
-/// It has to hear the others first. The next election would have to wait for several time-outs, and
-/// writes wait meanwhile.
+/// A voter that has just started must first catch up with the cluster. Without a retry, the next
+/// election would be several timeouts away, with writes paused in the meantime.
 #[test]
 fn voters_that_have_just_started_are_asked_again() {
     let mut world = cluster(3, &[0], config);
@@ -337,7 +341,7 @@ fn voters_that_have_just_started_are_asked_again() {
     assert!(world.paused.is_empty());
 }
 
-/// Its primary is back, and it has missed that. All that was written since would be lost.
+/// The replica has missed its primary's recovery. Taking over would lose all writes since then.
 #[test]
 fn a_replica_does_not_outvote_those_who_reach_its_primary() {
     let careless = |n| BusConfig {
@@ -359,8 +363,8 @@ fn a_replica_does_not_outvote_those_who_reach_its_primary() {
     world.agreed(0, 0);
 }
 
-/// Its primary has moved while it was away. At the old address it finds another one, and copies the
-/// data of that. With these it would take over.
+/// The primary moved while the replica was down. The replica finds another node at the old address
+/// and copies its data, and must not take over with that data.
 #[test]
 fn a_replica_that_looks_at_an_old_address_outvotes_nobody() {
     let mut world = cluster(3, &[0], config);
@@ -376,7 +380,8 @@ fn a_replica_that_looks_at_an_old_address_outvotes_nobody() {
     follows(&world, 3, 0);
 }
 
-/// Containers are soon given each other's addresses. Its replica lacks what was written last.
+/// Containers often reuse each other's addresses. A premature failover would lose the latest
+/// writes, which the replica lacks.
 #[test]
 fn a_primary_whose_address_another_node_has_is_waited_for() {
     let mut world = cluster(3, &[0, 1], config);
@@ -401,7 +406,8 @@ fn a_primary_whose_address_another_node_has_is_waited_for() {
     }
 }
 
-/// Its host name leads there, too. If nobody missed it, nobody would serve its slots.
+/// The lost primary's hostname also resolves to the other node. If it were never marked as failed,
+/// its slots would stay unserved.
 #[test]
 fn a_lost_primary_fails_although_another_node_has_its_address() {
     for has_name in [false, true] {
@@ -423,7 +429,8 @@ fn a_lost_primary_fails_although_another_node_has_its_address() {
     }
 }
 
-/// Its primary may be back by now. Whoever has not heard that yet would take its place.
+/// The primary may have recovered during the replica's stall. A replica that does not know this
+/// would replace it.
 #[test]
 fn a_replica_that_was_absent_is_not_elected_before_it_has_heard_the_others() {
     let mut world = cluster(3, &[0], config);
@@ -438,7 +445,7 @@ fn a_replica_that_was_absent_is_not_elected_before_it_has_heard_the_others() {
     world.agreed(0, 3);
 }
 
-/// The last will of a primary counts for its replicas only.
+/// A primary's failover request at shutdown applies only to its own replicas.
 #[test]
 fn a_replica_knows_whose_it_is() {
     let mut world = cluster(3, &[0, 0], config);
@@ -452,7 +459,7 @@ fn a_replica_knows_whose_it_is() {
     assert!(is_of(&world, 4) && !is_of(&world, 0));
 }
 
-/// It would give the file up, and may have no other data.
+/// Promotion would abort the load, and the replica may have no other data.
 #[test]
 fn nobody_is_elected_while_it_loads_the_primarys_file() {
     let careless = |n| BusConfig {
@@ -514,7 +521,8 @@ fn a_manual_failover_loses_nothing() {
     follows(&world, 0, 4);
     follows(&world, 3, 4);
     assert!(world.paused.is_empty());
-    // What waited finds a replica, and a table that says so.
+    // Paused writes resume only after the node has become a replica and published the new routing
+    // table.
     let log = world.log.take().unwrap();
     let at = |what: &str| log.iter().position(|it| it.starts_with(what)).unwrap();
     let resumed = at("0 ResumeWrites");
@@ -523,7 +531,8 @@ fn a_manual_failover_loses_nothing() {
     assert!(!log.iter().any(|it| it.contains("is_foreign: true")));
 }
 
-/// The stream of a primary is at 0 until it has something to send. So is a replica without data.
+/// Offset 0 is ambiguous: it applies both to a primary that has had nothing to send and to a
+/// replica without data.
 #[test]
 fn a_manual_failover_needs_the_stream_and_no_write() {
     for (is_linked, owner) in [(false, 0), (true, 3)] {
@@ -555,14 +564,15 @@ fn a_manual_failover_is_given_up_after_its_time() {
     world.run(3000);
     world.agreed(0, 0);
     follows(&world, 3, 0);
-    // The next one is not kept up by it.
+    // The expired attempt does not delay the next one.
     let now = world.now;
     world.buses[3].fail_over(Failover::Agreed, now).unwrap();
     world.run(500);
     world.agreed(0, 3);
 }
 
-/// The replica would take them as well. Both would answer writes until it hears of the claim.
+/// The replica would take the granted slots too, and both nodes would acknowledge writes until it
+/// saw the target's claim.
 #[test]
 fn a_manual_failover_waits_for_who_may_claim_slots() {
     let mut world = cluster(3, &[0], config);
@@ -582,7 +592,7 @@ fn a_manual_failover_waits_for_who_may_claim_slots() {
     assert!(world.write(3));
 }
 
-/// The replica may not hear of it in time. Then either of them would lead a part of the shard.
+/// The replica may not learn of the slot in time, and each node would then lead part of the shard.
 #[test]
 fn no_slot_is_added_while_a_replica_takes_over() {
     let mut world = cluster(3, &[0], config);
@@ -600,16 +610,17 @@ fn no_slot_is_added_while_a_replica_takes_over() {
     world.agreed(5, 0);
 }
 
-/// A slot comes to it by hand in that moment. A new epoch would be above that of the election. The
-/// replica would give all slots back, and what it has answered since would be lost.
+/// The primary gains a slot by manual migration during the failover. A new epoch would exceed the
+/// election's, so the replica would give all slots back and lose the writes that it has
+/// acknowledged since.
 #[test]
 fn a_primary_takes_no_epoch_while_its_replica_takes_over() {
     let mut world = cluster(3, &[0], config);
-    // The primary has told its replica.
+    // The primary has replicated the `SETSLOT` to its replica.
     for node in [0, 3] {
         assert!(world.buses[node].set_importing(8000, &name(1)));
     }
-    // The others vote, and the replica has yet to hear that.
+    // The other nodes vote, but the replica has not received the votes yet.
     world.starved = [1, 2].into();
     let now = world.now;
     world.buses[3].fail_over(Failover::Agreed, now).unwrap();
@@ -628,8 +639,8 @@ fn a_primary_takes_no_epoch_while_its_replica_takes_over() {
     follows(&world, 0, 3);
 }
 
-/// Its control loop may wait for its disk, and the executor not hear who has taken over. It serves
-/// nobody once that has lasted for a node time-out.
+/// The primary's control loop may be blocked on its disk, so that the executor does not learn of
+/// the takeover. The executor stops serving after one node timeout of that.
 #[test]
 fn clients_wait_until_a_primary_that_cannot_go_on_serves_nobody() {
     let mut world = cluster(3, &[0], |n| BusConfig {
@@ -651,7 +662,7 @@ fn clients_wait_until_a_primary_that_cannot_go_on_serves_nobody() {
         }
     }
     let limits = world.buses[0].config();
-    // The replica may be elected in the last moment.
+    // The replica may be elected at the last moment.
     let least_ms = limits.manual_failover_timeout_ms + limits.node_timeout_ms;
     assert!(paused_ms > Some(least_ms), "{paused_ms:?}");
 }
@@ -704,7 +715,7 @@ fn force_needs_votes_and_takeover_needs_nobody() {
     world.cut.clear();
     world.run(3000);
     follows(&world, 0, 3);
-    // Alone with its dead primary.
+    // Kill node 4's primary and isolate node 4.
     world.kill(1);
     world.cut = [(0, 4), (2, 4), (3, 4)].into();
     world.run(3000);
@@ -738,7 +749,8 @@ fn a_replica_moves_to_an_orphan() {
     }
 }
 
-/// Nodes fail, return and lose each other at random. At the end all agree, and no epoch was won twice.
+/// Nodes crash, restart and are partitioned at random. All nodes must eventually agree, and no
+/// epoch may have had two winners.
 #[test]
 fn whatever_happens_all_agree_in_the_end() {
     for seed in 0..12_u64 {
@@ -773,7 +785,7 @@ fn whatever_happens_all_agree_in_the_end() {
                 _ => {
                     let (n, now) = (random(nodes), world.now);
                     if !world.dead.contains(&n) {
-                        // Refused where it makes no sense.
+                        // Ignore the error if the node cannot fail over.
                         let how = [Failover::Agreed, Failover::Force][random(2)];
                         let _ = world.buses[n].fail_over(how, now);
                     }

@@ -1,18 +1,19 @@
-//! A primary that comes back after others have gone on without it, and primaries without slots.
+//! Tests for primaries that return after being replaced, and for primaries without slots.
 
 use super::{cluster, follows, hear_ping, keeps_keys, lead, seen, take_over};
 use crate::world::{World, config, name};
 use holdfast_cluster_bus::{BusConfig, Failover, Hindrance};
 use holdfast_ids::SlotSet;
 
-/// Nobody has voted for what the old primary claims. All that was written since would be lost.
+/// No node voted for the old primary's epoch. If its claim won, all writes since the election would
+/// be lost.
 #[test]
 fn an_elected_replica_stays_although_its_old_primary_has_taken_the_same_epoch() {
     let mut world = cluster(3, &[0], config);
     world.buses[1].bump_epoch();
     world.run(1000);
     world.cut = [(0, 1), (0, 2), (0, 3)].into();
-    // As for a slot that has come to it by hand.
+    // Bump the epoch as if a slot had been imported manually.
     assert!(world.buses[0].bump_epoch().1);
     world.run(8000);
     assert_eq!(world.owner(1, 0), Some(3));
@@ -23,8 +24,8 @@ fn an_elected_replica_stays_although_its_old_primary_has_taken_the_same_epoch() 
     follows(&world, 0, 3);
 }
 
-/// The same with a third node that has taken that epoch, too. Of two such primaries one takes the next
-/// one, which would be above that of the election.
+/// As above, but a third node has also taken that epoch. Resolving the collision would raise the
+/// old primary's epoch above the election's.
 #[test]
 fn a_primary_that_is_back_gives_way_before_it_takes_another_epoch() {
     let mut world = cluster(3, &[0], config);
@@ -40,7 +41,7 @@ fn a_primary_that_is_back_gives_way_before_it_takes_another_epoch() {
     world.kill(0);
     world.run(8000);
     assert_eq!(world.owner(1, 0), Some(3));
-    // It hears that one first.
+    // The old primary reaches the colliding node first.
     world.cut = [(0, 1), (0, 3)].into();
     world.restart(0);
     world.run(1000);
@@ -50,14 +51,14 @@ fn a_primary_that_is_back_gives_way_before_it_takes_another_epoch() {
     follows(&world, 0, 3);
 }
 
-/// It hears of a newer epoch before it hears whose that is. Then an operator gives it a slot that
-/// nobody has. Under an epoch above that one it would take all others back.
+/// The old primary sees a newer epoch before it learns whose it is, and an operator then adds an
+/// unassigned slot. Exceeding that epoch would take all its other slots back.
 #[test]
 fn a_primary_that_is_back_does_not_outbid_its_successor_for_an_added_slot() {
     let mut world = cluster(3, &[0], config);
     world.buses[1].bump_epoch();
     world.run(1000);
-    // From its start on it does not know whom others have forgotten.
+    // After a restart, the node does not know which nodes were forgotten.
     world.kill(0);
     world.restart(0);
     world.run(5000);
@@ -77,8 +78,8 @@ fn a_primary_that_is_back_does_not_outbid_its_successor_for_an_added_slot() {
     world.agreed(6, 3);
 }
 
-/// The same with its first slots. It takes an epoch for them only later, since they may be those of
-/// a node that is down and that it has never heard.
+/// As above, with the node's first slots. It defers taking an epoch for them, since they may belong
+/// to a down node that has never contacted it.
 #[test]
 fn nor_does_it_for_the_first_slots_that_it_was_given() {
     let mut world = World::new(6, config);
@@ -118,8 +119,9 @@ fn nor_does_it_for_the_first_slots_that_it_was_given() {
     world.agreed(16_383, 4);
 }
 
-/// Two primaries of a shard have failed, one after the other. The first one is back, and tells the
-/// second one whom it follows. That node itself cannot be reached. Both would serve the slots.
+/// Two primaries of a shard fail in succession. The first returns and reports its new primary to
+/// the second, which cannot reach that node directly. Unless it trusts the report, both would serve
+/// the slots.
 #[test]
 fn a_primary_that_is_back_believes_who_tells_of_its_successor() {
     let mut world = cluster(3, &[0, 0], config);
@@ -132,7 +134,7 @@ fn a_primary_that_is_back_believes_who_tells_of_its_successor() {
     world.run(6000);
     assert_eq!(world.sources[0], Some(4));
 
-    // It hears that one before all others.
+    // Node 3 reaches node 0 before all other nodes.
     world.cut = [(1, 3), (2, 3), (3, 4)].into();
     world.restart(3);
     world.run(500);
@@ -142,8 +144,9 @@ fn a_primary_that_is_back_believes_who_tells_of_its_successor() {
     assert_eq!(world.sources[3], Some(4));
 }
 
-/// While it was away a node has come to its shard, and leads that now. It hears so from others
-/// first. These do not say of which shard that node is. Its own copy may be the last but one.
+/// While the primary was down, another node joined its shard and now leads it. The primary first
+/// learns this from other nodes, which do not report the new leader's shard. Its own keys may be
+/// one of only two remaining copies.
 #[test]
 fn a_primary_that_is_back_keeps_its_keys_until_its_successor_is_heard() {
     let mut world = cluster(3, &[0, 1], |n| BusConfig {
@@ -194,7 +197,7 @@ fn a_primary_without_slots_follows_who_has_them() {
     }
 }
 
-/// The shard has taken its place. The way back needs a copy outside of the shard.
+/// The durable shard has replaced the primary. Rolling back requires a copy outside the shard.
 #[test]
 fn a_primary_without_slots_follows_a_durable_shard_as_well() {
     for allowed in [true, false] {
@@ -231,7 +234,8 @@ fn a_primary_without_slots_follows_a_durable_shard_as_well() {
     }
 }
 
-/// Its successor has given a slot to another shard meanwhile. It hears of that last.
+/// The successor has given a slot to another shard in the meantime, which the old primary learns
+/// last.
 #[test]
 fn a_primary_that_is_back_stays_in_its_shard() {
     for allowed in [true, false] {
@@ -260,7 +264,7 @@ fn a_primary_that_is_back_stays_in_its_shard() {
     }
 }
 
-/// Nobody's claims say who leads it.
+/// No slot claims identify the shard's leader.
 #[test]
 fn a_shard_without_slots_has_one_primary() {
     let mut world = World::new(5, config);
@@ -273,12 +277,12 @@ fn a_shard_without_slots_has_one_primary() {
     }
     world.meet_all();
     world.run(12_000);
-    // It has the newer epoch of the two.
+    // Node 3 has the greater epoch of the two.
     assert!(seen(&world, 0, 3).epoch > seen(&world, 0, 4).epoch);
     world.buses[3].replicate(&name(4), true).unwrap();
     world.run(3000);
     follows(&world, 3, 4);
-    // It leaves, and its primary stays.
+    // Node 3 leaves the shard, and node 4 remains a primary.
     assert!(world.buses[3].replicate_no_one());
     world.run(3000);
     assert_eq!(world.sources[3..], [None; 2]);
@@ -290,8 +294,8 @@ fn a_shard_without_slots_has_one_primary() {
     follows(&world, 4, 3);
 }
 
-/// The old primary has given its slots up, and hears late that its replica leads. Until then both
-/// say that they are primaries.
+/// The old primary has released its slots and learns late that its replica has taken over. Until
+/// then both advertise themselves as primaries.
 #[test]
 fn two_nodes_without_slots_do_not_follow_each_other() {
     let mut world = cluster(3, &[0], config);
@@ -306,9 +310,9 @@ fn two_nodes_without_slots_do_not_follow_each_other() {
     assert_eq!([world.sources[0], world.sources[3]], [Some(3), None]);
 }
 
-/// Node 0 took a slot and failed before anybody heard of that. When it is back, its successor,
-/// node 3, has the other slots. It goes on with that one, under a newer epoch, until it leaves as
-/// well: it has just gone to node 1.
+/// Builds a cluster in which node 0 took a slot and failed before announcing it. On its return, its
+/// successor (node 3) owns the other slots. Node 0 keeps that one slot under a newer epoch, and has
+/// just lost it to node 1.
 fn left_without_slots() -> World {
     let mut world = cluster(3, &[0], config);
     let slot = SlotSet::from_ranges([(8000, 8000)]);
@@ -337,7 +341,7 @@ fn left_without_slots() -> World {
     world
 }
 
-/// If others took its word for an old one, nobody would vote for it later.
+/// If other nodes discarded its announcement as stale, they would never vote for it later.
 #[test]
 fn whoever_is_left_without_slots_is_known_as_a_replica_whatever_its_epoch_was() {
     let mut world = left_without_slots();
@@ -346,8 +350,8 @@ fn whoever_is_left_without_slots_is_known_as_a_replica_whatever_its_epoch_was() 
     follows(&world, 0, 3);
 }
 
-/// It fails before it can say whom it follows. A durable shard that follows this one has to find
-/// the node with the slots.
+/// The old primary fails before it can announce its new role. A durable shard that replicates this
+/// shard must still find the node with the slots.
 #[test]
 fn whoever_has_the_slots_leads_the_shard_whatever_the_epochs_are() {
     let mut world = left_without_slots();
@@ -360,11 +364,12 @@ fn whoever_has_the_slots_leads_the_shard_whatever_the_epochs_are() {
     assert_eq!(world.buses[1].successor_of(&old.0, old.1), Some(next));
 }
 
-/// They are nowhere else. It would replace them by the data of the node that has its last slot.
+/// The imported keys exist nowhere else, and replicating the new owner of the last slot would
+/// replace them.
 #[test]
 fn a_primary_without_slots_keeps_keys_that_come_to_it_by_hand() {
     let mut world = cluster(3, &[0], config);
-    // The primary has told its replica.
+    // The primary has replicated the `SETSLOT` to its replica.
     for node in [0, 3] {
         assert!(world.buses[node].set_importing(8000, &name(1)));
     }
@@ -383,8 +388,8 @@ fn a_primary_without_slots_keeps_keys_that_come_to_it_by_hand() {
     world.agreed(8000, 0);
 }
 
-/// The slot came to its successor. The old owner says first that it has it no more. A new epoch
-/// would bring all slots back, and what was written since the election would be lost.
+/// The slot went to the successor, but the returning primary first sees that the old owner has
+/// released it. A new epoch would take all slots back and lose the writes made since the election.
 #[test]
 fn a_primary_that_is_back_takes_no_slot_that_was_to_come_to_it() {
     let mut world = cluster(3, &[0], config);
@@ -403,7 +408,7 @@ fn a_primary_that_is_back_takes_no_slot_that_was_to_come_to_it() {
     follows(&world, 0, 3);
 }
 
-/// The same if its network comes later than it. The first word that it hears is the old owner's.
+/// As above, but the network comes up late, and the first message to arrive is the old owner's.
 #[test]
 fn a_primary_that_hears_nobody_at_first_takes_no_slot_that_was_to_come_to_it() {
     let mut world = cluster(3, &[0], |n| BusConfig {
@@ -438,7 +443,8 @@ fn a_primary_that_hears_nobody_at_first_takes_no_slot_that_was_to_come_to_it() {
     follows(&world, 0, 3);
 }
 
-/// None of the voters has heard it since their start. It has no log for that.
+/// The primary has been silent since the voters restarted. They must not conclude that it has a
+/// log.
 #[test]
 fn voters_that_have_started_again_elect_the_replica_of_a_primary_that_stays_down() {
     for replica_starts_again in [false, true] {

@@ -1,12 +1,12 @@
-//! Slots that move while a replica takes over: who has them then, and whose keys stay.
+//! Tests for slots that move during a failover: who owns them afterwards, and whose keys are kept.
 
 use super::{cluster, follows, hear_ping, keeps_keys, lead, seen, take_over};
 use crate::world::{World, config, name};
 use holdfast_cluster_bus::BusConfig;
 use holdfast_ids::SlotSet;
 
-/// Node 0 gives its first ten slots to node 1. Its replicas, the last nodes, hear from it that they
-/// are gone, and from nobody where they are.
+/// Builds a cluster in which node 0 has given its first ten slots to node 1. Its replicas, the last
+/// nodes, know that it released the slots but not who owns them.
 fn slots_given_away(primaries: usize, replicas: usize) -> (World, SlotSet) {
     let mut world = cluster(primaries, &vec![0; replicas], config);
     let slots = SlotSet::from_ranges([(0, 9)]);
@@ -16,7 +16,7 @@ fn slots_given_away(primaries: usize, replicas: usize) -> (World, SlotSet) {
     let now = world.now;
     assert!(world.buses[1].take_granted(&slots, now));
     world.settle();
-    // As for other slots that come to it.
+    // Bump the epoch as if node 0 had gained other slots.
     assert!(world.buses[0].bump_epoch().1);
     world.run(1000);
     assert_eq!(world.owner(0, 0), Some(1));
@@ -25,7 +25,7 @@ fn slots_given_away(primaries: usize, replicas: usize) -> (World, SlotSet) {
     (world, slots)
 }
 
-/// The replica is a primary now, and hears of node 1 again.
+/// Reconnects the promoted replica to node 1 and checks that node 1 keeps the slots.
 fn stay_where_they_went(mut world: World, slots: &SlotSet) {
     let successor = world.buses.len() - 1;
     assert!(!world.buses[successor].myself().replica);
@@ -42,7 +42,7 @@ fn stay_where_they_went(mut world: World, slots: &SlotSet) {
     );
 }
 
-/// Their new owner would give them up for the greater epoch, and delete their keys.
+/// Otherwise the new owner would yield to the greater epoch and delete the keys.
 #[test]
 fn a_takeover_leaves_out_slots_that_were_given_away() {
     let (mut world, slots) = slots_given_away(3, 1);
@@ -59,7 +59,7 @@ fn so_does_an_election() {
     stay_where_they_went(world, &slots);
 }
 
-/// What the new primary has left out is left with the old one, which is dead.
+/// The slots that the successor leaves out remain assigned to the dead old primary.
 #[test]
 fn other_replicas_follow_a_successor_that_leaves_slots_out() {
     let (mut world, _) = slots_given_away(5, 2);
@@ -73,7 +73,8 @@ fn other_replicas_follow_a_successor_that_leaves_slots_out() {
     follows(&world, 6, 5);
 }
 
-/// The way back from a durable shard: it gives its slots up, and whoever has followed it takes them.
+/// Rolling back from a durable shard: the shard releases its slots, and its plain replica takes
+/// them.
 #[test]
 fn a_takeover_brings_what_a_durable_shard_has_given_up() {
     let mut world = World::new(2, |n| BusConfig {
@@ -97,7 +98,7 @@ fn a_takeover_brings_what_a_durable_shard_has_given_up() {
     world.agreed(16_383, 1);
 }
 
-/// It had heard of the others before its primary closed them.
+/// The replica had other slots open, which its primary has since closed.
 #[test]
 fn a_replica_has_open_what_its_primarys_file_says() {
     let mut world = cluster(3, &[0], config);
@@ -109,13 +110,13 @@ fn a_replica_has_open_what_its_primarys_file_says() {
     assert_eq!(replica.importing(), [(6001, name(1))].into());
 }
 
-/// Nobody else has their keys any more.
+/// No other node has the keys any more.
 #[test]
 fn a_takeover_keeps_keys_of_slots_that_have_just_come() {
     let mut world = cluster(3, &[0], config);
     let slots = SlotSet::from_ranges([(6000, 6000)]);
     world.buses[1].grant(&slots, &name(0));
-    // The replica does not hear of it. It has all that its primary has.
+    // The replica misses the claim, although it has all of its primary's data.
     world.cut.insert((0, 3));
     let now = world.now;
     assert!(world.buses[0].take_granted(&slots, now));
@@ -128,7 +129,8 @@ fn a_takeover_keeps_keys_of_slots_that_have_just_come() {
     assert!(!world.lost.iter().any(dropped));
 }
 
-/// The same, and the slot had left this shard before. So `nodes.conf` said that its keys may go.
+/// As above, but the slot had left this shard earlier, so `nodes.conf` listed its keys for
+/// deletion.
 #[test]
 fn the_next_start_after_a_takeover_keeps_them_as_well() {
     let mut world = cluster(3, &[0], config);
@@ -155,11 +157,11 @@ fn the_next_start_after_a_takeover_keeps_them_as_well() {
     assert!(!world.lost.iter().any(dropped));
 }
 
-/// An operator has given a move by hand up half way. The keys that have come are nowhere else.
+/// An operator has abandoned a manual migration halfway. The imported keys exist nowhere else.
 #[test]
 fn a_takeover_keeps_keys_that_have_come_by_hand() {
     let mut world = cluster(3, &[0], config);
-    // The primary has told its replica.
+    // The primary has replicated the `SETSLOT` to its replica.
     for node in [0, 3] {
         assert!(world.buses[node].set_importing(8000, &name(1)));
         world.buses[node].set_stable(8000);
@@ -171,9 +173,9 @@ fn a_takeover_keeps_keys_that_have_come_by_hand() {
     keeps_keys(&world, 3);
 }
 
-/// A primary tells its replica of a slot before it takes it, and fails in between. The keys that
-/// have come by hand are nowhere else. The replica may have yet to hear that another node has it,
-/// or has started again since.
+/// A primary notifies its replica before it takes a slot, and fails in between. The manually
+/// imported keys exist nowhere else. The replica may not know yet that another node owns the slot,
+/// or may have restarted since.
 #[test]
 fn a_takeover_keeps_keys_of_a_slot_that_was_about_to_be_taken() {
     for (hears_owner, starts_again) in [(true, false), (false, false), (true, true)] {
@@ -200,14 +202,14 @@ fn a_takeover_keeps_keys_of_a_slot_that_was_about_to_be_taken() {
     }
 }
 
-/// The primary has taken the slot, and fails before its replica has heard that. The old owner has
-/// given it up. So nobody else would serve it, and the keys are nowhere else.
+/// The primary takes the slot and fails before its replica sees the claim. The old owner has
+/// released the slot, so no other node would serve it, and the keys exist nowhere else.
 #[test]
 fn a_takeover_brings_a_slot_that_has_just_come_by_hand() {
     let mut world = cluster(3, &[0], config);
     world.buses[0].bump_epoch();
     world.run(1000);
-    // The primary has told its replica, and waits for others.
+    // The primary has notified this replica and is waiting for others.
     for node in [0, 3] {
         assert!(world.buses[node].set_importing(8000, &name(1)));
     }
@@ -227,8 +229,8 @@ fn a_takeover_brings_a_slot_that_has_just_come_by_hand() {
     keeps_keys(&world, 3);
 }
 
-/// The replica hears from its primary that keys come by hand. It hears late from others that the
-/// slot had left before.
+/// The replica learns from its primary that the slot is importing, and only later from other nodes
+/// that the slot had left the shard.
 #[test]
 fn a_takeover_keeps_keys_of_a_slot_that_comes_back_by_hand() {
     let (mut world, _) = slots_given_away(3, 1);
@@ -246,8 +248,8 @@ fn a_takeover_keeps_keys_of_a_slot_that_comes_back_by_hand() {
     assert!(!world.lost.iter().any(dropped), "{:?}", world.lost);
 }
 
-/// The first slot of a shard comes by hand. Its primary has told its replica, and has yet to take
-/// it.
+/// A shard is manually importing its first slot. The primary has notified its replica but has not
+/// taken the slot yet.
 #[test]
 fn a_replica_stays_with_a_primary_that_was_about_to_take_its_first_slot() {
     let mut world = World::new(5, config);
@@ -273,9 +275,9 @@ fn a_replica_stays_with_a_primary_that_was_about_to_take_its_first_slot() {
     follows(&world, 4, 3);
 }
 
-/// Redis, and Valkey before 8.0, do not tell their replicas which slots come to them by hand. The
-/// keys that have come are nowhere else. One of the slots was the shard's before. The other one's
-/// owner has given it up, and an operator adds it elsewhere.
+/// Redis, and Valkey before 8.0, do not replicate the importing state, and imported keys exist
+/// nowhere else. One of the two slots used to belong to this shard. The other was released by its
+/// owner, and an operator adds it elsewhere.
 #[test]
 fn a_takeover_from_an_old_server_keeps_all_keys() {
     let mut world = cluster(3, &[0], config);
@@ -299,9 +301,9 @@ fn a_takeover_from_an_old_server_keeps_all_keys() {
     keeps_keys(&world, 3);
 }
 
-/// Slots move both ways at once. So the one who gives a slot away has a newer epoch than the one who
-/// gets it, and fails before others hear that it has the slot no more. Its replica would claim it. The
-/// new owner would delete the only keys.
+/// Slots move in both directions at once, so the source has a greater epoch than the target. The
+/// source fails before other nodes learn that it released the slot. If its replica claimed the
+/// slot, the new owner would delete the only copies of the keys.
 #[test]
 fn a_slot_does_not_go_back_to_the_replica_of_who_gave_it_away() {
     let mut world = cluster(3, &[0], config);
@@ -331,7 +333,8 @@ fn a_slot_does_not_go_back_to_the_replica_of_who_gave_it_away() {
     assert!(world.lost.iter().all(|(n, _)| *n != 1), "the only keys");
 }
 
-/// Node 2 does not hear that node 1 has taken a slot of node 0. Then node 0's epoch grows beyond node 1's.
+/// Builds a cluster in which node 2 misses that node 1 took a slot from node 0, and node 0's epoch
+/// then exceeds node 1's.
 fn a_missed_migration() -> World {
     let mut world = cluster(3, &[1], config);
     world.cut.insert((1, 2));
@@ -364,7 +367,7 @@ fn who_has_missed_a_migration_votes_for_the_new_owners_replica() {
     world.agreed(8000, 3);
 }
 
-/// Its job has failed, and the writes to the slot go on here.
+/// Once a grant ends, its job has failed and the source accepts writes to the slot again.
 #[test]
 fn a_grant_counts_until_it_ends() {
     let mut world = cluster(3, &[], config);
@@ -381,8 +384,8 @@ fn a_grant_counts_until_it_ends() {
     assert_eq!([5, 6].map(|slot| world.owner(0, slot)), [Some(0), Some(1)]);
 }
 
-/// The former primary had no other slot left, and its message is late. It follows its successor
-/// afterwards, so nobody else would have the keys.
+/// A delayed message from the former primary claims its only remaining slot. That node then becomes
+/// a replica of its successor, so no other node would have the keys.
 #[test]
 fn a_successor_deletes_no_keys_on_the_word_of_its_own_shard() {
     let mut world = cluster(3, &[0], config);

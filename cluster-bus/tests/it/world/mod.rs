@@ -1,6 +1,6 @@
-//! Some buses, a network without delays between them, and one clock.
+//! A test harness: several buses, a zero-latency network between them, and a shared clock.
 
-// No file of tests uses all of it.
+// No single test binary uses all of these helpers.
 
 use holdfast_cluster_bus::wire::{MessageType, decode, type_of};
 use holdfast_cluster_bus::{Action, Bus, BusConfig, LinkId, NodesConf, Now, Reach};
@@ -10,42 +10,42 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 pub struct World {
     pub now: Now,
     pub buses: Vec<Bus>,
-    /// By how much a node's time of day is ahead, in milliseconds.
+    /// How far each node's wall clock is ahead, in milliseconds.
     pub ahead_ms: BTreeMap<usize, u64>,
-    /// Nodes whose process does not run.
+    /// Nodes whose process is not running.
     pub dead: BTreeSet<usize>,
-    /// Pairs that cannot reach each other; the smaller first.
+    /// Pairs of nodes that cannot reach each other, with the smaller index first.
     pub cut: BTreeSet<(usize, usize)>,
-    /// Nodes whose process gets no processor time: what is sent to them waits.
+    /// Nodes whose process gets no CPU time. Messages to them are queued.
     pub starved: BTreeSet<usize>,
-    /// Which node is at each address. Those differ in their ports only.
+    /// The node at each address. Addresses differ only in their ports.
     places: Vec<usize>,
-    /// By which address one node comes to another, if that is not 127.0.0.1.
+    /// The address at which one node connects to another, if it is not 127.0.0.1.
     pub networks: BTreeMap<(usize, usize), &'static str>,
-    /// The other end of a connection's end.
+    /// Maps each connection endpoint to its peer endpoint.
     ends: BTreeMap<(usize, LinkId), (usize, LinkId)>,
-    /// What each node has written last.
+    /// The `nodes.conf` that each node last wrote.
     pub disks: Vec<String>,
-    /// What of that outlives a power failure.
+    /// The `nodes.conf` that each node last synced, which survives a power failure.
     synced: Vec<String>,
-    /// In which epochs each node has voted.
+    /// The epochs in which each node has voted.
     votes: BTreeSet<(usize, u64)>,
     pub lost: Vec<(usize, SlotSet)>,
     pub published: Vec<(usize, Vec<u8>)>,
     pub failovers: Vec<(usize, NodeId)>,
-    /// Whose data each node's executor copies.
+    /// The primary that each node's executor replicates.
     pub sources: Vec<Option<usize>>,
-    /// The end of the stream that each node has.
+    /// Each node's replication offset.
     pub offsets: Vec<u64>,
-    /// When each node has heard its primary's stream last.
+    /// When each node last received its primary's replication stream.
     heard: Vec<Option<u64>>,
-    /// Nodes that their primary's stream does not reach.
+    /// Replicas that do not receive their primary's replication stream.
     pub lagging: BTreeSet<usize>,
-    /// Nodes whose writes wait.
+    /// Nodes whose writes are paused.
     pub paused: BTreeSet<usize>,
-    /// Lines of its shard's log whose secrets a node knows, the present one first.
+    /// For each node, the lineages whose secrets it knows, starting with the current one.
     pub secrets: Vec<Vec<u64>>,
-    /// Every action, in order, if a test wants them.
+    /// If `Some`, records every action in order.
     pub log: Option<Vec<String>>,
     packets: VecDeque<(usize, LinkId, bytes::Bytes)>,
 }
@@ -102,7 +102,7 @@ impl World {
         }
     }
 
-    /// A cluster of primaries that share the slots evenly, already settled.
+    /// Builds a converged cluster of primaries that share the slots evenly.
     pub fn settled(nodes: usize, cfg: impl Fn(usize) -> BusConfig) -> World {
         let mut world = World::new(nodes, cfg);
         for n in 0..nodes {
@@ -145,7 +145,7 @@ impl World {
             && !self.cut.contains(&(a.min(b), a.max(b)))
     }
 
-    /// The time by a node's clocks.
+    /// Returns the time according to the clocks of node `n`.
     fn time_of(&self, n: usize) -> Now {
         Now {
             unix_ms: self.now.unix_ms + self.ahead_ms.get(&n).copied().unwrap_or(0),
@@ -153,7 +153,7 @@ impl World {
         }
     }
 
-    /// Lets so many milliseconds pass.
+    /// Advances the simulation by `ms` milliseconds.
     pub fn run(&mut self, ms: u64) {
         for _ in 0..ms / 100 {
             self.now.mono_ms += 100;
@@ -177,7 +177,8 @@ impl World {
         self.buses[n].set_lines(lines.to_vec());
     }
 
-    /// Whoever speaks of another line proves it by a secret that both know.
+    /// Verifies a node that advertises a different lineage to node `n`. The proof is a secret that
+    /// both know.
     fn ask_for_line(&mut self, n: usize) {
         let Some(node) = self.buses[n].other_line_at() else {
             return;
@@ -191,7 +192,8 @@ impl World {
         self.buses[n].on_line_proven(ours, node, line);
     }
 
-    /// A primary executes something; a replica takes what its primary has. The bus is told.
+    /// Copies the primary's offset to node `n` if it is a linked replica, and reports the
+    /// replication state to its bus.
     fn replicate(&mut self, n: usize) {
         let now = self.now;
         let Some(primary) = self.sources[n] else {
@@ -207,14 +209,15 @@ impl World {
         self.buses[n].set_replica_state(self.offsets[n], silent_ms, now);
     }
 
-    /// A client writes to a node. False if it is no primary, or has its clients wait.
+    /// Simulates a client write. Returns `false` if the node is not a primary or its writes are
+    /// paused.
     pub fn write(&mut self, n: usize) -> bool {
         let takes = self.sources[n].is_none() && !self.paused.contains(&n);
         self.offsets[n] += u64::from(takes);
         takes
     }
 
-    /// Carries everything out that has no time of its own to wait for.
+    /// Performs all pending actions and delivers all messages, without advancing time.
     pub fn settle(&mut self) {
         for n in 0..self.buses.len() {
             self.carry_out(n);
@@ -231,7 +234,7 @@ impl World {
                 && self.reachable(n, to)
             {
                 let now = self.time_of(to);
-                // A message from a node that is not known yet is dropped, and that is no fault.
+                // Errors are expected: messages from unknown nodes are dropped.
                 let _ = self.buses[to].on_packet(end, &packet, now);
                 self.carry_out(to);
             }
@@ -304,8 +307,8 @@ impl World {
         }
     }
 
-    /// Two primaries of one epoch would each have a majority if nodes voted twice in it, also after
-    /// a power failure.
+    /// Asserts that no node votes twice in an epoch, even across a power failure. Otherwise two
+    /// candidates could both win a majority.
     fn note_vote(&mut self, n: usize, packet: &[u8]) {
         if type_of(packet) != Some(MessageType::FailoverAuthAck) {
             return;
@@ -325,14 +328,14 @@ impl World {
         }
     }
 
-    /// The connections between two nodes lose everything from now on, and neither is told.
+    /// Makes the connections between two nodes drop all data, without notifying either end.
     pub fn half_open(&mut self, a: usize, b: usize) {
         let pair = [(a, b), (b, a)];
         self.ends
             .retain(|(from, _), (to, _)| !pair.contains(&(*from, *to)));
     }
 
-    /// How many connections there are between two nodes that carry something.
+    /// Returns the number of working connections between two nodes.
     pub fn links(&self, a: usize, b: usize) -> usize {
         let ends = self.ends.iter();
         ends.filter(|((from, _), (to, _))| (*from, *to) == (a, b))
@@ -352,13 +355,13 @@ impl World {
         }
     }
 
-    /// Kills a node, and its disk has no more than was synced.
+    /// Kills a node and discards its unsynced writes.
     pub fn power_off(&mut self, n: usize) {
         self.kill(n);
         self.disks[n].clone_from(&self.synced[n]);
     }
 
-    /// Gives two killed nodes each other's address.
+    /// Swaps the addresses of two killed nodes.
     pub fn swap(&mut self, a: usize, b: usize) {
         let [of_a, of_b] = [a, b].map(|n| self.buses[n].config().clone());
         let place = |cfg: &BusConfig| usize::from(cfg.port) - 7000;
@@ -372,24 +375,25 @@ impl World {
         self.buses[b].reconfigure(at(&of_b, &of_a));
     }
 
-    /// Starts a killed node again from what it has written.
+    /// Restarts a killed node from its `nodes.conf`.
     pub fn restart(&mut self, n: usize) {
         let conf = NodesConf::parse(&self.disks[n]).unwrap();
         let cfg = self.buses[n].config().clone();
         self.buses[n] = Bus::restore(cfg, &conf, self.now.mono_ms, self.now);
-        // What a node copies is in nobody's file but the bus's.
+        // The replication source is persisted only in `nodes.conf`, so the executor starts without
+        // one.
         (self.sources[n], self.heard[n]) = (None, None);
         self.paused.remove(&n);
         self.dead.remove(&n);
     }
 
-    /// Whom node `n` takes for the owner of a slot.
+    /// Returns the owner of `slot` in the view of node `n`.
     pub fn owner(&self, n: usize, slot: u16) -> Option<usize> {
         let id = self.buses[n].slot_owner(slot)?;
         (0..self.buses.len()).find(|other| name(*other) == id)
     }
 
-    /// All living nodes agree on this owner.
+    /// Asserts that all live nodes agree on this owner.
     pub fn agreed(&self, slot: u16, owner: usize) {
         for n in (0..self.buses.len()).filter(|n| !self.dead.contains(n)) {
             assert_eq!(

@@ -1,5 +1,5 @@
-//! Moves that nothing disturbs. They have to succeed, however long they take, and each side has to say
-//! now and then that it is there, and not more.
+//! Fault-free migrations. They must succeed however long they take, and each side must send
+//! heartbeats regularly but not excessively.
 
 use holdfast_ids::{JobId, SlotRanges};
 
@@ -9,19 +9,19 @@ use super::world::{World, limits, node_id, shard_id};
 const JOB: JobId = JobId([0xca; 20]);
 const STEP_MS: u64 = 100;
 
-/// What makes a move long.
+/// Parameters that determine how long a migration takes.
 struct Course {
     keys: u64,
-    /// A key of the snapshot is sent once in so many seconds.
+    /// Seconds between two snapshot keys.
     key_s: u64,
-    /// Nothing is left to send from then on, and the source does not pause yet.
+    /// The source is prevented from pausing until this many seconds have passed.
     held_s: u64,
-    /// Clients write this many keys a second.
+    /// Client writes per second.
     writes: u64,
 }
 
 impl World {
-    /// Everything that waits for no moment of its own is done.
+    /// Commits and delivers everything pending, without advancing time.
     fn carry_out(&mut self) {
         loop {
             let is_idle = self.links.iter().all(|link| {
@@ -38,7 +38,7 @@ impl World {
         }
     }
 
-    /// Moves slot 0 from shard 0 to shard 1. Returns how long it has taken, in seconds.
+    /// Migrates slot 0 from shard 0 to shard 1. Returns the duration in seconds.
     fn move_calmly(&mut self, course: &Course) -> Result<u64, String> {
         self.healing = true;
         for id in 1..=course.keys {
@@ -69,7 +69,7 @@ impl World {
                     self.drive(0);
                 }
             }
-            // A node may also look after its jobs when nothing is due.
+            // A node may also call `on_tick` when nothing is due.
             match course.key_s.is_multiple_of(2) {
                 true => self.tick_all(),
                 false => (0..2).for_each(|shard| {
@@ -96,13 +96,13 @@ fn a_move_may_take_as_long_as_it_needs() {
     let long = silence_s * 3;
     for (keys, key_s, held_s, writes) in [
         (3, 1, 5, 0),
-        // The snapshot takes long.
+        // A slow snapshot.
         (20, silence_s / 2, 1, 0),
         (3, silence_s * 2 + 1, 1, 0),
-        // There is nothing to say.
+        // An idle link.
         (3, 1, long, 0),
         (0, 2, long, 0),
-        // Clients write all the time.
+        // Continuous client writes.
         (3, 1, long, 1),
         (3, 2, 1, 20),
         (20, silence_s / 4, 1, 2),
@@ -124,7 +124,7 @@ fn a_move_may_take_as_long_as_it_needs() {
             (least..least + 2 * key_s + 20).contains(&s),
             "{what}: {s} s"
         );
-        // What is written is acknowledged, too.
+        // The upper bound allows for `ACK`s of data in addition to heartbeats.
         for (side, said) in ["source", "target"].into_iter().zip(world.acks) {
             let most = s + keys + 2 * writes * s + 10;
             assert!(

@@ -1,11 +1,12 @@
-//! What must hold.
+//! The invariants that the exploration checks.
 
 use holdfast_ids::SlotEpoch;
 use holdfast_slot_migration::ShardSlots;
 
 use super::world::{Assignment, Entry, SLOTS, World};
 
-/// Whether a shard that does not own the slot may have the only copy of keys, and knows it.
+/// Returns whether a shard that does not own `slot` knowingly retains keys for it, which may be the
+/// only copies.
 fn is_kept(slots: &ShardSlots, slot: u16) -> bool {
     let mut stagings = slots.stagings().values();
     stagings.any(|j| j.staged.is_some() && j.slots.contains(slot))
@@ -21,7 +22,8 @@ pub fn always(world: &World) -> Result<(), String> {
         let owners: Vec<usize> = (0..world.shards.len())
             .filter(|&i| world.shards[i].slots.owns(slot))
             .collect();
-        // Two may own it by their logs if an operator gave the slot to the second while the first could not be asked.
+        // Two logs may own a slot only if an operator reassigned it while the first shard was
+        // unreachable.
         let epoch = |i: usize| world.shards[i].slots.epoch(slot);
         for (n, &one) in owners.iter().enumerate() {
             if owners[..n]
@@ -50,7 +52,8 @@ pub fn always(world: &World) -> Result<(), String> {
                     let s = &world.shards[i].slots;
                     held(i) && (s.owns(slot) || is_kept(s, slot) || s.importing(slot).is_some())
                 }),
-                // An open slot (the older way) is on both sides; what has been moved is asked for there.
+                // In a legacy migration, keys are on both sides, and migrated ones are served by
+                // the importing shard.
                 Some(&owner) => {
                     held(owner)
                         || (0..world.shards.len())
@@ -91,7 +94,7 @@ pub fn always(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Once everything has come to an end.
+/// Checks the invariants that hold once all faults have healed and all jobs have finished.
 pub fn healed(world: &World) -> Result<(), String> {
     for slot in 0..SLOTS {
         let owners = world.shards.iter().filter(|s| s.slots.owns(slot)).count();

@@ -1,4 +1,4 @@
-//! The driver of the model: executor, log and network in their simplest form.
+//! The model's driver: a minimal executor, log and network.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ fn index(shard: ShardId) -> usize {
 }
 
 impl World {
-    /// Appends to the primary's log and executes effects at once.
+    /// Appends an entry to the primary's log, and applies writes to its memory immediately.
     pub fn append(&mut self, shard: usize, entry: Entry) {
         let s = &mut self.shards[shard];
         if !s.up {
@@ -166,7 +166,7 @@ impl World {
         }
     }
 
-    /// The primary is gone: it crashes, or it is deposed and learns of it.
+    /// Removes a shard's primary, which either crashes or is deposed and notified.
     pub fn fail_over(&mut self, shard: usize) {
         if !self.shards[shard].up {
             return;
@@ -177,7 +177,7 @@ impl World {
             self.shards[shard].migrations.on_leadership_lost(now);
             self.drive(shard);
         }
-        // A primary that goes before it answers: the connection's end is an error.
+        // Requests that the primary has not answered fail with a closed connection.
         let gone: Vec<RequestId> = self
             .asked
             .iter()
@@ -219,7 +219,7 @@ impl World {
         }
     }
 
-    /// A new primary takes leadership once everything before its term is applied.
+    /// Elects a new primary, which applies all entries from earlier terms before it leads.
     pub fn elect(&mut self, shard: usize) {
         let now = self.now();
         while self.shards[shard].committed < self.shards[shard].log.len() {
@@ -242,7 +242,8 @@ impl World {
         }
     }
 
-    /// One thing happens on one link: something arrives, or an end learns that it is down.
+    /// Performs one event on a random link: delivers an item, or notifies one end that the link is
+    /// down.
     pub fn deliver_on_link(&mut self) {
         if self.links.is_empty() {
             return;
@@ -252,7 +253,7 @@ impl World {
         let forth = self.chance(60);
         let link = &mut self.links[i];
         let (job, from, to) = (link.job, link.from, link.to);
-        // What was sent before the cut may still arrive.
+        // Data sent before the link was cut may still arrive.
         let lost = link.cut && now.mono_ms.is_multiple_of(2);
         if forth {
             match link.forth.pop_front() {
@@ -311,7 +312,8 @@ impl World {
                         let by = super::world::shard_id(to);
                         SlotEpochs::uniform(&slots, SlotEpoch::taken(self.cluster_epoch, by))
                     }
-                    // The source sends them with the message; they do not change while a job exports them.
+                    // The real source sends the epochs with `ESTABLISH`. They do not change during
+                    // an export, so read them here.
                     _ => self.shards[from].slots.epochs_of(&slots),
                 };
                 let m = &mut self.shards[to].migrations;
@@ -394,7 +396,8 @@ impl World {
         });
     }
 
-    /// One packet arrives, or is lost (its sender learns of an error), or arrives and will arrive again.
+    /// Delivers a random packet, which may instead be lost (its sender gets an error) or
+    /// duplicated.
     pub fn deliver_packet(&mut self) {
         if self.net.is_empty() {
             return;
@@ -503,7 +506,7 @@ impl World {
         self.drive(shard);
     }
 
-    /// Does what the shard's jobs want done.
+    /// Performs the pending actions of the shard's jobs.
     pub fn drive(&mut self, shard: usize) {
         while let Some(action) = self.shards[shard].migrations.poll_action() {
             match action {
@@ -580,7 +583,8 @@ impl World {
         }
     }
 
-    /// What is answered has to be committed, or the other side forgets what it still needs.
+    /// Checks that an answer reflects committed state. Otherwise the peer would discard state that
+    /// it still needs.
     fn judge_answer(
         &mut self,
         shard: usize,

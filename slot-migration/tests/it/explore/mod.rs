@@ -1,9 +1,11 @@
-//! Explores two or three shards that move slots among them, a step at a time: any message late, lost or twice, any
-//! primary gone at any moment, any suffix of an uncommitted log lost. Whole shards are lost, their slots are given to
-//! others, and they come back. After every step the promises are checked; at
-//! the end everything heals and every slot must be somewhere, with every acknowledged write.
+//! Randomized exploration of two or three shards that migrate slots, one step at a time. Any
+//! message may be delayed, lost or duplicated, any primary may fail at any moment, and any
+//! uncommitted log suffix may be lost. Whole shards are lost, have their slots reassigned, and
+//! return. The invariants are checked after every step. Finally all faults heal, and every slot
+//! must have an owner with every acknowledged write.
 //!
-//! One seed is one run. `HOLDFAST_SEEDS=from..to` widens the search; a failure prints its seed.
+//! Each seed defines one run. `HOLDFAST_SEEDS=from..to` widens the search; a failure prints its
+//! seed.
 
 mod calm;
 mod check;
@@ -13,7 +15,7 @@ mod world;
 
 use world::{Mistake, World};
 
-/// What a run of one seed came to.
+/// Runs one seed, and returns its statistics or the violated invariant.
 fn run(seed: u64, mistake: Option<Mistake>) -> Result<world::Figures, String> {
     let mut world = World::new(seed, mistake);
     for _ in 0..1500 {
@@ -44,7 +46,7 @@ fn slots_end_on_one_side_with_every_acknowledged_write() {
         }
     }
     println!("{sum:?}");
-    // A search that never gets anywhere proves nothing.
+    // Check that the search actually reached the interesting states.
     assert!(
         sum.hand_offs > 0 && sum.adopted_after_failover > 0 && sum.aborted > 0,
         "{sum:?}"
@@ -56,9 +58,9 @@ fn slots_end_on_one_side_with_every_acknowledged_write() {
     assert!(sum.returned > 0 && sum.put_aside > 0, "{sum:?}");
 }
 
-/// Puts each mistake back, and expects the checks to see it within a few hundred seeds. Of 100 seeds each: adopting
-/// in doubt is caught in 44, answering before the commit in 3, no pause in 38, data behind an abort in 27, aborting in
-/// doubt in 15, no tap in 54, giving with keys left in 26.
+/// Injects each bug and expects the checks to catch it within a few hundred seeds. Detection rates
+/// per 100 seeds: `AdoptInDoubt` 44, `AnswerUncommitted` 3, `NoPause` 38, `DataAfterAbort` 27,
+/// `AbortInDoubt` 15, `NoTap` 54, `GiveWithKeys` 26.
 #[test]
 fn planted_mistakes_are_caught() {
     for mistake in Mistake::ALL {

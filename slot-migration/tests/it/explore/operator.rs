@@ -1,4 +1,4 @@
-//! Shards that cannot be asked, and operators who give their slots to others meanwhile.
+//! Models unreachable shards, and operators who reassign their slots in the meantime.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use holdfast_slot_migration::{Applied, Claimed, ShardSlots, SlotRecord};
 
 use super::world::{Assignment, Data, Entry, Mistake, SLOTS, World, shard_id};
 
-/// What a shard has heard of others' slots: the greatest epoch, and whose it is.
+/// The claims that a shard knows of: for each slot, the greatest epoch and its owner.
 pub type Heard = BTreeMap<u16, (SlotEpoch, ShardId)>;
 
 fn hear(heard: &mut Heard, slot: u16, claim: (SlotEpoch, ShardId)) {
@@ -21,14 +21,14 @@ fn claimed(heard: &Heard) -> impl Iterator<Item = Claimed> + '_ {
 }
 
 impl World {
-    /// Whether a primary executes commands for the slot.
+    /// Returns whether the shard's primary executes commands for `slot`.
     pub fn serves(&self, shard: usize, slot: u16) -> bool {
         let s = &self.shards[shard];
         let newer = || claimed(&s.heard).any(|it| it.slot == slot && s.slots.is_outranked_by(&it));
         s.up && s.slots.owns(slot) && (self.mistake == Some(Mistake::ServeOutranked) || !newer())
     }
 
-    /// Whether other shards reach the shard's primary.
+    /// Returns whether other shards can reach the shard's primary.
     pub fn reachable(&self, shard: usize) -> bool {
         self.shards[shard].up && !self.shards[shard].lost
     }
@@ -52,7 +52,8 @@ impl World {
         }
     }
 
-    /// The shard has been in the cluster for a while, or believes so.
+    /// Raises the epochs of unsettled slots, as a shard does once it considers itself an
+    /// established cluster member.
     fn settle_in(&mut self, shard: usize) {
         let slots = self.shards[shard].slots.unsettled();
         if self.shards[shard].up && !slots.is_empty() {
@@ -61,7 +62,7 @@ impl World {
         }
     }
 
-    /// All of the shard's nodes are gone, or cut off with their clients.
+    /// Loses a shard: all its nodes crash, or are partitioned together with their clients.
     fn lose(&mut self, shard: usize) {
         if self.shards.iter().filter(|s| !s.lost).count() == 1 {
             return;
@@ -80,13 +81,14 @@ impl World {
         if std::mem::take(&mut s.lost) {
             self.figures.returned += 1;
             if !s.up {
-                // What was heard on the bus is in no log.
+                // Claims learned from the bus are not in the log, so a crash loses them.
                 s.heard.clear();
             }
         }
     }
 
-    /// `to` hears what `from` owns, and of what it claims itself and is another's.
+    /// Sends `to` the claims of `from`, and any competing claims to its own slots that `from` knows
+    /// of.
     pub fn gossip(&mut self, to: usize, from: usize) {
         if to == from || !self.reachable(from) || self.shards[to].lost {
             return;
@@ -103,7 +105,7 @@ impl World {
         self.put_aside(to);
     }
 
-    /// Has the log give up what another shard has a newer claim to.
+    /// Proposes the records that give up slots to which another shard has a newer claim.
     fn put_aside(&mut self, shard: usize) {
         let s = &self.shards[shard];
         if !s.up || self.mistake == Some(Mistake::KeepOutranked) {
@@ -116,7 +118,7 @@ impl World {
         }
     }
 
-    /// An epoch above all that the cluster has known.
+    /// Returns an epoch above all that the cluster has seen.
     fn draw_epoch(&mut self) -> u64 {
         if self.mistake != Some(Mistake::TakeWithoutRaising) {
             self.cluster_epoch += 1;
@@ -124,7 +126,7 @@ impl World {
         self.cluster_epoch
     }
 
-    /// Whether no shard that can be asked has the slot, or is about to get it.
+    /// Returns whether no reachable shard owns `slot` or is about to receive it.
     fn is_free(&self, slot: u16) -> bool {
         let there = |shard: usize| !self.shards[shard].lost;
         (0..self.shards.len()).filter(|&i| there(i)).all(|i| {
@@ -137,7 +139,8 @@ impl World {
         })
     }
 
-    /// `CLUSTER FORGET` of the nodes of the slot's shard, then `CLUSTER ADDSLOTS`; at times on two shards at once.
+    /// Models `CLUSTER FORGET` of the slot's shard followed by `CLUSTER ADDSLOTS`, sometimes on two
+    /// shards at once.
     pub fn take_over(&mut self, shard: usize, slot: u16) {
         if !self.reachable(shard) || !self.is_free(slot) {
             return;
@@ -155,7 +158,7 @@ impl World {
         }
     }
 
-    /// The source of a job in doubt is lost for good: the operator takes the job's slots, or drops them.
+    /// Has the operator take or drop the slots of an in-doubt job whose source is lost.
     fn settle_doubt(&mut self, shard: usize) {
         let s = &self.shards[shard].slots;
         let staged = s.stagings().iter().filter(|(_, j)| j.staged.is_some());
@@ -178,7 +181,8 @@ impl World {
         }
     }
 
-    /// `CLUSTER ADOPTHELDSLOTS` if the slots are nobody's, or else `CLUSTER DROPHELDSLOTS`.
+    /// Models `CLUSTER ADOPTHELDSLOTS`, possible only if the slots are free, or
+    /// `CLUSTER DROPHELDSLOTS`.
     pub fn settle(&mut self, shard: usize, job: JobId) {
         let held = &self.shards[shard].slots;
         let staged = held.stagings().get(&job).map(|j| &j.slots);
@@ -208,7 +212,8 @@ impl World {
         }
     }
 
-    /// What a record of an operator's, or one that follows from it, does to the keys and to what is expected of them.
+    /// Applies an operator's record, or one that results from it, to the keys and to the checker's
+    /// expectations.
     pub fn on_operators_record(&mut self, shard: usize, record: &SlotRecord, applied: &Applied) {
         let by = shard_id(shard);
         let dropped = match (record, applied) {
@@ -236,7 +241,7 @@ impl World {
             }
             _ => return,
         };
-        // The operator has been told that these are gone.
+        // The operator dropped these keys deliberately, so stop expecting them.
         for slot in dropped.iter() {
             let gone = self.shards[shard]
                 .data
@@ -258,7 +263,7 @@ impl World {
         }
     }
 
-    /// Everybody hears of everybody; slots that are nobody's find an owner.
+    /// Exchanges claims between all shards, and assigns an unowned slot.
     pub fn finish_take_overs(&mut self) {
         for shard in 0..self.shards.len() {
             for other in 0..self.shards.len() {

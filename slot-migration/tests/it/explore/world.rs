@@ -1,4 +1,5 @@
-//! The modelled world: shards with logs, links, a network, clients; and the random choice of what happens next.
+//! The model: shards with logs, links, a network and clients, and the random choice of the next
+//! event.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,35 +11,35 @@ use holdfast_slot_migration::{
 
 use super::operator::Heard;
 
-/// Slots in play; the rest of the 16384 are nobody's.
+/// Number of slots in use; the rest of the 16384 are unassigned.
 pub const SLOTS: u16 = 6;
 
-/// A mistake put into the driver, to see that the checks notice.
+/// A bug injected into the driver, to verify that the checks detect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mistake {
-    /// The target adopts by itself when it is in doubt.
+    /// The target adopts an in-doubt job without querying the source.
     AdoptInDoubt,
     /// The source answers "aborted" about an undecided job without committing that first.
     AnswerUncommitted,
-    /// The source goes on taking writes while the decision is under way.
+    /// The source keeps accepting writes while the handoff is being committed.
     NoPause,
     /// The target executes data of a job that it has proposed to abort.
     DataAfterAbort,
-    /// A new target primary gives up a staged job without asking.
+    /// The target aborts an in-doubt job without querying the source.
     AbortInDoubt,
-    /// The effects executed during the snapshot are not streamed.
+    /// Writes executed during the snapshot are not streamed.
     NoTap,
-    /// A hand-off in the older way does not look whether keys are left.
+    /// A legacy handoff does not check for remaining keys.
     GiveWithKeys,
-    /// A shard goes on serving slots that another one has a newer claim to.
+    /// A shard keeps serving slots to which another shard has a newer claim.
     ServeOutranked,
-    /// Its log never gives them up.
+    /// A shard's log never gives up outranked slots.
     KeepOutranked,
-    /// Their keys are dropped instead of being put aside.
+    /// The keys of outranked slots are dropped instead of quarantined.
     DropOutranked,
-    /// Slots of a lost shard are taken under an epoch that was known before.
+    /// A lost shard's slots are taken under an existing epoch.
     TakeWithoutRaising,
-    /// The target of a hand-off draws a new epoch instead of raising the source's.
+    /// The target of a handoff allocates a new epoch instead of incrementing the source's.
     HandOffWithNewEpoch,
 }
 
@@ -77,19 +78,19 @@ pub struct Shard {
     pub up: bool,
     pub slots: ShardSlots,
     pub data: Data,
-    /// The primary's memory: committed and not yet committed effects.
+    /// The primary's in-memory data, including uncommitted writes.
     pub memory: Data,
     pub migrations: Migrations,
     pub paused: BTreeMap<JobId, SlotRanges>,
-    /// Jobs whose effects are streamed.
+    /// Jobs to which new writes are streamed.
     pub taps: BTreeSet<JobId>,
     pub snapshots: BTreeMap<JobId, VecDeque<(u16, u64)>>,
     pub streamed: BTreeMap<JobId, u64>,
     pub sent: BTreeMap<JobId, u64>,
-    /// Jobs whose link's data is executed, and how much has been.
+    /// Jobs whose incoming data is being executed, with the number of items executed so far.
     pub imports: BTreeMap<JobId, u64>,
     pub gated: BTreeSet<JobId>,
-    /// No other shard reaches it.
+    /// Whether the shard is unreachable from all others.
     pub lost: bool,
     pub heard: Heard,
 }
@@ -112,11 +113,11 @@ pub struct Link {
     pub to: usize,
     pub forth: VecDeque<Item>,
     pub back: VecDeque<Back>,
-    /// The end has not closed it, and its primary is the one that had it.
+    /// Whether the source's end is open: it was not closed, and its primary has not changed.
     pub from_open: bool,
     pub to_open: bool,
     pub cut: bool,
-    /// The target has executed the `ESTABLISH`.
+    /// Whether the target has accepted the `ESTABLISH`.
     pub joined: bool,
 }
 
@@ -146,7 +147,7 @@ pub enum Packet {
     },
 }
 
-/// A slot that an operator gives to a shard under an epoch of the cluster.
+/// An operator's assignment of a slot to a shard, under a cluster epoch.
 pub struct Assignment {
     pub taken: u64,
     pub by: ShardId,
@@ -188,18 +189,19 @@ pub struct World {
     pub asked: BTreeMap<RequestId, (usize, usize, u64, Asker)>,
     pub acked: BTreeMap<u16, BTreeSet<u64>>,
     pub decided: BTreeSet<JobId>,
-    /// Jobs that an operator has settled.
+    /// Jobs that an operator has resolved.
     pub by_operator: BTreeSet<JobId>,
-    /// What operators have asked for, in this order.
+    /// Operators' assignments of each slot, in order.
     pub assigned: BTreeMap<u16, Vec<Assignment>>,
-    /// All nodes that can be reached know it.
+    /// The cluster's current epoch, known to all reachable nodes.
     pub cluster_epoch: u64,
     pub broken: Option<String>,
     pub healing: bool,
-    /// Half of the seeds know these events, so that the other half has long hand-offs.
+    /// Whether shards can be lost. True for half of the seeds, so that the other half can run long
+    /// handoffs.
     loses_shards: bool,
     pub figures: Figures,
-    /// How often sources have said `ACK`, and targets.
+    /// Number of `ACK`s sent by sources and by targets.
     pub acks: [u64; 2],
     next_id: u64,
 }
@@ -360,7 +362,7 @@ impl World {
                 }
             }
             98 if self.chance(20) => {
-                // As after FLUSHALL: both sides' jobs fail in the midst of their data.
+                // As after `FLUSHALL`: jobs on both sides fail in the middle of their data.
                 let now = self.now();
                 self.shards[shard].migrations.on_flushed(now);
                 self.drive(shard);
@@ -377,7 +379,7 @@ impl World {
         }
     }
 
-    /// Faults end; what has been begun must come to an end.
+    /// Stops injecting faults and runs until every job has finished.
     pub fn heal(&mut self) -> Result<(), String> {
         self.healing = true;
         for i in 0..self.shards.len() {
@@ -410,7 +412,8 @@ impl World {
         Err(format!("not quiet after healing: {}", self.describe()))
     }
 
-    /// Whether all moves are over. The code under test is asked neither what is left to do nor when.
+    /// Returns whether all migrations have finished, without relying on the code under test to
+    /// report pending work or deadlines.
     fn is_quiet(&self) -> bool {
         self.net.is_empty()
             && self.links.is_empty()
@@ -449,7 +452,7 @@ impl World {
         out
     }
 
-    /// As a node does, which sleeps until something is due.
+    /// Ticks only the shards with a due timeout, like a real node that sleeps until then.
     pub fn tick_all(&mut self) {
         let now = self.now();
         for i in 0..self.shards.len() {
@@ -475,7 +478,7 @@ impl World {
             .any(|slots| slots.contains(slot))
     }
 
-    /// A client writes to a slot: to its owner, or where `-ASK` sends it.
+    /// Simulates a client write to a random slot, on its owner or on the `-ASK` target.
     fn client_write(&mut self) {
         let slot = self.any_slot();
         let id = self.fresh();
@@ -516,7 +519,8 @@ impl World {
         }
     }
 
-    /// The older way begins: `SETSLOT … IMPORTING` there, `… MIGRATING` here.
+    /// Starts a legacy migration: `SETSLOT … IMPORTING` on the target, then `… MIGRATING` on the
+    /// source.
     fn open_slot(&mut self) {
         let (from, to, slot) = (self.any_shard(), self.any_shard(), self.any_slot());
         if from == to || !self.reachable(from) || !self.reachable(to) {
@@ -537,13 +541,13 @@ impl World {
         }
     }
 
-    /// A slot that is open between two shards: (slot, from, to).
+    /// Returns the slots that are open between two shards, as (slot, from, to).
     fn open_slots(&self) -> Vec<(u16, usize, usize)> {
         let mut out = Vec::new();
         for (from, s) in self.shards.iter().enumerate() {
             for (slot, node) in s.slots.all_migrating() {
                 let to = usize::from(node.0[0]) - 1;
-                // An operator may have given it to the other one meanwhile.
+                // An operator may have assigned the slot to the target in the meantime.
                 if !self.shards[to].slots.owns(slot) {
                     out.push((slot, from, to));
                 }
@@ -552,7 +556,8 @@ impl World {
         out
     }
 
-    /// `MIGRATE` of one key: deleted here only once the other shard has committed it.
+    /// Models `MIGRATE` of one key, which is deleted on the source only after the target has
+    /// committed it.
     fn move_key(&mut self) {
         let open = self.open_slots();
         if open.is_empty() {
@@ -578,8 +583,8 @@ impl World {
         }
     }
 
-    /// A slot was given to a third shard while it was open between two: its keys at the second one go there, as
-    /// `valkey-cli --cluster fix` sends them.
+    /// Moves imported keys to a third shard that was assigned the slot while it was open, as
+    /// `valkey-cli --cluster fix` does.
     fn move_on(&mut self, from: usize, slot: u16) {
         let Some(to) = (0..self.shards.len()).find(|&i| self.serves(i, slot)) else {
             return;
@@ -613,7 +618,7 @@ impl World {
         }
     }
 
-    /// The operator repeats what the older way has left open.
+    /// Has the operator complete unfinished legacy migrations.
     fn finish_open_slots(&mut self) {
         for (slot, from, to) in self.open_slots() {
             if self.shards[to].slots.importing(slot).is_none() {

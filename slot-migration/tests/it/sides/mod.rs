@@ -1,4 +1,4 @@
-//! One side of a move, brought to where a test begins.
+//! Helpers that drive one side of a migration to a given state.
 
 use holdfast_ids::{JobId, NodeId, ShardId, SlotRanges};
 use holdfast_slot_migration::{
@@ -26,7 +26,7 @@ pub fn target_actions(it: &mut TargetJob) -> Vec<TargetAction> {
     std::iter::from_fn(|| it.poll_action()).collect()
 }
 
-/// What the source's log says of a move that is decided.
+/// Returns the source log's record of a handed-off job.
 pub fn handed_off() -> HandedOff {
     HandedOff {
         slots: SlotRanges::single(7),
@@ -36,7 +36,7 @@ pub fn handed_off() -> HandedOff {
     }
 }
 
-/// A source that has come so far at the start.
+/// Returns a source job that has reached `state` at time zero.
 pub fn source(state: SourceState) -> SourceJob {
     let now = at(0);
     let slots = SlotRanges::single(7);
@@ -64,7 +64,7 @@ pub fn source(state: SourceState) -> SourceJob {
         &|it| it.on_snapshot_begun(1, now),
         &|it| it.on_snapshot_progress(1, true, now),
         &|it| {
-            // More than may be on its way when writes begin to wait.
+            // Exceeds the pause threshold, so that the job stays in `WaitingToPause`.
             it.on_streamed(1 << 20, 0, now);
             it.on_message(LinkMessage::Ack(Some(0)), now);
             it.on_message(LinkMessage::RequestPause, now);
