@@ -1,19 +1,20 @@
-//! Builds Lua 5.1 from the sources that the crate `lua-src` brings, with the changes below.
+//! Builds Lua 5.1 from the sources in the `lua-src` crate, with the patches below.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-/// Files, an expression that each of them has exactly once, and what takes its place.
+/// Source patches as `(file, old text, new text)`. The old text must occur exactly once.
 const CHANGES: [(&str, &str, &str); 2] = [
-    // Stock Lua hashes 31 bytes of a long string. Strings that differ elsewhere would end up in one list, and
-    // each new one would be compared with all others. See `src/hash.rs`.
+    // Stock Lua hashes at most 31 bytes of a long string. Strings that differ only in other bytes
+    // would share one hash chain, making each insertion linear. See `src/hash.rs`.
     (
         "lstring.c",
         "size_t step = (l>>5)+1;",
         "extern unsigned int holdfast_hash (const char *, size_t);
   size_t step = l < 32 ? 1 : (h = holdfast_hash(str, l), l + 1);",
     ),
-    // An error in a finaliser is not an error of the code that happens to allocate memory.
+    // Do not propagate an error in a finalizer to whichever code happened to trigger the
+    // collection.
     (
         "lgc.c",
         "luaD_call(L, L->top - 2, 0);",
@@ -47,10 +48,10 @@ fn main() {
         .compile("lua5.1");
 }
 
-/// Copies the sources of Lua, and returns where they are.
+/// Copies the Lua sources into `out` and returns their directory.
 ///
-/// `lua-src` does not say where they are. For Emscripten it copies them before it compiles, and what is named here is no target
-/// that could be compiled for.
+/// `lua-src` does not expose its source path, but for Emscripten it copies the sources before
+/// compiling. The target named here is invalid, so only the copy succeeds.
 fn copy_sources(out: &Path) -> PathBuf {
     let built = lua_src::Build::new()
         .out_dir(out)
@@ -58,7 +59,7 @@ fn copy_sources(out: &Path) -> PathBuf {
         .try_build(lua_src::Lua51);
     let copy = out.join("cpp_source");
     assert!(copy.join("lua.h").exists(), "no sources of Lua: {built:?}");
-    // They are prepared for C++.
+    // Remove the `extern "C"` wrappers that `lua-src` added for C++.
     for header in ["lauxlib.h", "lua.h", "lualib.h"] {
         let path = copy.join(header);
         let text = fs::read_to_string(&path).expect("a header of Lua");

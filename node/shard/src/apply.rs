@@ -1,4 +1,4 @@
-//! A committed entry, and what it does to the engine and the slots: the same on every member.
+//! Applies committed log entries to the engine and the slot state, identically on every member.
 
 use super::replica::{Broken, RecordId, Replica, Step};
 use crate::JournalPos;
@@ -8,49 +8,53 @@ use holdfast_raft_log::Committed;
 use holdfast_raft_log::planted::planted;
 use holdfast_slot_migration::{Applied, SlotError, SlotRecord};
 
-/// A slot record that has been applied. The control thread hears of each.
+/// A slot record that has been applied. Each one is reported to the control thread.
 #[derive(Clone, Debug)]
 pub struct AppliedRecord {
-    /// Its name, if this node proposed it.
+    /// The record's id, if this node proposed it.
     pub mine: Option<RecordId>,
     pub record: SlotRecord,
-    /// What became of it.
+    /// The result of applying the record.
     pub outcome: Result<Applied, SlotError>,
 }
 
-/// What one entry came to.
+/// The result of applying one entry.
 #[derive(Debug)]
 pub enum Effect {
-    /// Nothing that anybody waits for.
+    /// The caller has nothing to act on.
     Nothing,
-    /// Up to here this node's own effects are committed.
+    /// This node's own effects are committed up to this position.
     Mine(JournalPos),
-    /// So many bytes of this unit, which this node logs, are committed.
+    /// A part of a unit that this node is logging was committed. The fields are the unit and the
+    /// part's length.
     MyPart(u64, usize),
-    /// A slot record took effect, or was refused.
+    /// A slot record was applied or rejected.
     Record(Box<AppliedRecord>),
     /// The entry was not consumed; see [`Step::Rebuild`].
     Rebuild,
 }
 
-/// Why an entry cannot be applied. The node stops.
+/// A fatal error while applying an entry. The node must stop.
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
     /// The log contradicts this node's data.
     #[error("{0}")]
     Broken(#[from] Broken),
-    /// Effects that the engine refuses: its state is not that of the node that executed them.
+    /// The engine rejected the effects, so its state differs from that of the node that produced
+    /// them.
     #[error(
         "log entry {index} cannot be applied here: {error}. 'holdfast-server log-entry' shows it, and what can be done"
     )]
     Effects { index: u64, error: String },
 }
 
-/// Applies one committed entry. `now_ms` is the unix time, for what is not decided by the entry (access times). `state` is a
-/// fresh one; it lists what its owner wants to know of the changes.
+/// Applies one committed entry.
+///
+/// `now_ms` is the Unix time, used only for state that the entry does not determine, such as access
+/// times. `state` must be fresh, and collects the changes that the caller wants reported.
 ///
 /// # Errors
-/// See [`Fault`]; the node must stop.
+/// See [`Fault`]. The node must stop.
 pub fn apply(
     engine: &mut Engine,
     replica: &mut Replica,
@@ -89,7 +93,7 @@ pub fn apply(
     })
 }
 
-/// Does to the keys what a slot record means for them.
+/// Updates the keyspace to reflect an applied slot record.
 fn follow(engine: &mut Engine, replica: &Replica, applied: &Applied) {
     if let Some(slots) = emptied(applied) {
         engine.flush_slots(&slots.to_set());
@@ -117,12 +121,13 @@ fn follow(engine: &mut Engine, replica: &Replica, applied: &Applied) {
     }
 }
 
-/// The slots whose keys go with a slot record. All others keep theirs, whoever owns them.
+/// Returns the slots whose keys a slot record deletes. All other slots keep their keys, regardless
+/// of ownership.
 pub fn emptied(applied: &Applied) -> Option<&SlotRanges> {
     match applied {
         Applied::HandedOff(..) if planted("source_keeps_serving") => None,
         Applied::HandedOff(_, job) => Some(&job.slots),
-        // Leftovers of a slot that this shard does not own must not become part of it.
+        // Leftover keys in a slot that this shard does not own must not mix with imported ones.
         Applied::StagingBegun(_, job) | Applied::StagingDropped(_, job) => Some(&job.slots),
         Applied::AsideDropped(_, aside) => Some(&aside.slots),
         Applied::Adopted(..)
@@ -140,7 +145,8 @@ pub fn emptied(applied: &Applied) -> Option<&SlotRanges> {
     }
 }
 
-/// The slots whose keys other shards may change from now on, whether they are here still or not.
+/// Returns the slots that other shards may write to from now on, whether or not their keys are
+/// still stored here.
 fn given_up(applied: &Applied) -> Option<&SlotRanges> {
     match applied {
         Applied::HandedOff(_, job) => Some(&job.slots),
@@ -162,7 +168,8 @@ fn given_up(applied: &Applied) -> Option<&SlotRanges> {
     }
 }
 
-/// Hides the keys of the slots that are being staged or are put aside, and only those.
+/// Hides the keys of exactly those slots that are being staged for import or are quarantined (held
+/// keys).
 pub fn hide_staged(engine: &mut Engine, replica: &Replica) {
     engine.set_hidden_slots(replica.slots().hidden());
 }
@@ -196,7 +203,7 @@ mod tests {
         SlotRanges::single(key_slot(b"k"))
     }
 
-    /// A member that reads what another one has logged.
+    /// A member that applies entries logged by another.
     struct Member {
         engine: Engine,
         replica: Replica,
@@ -242,7 +249,7 @@ mod tests {
             assert!(is_done, "{done:?}");
         }
 
-        /// Keys of the slot: all, and those that clients see.
+        /// Returns the number of keys in the slot, as `[stored, visible to clients]`.
         fn keys(&self) -> [usize; 2] {
             let slot = key_slot(b"k");
             let engine = &self.engine;
@@ -250,7 +257,7 @@ mod tests {
         }
     }
 
-    /// A node with the slot, and a key in it.
+    /// Returns a member that owns the slot and has one key in it.
     fn owner() -> Member {
         let (mut member, slots) = (Member::new(), slots());
         member.record(SlotRecord::Assign { slots, taken: 1 });
@@ -307,7 +314,7 @@ mod tests {
         }
     }
 
-    /// What an earlier move has left would be among the keys that come.
+    /// Keys left by an earlier migration must not mix with the imported keys.
     #[test]
     fn keys_come_into_an_empty_slot_and_are_hidden_until_it_is_adopted() {
         for is_adopted in [false, true] {
@@ -331,7 +338,7 @@ mod tests {
         }
     }
 
-    /// Its data would no longer be those of the others.
+    /// Continuing would make its data diverge from the other members'.
     #[test]
     fn a_member_stops_at_effects_that_it_cannot_apply() {
         let effects = Bytes::from_static(b"*1\r\n$6\r\nNOSUCH\r\n");

@@ -1,14 +1,16 @@
-//! What one entry of the shard's log holds: effects, parts of long effects, or one decision about slots.
+//! The entries of a shard's log. An entry holds effects (the commands that replicate a write), a
+//! part of oversized effects, or one decision about slots.
 //!
-//! The bytes are those of `JournalEntry` in `proto/proto/journal.proto`.
+//! Entries are encoded as `JournalEntry` from `proto/proto/journal.proto`.
 //!
 //! # Format levels
 //!
-//! Members of one shard may be of different versions while they are upgraded one after the other. Each
-//! kind of entry belongs to a *level*. What is written is of the level *in force* or below, which an
-//! entry of the log decides ([`Body::Raise`]): so all members agree from which entry on it counts. It
-//! is raised once every member knows the new level (`QuorumJournal::members_know`).
-//! Whoever rebuilds a shard raises it, too: the shard has one member then.
+//! During a rolling upgrade, the members of a shard run different versions. Each kind of entry
+//! therefore belongs to a format *level*, and only entries at or below the level *in force* are
+//! written. That level is set by a log entry ([`Body::Raise`]), so all members agree on where it
+//! takes effect. It is raised once every member supports the new level
+//! (`QuorumJournal::members_know`). Rebuilding a shard also raises it, since the shard then has
+//! only one member.
 
 use super::state::Metadata;
 use super::unit::Piece;
@@ -18,7 +20,7 @@ use holdfast_proto::Message;
 use holdfast_proto::journal::{self as pb, journal_entry};
 use holdfast_slot_migration::SlotRecord;
 
-/// Slots have epochs from the second level on.
+/// Returns the format level that a slot record requires. Slot epochs require level 2.
 fn level_of(record: &SlotRecord) -> Level {
     match record {
         SlotRecord::Rebuilt => Level::REBUILT,
@@ -32,36 +34,38 @@ fn level_of(record: &SlotRecord) -> Level {
     }
 }
 
-/// A format level of entries and snapshots.
+/// The format level of entries and snapshots.
 ///
-/// Members that know level 4 also read log files with a salt (`raft-log/src/log/format.rs`). Those
-/// that know level 5 seal their connections (`raft-log/src/channel.rs`). Those that know level 6 have
-/// joining nodes show their password (`raft-log/src/handshake.rs`).
+/// A member's supported level also implies other capabilities. At level 4 it reads salted log files
+/// (`raft-log/src/log/format.rs`), at level 5 it encrypts its connections
+/// (`raft-log/src/channel.rs`), and at level 6 it requires joining nodes to present their password
+/// (`raft-log/src/handshake.rs`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Level(pub u32);
 
 impl Level {
-    /// Effects and slot records. What every version knows.
+    /// Effects and slot records. Supported by every version.
     pub const FIRST: Level = Level(1);
-    /// Effects may be logged in parts; the level in force can be raised.
+    /// Effects may be logged in parts, and the level in force can be raised.
     pub const UNITS: Level = Level(2);
-    /// Libraries of functions are among the effects.
+    /// Effects may include function libraries.
     pub const FUNCTIONS: Level = Level(3);
-    /// The log says where its shard was rebuilt ([`SlotRecord::Rebuilt`]).
+    /// The log records where the shard was rebuilt ([`SlotRecord::Rebuilt`]).
     pub const REBUILT: Level = Level(4);
     /// The log says whom its shard follows ([`Metadata::origin`]).
     pub const ORIGINS: Level = Level(4);
-    /// Many keys that come from another shard may be one effect
+    /// A single effect may carry many keys imported from another shard
     /// ([`KEYS_EFFECT`](holdfast_engine::KEYS_EFFECT)).
     pub const KEYS: Level = Level(4);
-    /// Has no entries of its own. Once it is in force, a member whose version does not seal its
-    /// connections stops, and says why.
+    /// Adds no entry kinds. Once it is in force, a member whose version does not encrypt its
+    /// connections stops with an explanatory error.
     pub const SEALED: Level = Level(5);
-    /// Likewise, for a version that lets nodes join for the hash of a password.
+    /// Adds no entry kinds. Once it is in force, a member whose version admits nodes on a password
+    /// hash alone stops with an explanatory error.
     pub const PASSWORDS: Level = Level(6);
-    /// Values of modules' types are among the effects: JSON documents, sketches and time series.
+    /// Effects may include values of module types: JSON documents, sketches and time series.
     pub const MODULES: Level = Level(7);
-    /// The newest level that this version knows.
+    /// The newest level that this version supports.
     pub const NEWEST: Level = Level::MODULES;
 }
 
@@ -73,41 +77,41 @@ impl std::fmt::Display for Level {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Position of the effect stream in front of it.
+    /// The position in the effect stream at which this entry starts.
     pub start: u64,
     pub body: Body,
     pub metadata: Metadata,
 }
 
-/// What an entry says.
+/// The content of an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
-    /// Commands in RESP; they advance the position by their length.
+    /// Commands in RESP. They advance the position by their length.
     Effects(Bytes),
-    /// A change of the shard's slots; it does not advance the position.
+    /// A change to the shard's slots. Does not advance the position.
     Record(SlotRecord),
-    /// More content of an open unit. Neither this nor what follows advances the position, but for
-    /// [`Body::Unit`].
+    /// More content for an open unit (see [`crate::unit`]). Does not advance the position, and
+    /// neither do [`Body::Abort`] and [`Body::Raise`].
     Part {
         unit: u64,
-        /// What stands behind its content so far.
+        /// The bytes to append to the unit's content.
         content: Bytes,
     },
-    /// Effects made of pieces, some of them content of the unit. They advance the position by the
-    /// length of all pieces, and the unit is over.
+    /// Ends a unit and applies its effects, which are assembled from literal bytes and ranges of
+    /// the unit's content. Advances the position by the total length of the pieces.
     Unit {
         unit: u64,
-        /// One after the other they are the effects.
+        /// The pieces whose concatenation forms the effects.
         pieces: Vec<Piece>,
     },
-    /// The unit is over and changes nothing.
+    /// Ends a unit without any effect.
     Abort(u64),
-    /// From here on this level is in force.
+    /// Puts this format level in force from this entry on.
     Raise(Level),
 }
 
 impl Body {
-    /// The level to which this kind of entry belongs.
+    /// Returns the format level that this kind of entry requires.
     pub fn level(&self) -> Level {
         match self {
             Body::Effects(_) => Level::FIRST,
@@ -118,40 +122,40 @@ impl Body {
     }
 }
 
-/// Why bytes are not an entry, or an entry cannot be written.
+/// An error in encoding or decoding an entry.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EntryError {
-    /// Not the message that it should be.
+    /// The bytes are not a valid `JournalEntry` message.
     #[error("not a journal entry: {0}")]
     Encoding(String),
-    /// None of the known kinds.
+    /// The entry is of an unknown kind.
     #[error("a journal entry of an unknown kind")]
     UnknownKind,
-    /// A later version has written it.
+    /// The entry was written by a newer version.
     #[error(
         "it has format level {needs}, and this version knows levels up to {knows}: start this node with the version \
          that the other nodes of its shard have (its data are as they were)"
     )]
     TooNew {
-        /// The level that a reader must know.
+        /// The level required to read the entry.
         needs: Level,
-        /// The newest level that this version knows.
+        /// The newest level that this version supports.
         knows: Level,
     },
-    /// Not every member could read it.
+    /// The entry's level is not in force, so some members might be unable to read it.
     #[error("an entry of format level {needs} cannot be written while level {level} is in force")]
     NotInForce {
         needs: Level,
         /// The level in force.
         level: Level,
     },
-    /// A slot record that makes no sense.
+    /// The slot record is malformed.
     #[error("{0}")]
     Record(#[from] BadRecord),
 }
 
 impl Entry {
-    /// An entry that says no more than this.
+    /// Creates an entry that does not change the origin.
     pub fn new(start: u64, body: Body) -> Entry {
         Entry {
             start,
@@ -160,15 +164,15 @@ impl Entry {
         }
     }
 
-    /// The level to which it belongs.
+    /// Returns the format level that this entry requires.
     fn level(&self) -> Level {
         self.body.level().max(self.metadata.level())
     }
 
-    /// The entry as bytes, in a form that members of this level read.
+    /// Encodes the entry for a log in which `level` is in force.
     ///
     /// # Errors
-    /// [`EntryError::NotInForce`]: they could not.
+    /// Returns [`EntryError::NotInForce`] if the entry requires a higher level.
     pub fn encode(&self, level: Level) -> Result<Bytes, EntryError> {
         let needs = self.level();
         if needs > level {
@@ -190,7 +194,7 @@ impl Entry {
         };
         let mut entry = pb::JournalEntry {
             start_pos: self.start,
-            // As the first versions wrote it, so that they read it.
+            // Encode the first level as 0, as the earliest versions did, so that they can read it.
             level: if needs == Level::FIRST { 0 } else { needs.0 },
             body: Some(body),
             ..Default::default()
@@ -199,10 +203,10 @@ impl Entry {
         Ok(entry.encode_to_vec().into())
     }
 
-    /// Reads an entry, as a version that knows levels up to `knows`.
+    /// Decodes an entry on a node that supports levels up to `knows`.
     ///
     /// # Errors
-    /// The bytes are none, or are of a level that this version does not know.
+    /// Fails if the bytes are malformed or require a higher level.
     pub fn decode(bytes: Bytes, knows: Level) -> Result<Entry, EntryError> {
         let mut entry =
             pb::JournalEntry::decode(bytes).map_err(|e| EntryError::Encoding(e.to_string()))?;
@@ -304,8 +308,8 @@ mod tests {
         }
     }
 
-    /// Two builds that differ in level: nothing is written that the older one would misread, and what it meets all
-    /// the same it names.
+    /// Nothing is written that an older version would misread, and if it meets such an entry
+    /// anyway, it reports the required level.
     #[test]
     fn an_older_version_is_written_for_and_says_what_is_too_new() {
         for body in all_kinds() {
@@ -325,7 +329,7 @@ mod tests {
         }
     }
 
-    /// Bytes of the first version.
+    /// Golden bytes from the first release.
     #[test]
     fn the_first_level_is_written_as_it_always_was() {
         let entry = Entry::new(5, Body::Effects(Bytes::from_static(b"abc")));
@@ -333,7 +337,7 @@ mod tests {
         assert_eq!(&bytes[..], b"\x08\x05\x12\x03abc");
     }
 
-    /// One that did not know whom the shard follows would take writes once it leads.
+    /// A member that ignored the origin would accept writes once it became leader.
     #[test]
     fn an_older_version_reads_no_entry_that_says_whom_the_shard_follows() {
         let entry = Entry {

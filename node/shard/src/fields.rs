@@ -1,21 +1,23 @@
-//! What a shard's snapshot says beside keys, in auxiliary fields of the RDB format.
+//! The auxiliary RDB fields that store a shard's state in its snapshots.
 
 use holdfast_ids::SlotRanges;
 
-/// Auxiliary field: the shard's slots, in hexadecimal.
+/// The auxiliary field with the shard's slot state, in hexadecimal.
 pub const AUX_SLOTS: &str = "holdfast-shard-slots";
-/// Auxiliary field: the position of the effect stream.
+/// The auxiliary field with the position in the effect stream.
 pub const AUX_POSITION: &str = "holdfast-position";
 
-/// Auxiliary field: the format level in force, which whoever reads the file must know.
+/// The auxiliary field with the format level in force, which a reader must support.
 pub const AUX_LEVEL: &str = "holdfast-level";
-/// Auxiliary field: the file has the data up to this entry, and not only up to the one that it covers.
+/// The auxiliary field with the last entry whose effects are in the file, which can be later than
+/// the last entry that the snapshot covers. See [`crate::unit`].
 pub const AUX_CONTAINS: &str = "holdfast-contains";
 
-/// Auxiliary field: slots whose keys are in the file and must go, since they went while it was being written.
+/// The auxiliary field with the slots that were emptied while the file was being written. Their
+/// keys are in the file and must be deleted after loading.
 pub const AUX_EMPTIED: &str = "holdfast-emptied-slots";
 
-/// Slots as text: `0-5 7-7`.
+/// Formats slot ranges like `0-5 7-7`.
 pub fn ranges_to_text(slots: &SlotRanges) -> String {
     let ranges = slots.ranges().iter();
     let texts: Vec<String> = ranges
@@ -40,19 +42,19 @@ pub fn ranges_from_text(text: &[u8]) -> Option<SlotRanges> {
     }
 }
 
-/// Bytes as hexadecimal digits.
+/// Encodes bytes as hexadecimal digits.
 pub fn to_hex(bytes: &[u8]) -> String {
     use std::fmt::Write;
     bytes
         .iter()
         .fold(String::with_capacity(bytes.len() * 2), |mut out, byte| {
-            // Writing to a string does not fail.
+            // Writing to a `String` cannot fail.
             let _ = write!(out, "{byte:02x}");
             out
         })
 }
 
-/// Reads [`to_hex`].
+/// Decodes the output of [`to_hex`].
 pub fn from_hex(text: &[u8]) -> Option<Vec<u8>> {
     let (pairs, rest) = text.as_chunks::<2>();
     let digit = |c: u8| (c as char).to_digit(16).map(|d| d as u8);

@@ -1,34 +1,37 @@
-//! The server outside of the shard that the shard follows (`REPLICAOF`), as the log has it.
+//! The origin: the external primary that a shard replicates from (`REPLICAOF`), as recorded in the
+//! log.
 //!
-//! The bytes are those of `Origin` in `proto/proto/journal.proto`. They stand in the entry that has the
-//! effects, and in snapshots. So whoever leads next goes on exactly where the data end.
+//! It is encoded as `Origin` from `proto/proto/journal.proto`, and stored in snapshots and in the
+//! same entry as the replicated effects. A new leader can therefore resume replication exactly
+//! where the data ends.
 
 use holdfast_proto::Message;
 use holdfast_proto::journal as pb;
 
-/// How far the shard is with that server's data.
+/// The shard's progress in replicating the origin's data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Reached {
-    /// The shard has none of them. What it has is its own.
+    /// The shard has none of the origin's data. Any data that it has is its own.
     #[default]
     Nothing,
-    /// It has some keys of the server's file. Nobody may read them, and the next file begins anew.
+    /// The shard has loaded part of the origin's snapshot. These keys must not be served, and the
+    /// next full sync starts from scratch.
     Part,
-    /// It has all up to a place in the server's stream.
+    /// The shard has all data up to an offset in the origin's replication stream.
     Place {
         /// The stream's replication id.
         stream: String,
         offset: u64,
-        /// The database that the stream has selected there.
+        /// The database selected in the stream at that offset.
         db: u16,
-        /// Commands of the stream that the shard could not execute. Its data are not the server's
-        /// then.
+        /// The number of replicated commands that the shard could not execute. If nonzero, its data
+        /// differs from the origin's.
         refused: u64,
     },
 }
 
 impl Reached {
-    /// The replication offset; 0 without one.
+    /// Returns the replication offset, or 0 if there is none.
     pub fn offset(&self) -> u64 {
         match self {
             Reached::Place { offset, .. } => *offset,
@@ -37,21 +40,22 @@ impl Reached {
     }
 }
 
-/// See the module's description.
+/// The external primary that a shard replicates from, and the shard's progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Origin {
-    /// Where clients reach the server. Not empty.
+    /// The origin's host name or address. Never empty.
     pub host: String,
-    /// Its port for clients.
+    /// The origin's client port.
     pub port: u16,
-    /// How far the shard is with its data.
+    /// The replication progress.
     pub reached: Reached,
-    /// The shard has followed another server before, and has that one's data, as far as it knows.
+    /// Whether the shard's data, as far as it knows, comes from a different server that it
+    /// replicated from earlier.
     pub is_unrelated: bool,
 }
 
 impl Origin {
-    /// For an entry. `None`: the shard follows nobody any more.
+    /// Converts to the form stored in an entry. `None` encodes the end of replication.
     pub(crate) fn to_proto(origin: Option<&Origin>) -> pb::Origin {
         let Some(Origin {
             host,
@@ -107,7 +111,7 @@ impl Origin {
         Origin::to_proto(Some(self)).encode_to_vec()
     }
 
-    /// Reads [`Origin::encode`]. `None` if the bytes are something else.
+    /// Decodes the output of [`Origin::encode`]. Returns `None` if the bytes are invalid.
     pub fn decode(bytes: &[u8]) -> Option<Origin> {
         pb::Origin::decode(bytes).ok().and_then(Origin::from_proto)
     }

@@ -1,9 +1,9 @@
-//! Positions in a shard's effects.
+//! Positions in a shard's effect stream.
 
 use std::fmt;
 
-/// A position in the shard's effect stream: the number of bytes of effects up to and including it.
-/// The same figure is the replication offset in every mode.
+/// A position in the shard's effect stream, counted in bytes from its start. It is also the
+/// replication offset, in every durability mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct JournalPos(pub u64);
 

@@ -1,4 +1,4 @@
-//! Slot decisions between their two forms: the state machine's and the journal's.
+//! Converts slot records between the state machine's types and their protobuf form in the journal.
 
 use bytes::Bytes;
 use holdfast_ids::{JobId, NodeId, ShardId, SlotEpoch, SlotRanges};
@@ -6,10 +6,10 @@ use holdfast_proto::journal as pb;
 use holdfast_slot_migration::{SlotEpochs, SlotRecord};
 use pb::slot_record::Kind;
 
-/// Why an entry of the log is not a slot decision that this version knows.
+/// The reason why a logged slot record cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadRecord {
-    /// The kind is missing or from a later version.
+    /// The kind is missing or belongs to a newer version.
     #[error("a slot record of unknown kind {0}")]
     Kind(i32),
     /// An id is not 20 bytes long.
@@ -153,7 +153,7 @@ fn id(bytes: &[u8]) -> Result<[u8; 20], BadRecord> {
     bytes.try_into().map_err(|_| BadRecord::Id)
 }
 
-/// The state machine's form.
+/// Converts a logged slot record to the state machine's type.
 pub fn from_proto(record: &pb::SlotRecord) -> Result<SlotRecord, BadRecord> {
     let kind = Kind::try_from(record.kind).map_err(|_| BadRecord::Kind(record.kind))?;
     let job = || id(&record.job).map(JobId);

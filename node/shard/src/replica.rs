@@ -1,5 +1,5 @@
-//! What one data node knows of its place in the shard's log: what it has executed, what of that is
-//! committed, and whether its memory may be trusted. Pure: no I/O, no clock.
+//! Tracks a data node's position in the shard's log: what it has executed, how much of that is
+//! committed, and whether its in-memory state is valid. Performs no I/O and reads no clock.
 //!
 //! ```text
 //!   log        … committed ────────────────┐ proposed by me, not committed ─┐
@@ -8,21 +8,25 @@
 //!                                 committed┘                        position┘
 //! ```
 //!
-//! A primary executes first and proposes behind, so its memory is ahead of the commit by `pending`.
-//! The rules that keep that honest:
+//! The leader executes a write first and proposes it afterwards, so its memory is ahead of the
+//! commit point by `pending`. These rules keep that safe:
 //!
-//! 1. Proposals are made only while *serving*: as the leader, which the group announces once everything before it
-//!    is applied, and with nothing pending from an earlier leadership.
-//! 2. A committed entry of the pending leadership and my own hand is the front of `pending`, in order: the log keeps a
-//!    leader's order, and a proposal is never skipped (the group fences them to the leadership).
-//! 3. A committed entry of a later leader while `pending` is not empty says that the rest of `pending` never
-//!    commits: entries of one leader stand in the log before all of a later one. One term can have several leaders, the
-//!    later with the greater id. So does a leadership of my own that begins while something is pending. Memory then holds what no history contains, and is thrown
-//!    away ([`Step::Rebuild`]).
+//! 1. A node proposes only while it is *serving*: it is the leader, and nothing is pending from an
+//!    earlier leadership. The Raft group announces leadership only once all earlier entries have
+//!    been applied.
+//! 2. A committed entry that this node proposed in the pending leadership is always the front of
+//!    `pending`. The log preserves a leader's order and never skips a proposal, because the group
+//!    fences proposals to their leadership.
+//! 3. If an entry of a later leader commits while `pending` is not empty, the rest of `pending`
+//!    will never commit, because all entries of one leader precede those of a later one. (A term
+//!    can have several leaders, ordered by member id.) The same holds if this node starts a new
+//!    leadership while something is pending. Memory then contains writes that are in no history,
+//!    and must be discarded ([`Step::Rebuild`]).
 //!
-//! Slot records are not executed ahead: they take effect when applied, on the primary too.
+//! Slot records are not executed ahead of the log. They take effect when they are applied, even on
+//! the leader.
 //!
-//! Effects that are too long for one entry are logged as a unit: see [`super::unit`].
+//! Effects that are too large for one entry are logged as a unit; see [`super::unit`].
 
 use super::entry::{Body, Entry, EntryError, Level};
 use super::state::{Metadata, ShardState};
@@ -36,7 +40,7 @@ use holdfast_slot_migration::{Applied, ShardSlots, SlotEpochs, SlotError, SlotRe
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// Names a proposed slot record until its outcome is known.
+/// Identifies a proposed slot record until its outcome is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RecordId(pub u64);
 
@@ -45,7 +49,7 @@ enum PendingKind {
     /// [`Body::Effects`] or [`Body::Unit`].
     Effects,
     Record(RecordId),
-    /// So much of a unit's content.
+    /// A part of a unit, with its content length.
     Part(usize),
     Abort,
     Raise(Level),
@@ -56,39 +60,41 @@ struct Pending {
     leadership: LeadershipId,
     start: JournalPos,
     end: JournalPos,
-    /// Length of the entry.
+    /// The encoded size of the entry.
     bytes: usize,
     kind: PendingKind,
 }
 
-/// What a committed entry asks of the executor.
+/// The action that the executor must take for a committed entry.
 #[derive(Debug)]
 pub enum Step {
-    /// Nothing to do to the data.
+    /// The data does not change.
     Nothing,
-    /// Executed here before: replies up to this position may leave.
+    /// This node already executed the effects. Replies held up to this position may be released.
     Mine(JournalPos),
-    /// So many bytes of a unit that this node logs are committed.
+    /// A part of a unit that this node is logging was committed. The fields are the unit and the
+    /// part's length.
     MyPart(u64, usize),
-    /// Effects of another node: to be applied to the engine.
+    /// Effects that were not executed here and must be applied to the engine.
     Effects(Bytes),
-    /// A slot record has been applied to the slots; `mine` names it if it was proposed here.
+    /// A slot record was applied to the slot state.
     Record {
-        /// The name that [`Replica::propose_record`] gave it, if this node proposed it.
+        /// The id from [`Replica::propose_record`], if this node proposed the record.
         mine: Option<RecordId>,
         record: Box<SlotRecord>,
-        /// What became of it: an error means that it changed nothing, on every member alike.
+        /// The result, which is the same on every member. On error, nothing changed.
         outcome: Result<Applied, SlotError>,
     },
-    /// The entry was not consumed: memory holds what will never commit. Rebuild the engine and the
-    /// replica from the last snapshot and the committed log, then offer the entry again.
+    /// Memory holds writes that will never commit, and the entry was not consumed. Rebuild the
+    /// engine and the replica from the last snapshot and the committed log, then submit the entry
+    /// again.
     Rebuild,
 }
 
-/// Committed entries whose place in the effect stream is remembered.
+/// The number of recent committed entries whose end position in the effect stream is remembered.
 pub(crate) const ENDS_MAX: usize = 4096;
 
-/// The replica's bookkeeping. Owned by the executor.
+/// A data node's view of the shard's log. Owned by the executor.
 #[derive(Debug)]
 pub struct Replica {
     me: MemberId,
@@ -96,9 +102,9 @@ pub struct Replica {
     committed: JournalPos,
     last: Option<EntryId>,
     pending: VecDeque<Pending>,
-    /// Where the newest committed entries with effects end, and their indexes.
+    /// `(end position, log index)` of the most recent committed entries with effects.
     ends: VecDeque<(JournalPos, u64)>,
-    /// Proposals made and proposals settled since this value was made; their difference is `pending.len()`.
+    /// The number of proposals made since creation. `proposed - settled` equals `pending.len()`.
     proposed: u64,
     settled: u64,
     next_record: u64,
@@ -108,75 +114,77 @@ pub struct Replica {
     state: ShardState,
     /// Metadata for the next entry with effects or a slot record.
     next_metadata: Metadata,
-    /// The format level in force.
+    /// Returns the format level in force.
     level: Level,
-    /// The newest one that this node reads.
+    /// The newest format level that this node supports.
     knows: Level,
     units: OpenUnits,
-    /// Units that this node logs in the present leadership, and how much of each it has proposed.
+    /// The units that this node is logging in its current leadership, with the number of bytes
+    /// proposed for each.
     my_units: BTreeMap<u64, u64>,
     next_unit: u64,
-    /// Bytes of all pending entries.
+    /// The total encoded size of the pending entries.
     pending_bytes: u64,
     pending_part_bytes: u64,
-    /// Entries up to this index are in memory already, though not all up to `last` are to be passed over: see
-    /// [`super::unit`], 3.
+    /// The index up to which effects are already in memory from a snapshot. Entries up to it are
+    /// replayed only to recover open units. See item 3 in [`super::unit`].
     contains: Option<u64>,
-    /// Entries whose effects are left out, as an operator has decided on this node.
+    /// The indices of entries whose effects an operator has chosen to skip on this node.
     skipped: Arc<BTreeSet<u64>>,
 }
 
-/// A proposal, ready for the group.
+/// An encoded entry, ready to be submitted to the Raft group.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// The leadership that it is fenced to.
+    /// The leadership to which the proposal is fenced.
     pub leadership: LeadershipId,
     pub payload: Bytes,
 }
 
-/// This node does not serve: nothing may be proposed.
+/// The error for proposing while this node is not the serving leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NotServing;
 
-/// The log contradicts what this node holds. Never to be survived: the node stops.
+/// The log contradicts this node's state. This is fatal, and the node must stop.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Broken {
-    /// An entry does not begin where the one before it ended.
+    /// An entry does not start at the position where the previous one ended.
     #[error("log entry {index} begins at position {start}, this node is at {at}")]
     Gap {
         index: u64,
-        /// Where it says it begins.
+        /// The start position stored in the entry.
         start: u64,
-        /// Where this node's data ends.
+        /// This node's current position.
         at: u64,
     },
-    /// Effects name parts that are not in the log.
+    /// The entry that ends a unit refers to parts that are not in the log.
     #[error("log entry {index} ends unit {unit}, of which parts are missing")]
     Unit { index: u64, unit: u64 },
-    /// An entry cannot be read.
+    /// An entry cannot be decoded.
     #[error("log entry {index}: {error}")]
     Entry { index: u64, error: EntryError },
-    /// An entry of this node's own hand is not the one that it proposed next.
+    /// An entry proposed by this node does not match its oldest pending proposal.
     #[error(
         "log entry {index} is not what this node proposed (position {start}, expected {expected})"
     )]
     NotMine {
         index: u64,
         start: u64,
-        /// Where the oldest proposal begins.
+        /// The start position of the oldest pending proposal.
         expected: u64,
     },
-    /// Entries come out of order.
+    /// Entries arrived out of order.
     #[error("log entry {index} after {last}")]
     Order {
         index: u64,
-        /// The last one applied.
+        /// The index of the last applied entry.
         last: u64,
     },
 }
 
-/// A record for members of the first level, which know of no epochs. Those of assigned slots are raised
-/// when the level has been; others can be left out only if they are the least.
+/// Strips slot epochs from a record for members at level 1, which do not support them. Assigned
+/// slots get their epoch once the level has been raised. Other epochs can be dropped only if they
+/// are the lowest.
 fn without_epochs(mut record: SlotRecord) -> SlotRecord {
     match &mut record {
         SlotRecord::Assign { taken, .. } => *taken = 0,
@@ -191,12 +199,13 @@ fn without_epochs(mut record: SlotRecord) -> SlotRecord {
 }
 
 impl Replica {
-    /// A replica of an empty shard.
+    /// Creates the replica of an empty shard.
     pub fn new(me: MemberId, slots: ShardSlots) -> Replica {
         Replica::restored(me, slots, JournalPos(0), None)
     }
 
-    /// A replica as a snapshot holds it: everything up to `last` is in memory and ends at `position`.
+    /// Creates a replica from a snapshot that includes all entries up to `last` and ends at
+    /// `position`.
     pub fn restored(
         me: MemberId,
         slots: ShardSlots,
@@ -232,7 +241,7 @@ impl Replica {
         }
     }
 
-    /// The same replica with this format level in force.
+    /// Sets the format level in force.
     pub fn at_level(mut self, level: Level) -> Replica {
         self.level = level;
         self
@@ -244,45 +253,46 @@ impl Replica {
         self
     }
 
-    /// The same replica on a node that reads levels up to this one.
+    /// Sets the newest format level that this node supports.
     pub fn knowing(mut self, level: Level) -> Replica {
         self.knows = level;
         self
     }
 
-    /// The same replica if its snapshot has the data up to this entry, and not just up to the last one that it covers.
+    /// Declares that the snapshot has the effects of all entries up to `index`, which can be later
+    /// than the last entry it covers.
     pub fn containing(mut self, index: u64) -> Replica {
         self.contains = Some(index);
         self
     }
 
-    /// The same replica, leaving out the effects of these entries.
+    /// Sets the entries whose effects are skipped.
     pub fn skipping(mut self, entries: Arc<BTreeSet<u64>>) -> Replica {
         self.skipped = entries;
         self
     }
 
-    /// Goes on with the names of `before`, which this replica replaces, be it that of another shard: a name is never used
-    /// twice.
+    /// Continues the record and unit ids of `before`, the replica being replaced, so that no id is
+    /// reused. `before` may belong to another shard.
     pub fn continue_names(&mut self, before: &Replica) {
         self.next_record = self.next_record.max(before.next_record);
         self.next_unit = self.next_unit.max(before.next_unit);
     }
 
-    /// Takes the place of `before`, in the same shard.
+    /// Takes over the id counters and node-local settings of `before`, a replica of the same shard.
     pub fn replace(&mut self, before: &Replica) {
         self.continue_names(before);
         self.skipped = before.skipped.clone();
         self.knows = before.knows;
     }
 
-    /// The format level in force.
+    /// Returns the format level in force.
     pub fn level(&self) -> Level {
         self.level
     }
 
-    /// The format level that is in force for what is proposed next. It may not be committed yet, and
-    /// then nothing behind it is.
+    /// Returns the format level for the next proposal, including a pending raise. This is safe
+    /// because no later entry can commit before the raise does.
     pub fn next_level(&self) -> Level {
         let raised = self.pending.iter().filter_map(|p| match p.kind {
             PendingKind::Raise(level) => Some(level),
@@ -291,22 +301,23 @@ impl Replica {
         raised.fold(self.level, Level::max)
     }
 
-    /// The newest format level that this node reads.
+    /// Returns the newest format level that this node supports.
     pub fn knows(&self) -> Level {
         self.knows
     }
 
-    /// The last entry that a snapshot taken now covers for the log, and the last one whose effects it has.
+    /// For a snapshot taken now, returns the last entry that it covers (for log compaction) and the
+    /// last entry whose effects it contains.
     pub fn covers(&self) -> Option<(EntryId, EntryId)> {
         self.last.map(|last| (self.units.base(last), last))
     }
 
-    /// Bytes of the parts of units that other nodes have begun and not ended.
+    /// Returns the size of the buffered parts of other nodes' open units.
     pub fn unit_bytes(&self) -> usize {
         self.units.bytes()
     }
 
-    /// Bytes of entries that were proposed here and have no outcome: of all, and of those that are parts.
+    /// Returns the size of this node's pending entries, as `(total, unit parts only)`.
     pub fn pending_bytes(&self) -> (u64, u64) {
         (self.pending_bytes, self.pending_part_bytes)
     }
@@ -315,29 +326,29 @@ impl Replica {
         self.me
     }
 
-    /// Behind everything executed here.
+    /// Returns the position after all effects executed on this node.
     pub fn position(&self) -> JournalPos {
         self.position
     }
 
-    /// Behind everything committed and in memory here.
+    /// Returns the position after all effects that are both committed and in memory.
     pub fn committed(&self) -> JournalPos {
         self.committed
     }
 
-    /// The last entry applied.
+    /// Returns the last applied entry.
     pub fn last_applied(&self) -> Option<EntryId> {
         self.last
     }
 
-    /// Whether memory holds effects of entries behind the last one applied: so it is for a while after a start from a
-    /// snapshot that was taken while a unit was open.
+    /// Returns `true` if memory holds effects of entries after the last applied one. This is
+    /// temporarily the case after loading a snapshot that was taken while a unit was open.
     pub fn is_ahead(&self) -> bool {
         let last = self.last.map_or(0, |last| last.index);
         self.contains.is_some_and(|upto| upto > last)
     }
 
-    /// The shard's slots, as committed.
+    /// Returns the shard's committed slot state.
     pub fn slots(&self) -> &ShardSlots {
         &self.slots
     }
@@ -353,25 +364,26 @@ impl Replica {
         &mut self.next_metadata
     }
 
-    /// Proposals without an outcome.
+    /// Returns the number of proposals whose outcome is not known yet.
     pub fn pending_len(&self) -> usize {
         self.pending.len()
     }
 
-    /// What the group says of this node's leadership.
+    /// Returns this node's leadership state, as reported by the Raft group.
     pub fn leadership(&self) -> &Leadership {
         &self.leadership
     }
 
-    /// Whether this node takes itself for the leader, and the entry is a later one's.
+    /// Returns `true` if this node considers itself the leader but `entry` comes from a later
+    /// leader.
     pub fn is_succeeded_by(&self, entry: &Committed) -> bool {
         let leads =
             |leadership: &LeadershipId| (entry.term, entry.leader) <= (leadership.term, self.me);
         matches!(&self.leadership, Leadership::Leader(leadership) if !leads(leadership))
     }
 
-    /// Whether the next committed entries are nothing but effects that this node has executed
-    /// itself: memory has them.
+    /// Returns `true` if `entries`, the next committed entries, are all effects that this node has
+    /// already executed.
     pub fn are_own_effects(&self, entries: &VecDeque<Committed>) -> bool {
         let is_own = |(entry, own): (&Committed, &Pending)| {
             matches!(own.kind, PendingKind::Effects)
@@ -381,7 +393,7 @@ impl Replica {
         entries.len() <= self.pending.len() && entries.iter().zip(&self.pending).all(is_own)
     }
 
-    /// The leadership in which this node serves, if it does.
+    /// Returns the current leadership if this node is serving, that is, may propose.
     pub fn serving(&self) -> Option<LeadershipId> {
         match self.leadership {
             Leadership::Leader(leadership)
@@ -393,11 +405,11 @@ impl Replica {
         }
     }
 
-    /// Takes the news of an election. Returns whether the memory is to be rebuilt before this node
-    /// can serve: what an earlier leadership left pending is lost.
+    /// Handles a leadership change. Returns `true` if memory must be rebuilt before this node can
+    /// serve, because writes pending from an earlier leadership are lost.
     ///
-    /// News that this node leads may come late. If an entry of a later leader is in memory already,
-    /// this node follows.
+    /// The notification that this node leads can arrive late. If an entry of a later leader has
+    /// already been applied, the node becomes a follower instead.
     #[must_use]
     pub fn on_leadership(&mut self, leadership: Leadership) -> bool {
         let leadership = match (leadership, self.last) {
@@ -410,7 +422,8 @@ impl Replica {
             _ => leadership,
         };
         if self.leadership != leadership {
-            // Those that are in the log are ended by the first entries of the leadership: `stale_units`.
+            // Units that are already in the log are aborted at the start of the next leadership;
+            // see `stale_units`.
             self.my_units.clear();
             self.next_metadata = Metadata::default();
         }
@@ -421,12 +434,12 @@ impl Replica {
         matches!(leadership, Leadership::Leader(_)) && self.serving().is_none()
     }
 
-    /// Gives up what is pending and will never commit, if nothing of it is in memory: parts of units, and what is about the log itself.
-    /// Whether that was so.
+    /// Discards pending proposals that will never commit, provided that none of them has changed
+    /// memory (unit parts, aborts and level raises). Returns `true` if they were discarded.
     fn drop_harmless(&mut self) -> bool {
         let harmless = |p: &Pending| match p.kind {
             PendingKind::Part(_) | PendingKind::Abort | PendingKind::Raise(_) => true,
-            // Whoever proposed a record waits for its outcome.
+            // The proposer of a record is waiting for its outcome.
             PendingKind::Effects | PendingKind::Record(_) => false,
         };
         let all = self.pending.iter().all(harmless);
@@ -439,7 +452,7 @@ impl Replica {
         all
     }
 
-    /// The mistake of keeping memory that will never commit, where the simulator puts it back.
+    /// An injected bug for the simulator: keeps writes in memory that will never commit.
     fn forgets_to_rebuild(&mut self) -> bool {
         let forgets = planted("deposed_keeps_memory");
         if forgets {
@@ -451,20 +464,21 @@ impl Replica {
         forgets
     }
 
-    /// Makes an entry of effects that have been executed.
+    /// Creates a proposal for effects that have been executed.
     ///
     /// # Errors
-    /// This node does not serve; the effects must not have been executed.
+    /// Fails if this node is not serving. The caller must not execute writes in that state.
     pub fn propose_effects(&mut self, effects: Bytes) -> Result<Proposal, NotServing> {
         let len = effects.len() as u64;
         self.propose(Body::Effects(effects), len, PendingKind::Effects)
     }
 
-    /// A slot for which this record has to wait until all members know epochs.
+    /// Returns a slot that forces this record to wait until all members support slot epochs, if
+    /// there is one.
     ///
-    /// A slot that was handed off comes back without an epoch before that. It then looks as if its target had
-    /// returned it. But an operator may be taking it because the target is gone. The hand-off would be
-    /// forgotten, and the target would drop the only copy when it is back.
+    /// Without epochs, reassigning a handed-off slot looks as if the target had returned it. An
+    /// operator may instead be taking it back because the target is down. The hand-off would then
+    /// be forgotten, and the target would drop the only copy of the data when it came back.
     pub fn waits_for_epochs(&self, record: &SlotRecord) -> Option<u16> {
         let SlotRecord::Assign { slots, .. } = record else {
             return None;
@@ -475,10 +489,10 @@ impl Replica {
         jobs.find_map(|leaving| leaving.first_common(slots))
     }
 
-    /// Makes an entry of a slot record. It takes effect when it is applied.
+    /// Creates a proposal for a slot record, which takes effect when it is applied.
     ///
     /// # Errors
-    /// This node does not serve.
+    /// Fails if this node is not serving.
     pub fn propose_record(
         &mut self,
         record: SlotRecord,
@@ -493,7 +507,8 @@ impl Replica {
         Ok((id, proposal))
     }
 
-    /// Begins a unit. `None` if this node does not serve, or a member does not know units.
+    /// Opens a unit and returns its id. Returns `None` if this node is not serving or the level in
+    /// force does not support units.
     pub fn begin_unit(&mut self) -> Option<u64> {
         self.serving().filter(|_| self.level >= Level::UNITS)?;
         let unit = self.next_unit;
@@ -502,10 +517,11 @@ impl Replica {
         Some(unit)
     }
 
-    /// Makes an entry of more content of a unit. Returns where in the unit it begins, too.
+    /// Creates a proposal that appends `content` to a unit. Also returns the content's offset in
+    /// the unit.
     ///
     /// # Errors
-    /// This node does not serve, or the unit is not one of its leadership.
+    /// Fails if this node is not serving or the unit belongs to another leadership.
     pub fn propose_part(
         &mut self,
         unit: u64,
@@ -519,11 +535,12 @@ impl Replica {
         Ok((from, proposal))
     }
 
-    /// Makes the entry with which a unit takes effect. Its effects have been executed.
+    /// Creates the proposal that completes a unit whose effects have been executed.
     ///
     /// # Errors
-    /// This node does not serve, or the unit is not one of its leadership; the effects must not have been
-    /// executed. Every member would stop at an entry that names what the log does not have.
+    /// Fails if this node is not serving or the unit belongs to another leadership. The caller must
+    /// not execute the effects in that case. An entry that referred to parts missing from the log
+    /// would stop every member.
     pub fn propose_unit(&mut self, unit: u64, pieces: Vec<Piece>) -> Result<Proposal, NotServing> {
         if !self.my_units.contains_key(&unit) {
             return Err(NotServing);
@@ -532,15 +549,17 @@ impl Replica {
         self.propose(Body::Unit { unit, pieces }, len, PendingKind::Effects)
     }
 
-    /// Makes an entry that ends a unit without effect.
+    /// Creates a proposal that ends a unit without effect.
     ///
     /// # Errors
-    /// This node does not serve: the unit ends by itself.
+    /// Fails if this node is not serving, in which case the leadership change ends the unit.
     pub fn propose_abort(&mut self, unit: u64) -> Result<Proposal, NotServing> {
         self.propose(Body::Abort(unit), 0, PendingKind::Abort)
     }
 
-    /// Makes an entry that raises the format level to `to`, which every member knows. `None` if it is in force, or about to be.
+    /// Creates a proposal that raises the format level to `to`, which all members must support.
+    /// Returns `None` if that level is already in force, another raise is pending, or this node is
+    /// not serving.
     pub fn propose_level(&mut self, to: Level) -> Option<Proposal> {
         let raising = |p: &Pending| matches!(p.kind, PendingKind::Raise(_));
         if to <= self.level || self.pending.iter().any(raising) {
@@ -550,7 +569,8 @@ impl Replica {
             .ok()
     }
 
-    /// Units that this node began in an earlier leadership of the same term. Nobody will end them but it.
+    /// Returns the units that this node left open in an earlier leadership of the same term. Only
+    /// this node can abort them.
     pub fn stale_units(&self) -> Vec<u64> {
         let mine = |unit: &u64| self.my_units.contains_key(unit);
         let aborted = self
@@ -563,7 +583,7 @@ impl Replica {
         }
     }
 
-    /// Encodes an entry and notes that it is pending; it advances the position by `len`.
+    /// Encodes an entry, records it as pending, and advances the position by `len`.
     fn propose(&mut self, body: Body, len: u64, kind: PendingKind) -> Result<Proposal, NotServing> {
         let leadership = self.serving().ok_or(NotServing)?;
         let start = self.position;
@@ -583,7 +603,8 @@ impl Replica {
             metadata,
             ..Entry::new(start.0, body)
         };
-        // Units, and following, are begun where their level is in force, and it never falls.
+        // Units and external replication start only once their level is in force, and the level
+        // never decreases.
         let payload = entry.encode(level).map_err(|_| NotServing)?;
         let end = JournalPos(start.0 + len);
         self.position = end;
@@ -605,17 +626,17 @@ impl Replica {
         })
     }
 
-    /// A mark behind everything proposed so far; see [`Replica::is_settled`].
+    /// Returns a mark that covers all proposals so far. See [`Replica::is_settled`].
     pub fn mark(&self) -> u64 {
         self.proposed
     }
 
-    /// Whether everything proposed before the mark is committed and applied here.
+    /// Returns `true` if all proposals before `mark` have been committed and applied on this node.
     pub fn is_settled(&self, mark: u64) -> bool {
         self.settled >= mark
     }
 
-    /// Names of slot records proposed here that have no outcome.
+    /// Returns the ids of this node's pending slot records.
     pub fn pending_records(&self) -> Vec<RecordId> {
         let record = |p: &Pending| match p.kind {
             PendingKind::Record(id) => Some(id),
@@ -631,8 +652,8 @@ impl Replica {
         self.ends.push_back((self.committed, index));
     }
 
-    /// The entry that has the effects up to `position`, or a later one if that is long ago; `None` while it is not
-    /// committed.
+    /// Returns the index of the entry that contains the effects up to `position`, or a later index
+    /// if that entry is no longer remembered. Returns `None` if `position` is not committed yet.
     pub fn entry_of(&self, position: JournalPos) -> Option<u64> {
         if position > self.committed {
             return None;
@@ -645,8 +666,8 @@ impl Replica {
         known.or(self.last.map(|last| last.index))
     }
 
-    /// Up to where a node has all effects that holds the log up to the entry `index`. No more than is committed; 0 if that
-    /// entry is older than those that are remembered.
+    /// Returns the effect stream position reached by a node that has the log up to `index`, capped
+    /// at the committed position. Returns 0 if that entry is too old to be remembered.
     pub fn position_at(&self, index: u64) -> JournalPos {
         if self.last.is_none_or(|last| index >= last.index) {
             return self.committed;
@@ -656,10 +677,10 @@ impl Replica {
         last.map_or(JournalPos(0), |(end, _)| *end)
     }
 
-    /// Takes the next committed entry.
+    /// Processes the next committed entry.
     ///
     /// # Errors
-    /// The log contradicts this node's data: the node must stop.
+    /// Fails if the log contradicts this node's state. The node must then stop.
     pub fn on_committed(&mut self, entry: &Committed) -> Result<Step, Broken> {
         let index = entry.index;
         if let Some(last) = self.last
@@ -706,8 +727,7 @@ impl Replica {
                 }
                 self.pending.pop_front()
             }
-            // It was written while the node was stopped, by somebody who does not know the
-            // position.
+            // This record is written offline by a tool that does not know the position.
             _ if matches!(body, Body::Record(SlotRecord::Rebuilt)) => None,
             _ if start != self.position.0 => {
                 return Err(Broken::Gap {
@@ -742,7 +762,7 @@ impl Replica {
             }
             Body::Record(record) => {
                 if let SlotRecord::Rebuilt = record {
-                    // Nobody who joins may be unable to read it.
+                    // Raise the level so that any member that joins can read this record.
                     self.level = self.level.max(Level::REBUILT);
                 }
                 let outcome = self.slots.apply(&record);
@@ -767,15 +787,17 @@ impl Replica {
         }
     }
 
-    /// A snapshot holds entries behind the one that it replaces only while a large write is open, from its first part on. If
-    /// there is none, the shard was rebuilt from this snapshot alone: other entries have taken the place of those.
+    /// Clears `contains` if it no longer applies. A snapshot contains entries beyond those it
+    /// covers only while a unit is open, starting with the unit's first part. If the log has no
+    /// such unit, the shard was rebuilt from this snapshot alone and new entries have reused those
+    /// indices.
     fn check_contained(&mut self, is_part: bool) {
         if !is_part && !self.units.is_any_open() {
             self.contains = None;
         }
     }
 
-    /// Effects that were not executed here.
+    /// Handles committed effects that this node has not executed.
     fn on_effects(&mut self, index: u64, effects: Bytes) -> Step {
         self.position.0 += effects.len() as u64;
         self.committed = self.position;
@@ -786,7 +808,7 @@ impl Replica {
         Step::Effects(effects)
     }
 
-    /// The oldest proposal of this node is committed, as this entry.
+    /// Handles the commit of this node's oldest pending proposal.
     fn on_mine(
         &mut self,
         index: u64,
@@ -835,7 +857,7 @@ impl Replica {
         Ok(Step::Mine(end))
     }
 
-    /// An entry that the snapshot contains: only its part in open units is news.
+    /// Skips an entry whose effects the snapshot already contains, updating only the open units.
     fn pass_over(&mut self, id: EntryId, body: Body) {
         let before = self.last.replace(id);
         match body {

@@ -1,4 +1,4 @@
-//! Tests of [`super::replica`].
+//! Tests for [`super::replica`].
 
 use super::entry::{Body, Entry, EntryError, Level};
 use super::origin::{Origin, Reached};
@@ -39,7 +39,7 @@ fn effects(start: u64, bytes: &'static [u8]) -> Bytes {
         .unwrap()
 }
 
-/// In leadership in term 1 since index 0, with two proposals of 3 and 2 bytes.
+/// Returns a leader of term 1 (from index 0) with two pending proposals of 3 and 2 bytes.
 fn leading() -> (Replica, Vec<Proposal>) {
     let mut replica = replica();
     assert!(!replica.on_leadership(leadership(1, 0)));
@@ -109,7 +109,8 @@ fn the_entry_of_a_position_is_known_once_it_is_committed() {
         let committed = entry(i + 3, 1, ME, Some(effects.payload));
         assert!(replica.on_committed(&committed).is_ok());
     }
-    // Long ago: a later entry, which whoever has it has behind the right one.
+    // A forgotten position maps to a later entry. That is safe, because a log with the later entry
+    // also has the earlier one.
     assert_eq!(replica.entry_of(JournalPos(3)), Some(3));
 }
 
@@ -141,7 +142,7 @@ fn what_turns_out_committed_is_kept_and_the_rest_is_rebuilt() {
     );
     let first = replica.on_committed(&entry(1, 1, ME, Some(proposals[0].payload.clone())));
     assert!(matches!(first, Ok(Step::Mine(JournalPos(3)))));
-    // The other leader's opening entry is enough: the second proposal will never commit.
+    // The new leader's first entry proves that the second proposal will never commit.
     assert!(matches!(
         replica.on_committed(&entry(2, 2, OTHER, None)),
         Ok(Step::Rebuild)
@@ -181,7 +182,8 @@ fn a_new_leadership_with_something_pending_serves_only_after_a_rebuild() {
     assert_eq!(replica.serving(), None);
 }
 
-/// This node would execute writes that nobody logs, and answer no reads until somebody writes.
+/// Otherwise the node would execute writes that are never logged, and answer no reads until the
+/// next write.
 #[test]
 fn news_of_a_leadership_that_a_later_leader_has_ended_is_too_late() {
     for term in [1, 2] {
@@ -295,7 +297,7 @@ fn slots_that_left_are_not_taken_back_without_an_epoch() {
                 matches!(step, Ok(Step::Record { outcome: Ok(_), .. })),
                 "{step:?}"
             );
-            // Between the second and the third the hand-off may have been proposed already.
+            // After the `Export` record, the hand-off may already have been proposed.
             let expected = waits.filter(|_| at > 0);
             assert_eq!(leader.waits_for_epochs(&assign(slots(5, 5))), expected);
         }
@@ -303,7 +305,7 @@ fn slots_that_left_are_not_taken_back_without_an_epoch() {
     }
 }
 
-/// What one entry does on a node that did not propose it.
+/// Returns the effects that an entry yields on a node that did not propose it.
 fn applied(step: Result<Step, Broken>) -> Option<Bytes> {
     match step.expect("an entry that fits") {
         Step::Effects(effects) => Some(effects),
@@ -312,7 +314,7 @@ fn applied(step: Result<Step, Broken>) -> Option<Bytes> {
     }
 }
 
-/// A unit of two parts with somebody else's effects in between, as entries 1 to 4.
+/// Proposes a unit of two parts with unrelated effects in between, as entries 1 to 4.
 fn a_unit(leader: &mut Replica) -> Vec<Bytes> {
     let unit = leader.begin_unit().expect("units are known");
     let mut log = Vec::new();
@@ -377,7 +379,7 @@ fn another_term_leaves_nothing_of_a_unit() {
         (follower.unit_bytes(), follower.position()),
         (0, JournalPos(7))
     );
-    // What no log can hold is noticed.
+    // A unit that ends in a later term cannot occur in a valid log, and is detected.
     let late = follower.on_committed(&entry(5, 2, OTHER, end));
     assert!(
         matches!(late, Err(Broken::Unit { index: 5, .. })),
@@ -414,7 +416,7 @@ fn a_later_leadership_of_the_same_term_ends_what_it_left_open() {
     assert_eq!(leader.covers(), Some((at, at)));
 }
 
-/// Every member would stop at an entry that names parts which its log does not have.
+/// An entry that referred to parts missing from the log would stop every member.
 #[test]
 fn a_unit_of_an_earlier_leadership_takes_no_effect() {
     let mut leader = leader(Level::UNITS);
@@ -426,7 +428,8 @@ fn a_unit_of_an_earlier_leadership_takes_no_effect() {
     assert_eq!(leader.propose_unit(unit, pieces), Err(NotServing));
 }
 
-/// The memory is as good as before: a part of a command that was not executed is no reason to rebuild it.
+/// Parts of a command that was never executed do not change memory, so losing them needs no
+/// rebuild.
 #[test]
 fn lost_parts_do_no_harm() {
     let begun = || {
@@ -468,7 +471,7 @@ fn units_wait_for_their_level() {
     assert_eq!(leader.propose_level(Level::NEWEST), None);
 }
 
-/// Whoever writes the entry knows neither the position nor the slots.
+/// The tool that writes the `Rebuilt` record knows neither the position nor the slots.
 #[test]
 fn a_rebuilt_shard_has_its_stagings_in_doubt_and_takes_no_older_member() {
     let mut replica = follower(Level::FUNCTIONS);
@@ -513,7 +516,7 @@ fn an_entry_of_a_later_version_is_named() {
     assert!(error.to_string().contains("log entry 1"), "{error}");
 }
 
-/// The next leader goes on with the primary's stream where the committed effects end: not before, and not behind.
+/// The next leader must resume the primary's stream exactly where the committed effects end.
 #[test]
 fn the_place_in_a_primarys_stream_is_committed_with_the_effects() {
     let at = |offset| Origin {
@@ -545,7 +548,7 @@ fn the_place_in_a_primarys_stream_is_committed_with_the_effects() {
         origin: Some(at(10)),
     });
     assert_eq!(restored.state().origin.as_ref(), Some(&at(10)));
-    // What says nothing of it changes nothing.
+    // An entry without an origin leaves it unchanged.
     let own = leader.propose_effects(Bytes::from_static(b"f"));
     leader.next_metadata().origin = Some(None);
     let last = leader.propose_effects(Bytes::from_static(b"g"));
@@ -563,8 +566,8 @@ fn the_place_in_a_primarys_stream_is_committed_with_the_effects() {
     }
 }
 
-/// No member sees the one without the other: the next leader would serve old data, or follow for
-/// ever.
+/// The two changes must be atomic. Otherwise the next leader could serve stale data or keep
+/// replicating forever.
 #[test]
 fn a_shard_takes_its_primarys_slots_and_stops_following_with_one_entry() {
     let followed = Origin {
@@ -630,7 +633,7 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// A log of these events, with several units open at a time. Beside each entry, whose it is.
+/// Builds a log from `events`, in which several units may be open at once.
 fn log_of(events: Vec<Event>) -> Vec<Committed> {
     let (mut term, mut log) = (1, vec![entry(0, 1, ME, None)]);
     let mut leader = leader(Level::UNITS);
@@ -685,8 +688,8 @@ fn all_effects(replica: &mut Replica, log: &[Committed]) -> Vec<u8> {
 }
 
 proptest! {
-    /// A node that starts from a snapshot, taken at any moment, with any units open, comes to the same data as one that has read the
-    /// whole log.
+    /// Starting from a snapshot taken at any point, even with open units, yields the same data as
+    /// applying the whole log.
     #[test]
     fn a_snapshot_and_the_rest_of_the_log_are_the_whole(
         events in prop::collection::vec(event(), 0..60),
@@ -706,7 +709,7 @@ proptest! {
         let mut started = Replica::restored(OTHER, slots, taken_from.position(), Some(covers))
             .at_level(taken_from.level())
             .containing(contains.index);
-        // What it covers is cut.
+        // The log is compacted up to the last entry that the snapshot covers.
         data.extend(all_effects(&mut started, &log[covers.index as usize + 1..]));
         prop_assert_eq!(data, whole);
         prop_assert_eq!(started.position(), reader.position());
@@ -714,14 +717,16 @@ proptest! {
     }
 }
 
-/// Starts from a snapshot that covers entry 3, and has the data up to entry `upto`.
+/// Returns a replica restored from a snapshot that covers entry 3 and contains the effects up to
+/// entry `upto`.
 fn from_snapshot(upto: u64) -> Replica {
     let slots = ShardSlots::new(ShardId([9; 20]));
     let last = entry(3, 1, OTHER, None).id();
     Replica::restored(ME, slots, JournalPos(5), Some(last)).containing(upto)
 }
 
-/// A shard that was rebuilt from such a snapshot has other entries in their place. What they have written would be left out.
+/// A shard rebuilt from such a snapshot reuses those indices for new entries, whose writes must not
+/// be skipped.
 #[test]
 fn entries_are_passed_over_only_while_a_large_write_is_open() {
     for upto in [3, 5] {
@@ -750,7 +755,7 @@ fn entries_are_passed_over_only_while_a_large_write_is_open() {
     assert_eq!(applied(next).as_deref(), Some(&b"new"[..]));
 }
 
-/// Whoever waits for the outcome of one would take that of the other for it.
+/// If an id were reused, a waiter could mistake another proposal's outcome for its own.
 #[test]
 fn no_name_is_given_twice_also_by_who_takes_a_replicas_place() {
     let name = |replica: &mut Replica| {
@@ -770,7 +775,8 @@ fn no_name_is_given_twice_also_by_who_takes_a_replicas_place() {
     );
 }
 
-/// It would go on to serve, and apply what others have written to memory that will never be committed.
+/// Otherwise it would keep serving and apply the new leader's writes on top of its own uncommitted
+/// ones.
 #[test]
 fn a_leader_knows_the_entries_of_its_successors() {
     let (mut replica, _) = leading();
@@ -804,7 +810,8 @@ fn a_copys_log_says_which_effects_it_has() {
     }
 }
 
-/// Members of the first level do not know them. The shard would lose a dispute that it has won.
+/// Level 1 members do not support epochs, and dropping one could make the shard lose an ownership
+/// dispute that it should win.
 #[test]
 fn slots_that_have_an_epoch_are_not_staged_without_it() {
     let (source, slots) = (ShardId([3; 20]), SlotRanges::single(7));

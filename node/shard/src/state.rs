@@ -22,14 +22,16 @@ use crate::origin::Origin;
 use holdfast_proto::journal as pb;
 use std::fmt;
 
-/// Auxiliary field: whom the shard follows, in hexadecimal ([`Origin::encode`](super::origin::Origin::encode)).
+/// The auxiliary field with the external primary that the shard replicates from, in hexadecimal
+/// ([`Origin::encode`](super::origin::Origin::encode)).
 const AUX_ORIGIN: &str = "holdfast-origin";
 
 /// What a log entry carries in addition to its body. An absent field takes no bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Metadata {
-    /// Whom the shard follows from here on: a server outside of it, or nobody. `None`: as before. Only
-    /// beside effects or a slot record, with which it takes effect.
+    /// A change of the external primary that the shard replicates from. `Some(None)` ends
+    /// replication, and `None` means no change. Set only on entries with effects or a slot record,
+    /// and takes effect atomically with them.
     pub origin: Option<Option<Origin>>,
 }
 
@@ -79,7 +81,7 @@ impl fmt::Display for Metadata {
 /// The result of applying the [`Metadata`] of all committed entries. It is the same on every member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShardState {
-    /// Whom the shard follows, and how far it is committed to be.
+    /// The external primary and the replication progress, as committed.
     pub origin: Option<Origin>,
 }
 

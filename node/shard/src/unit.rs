@@ -1,25 +1,32 @@
-//! Units: effects that are too long for one entry of the log.
+//! Units: effects that are too large for one log entry.
 //!
-//! Their bytes are logged in *parts*, between everybody else's entries. Parts change nothing. One small entry
-//! at the end says which of the logged bytes are the effects, and the unit takes effect with it, or never.
+//! A unit's bytes are logged in *parts*, interleaved with other entries. Parts do not change any
+//! state. A small final entry specifies which of the logged bytes form the effects, and the unit
+//! takes effect atomically with that entry or not at all.
 //!
 //! ```text
 //!  log   [part 1 of 7][SET a][part 2 of 7][GET…][part 3 of 7][unit 7: "*3 … SET k", bytes 20 … 500,000,029]
 //! ```
 //!
-//! What a client sends is logged before the command is executed (`executor/large_write.rs`), so that others wait for a
-//! few MiB of it at most. What shows its length only while it is executed is logged behind that; others wait then.
+//! A large request is logged before the command executes (`executor/large_write.rs`), so that other
+//! writes wait for at most a few MiB of it. Effects that turn out to be large only during execution
+//! are logged afterwards, and other writes must wait for them.
 //!
-//! # Why a unit takes effect on all members alike, or on none
+//! # Why a unit takes effect on all members or on none
 //!
-//! 1. A unit belongs to one term. The first entry of a later one ends all open units, at the same place of the log
-//!    on every member. A node that leads again in the same term ends what it left open by [`Body::Abort`].
-//! 2. The entry that ends a unit names bytes of parts that stand before it in the log, by the same leader: a proposal is never
-//!    skipped (see `replica.rs`). So whoever has that entry has had the parts.
-//! 3. A snapshot does not hold parts. While a unit is open it says that it covers the log up to the entry before the unit's
-//!    first part only, and up to where its data really go ([`OpenUnits::base`], `Replica::containing`). So the log is not cut
-//!    behind that, and whoever starts from the snapshot reads the parts again, and passes over all else that it has.
-//! 4. Positions of the effect stream count effects, not parts: a unit counts in full where it takes effect.
+//! 1. A unit belongs to one term. The first entry of a later term ends all open units, at the same
+//!    log index on every member. A node that becomes leader again in the same term ends the units
+//!    it left open with [`Body::Abort`].
+//! 2. The final entry refers only to parts that the same leader logged before it, and proposals are
+//!    never skipped (see `replica.rs`). A member that has the final entry has therefore received
+//!    all parts.
+//! 3. Snapshots do not contain parts. While a unit is open, a snapshot covers the log only up to
+//!    the entry before the unit's first part, and separately records how far its data extends
+//!    ([`OpenUnits::base`], `Replica::containing`). The log is therefore not compacted past that
+//!    entry. A node that starts from the snapshot rereads the parts and skips the other entries
+//!    whose effects it already has.
+//! 4. Positions in the effect stream count effects, not parts. A unit counts in full at the entry
+//!    where it takes effect.
 //!
 //! [`Body::Abort`]: super::entry::Body::Abort
 
@@ -33,39 +40,40 @@ use std::ops::Range;
 /// A piece of a unit's effects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Piece {
-    /// These bytes. Not empty.
+    /// Literal bytes. Never empty.
     Literal(Bytes),
-    /// Bytes of the unit's content.
+    /// A byte range of the unit's logged content.
     Logged {
         from: u64,
-        /// How many they are.
+        /// The length in bytes.
         len: u64,
     },
 }
 
-/// The same while the effects are at hand.
+/// Like [`Piece`], but a literal is a range of the in-memory effects instead of a copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Span {
-    /// These bytes of the effects.
+    /// A byte range of the effects.
     Literal(Range<usize>),
-    /// Bytes of the unit's content.
+    /// A byte range of the unit's logged content.
     Logged {
         from: u64,
-        /// How many they are.
+        /// The length in bytes.
         len: u64,
     },
 }
 
-/// What this node knows of a unit whose end it has not seen.
+/// The state of a unit that has not ended yet.
 #[derive(Debug)]
 struct Open {
-    /// The entry before its first part.
+    /// The entry before the unit's first part.
     before: Option<EntryId>,
-    /// Its parts. Empty for units of this node's own term: it has executed, or will, from other memory.
+    /// The parts so far. Empty for this node's own units, which it executes from the original
+    /// request.
     parts: Vec<Bytes>,
 }
 
-/// The open units of the log's newest term, as far as the log is applied.
+/// The units that are open as of the last applied entry. All belong to that entry's term.
 #[derive(Debug, Default)]
 pub struct OpenUnits {
     leader_term: Option<(u64, MemberId)>,
@@ -73,7 +81,8 @@ pub struct OpenUnits {
 }
 
 impl OpenUnits {
-    /// An entry is being applied: units of an earlier term are over.
+    /// Must be called for each applied entry. Drops all open units if the term or leader has
+    /// changed.
     pub fn on_entry(&mut self, entry: &Committed) {
         let leader_term = Some((entry.term, entry.leader));
         if self.leader_term != leader_term {
@@ -82,12 +91,12 @@ impl OpenUnits {
         }
     }
 
-    /// Whether any has begun and not ended.
+    /// Returns `true` if any unit is open.
     pub fn is_any_open(&self) -> bool {
         !self.open.is_empty()
     }
 
-    /// A part. `content` is `None` where nobody will ask for it.
+    /// Records a part. `content` is `None` if it will not be needed, as for this node's own units.
     pub fn add(&mut self, unit: u64, before: Option<EntryId>, content: Option<Bytes>) {
         let open = self.open.entry(unit).or_insert_with(|| Open {
             before,
@@ -96,32 +105,33 @@ impl OpenUnits {
         open.parts.extend(content);
     }
 
-    /// The unit is over. Returns its parts.
+    /// Closes a unit and returns its parts.
     pub fn end(&mut self, unit: u64) -> Vec<Bytes> {
         self.open
             .remove(&unit)
             .map_or_else(Vec::new, |open| open.parts)
     }
 
-    /// The last entry that a snapshot may say it covers: without the parts, nobody could go on behind a later one.
+    /// Returns the last entry that a snapshot may cover. Covering a later one would allow the parts
+    /// of open units to be compacted away.
     pub fn base(&self, last: EntryId) -> EntryId {
         let firsts = self.open.values().filter_map(|open| open.before);
         firsts.min_by_key(|id| id.index).unwrap_or(last)
     }
 
-    /// The numbers of the open units.
+    /// Returns the ids of the open units.
     pub fn numbers(&self) -> impl Iterator<Item = u64> {
         self.open.keys().copied()
     }
 
-    /// Bytes that the parts take.
+    /// Returns the total size of the buffered parts.
     pub fn bytes(&self) -> usize {
         let parts = self.open.values().flat_map(|open| &open.parts);
         parts.map(Bytes::len).sum()
     }
 }
 
-/// Length of the effects that pieces are.
+/// Returns the total length of `pieces`.
 pub fn len_of(pieces: &[Piece]) -> u64 {
     let len = |piece: &Piece| match piece {
         Piece::Literal(literal) => literal.len() as u64,
@@ -130,9 +140,10 @@ pub fn len_of(pieces: &[Piece]) -> u64 {
     pieces.iter().map(len).fold(0, u64::saturating_add)
 }
 
-/// The effects that pieces are. `None` if they name bytes that the parts do not have.
+/// Assembles the effects from `pieces`. Returns `None` if a piece refers to bytes outside `parts`.
 ///
-/// Parts are given back as soon as nothing behind needs them: there is not room for everything twice.
+/// Each part is freed as soon as no later piece needs it, because there may not be enough memory
+/// for two copies.
 pub fn assemble(pieces: &[Piece], mut parts: Vec<Bytes>) -> Option<Bytes> {
     let content: u64 = parts.iter().map(|part| part.len() as u64).sum();
     let mut last = 0;
@@ -168,7 +179,7 @@ pub fn assemble(pieces: &[Piece], mut parts: Vec<Bytes>) -> Option<Bytes> {
             let n = (part.len() - from).min(usize::try_from(left).unwrap_or(usize::MAX));
             effects.extend_from_slice(&part[from..from + n]);
             if ascending && from + n == part.len() {
-                // Its length is not asked for again: what follows begins behind it.
+                // The pieces are ascending, so this part is not accessed again.
                 *part = Bytes::new();
             }
             at += n as u64;
@@ -179,7 +190,8 @@ pub fn assemble(pieces: &[Piece], mut parts: Vec<Bytes>) -> Option<Bytes> {
     Some(effects.into())
 }
 
-/// The commands in the first half of effects: for the mistake of applying a part, where the simulator puts it back.
+/// Returns the commands in the first half of `effects`. Used by the simulator's injected bug that
+/// applies only part of a unit.
 pub fn first_half(effects: &Bytes) -> Bytes {
     let (mut at, mut end) = (0, 0);
     while at <= effects.len() / 2 {
@@ -194,9 +206,10 @@ pub fn first_half(effects: &Bytes) -> Bytes {
     effects.slice(..end)
 }
 
-/// The commands whose words are logged before they are executed.
+/// A sequence of commands whose arguments are logged before execution.
 pub trait Words {
-    /// Arguments of a command, its name included. `None` behind the last command.
+    /// Returns the number of arguments of a command, including its name, or `None` past the last
+    /// command.
     fn argc(&self, command: usize) -> Option<usize>;
     fn word(&self, command: usize, argument: usize) -> &[u8];
 }
@@ -211,7 +224,7 @@ impl<T: AsRef<[u8]>> Words for [Vec<T>] {
     }
 }
 
-/// A word of RESP: the line before a command, or an argument.
+/// An element of a RESP command: the array header or one argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Token<'a> {
     Argc(usize),
@@ -234,7 +247,7 @@ impl Token<'_> {
         }
     }
 
-    /// Appends at most `room` bytes of it from `from` on.
+    /// Appends up to `room` bytes of the token's RESP encoding, starting at offset `from`.
     fn copy(&self, from: u64, room: usize, out: &mut Vec<u8>) {
         let head = self.head();
         let parts: [&[u8]; 3] = match self {
@@ -251,15 +264,15 @@ impl Token<'_> {
     }
 }
 
-/// A place in the text of commands: their RESP, one behind the other.
+/// A cursor into the concatenated RESP encoding of a sequence of commands.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Place {
     command: usize,
-    /// 0 is the line before it.
+    /// The token index within the command, where 0 is the array header.
     token: usize,
-    /// Where that token begins.
+    /// The byte offset at which the current token starts.
     at: u64,
-    /// Bytes of it that are behind this place.
+    /// The number of bytes of the current token already read.
     within: u64,
 }
 
@@ -282,7 +295,7 @@ impl Place {
         }
     }
 
-    /// Goes on behind the word that begins at `from`, unless this place is behind it already.
+    /// Advances past the token that starts at `from`, unless the cursor is already beyond it.
     fn pass(&mut self, text: &(impl Words + ?Sized), from: u64) {
         while self.at <= from
             && let Some(token) = self.token(text)
@@ -291,7 +304,7 @@ impl Place {
         }
     }
 
-    /// Reads on, until `out` has `len` bytes or the text ends.
+    /// Appends encoded bytes until `out` has `len` bytes or the commands end.
     pub fn read(&mut self, text: &(impl Words + ?Sized), len: usize, out: &mut Vec<u8>) {
         while out.len() < len
             && let Some(token) = self.token(text)
@@ -306,7 +319,7 @@ impl Place {
     }
 }
 
-/// Length of the text of commands.
+/// Returns the length of the commands' RESP encoding.
 pub fn text_len(text: &(impl Words + ?Sized)) -> u64 {
     let mut place = Place::default();
     while let Some(token) = place.token(text) {
@@ -315,7 +328,8 @@ pub fn text_len(text: &(impl Words + ?Sized)) -> u64 {
     place.at
 }
 
-/// The arguments of at least so many bytes, with where in the text they begin.
+/// Iterates over the arguments of at least `bytes_min` bytes, with their offsets in the RESP
+/// encoding.
 pub fn long_words(
     text: &(impl Words + ?Sized),
     bytes_min: usize,
@@ -334,16 +348,17 @@ pub fn long_words(
     })
 }
 
-/// An argument of so many bytes is looked for further on, too; shorter ones only where they are expected.
+/// Arguments at least this long are searched for with lookahead. Shorter ones must be at the
+/// expected position.
 const SEEK_BYTES_MIN: usize = 16;
-/// So many words further on at most.
+/// The maximum lookahead, in tokens.
 const SEEK_WORDS: usize = 16;
-/// Less than this is repeated rather than referred to.
+/// Matches shorter than this are stored as literals instead of references.
 const REFER_BYTES_MIN: u64 = 64;
-/// In more pieces than this it is not worth while, and they could be too much for one entry.
+/// The maximum number of spans. More would save little and might not fit in one entry.
 const SPANS_MAX: usize = 20_000;
 
-/// The first word of effects, and its length in RESP.
+/// Parses the first token of `effects`. Returns it with its encoded length.
 fn first_token(effects: &[u8]) -> Option<(Token<'_>, usize)> {
     let line = effects.iter().take(24).position(|b| *b == b'\r')?;
     let number = std::str::from_utf8(effects.get(1..line)?).ok()?;
@@ -363,9 +378,9 @@ fn first_token(effects: &[u8]) -> Option<(Token<'_>, usize)> {
     }
 }
 
-/// Finds in effects what of them stands in the text of the commands that had them. What is not found is literal: this is
-/// about length, not about truth. So is everything if there would be more than `spans_max` spans.
-/// It is looked for from `expected` on, which goes along.
+/// Splits `effects` into references to the logged commands `text` and literals. Matching affects
+/// only the size of the result: unmatched bytes become literals, and so does everything if there
+/// would be more than `spans_max` spans. The search starts at `expected` and advances it.
 fn refer(
     effects: &[u8],
     text: &(impl Words + ?Sized),
@@ -391,7 +406,7 @@ fn refer(
             };
             let from = place.at;
             place.next(text, &logged);
-            // A length that is written otherwise than here does not come from here.
+            // The bytes match only if the length header is also encoded identically.
             if logged == token && logged.len() == len as u64 {
                 found = Some(from);
                 *expected = place;
@@ -415,8 +430,9 @@ fn refer(
     spans.0
 }
 
-/// Finds in effects what of them stands in the text of the commands that had them. The effects
-/// lack the omitted arguments, which are known to be in the text.
+/// Splits `effects` into references to the logged commands `text` and literals. The `omitted`
+/// arguments are absent from `effects` and are inserted as references to their known offsets in
+/// `text`.
 pub fn refer_around(
     effects: &[u8],
     omitted: &[Omitted],
@@ -443,7 +459,7 @@ pub fn refer_around(
         if let Some(Omitted { from, len, .. }) = omitted.get(i) {
             let len = *len as u64;
             push(&mut spans, Span::Logged { from: *from, len });
-            // What comes next may be far behind the last word that was found.
+            // Resynchronize the cursor, since the next match may be far beyond the previous one.
             expected.pass(text, *from);
         }
         at = end;
@@ -451,7 +467,7 @@ pub fn refer_around(
     spans
 }
 
-/// Appends a span, or lengthens the last one.
+/// Appends a span, merging it with the last one if they are contiguous.
 fn push(spans: &mut Vec<Span>, span: Span) {
     match (spans.last_mut(), &span) {
         (Some(Span::Literal(last)), Span::Literal(next)) if last.end == next.start => {
@@ -468,13 +484,13 @@ fn push(spans: &mut Vec<Span>, span: Span) {
     }
 }
 
-/// Spans of effects, one behind the other. Only the last one may be a short reference: it can
-/// still grow.
+/// Consecutive spans of effects. Only the last may be a reference shorter than `REFER_BYTES_MIN`,
+/// since it can still grow.
 #[derive(Default)]
 struct Spans(Vec<Span>);
 
 impl Spans {
-    /// Appends a span, which begins `at` this byte of the effects.
+    /// Appends a span that starts at offset `at` in the effects.
     fn push(&mut self, span: Span, at: usize) {
         let goes_on = match (self.0.last(), &span) {
             (Some(Span::Logged { from, len }), Span::Logged { from: next, .. }) => {
@@ -488,13 +504,13 @@ impl Spans {
         push(&mut self.0, span);
     }
 
-    /// Makes a literal of the last span, which ends at this byte of the effects, if it is a short
-    /// reference.
+    /// Converts the last span to a literal if it is a short reference. `end` is its end offset in
+    /// the effects.
     fn repeat_short(&mut self, end: usize) {
         if let Some(Span::Logged { len, .. }) = self.0.last()
             && *len < REFER_BYTES_MIN
         {
-            // Of effects that are in memory.
+            // The cast is lossless because the effects are in memory.
             let start = end - *len as usize;
             self.0.pop();
             push(&mut self.0, Span::Literal(start..end));
@@ -541,7 +557,7 @@ mod tests {
         line.split(' ').map(|w| w.as_bytes().to_vec()).collect()
     }
 
-    /// Arguments that are left out of the effects are where they belong.
+    /// Arguments omitted from the effects are reassembled at the right positions.
     #[test]
     fn what_is_omitted_is_referred_to() {
         let text = vec![
@@ -570,7 +586,7 @@ mod tests {
         assert_eq!(assemble(&pieces, parts(&text, 33)).unwrap(), expected);
     }
 
-    /// Otherwise all of them would be logged once more, in one go, and others' writes would wait.
+    /// Otherwise they would all be logged again in one entry, delaying other writes.
     #[test]
     fn words_behind_long_ones_are_not_repeated() {
         let set = |n: u8| {
@@ -602,8 +618,8 @@ mod tests {
         assert!(assemble(&pieces, parts(&text, 999)).unwrap() == resp(&expected));
     }
 
-    /// Each stretch between two long arguments has few enough. All of them together would not fit
-    /// into an entry.
+    /// Each stretch between two long arguments is within the span limit, but together they would
+    /// not fit in one entry.
     #[test]
     fn many_stretches_have_no_more_pieces_than_one() {
         let value = "v".repeat(100);
@@ -636,7 +652,7 @@ mod tests {
         assert!(assemble(&pieces, parts(&text, 1 << 20)).unwrap() == expected);
     }
 
-    /// What is repeated of the effects, with `~` for what is referred to.
+    /// Returns the literal parts of the effects, with `~` for each reference.
     fn literal(sent: &[&str], effects: &[&str]) -> String {
         let big = |line: &&str| {
             words(
@@ -711,7 +727,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever a command's effects are: the pieces are the effects, and parts of any length are the text.
+        /// For any effects and part size, the parts concatenate to the request and the pieces
+        /// reassemble to the effects.
         #[test]
         fn pieces_are_the_effects(
             text in prop::collection::vec(prop::collection::vec(word(), 1..6), 0..6),
@@ -731,7 +748,7 @@ mod tests {
             prop_assert_eq!(assemble(&pieces, parts).unwrap(), effects);
         }
 
-        /// Nor is anything else mistaken for effects.
+        /// Malformed RESP also round-trips unchanged.
         #[test]
         fn any_bytes_come_back(effects in prop::collection::vec(prop_oneof![Just(b'*'), Just(b'$'), Just(b'1'), Just(b'\r'), Just(b'\n')], 0..60)) {
             let text = vec![vec![b"1".to_vec()]];

@@ -1,10 +1,13 @@
-//! Users, and what each of them may do: access control lists with Valkey's rules and texts.
+//! Access control lists (ACLs): users and their permissions, with Valkey's rule syntax and error
+//! messages.
 //!
-//! There is no I/O here, and no clock. The server asks [`Users::check`] before it executes a command, whoever
-//! calls it, and shows a refusal with [`Refusal::message`]. Which commands there are it says itself ([`Commands`]).
+//! This crate does no I/O and reads no clock. The server calls [`Users::check`] before it executes
+//! any command, regardless of the caller, and reports a denial with [`Refusal::message`]. The
+//! server also supplies the command table, through [`Commands`].
 //!
-//! A user has a root selector and may have further ones. Each selector names commands, keys, channels and
-//! databases; a command must satisfy one selector in full.
+//! A user has a root selector and optionally further selectors. Each selector grants access to
+//! commands, keys, channels and databases. A command is allowed only if a single selector permits
+//! all of it.
 
 mod log;
 mod password;
@@ -20,50 +23,50 @@ pub use users::{Consequences, FileError, Reach, UserId, Users, is_name};
 
 use holdfast_engine::Acl;
 
-/// The commands that rules can name. Their ids are small and without gaps.
+/// The table of commands that ACL rules can refer to. Command ids are small and contiguous.
 pub trait Commands {
-    /// A command by its own name in any case, `config` or `config|get`, whatever `rename-command` calls it.
+    /// Looks up a command by its original name, such as `config` or `config|get`. Ignores case and
+    /// `rename-command`.
     fn id(&self, name: &[u8]) -> Option<u16>;
 
-    /// How many there are, subcommands included.
+    /// Returns the number of commands, including subcommands.
     fn count(&self) -> usize;
 
-    /// What is known of one.
+    /// Returns the metadata of the command `id`.
     fn row(&self, id: u16) -> Row<'_>;
 }
 
-/// What rules need to know of a command.
+/// The command metadata needed to evaluate ACL rules.
 #[derive(Clone, Copy, Debug)]
 pub struct Row<'a> {
-    /// `config|get`
+    /// The name including the container command, such as `config|get`.
     pub full_name: &'a str,
     pub categories: Acl,
     pub subcommands: &'a [u16],
-    /// It is a subcommand itself.
     pub is_subcommand: bool,
 }
 
-/// Why a command is refused. Of several selectors' reasons the greatest is told.
+/// The reason a command is denied. If several selectors deny it, the greatest variant is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Denied {
     Database,
     Command,
-    /// One of its keys.
+    /// Access to one of the command's keys is denied.
     Key,
-    /// One of its channels.
+    /// Access to one of the command's channels is denied.
     Channel,
 }
 
-/// A command that a user may not execute.
+/// The result of a failed permission check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Refusal {
     pub denied: Denied,
-    /// Which argument is at fault; 0 if none is.
+    /// The index of the offending argument, or 0 if the denial is not caused by an argument.
     pub at: usize,
 }
 
 impl Refusal {
-    /// What the client is told, without the code word.
+    /// Returns the error message for the client, without the error code prefix.
     pub fn message(self, user: &User, full_name: &str) -> Vec<u8> {
         match self.denied {
             Denied::Command => {
@@ -79,7 +82,7 @@ impl Refusal {
         }
     }
 
-    /// The same for an administrator, with the argument at fault.
+    /// Like [`Self::message`], but names the offending argument. Intended for administrators.
     pub fn message_in_full(self, user: &User, full_name: &str, argv: &[&[u8]]) -> Vec<u8> {
         let (before, after) = match self.denied {
             Denied::Command => return self.message(user, full_name),

@@ -1,25 +1,25 @@
-//! What was refused lately: `ACL LOG`.
+//! The log of recently denied commands and logins, as shown by `ACL LOG`.
 
 use std::collections::VecDeque;
 
 use crate::Denied;
 
-/// The same thing within so long is one entry.
+/// The time window within which matching events are merged into one entry.
 const GROUPED_MS: u64 = 60_000;
-/// So many entries are looked at for one to add to.
+/// The number of recent entries searched for one that matches a new event.
 const LOOKED_AT: usize = 10;
 
-/// Why something was refused.
+/// The reason for a denial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Why {
     Command(Denied),
     Password,
-    /// A client's certificate names nobody who may log in.
+    /// The client's certificate does not name a user that may log in.
     Certificate,
 }
 
 impl Why {
-    /// As it is shown.
+    /// Returns the name shown by `ACL LOG`.
     pub fn name(self) -> &'static str {
         match self {
             Why::Command(Denied::Database) => "database",
@@ -32,7 +32,7 @@ impl Why {
     }
 }
 
-/// Where it was asked for.
+/// The context in which the denied command was issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Context {
     TopLevel,
@@ -41,7 +41,7 @@ pub enum Context {
 }
 
 impl Context {
-    /// As it is shown.
+    /// Returns the name shown by `ACL LOG`.
     pub fn name(self) -> &'static str {
         match self {
             Context::TopLevel => "toplevel",
@@ -51,42 +51,42 @@ impl Context {
     }
 }
 
-/// Something that was refused.
+/// A denied command or login.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     pub why: Why,
     pub context: Context,
-    /// The command, key or channel.
+    /// The command, key or channel to which access was denied.
     pub object: Box<[u8]>,
     pub user: Box<[u8]>,
-    /// The client, as `CLIENT LIST` shows it.
+    /// The client's description, in `CLIENT LIST` format.
     pub client: String,
 }
 
-/// One or more such events.
+/// A log entry, which groups one or more matching events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The last of them.
+    /// The most recent event.
     pub event: Event,
     pub count: u64,
-    /// Its number since the start.
+    /// The entry's sequence number, counted from server start.
     pub id: u64,
-    /// When the first was, in milliseconds since 1970.
+    /// The Unix time of the first event, in milliseconds.
     pub created_ms: u64,
-    /// When the last was.
+    /// The Unix time of the most recent event, in milliseconds.
     pub updated_ms: u64,
 }
 
-/// See the module's description.
+/// A bounded log of ACL denials.
 #[derive(Clone, Debug, Default)]
 pub struct Log {
-    /// The latest first.
+    /// Ordered newest first.
     entries: VecDeque<Entry>,
     next: u64,
 }
 
 impl Log {
-    /// Adds an event, and keeps so many entries.
+    /// Records an event, then truncates the log to `entries_max` entries.
     pub fn add(&mut self, event: Event, now_ms: u64, entries_max: usize) {
         let same = |entry: &Entry| {
             let other = &entry.event;
@@ -111,7 +111,7 @@ impl Log {
         self.entries.truncate(entries_max);
     }
 
-    /// The latest first.
+    /// Returns the entries, newest first.
     pub fn entries(&self) -> impl ExactSizeIterator<Item = &Entry> {
         self.entries.iter()
     }

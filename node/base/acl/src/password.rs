@@ -1,8 +1,8 @@
-//! Passwords, which are kept as their hashes only.
+//! Password hashes. Passwords are never stored in plain text.
 
 use ring::digest::{SHA256, digest};
 
-/// The SHA-256 of a password.
+/// The SHA-256 hash of a password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PasswordHash([u8; 32]);
 
@@ -13,7 +13,7 @@ impl PasswordHash {
         PasswordHash(hash)
     }
 
-    /// From 64 hexadecimal digits in lower case.
+    /// Parses 64 lowercase hexadecimal digits.
     pub fn from_hex(text: &[u8]) -> Option<PasswordHash> {
         let digit = |c: u8| match c {
             b'0'..=b'9' => Some(c - b'0'),
@@ -28,7 +28,7 @@ impl PasswordHash {
         Some(PasswordHash(hash))
     }
 
-    /// As rules write it.
+    /// Returns the hash in lowercase hexadecimal, as used in ACL rules.
     pub fn to_hex(&self) -> String {
         self.0.iter().map(|byte| format!("{byte:02x}")).collect()
     }
@@ -37,7 +37,7 @@ impl PasswordHash {
         &self.0
     }
 
-    /// Whether it is the same, found out in a time that does not depend on where they differ.
+    /// Compares two hashes in constant time.
     pub fn matches(&self, other: &PasswordHash) -> bool {
         let pairs = self.0.iter().zip(&other.0);
         let difference = pairs.fold(0, |all, (a, b)| all | (a ^ b));
@@ -45,7 +45,7 @@ impl PasswordHash {
     }
 }
 
-/// Nothing of it: this may end up in a log.
+/// Omits the hash, because debug output may end up in a log.
 impl std::fmt::Debug for PasswordHash {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("PasswordHash")

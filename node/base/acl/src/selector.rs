@@ -1,4 +1,4 @@
-//! One set of permissions: commands, keys, channels and databases.
+//! ACL selectors. A selector is one set of permissions for commands, keys, channels and databases.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use holdfast_engine::{Acl, CommandSpec, Flags, Key, glob};
 
 use crate::{Commands, Denied, Refusal, RuleError};
 
-/// What a key pattern permits.
+/// The kinds of access that a key pattern grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Access {
     read: bool,
@@ -20,7 +20,8 @@ impl Access {
         write: true,
     };
 
-    /// What a command does with a key. What lies in the key counts; that it is there does not.
+    /// Returns the access required by a key with these flags. Reading the value requires read
+    /// access; checking only that the key exists does not.
     fn needed(flags: Key) -> Access {
         let changes = Key::INSERT.and(Key::DELETE).and(Key::UPDATE);
         Access {
@@ -52,7 +53,8 @@ impl KeyPattern {
     }
 }
 
-/// A set of commands. The first word says whether those that come later, of modules, are in it.
+/// A bit set of command ids. `future` says whether the set includes commands that modules add
+/// later.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 struct CommandSet {
     future: bool,
@@ -78,7 +80,7 @@ impl CommandSet {
         }
     }
 
-    /// Whether it has every command, those of the future too.
+    /// Returns `true` if the set contains every command, including those added later.
     fn is_full(&self) -> bool {
         self.future && self.bits.iter().all(|word| *word == u64::MAX)
     }
@@ -89,27 +91,26 @@ impl CommandSet {
     }
 }
 
-/// A command that is to be checked.
+/// A command invocation to check permissions for.
 #[derive(Clone, Copy)]
 pub struct Request<'a> {
     pub id: u16,
-    /// It is a subcommand.
     pub is_subcommand: bool,
     pub spec: &'a CommandSpec,
-    /// It, and its arguments.
+    /// The command name followed by its arguments.
     pub argv: &'a [&'a [u8]],
     pub db: u16,
-    /// How many there are.
+    /// The number of configured databases.
     pub databases: u16,
 }
 
-/// See the module's description.
+/// One set of permissions for commands, keys, channels and databases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selector {
     commands: CommandSet,
-    /// Of commands that are refused otherwise: with these first arguments they are not.
+    /// For commands that are otherwise denied, the first arguments with which they are allowed.
     first_args: BTreeMap<u16, Vec<Box<[u8]>>>,
-    /// What has been said of commands since all or none of them were permitted.
+    /// The command rules applied since the last `+@all` or `-@all`, as `(allow, name)`.
     rules: Vec<(bool, String)>,
     all_keys: bool,
     keys: Vec<KeyPattern>,
@@ -125,7 +126,8 @@ fn has_space(text: &[u8]) -> bool {
 }
 
 impl Selector {
-    /// Permits nothing but all databases, and all channels if `all_channels`.
+    /// Creates a selector that allows no commands and no keys, but all databases. It allows all
+    /// channels if `all_channels` is set.
     pub(crate) fn new(commands: &impl Commands, all_channels: bool) -> Selector {
         let mut none = CommandSet::default();
         none.fill(commands.count(), false);
@@ -142,7 +144,7 @@ impl Selector {
         }
     }
 
-    /// Reads `(rule rule …)`.
+    /// Parses the rules inside the parentheses of `(rule rule …)`.
     pub(crate) fn parse(
         commands: &impl Commands,
         text: &[u8],
@@ -215,7 +217,7 @@ impl Selector {
     }
 
     fn set_databases(&mut self, list: &[u8]) -> Result<(), RuleError> {
-        // As in Valkey, a list that cannot be read takes the permission for all of them away.
+        // As in Valkey, `alldbs` is revoked even if the list fails to parse.
         self.all_databases = false;
         let mut databases = BTreeSet::new();
         for text in list.split(|c| *c == b',') {
@@ -322,7 +324,7 @@ impl Selector {
         }
     }
 
-    /// Remembers a rule, in place of what it makes void.
+    /// Records a command rule and removes the earlier rules that it overrides.
     fn note_rule(&mut self, rule: &str, allow: bool) {
         let rule = rule.to_lowercase();
         self.rules.retain(|(_, known)| {
@@ -332,7 +334,7 @@ impl Selector {
         self.rules.push((allow, rule));
     }
 
-    /// Whether nothing at all is refused.
+    /// Returns `true` if the selector has no restrictions.
     pub(crate) fn permits_everything(&self) -> bool {
         self.commands.is_full() && self.all_keys && self.all_channels && self.all_databases
     }
@@ -359,7 +361,7 @@ impl Selector {
         if let Some(find) = spec.databases {
             let mut named = Vec::new();
             let valid = find(request.argv, &mut |at, database| named.push((at, database)));
-            // Where one is no database the command itself refuses.
+            // An invalid database number is left for the command itself to reject.
             let known = |(_, n): &(usize, i64)| (0..i64::from(request.databases)).contains(n);
             if valid && named.iter().all(known) {
                 let denied = named
@@ -404,14 +406,14 @@ impl Selector {
         Err(Refusal { denied, at: 0 })
     }
 
-    /// Whether a key may be used so.
+    /// Returns `true` if `key` may be accessed as `flags` describes.
     pub(crate) fn permits_key(&self, key: &[u8], flags: Key) -> bool {
         let needed = Access::needed(flags);
         let matches = |k: &KeyPattern| k.access.covers(needed) && glob::matches(&k.pattern, key);
         self.all_keys || self.keys.iter().any(matches)
     }
 
-    /// Whether every key may be used so.
+    /// Returns `true` if every key may be accessed as `flags` describes.
     pub(crate) fn permits_all_keys(&self, flags: Key) -> bool {
         let needed = Access::needed(flags);
         let matches = |k: &KeyPattern| k.access.covers(needed) && *k.pattern == *b"*";
@@ -423,7 +425,7 @@ impl Selector {
             return Ok(());
         }
         let mut denied = None;
-        // Arguments that fit no rule are refused by the command itself.
+        // Arguments that do not match the key specs are left for the command itself to reject.
         let _ = request.spec.each_key(request.argv, &mut |at, flags| {
             if denied.is_none()
                 && !flags.has(Key::NOT_KEY)
@@ -460,7 +462,7 @@ impl Selector {
         Ok(())
     }
 
-    /// Whether a command may be executed.
+    /// Checks whether this selector allows the request.
     pub(crate) fn check(&self, request: &Request<'_>) -> Result<(), Refusal> {
         self.check_databases(request)?;
         self.check_command(request)?;
@@ -468,7 +470,7 @@ impl Selector {
         self.check_channels(request)
     }
 
-    /// The rules for commands, as they are shown.
+    /// Formats the command permissions as ACL rules.
     pub fn describe_commands(&self) -> String {
         let mut text = String::from(if self.commands.future {
             "+@all"
@@ -482,7 +484,7 @@ impl Selector {
         text
     }
 
-    /// The rules for keys.
+    /// Formats the key permissions as ACL rules.
     pub fn describe_keys(&self) -> Vec<u8> {
         if self.all_keys {
             return b"~*".to_vec();
@@ -495,7 +497,7 @@ impl Selector {
         text
     }
 
-    /// The rules for channels.
+    /// Formats the channel permissions as ACL rules.
     pub fn describe_channels(&self) -> Vec<u8> {
         if self.all_channels {
             return b"&*".to_vec();
@@ -508,7 +510,7 @@ impl Selector {
         named.join(&b' ')
     }
 
-    /// The rules for databases.
+    /// Formats the database permissions as ACL rules.
     pub fn describe_databases(&self) -> String {
         if self.all_databases {
             return "alldbs".into();
@@ -520,7 +522,7 @@ impl Selector {
         format!("db={}", named.join(","))
     }
 
-    /// All rules, as in a file.
+    /// Appends all of the selector's rules to `out`, in ACL file format.
     pub(crate) fn describe(&self, out: &mut Vec<u8>) {
         let keys = self.describe_keys();
         if !keys.is_empty() {
@@ -549,7 +551,8 @@ impl Selector {
     }
 }
 
-/// Whether one of these patterns permits a channel; of a pattern only the very same one does.
+/// Returns `true` if a pattern in `permitted` allows `channel`. If `channel` is itself a pattern,
+/// it must be identical to a permitted one.
 pub(crate) fn covers_channel(permitted: &[Box<[u8]>], channel: &[u8], is_pattern: bool) -> bool {
     permitted.iter().any(|known| match is_pattern {
         true => **known == *channel,
@@ -557,7 +560,7 @@ pub(crate) fn covers_channel(permitted: &[Box<[u8]>], channel: &[u8], is_pattern
     })
 }
 
-/// Reads `R~`, `W~` or `RW~` in front of a pattern.
+/// Parses the `R~`, `W~` or `RW~` prefix of a key pattern. Returns the access and the pattern.
 fn access(text: &[u8]) -> Result<(Access, &[u8]), RuleError> {
     let mut access = Access {
         read: false,
@@ -572,7 +575,7 @@ fn access(text: &[u8]) -> Result<(Access, &[u8]), RuleError> {
         }
     }
     match access.read || access.write {
-        // As in Valkey: without a pattern it is the empty one.
+        // As in Valkey, a missing pattern is treated as the empty pattern.
         true => Ok((access, b"")),
         false => Err(RuleError::Syntax),
     }

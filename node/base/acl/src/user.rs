@@ -1,30 +1,30 @@
-//! A user: how it logs in, and its selectors.
+//! An ACL user: credentials and selectors.
 
 use holdfast_engine::Key;
 
 use crate::selector::{Request, Selector};
 use crate::{Commands, PasswordHash, Refusal};
 
-/// What is wrong with a rule.
+/// An error in an ACL rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RuleError {
     /// No command or category has this name.
     UnknownCommand,
-    /// It is no rule.
+    /// The rule is malformed.
     Syntax,
-    /// A key pattern behind one for all keys.
+    /// A key pattern was added after all keys had been allowed.
     KeysAfterAll,
-    /// A channel pattern behind one for all channels.
+    /// A channel pattern was added after all channels had been allowed.
     ChannelsAfterAll,
-    /// The password to be removed is not there.
+    /// The password to remove does not exist.
     NoSuchPassword,
-    /// No hash of a password.
+    /// The password hash is malformed.
     BadHash,
-    /// `+config|get|x`
+    /// The rule allows a first argument of a subcommand, as in `+config|get|x`.
     FirstArgOfSubcommand,
-    /// There can be no such database.
+    /// The database number is out of range.
     DatabaseOutOfRange,
-    /// The configuration has two users of this name.
+    /// The configuration defines the user twice.
     DuplicateUser,
 }
 
@@ -58,7 +58,7 @@ impl RuleError {
     }
 }
 
-/// See the module's description.
+/// An ACL user with its credentials and selectors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
     name: Box<[u8]>,
@@ -71,7 +71,7 @@ pub struct User {
 }
 
 impl User {
-    /// A user that is off and may do nothing.
+    /// Creates a disabled user that may not execute any command.
     pub(crate) fn new(commands: &impl Commands, name: &[u8], all_channels: bool) -> User {
         User {
             name: name.into(),
@@ -88,12 +88,12 @@ impl User {
         &self.name
     }
 
-    /// Whether it may log in.
+    /// Returns `true` if the user may log in.
     pub fn is_enabled(&self) -> bool {
         self.enabled
     }
 
-    /// Whether it needs no password, or any will do.
+    /// Returns `true` if the user has the `nopass` flag, so that any password is accepted.
     pub fn needs_no_password(&self) -> bool {
         self.no_password
     }
@@ -102,7 +102,7 @@ impl User {
         &self.passwords
     }
 
-    /// The selector that rules outside of parentheses change.
+    /// Returns the root selector, to which rules outside parentheses apply.
     pub fn root(&self) -> &Selector {
         &self.root
     }
@@ -111,15 +111,15 @@ impl User {
         &self.selectors
     }
 
-    /// Whether it may do everything.
+    /// Returns `true` if one of the user's selectors allows everything.
     #[inline]
     pub fn is_unrestricted(&self) -> bool {
         self.unrestricted
     }
 
-    /// Whether this is one of its passwords, or it needs none.
+    /// Returns `true` if the user is enabled and either has this password or needs none.
     pub fn accepts(&self, password: &PasswordHash) -> bool {
-        // All of them are looked at, so that the time says nothing.
+        // Compare against every password, so that timing does not reveal which one matched.
         let known = self
             .passwords
             .iter()
@@ -131,10 +131,10 @@ impl User {
         std::iter::once(&self.root).chain(&self.selectors)
     }
 
-    /// Whether it may execute a command.
+    /// Checks whether the user may execute the request.
     ///
     /// # Errors
-    /// It may not: the reason that counts most of all selectors'.
+    /// If every selector denies the request, returns the greatest of their refusals.
     pub fn check(&self, request: &Request<'_>) -> Result<(), Refusal> {
         if self.unrestricted {
             return Ok(());
@@ -149,7 +149,7 @@ impl User {
         worst.map_or(Ok(()), Err)
     }
 
-    /// Whether it may execute a command that may do this with any key.
+    /// Returns `true` if a single selector allows both the request and `flags` access to every key.
     pub fn permits_with_all_keys(&self, request: &Request<'_>, flags: Key) -> bool {
         self.unrestricted
             || self
@@ -157,12 +157,12 @@ impl User {
                 .any(|s| s.check(request).is_ok() && s.permits_all_keys(flags))
     }
 
-    /// Whether it may do this with a key.
+    /// Returns `true` if any selector allows `flags` access to `key`.
     pub fn permits_key(&self, key: &[u8], flags: Key) -> bool {
         self.all_selectors().any(|s| s.permits_key(key, flags))
     }
 
-    /// The channel patterns that it may use; `None` for all.
+    /// Returns the user's channel patterns, or `None` if all channels are allowed.
     pub(crate) fn channels(&self) -> Option<Vec<&[u8]>> {
         let mut all = Vec::new();
         for selector in self.all_selectors() {
@@ -174,7 +174,7 @@ impl User {
     /// Applies one rule.
     ///
     /// # Errors
-    /// What is wrong with it. The user may have changed in part.
+    /// Fails if the rule is invalid. The user may have been partially modified.
     pub(crate) fn set(
         &mut self,
         commands: &impl Commands,
@@ -190,7 +190,7 @@ impl User {
             [] => {}
             _ if is("on") => self.enabled = true,
             _ if is("off") => self.enabled = false,
-            // All payloads are checked, whoever sends them.
+            // Ignored: payloads are always validated, for every user.
             _ if is("skip-sanitize-payload") || is("sanitize-payload") => {}
             _ if is("nopass") => {
                 self.no_password = true;
@@ -225,7 +225,7 @@ impl User {
         Ok(())
     }
 
-    /// All of it as rules, which make the same user again.
+    /// Formats the user as a list of rules that recreates it.
     pub fn describe(&self) -> Vec<u8> {
         let mut text = if self.enabled {
             b"on ".to_vec()

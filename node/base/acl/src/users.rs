@@ -1,4 +1,4 @@
-//! All users.
+//! The table of ACL users.
 
 use std::collections::BTreeMap;
 
@@ -8,18 +8,18 @@ use crate::selector::covers_channel;
 use crate::{Commands, Request, RuleError, User};
 use crate::{Denied, PasswordHash, Refusal};
 
-/// A user. It stays the same as long as the user is not deleted, whatever becomes of its rules.
+/// Identifies a user. The id is stable across rule changes until the user is deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UserId(u32);
 
 impl UserId {
-    /// The user `default`, which is always there.
+    /// The `default` user, which always exists.
     pub const DEFAULT: UserId = UserId(0);
 }
 
 const DEFAULT: &[u8] = b"default";
 
-/// What a user may listen to from now on, where that is less than before.
+/// The channel patterns that remain for a user whose channel permissions were reduced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reach {
     pub user: UserId,
@@ -27,40 +27,40 @@ pub struct Reach {
 }
 
 impl Reach {
-    /// Whether a channel, or a pattern, is still in it.
+    /// Returns `true` if the channel or pattern is still allowed.
     pub fn covers(&self, channel: &[u8], is_pattern: bool) -> bool {
         covers_channel(&self.channels, channel, is_pattern)
     }
 }
 
-/// What becomes of clients whose users have changed.
+/// The effects of a change to the users on connected clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Consequences {
-    /// Their clients are closed.
+    /// Deleted users. Their clients must be disconnected.
     pub gone: Vec<UserId>,
-    /// Clients that listen to other channels are closed.
+    /// Users that lost channels. Clients subscribed to a lost channel must be disconnected.
     pub narrowed: Vec<Reach>,
 }
 
-/// A file of users that cannot be taken: everything that is wrong with it, with its lines.
+/// An invalid ACL file. The message lists the errors with their line numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileError(pub String);
 
-/// See the module's description.
+/// The table of ACL users.
 #[derive(Clone, Debug)]
 pub struct Users {
-    /// An id is never used again.
+    /// Ids are never reused.
     users: BTreeMap<UserId, User>,
     names: BTreeMap<Box<[u8]>, UserId>,
     next: u32,
-    /// New users may use all channels: `acl-pubsub-default`.
+    /// Whether new users may use all channels (`acl-pubsub-default`).
     all_channels: bool,
-    /// No user is restricted in any way.
+    /// Whether all users are unrestricted.
     is_plain: bool,
 }
 
 impl Users {
-    /// Only the default user, who may do everything without a password.
+    /// Creates a table with only the default user, which is unrestricted and needs no password.
     pub fn new(commands: &impl Commands, all_channels: bool) -> Users {
         let mut users = Users {
             users: BTreeMap::new(),
@@ -73,12 +73,12 @@ impl Users {
         users
     }
 
-    /// `acl-pubsub-default`, for those that are made from now on.
+    /// Sets `acl-pubsub-default` for users and selectors created from now on.
     pub fn set_all_channels(&mut self, all_channels: bool) {
         self.all_channels = all_channels;
     }
 
-    /// Whether nobody is restricted, so that nothing need be checked.
+    /// Returns `true` if all users are unrestricted, so that permission checks can be skipped.
     #[inline]
     pub fn is_plain(&self) -> bool {
         self.is_plain
@@ -95,39 +95,39 @@ impl Users {
         id
     }
 
-    /// A user by its id.
     pub fn get(&self, id: UserId) -> Option<&User> {
         self.users.get(&id)
     }
 
-    /// A user by its name.
+    /// Looks up a user by name.
     pub fn find(&self, name: &[u8]) -> Option<(UserId, &User)> {
         let id = *self.names.get(name)?;
         Some((id, self.users.get(&id)?))
     }
 
-    /// The user `default`.
+    /// Returns the `default` user.
     ///
     /// # Panics
-    /// Never: it cannot be removed.
+    /// Never panics, because the default user cannot be removed.
     pub fn default_user(&self) -> &User {
         self.get(UserId::DEFAULT).expect("it is never removed")
     }
 
-    /// In the order of their names.
+    /// Returns the users in name order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &User> {
         self.names.values().map(|id| &self.users[id])
     }
 
-    /// The user that these credentials are of.
+    /// Returns the user's id if the credentials are valid.
     pub fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<UserId> {
-        // Before the name is looked up: an unknown one takes no less time.
+        // Hash before the lookup, so that an unknown name does not fail faster.
         let password = PasswordHash::of(password);
         let (id, user) = self.find(name)?;
         user.accepts(&password).then_some(id)
     }
 
-    /// With which keys a user may do this. `None` if it is all.
+    /// Returns a filter for the keys to which the user has `flags` access, or `None` if the user is
+    /// unrestricted.
     pub fn permitted_keys(&self, id: UserId, flags: Key) -> Option<KeyFilter> {
         if self.is_plain {
             return None;
@@ -139,10 +139,10 @@ impl Users {
         }
     }
 
-    /// Whether a user may execute a command.
+    /// Checks whether the user may execute the request.
     ///
     /// # Errors
-    /// It may not, or it is gone.
+    /// Fails if the request is denied or the user has been deleted.
     #[inline]
     pub fn check(&self, id: UserId, request: &Request<'_>) -> Result<(), Refusal> {
         if self.is_plain {
@@ -157,10 +157,10 @@ impl Users {
         }
     }
 
-    /// `ACL SETUSER`: changes a user or makes one, with all of these rules or none.
+    /// Creates or modifies a user (`ACL SETUSER`). Applies either all of the rules or none.
     ///
     /// # Errors
-    /// What is wrong, as it is told to the client.
+    /// Returns the error message for the client.
     pub fn set(
         &mut self,
         commands: &impl Commands,
@@ -198,7 +198,8 @@ impl Users {
         })
     }
 
-    /// `requirepass`: the only password of the default user; an empty one for none.
+    /// Makes `password` the default user's only password (`requirepass`). An empty password sets
+    /// `nopass`.
     pub fn set_default_password(&mut self, commands: &impl Commands, password: &[u8]) {
         let mut user = self.default_user().clone();
         let rules: [&[u8]; 2] = match password {
@@ -212,7 +213,7 @@ impl Users {
         self.add(user);
     }
 
-    /// Deletes a user. Not the default one.
+    /// Deletes a user and returns its id. The default user cannot be deleted.
     pub fn delete(&mut self, name: &[u8]) -> Option<UserId> {
         let id = self.names.get(name).copied();
         let id = id.filter(|id| *id != UserId::DEFAULT)?;
@@ -222,10 +223,10 @@ impl Users {
         Some(id)
     }
 
-    /// Adds a user of the configuration: the words behind `user`.
+    /// Adds a user from the arguments of a `user` configuration directive.
     ///
     /// # Errors
-    /// What is wrong, and the word at fault.
+    /// Returns the error message and the offending argument.
     pub fn configure(
         &mut self,
         commands: &impl Commands,
@@ -255,10 +256,10 @@ impl Users {
         Ok(())
     }
 
-    /// Takes all users from a file's text, or none.
+    /// Replaces all users with those defined in the text of an ACL file. On error, nothing changes.
     ///
     /// # Errors
-    /// All that is wrong with it.
+    /// Returns the errors found in the file.
     pub fn load(
         &mut self,
         commands: &impl Commands,
@@ -333,7 +334,7 @@ impl Users {
         Ok(all)
     }
 
-    /// All users as a file's text.
+    /// Formats all users as an ACL file.
     pub fn describe(&self) -> Vec<u8> {
         let lines = self
             .iter()
@@ -351,14 +352,14 @@ fn default_user(commands: &impl Commands) -> User {
     user
 }
 
-/// Whether a user can be called so: without spaces and zeros.
+/// Returns `true` if `name` is a valid user name, that is, contains no whitespace or NUL bytes.
 pub fn is_name(name: &[u8]) -> bool {
     !name
         .iter()
         .any(|c| matches!(c, b' ' | b'\t'..=b'\r' | b'\0'))
 }
 
-/// The channels of a user, if it could use others before.
+/// Returns the channel patterns of `new` if it lacks any that `old` had.
 fn narrowed(old: &User, new: &User) -> Option<Vec<Box<[u8]>>> {
     let upcoming = new.channels()?;
     if let Some(before) = old.channels()
@@ -369,10 +370,10 @@ fn narrowed(old: &User, new: &User) -> Option<Vec<Box<[u8]>>> {
     Some(upcoming.into_iter().map(Box::from).collect())
 }
 
-/// Makes one rule of each selector, whose own rules came as words of their own.
+/// Joins the arguments of each parenthesized selector into a single rule.
 ///
 /// # Errors
-/// The index of a word that opens a selector which does not end.
+/// Returns the index of the argument that opens an unterminated selector.
 fn join_selectors(words: &[&[u8]]) -> Result<Vec<Vec<u8>>, usize> {
     let mut rules: Vec<Vec<u8>> = Vec::new();
     let mut open: Option<usize> = None;

@@ -1,4 +1,4 @@
-//! Signature algorithms that OpenSSL verifies and ring does not, added to those of ring.
+//! Extends ring with signature algorithms that OpenSSL can verify but ring cannot.
 
 use crate::rsa_keys::{self, PSS_KEY, PSS_SCHEMES};
 use crate::signers::Signers;
@@ -21,7 +21,8 @@ const ECDSA_SHA224: AlgorithmIdentifier =
 const RSA_PKCS1_SHA224: AlgorithmIdentifier =
     AlgorithmIdentifier::from_slice(b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0e\x05\x00");
 
-/// The cryptography for all TLS connections: ring, extended by further certificate algorithms.
+/// Returns the crypto provider for all TLS connections: ring plus additional certificate
+/// algorithms.
 pub fn provider() -> CryptoProvider {
     CryptoProvider {
         signature_verification_algorithms: *ALGORITHMS,
@@ -30,7 +31,7 @@ pub fn provider() -> CryptoProvider {
     }
 }
 
-/// Checks a signature. The arguments are the public key, the message and the signature.
+/// Verifies a signature. The arguments are the public key, the message and the signature.
 type Verify = fn(&[u8], &[u8], &[u8]) -> Option<()>;
 
 #[derive(Debug)]
@@ -91,7 +92,7 @@ fn pkcs1_sha224(key: &[u8], message: &[u8], signature: &[u8]) -> Option<()> {
     key.verify(scheme, &digest, signature).ok()
 }
 
-/// RSA-PSS as in a TLS handshake: the salt is as long as the digest.
+/// Verifies RSA-PSS as used in a TLS handshake, where the salt is as long as the digest.
 fn pss<const BYTES: usize>(key: &[u8], message: &[u8], signature: &[u8]) -> Option<()> {
     rsa_keys::verify_pss(BYTES, BYTES, key, message, signature)
 }

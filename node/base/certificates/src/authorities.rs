@@ -1,4 +1,4 @@
-//! The configured authorities.
+//! The set of trusted certificate authorities (CAs).
 
 use crate::path;
 use crate::unsupported::{Signs, Unsupported, check_key};
@@ -10,12 +10,12 @@ use webpki::{EndEntityCert, KeyUsage, VerifiedPath, anchor_from_trusted_cert};
 use x509_cert::Certificate;
 use x509_cert::der::{Decode, Encode};
 
-/// What a certificate is shown for.
+/// The role in which a certificate is presented.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Usage {
-    /// By the side that was connected to.
+    /// Presented by the side that accepted the connection.
     Server,
-    /// By the side that has connected.
+    /// Presented by the side that initiated the connection.
     Client,
 }
 
@@ -28,10 +28,10 @@ impl Usage {
     }
 }
 
-/// Certificates of the authorities that are trusted.
+/// The certificates of the trusted CAs.
 #[derive(Debug)]
 pub struct Authorities {
-    /// In the order of `anchors`.
+    /// Parallel to `anchors`.
     certificates: Vec<Authority>,
     anchors: Vec<TrustAnchor<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
@@ -40,12 +40,13 @@ pub struct Authorities {
 #[derive(Debug)]
 struct Authority {
     der: CertificateDer<'static>,
-    /// `None`: it has a form that only webpki reads, which looks at neither dates nor constraints of authorities.
+    /// `None` if only webpki can parse the certificate. Its validity period and constraints then go
+    /// unchecked, since webpki ignores them for trust anchors.
     parsed: Option<Certificate>,
 }
 
 impl Authorities {
-    /// Those among the certificates that can be used.
+    /// Creates the set from `certificates`, skipping any that cannot be parsed.
     pub fn new(certificates: &[CertificateDer<'static>], provider: &CryptoProvider) -> Authorities {
         let usable = certificates.iter().filter_map(|der| {
             let anchor = anchor_from_trusted_cert(der).ok()?.to_owned();
@@ -61,12 +62,12 @@ impl Authorities {
         }
     }
 
-    /// How many there are.
+    /// Returns the number of usable CAs.
     pub fn count(&self) -> usize {
         self.anchors.len()
     }
 
-    /// For each authority whose key cannot verify certificates: its name and the reason.
+    /// Returns the name of each CA whose key type is unsupported, with the reason.
     pub fn unsupported(&self) -> Vec<(String, Unsupported)> {
         let all = self.anchors.iter().zip(&self.certificates);
         all.filter_map(|(anchor, authority)| {
@@ -79,7 +80,7 @@ impl Authorities {
         .collect()
     }
 
-    /// Their names, which tell a client which of its certificates to show.
+    /// Returns the CAs' subject names, which a client uses to choose its certificate.
     pub(crate) fn names(&self) -> Vec<DistinguishedName> {
         let names = self.anchors.iter();
         names
@@ -91,10 +92,11 @@ impl Authorities {
         &self.algorithms
     }
 
-    /// Verifies a certificate: it must be one of these, or be signed by one of them, directly or through `intermediates`.
+    /// Verifies that `leaf` is either a configured self-signed certificate or chains to a trusted
+    /// CA, directly or through `intermediates`.
     ///
     /// # Errors
-    /// Why it is not trusted.
+    /// Returns the reason why the certificate is not trusted.
     pub fn verify(
         &self,
         leaf: &CertificateDer<'_>,
@@ -134,7 +136,8 @@ impl Authorities {
         .map_err(error)
     }
 
-    /// The authority that this very certificate is, if it has signed itself. OpenSSL wants another one's issuer, too.
+    /// Returns the configured certificate identical to `leaf`, if it is self-signed. Otherwise
+    /// OpenSSL also requires its issuer to be trusted.
     fn self_signed(&self, leaf: &CertificateDer<'_>) -> Option<&Certificate> {
         let same = self.certificates.iter().find(|a| a.der == *leaf)?;
         let parsed = same.parsed.as_ref()?;
@@ -142,14 +145,15 @@ impl Authorities {
         (body.issuer == body.subject).then_some(parsed)
     }
 
-    /// The authorities with this name, as DER.
+    /// Returns the CAs whose subject equals the DER-encoded `name`.
     pub(crate) fn named<'a>(&'a self, name: &'a [u8]) -> impl Iterator<Item = &'a TrustAnchor<'a>> {
         let anchors = self.anchors.iter();
         anchors
             .filter(move |anchor| DistinguishedName::in_sequence(&anchor.subject).as_ref() == name)
     }
 
-    /// Whether one of the certificates of this authority is valid now, and allows for so many intermediate certificates.
+    /// Checks that some configured certificate for `anchor` is currently valid and permits
+    /// `intermediates` intermediate certificates.
     pub(crate) fn may_sign(
         &self,
         anchor: &TrustAnchor<'_>,
@@ -174,7 +178,7 @@ impl Authorities {
     }
 }
 
-/// What rustls tells the other side by an alert, and the log in words.
+/// Converts a webpki error to a rustls error, which determines the TLS alert and the log message.
 fn error(error: webpki::Error) -> Error {
     match error {
         webpki::Error::CertExpired { time, not_after } => {
@@ -199,7 +203,7 @@ fn error(error: webpki::Error) -> Error {
     .into()
 }
 
-/// DER of what was parsed from DER.
+/// Re-encodes a parsed structure as DER.
 pub(crate) fn encoded(part: &impl Encode) -> Result<Vec<u8>, webpki::Error> {
     part.to_der().map_err(|_| webpki::Error::BadDer)
 }

@@ -1,4 +1,4 @@
-//! What a node or a client shows of itself.
+//! The certificate chain and private key that a node or client presents.
 
 use crate::peers::public_key;
 use crate::unsupported::{Signs, check_key};
@@ -8,10 +8,11 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{Error, InconsistentKeys};
 use std::sync::Arc;
 
-/// A certificate of any version, followed by its intermediate ones, with its key. For servers and clients.
+/// Builds a server or client identity from a certificate chain (leaf first, of any X.509 version)
+/// and its private key.
 ///
 /// # Errors
-/// One of them cannot be used, or they do not belong together.
+/// Fails if the certificate or key is unusable, or if they do not match.
 pub fn identity(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,

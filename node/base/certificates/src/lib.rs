@@ -1,13 +1,13 @@
-//! Which certificates are trusted on TLS connections, and how a node proves its own.
+//! Certificate verification and identities for TLS connections.
 //!
-//! Redis and Valkey verify with OpenSSL, which takes certificates that the rules of the public web
-//! refuse: those of X.509 version 1, as `utils/gen-test-certs.sh` of Redis makes them, and a
-//! self-signed certificate that is authority and leaf at once, as `openssl req -x509` does. [`Authorities`]
-//! takes them under OpenSSL's conditions, and likewise those with critical policy extensions or
-//! with RSA-PSS signatures of any salt length. All other certificates are verified by webpki.
-//! [`provider`] adds algorithms that ring lacks.
+//! Redis and Valkey verify certificates with OpenSSL, which accepts some that the Web PKI rules
+//! reject: X.509 version 1 certificates, as created by Redis's `utils/gen-test-certs.sh`, and
+//! self-signed certificates that are both CA and leaf, as created by `openssl req -x509`.
+//! [`Authorities`] accepts these under the same conditions as OpenSSL. It also accepts critical
+//! policy extensions and RSA-PSS signatures with any salt length. All other certificates are
+//! verified by webpki. [`provider`] adds algorithms that ring lacks.
 //!
-//! Nothing here is weaker than OpenSSL as Valkey uses it.
+//! No check here is weaker than OpenSSL as configured by Valkey.
 
 mod algorithms;
 mod authorities;

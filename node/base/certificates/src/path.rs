@@ -1,4 +1,4 @@
-//! Paths from certificates that webpki refuses to an authority, under OpenSSL's conditions.
+//! Certificate path validation under OpenSSL's rules, for certificates that webpki rejects.
 
 use crate::Usage;
 use crate::authorities::{Authorities, encoded};
@@ -16,7 +16,7 @@ use x509_cert::ext::pkix::{
 };
 use x509_cert::{Certificate, Version};
 
-/// Only so many of the certificates that a peer sends are looked at, which bounds the work.
+/// The maximum number of peer-supplied intermediates considered, which bounds the work.
 const INTERMEDIATES_MAX: usize = 8;
 
 const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1");
@@ -24,8 +24,8 @@ const CLIENT_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.
 const CRL_DISTRIBUTION_POINTS: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.31");
 const OCSP_NO_CHECK: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.48.1.5");
 
-/// Verifies a leaf of version 1 or 2, one that is an authority itself, or a path with an extension
-/// or a signature that webpki does not support.
+/// Verifies a chain that webpki cannot handle: a version 1 or 2 leaf, a leaf that is itself a CA,
+/// or an unsupported extension or signature algorithm.
 pub(crate) fn verify(
     authorities: &Authorities,
     leaf: &CertificateDer<'_>,
@@ -42,7 +42,8 @@ pub(crate) fn verify(
         let name = encoded(&head.tbs_certificate.issuer)?;
         for anchor in authorities.named(&name) {
             let signed = check_signature(authorities, &head, &key_of(anchor)?)
-                // webpki compares the names in its paths with such constraints. These are too rare to do it here.
+                // Name constraints are too rare to implement here, so reject them. webpki enforces
+                // them on the paths it validates.
                 .and_then(|()| match anchor.name_constraints {
                     Some(_) => Err(Error::NameConstraintViolation),
                     None => authorities.may_sign(anchor, below, now),
@@ -84,7 +85,7 @@ fn parsed(der: &CertificateDer<'_>) -> Result<Certificate, Error> {
     Ok(certificate)
 }
 
-/// The value of an extension, if there is one.
+/// Returns the decoded value of extension `T`, if present.
 fn extension<'a, T: Decode<'a> + AssociatedOid>(
     certificate: &'a Certificate,
 ) -> Result<Option<T>, Error> {
@@ -92,7 +93,7 @@ fn extension<'a, T: Decode<'a> + AssociatedOid>(
     Ok(found.map_err(|_| Error::BadDer)?.map(|(_, value)| value))
 }
 
-/// What every certificate of a path must fulfil.
+/// Checks the validity period and critical extensions, as required for every certificate in a path.
 fn check_any(certificate: &Certificate, now: UnixTime) -> Result<(), Error> {
     let validity = &certificate.tbs_certificate.validity;
     let time = |t: x509_cert::time::Time| UnixTime::since_unix_epoch(t.to_unix_duration());
@@ -114,7 +115,7 @@ fn check_any(certificate: &Certificate, now: UnixTime) -> Result<(), Error> {
         KeyUsage::OID,
         ExtendedKeyUsage::OID,
         SubjectAltName::OID,
-        // OpenSSL evaluates these only on request, which Valkey does not make.
+        // OpenSSL evaluates these only on request, and Valkey does not request it.
         CertificatePolicies::OID,
         PolicyMappings::OID,
         PolicyConstraints::OID,
@@ -148,7 +149,7 @@ fn check_extended_usage(certificate: &Certificate, usage: Usage) -> Result<(), E
     }
 }
 
-/// Whether a certificate may be shown by a peer, whoever has signed it.
+/// Checks that a certificate is valid as a leaf for `usage`, without verifying its signature.
 pub(crate) fn check_leaf(
     certificate: &Certificate,
     now: UnixTime,
@@ -183,21 +184,22 @@ fn check_intermediate(
     check_signer(certificate, below)
 }
 
-/// Whether a configured authority may sign certificates now, with `below` intermediate ones between it and the leaf.
+/// Checks that a configured CA may currently sign certificates, with `below` intermediates between
+/// it and the leaf.
 pub(crate) fn check_authority(
     certificate: &Certificate,
     below: usize,
     now: UnixTime,
 ) -> Result<(), Error> {
     match check_any(certificate, now) {
-        // An administrator has chosen it, with whatever it says besides.
+        // An administrator chose to trust this CA, so unknown critical extensions are ignored.
         Ok(()) | Err(Error::UnsupportedCriticalExtension) => {}
         Err(e) => return Err(e),
     }
     let body = &certificate.tbs_certificate;
     match body.version {
         Version::V3 => check_signer(certificate, below),
-        // These cannot say whether they are one. Those that others have signed are none.
+        // These versions have no CA flag. They count as a CA only if self-signed.
         Version::V1 | Version::V2 if body.issuer == body.subject => Ok(()),
         Version::V1 | Version::V2 => Err(Error::EndEntityUsedAsCa),
     }
@@ -218,13 +220,13 @@ fn check_signer(certificate: &Certificate, below: usize) -> Result<(), Error> {
     }
 }
 
-/// The public key of an authority, as DER.
+/// Returns a CA's public key as a DER `SubjectPublicKeyInfo`.
 pub(crate) fn key_of(anchor: &TrustAnchor<'_>) -> Result<Vec<u8>, Error> {
     let key = AnyRef::new(Tag::Sequence, &anchor.subject_public_key_info);
     key.and_then(|key| key.to_der()).map_err(|_| Error::BadDer)
 }
 
-/// Verifies that the owner of `key` has signed a certificate.
+/// Verifies the signature of `certificate` with the public key `key`.
 fn check_signature(
     authorities: &Authorities,
     certificate: &Certificate,
@@ -253,7 +255,8 @@ fn check_signature(
             continue;
         }
         result = key.verify_signature(*known, &body, signature);
-        // The algorithm goes with keys of several curves.
+        // One signature algorithm can be used with several curves, so try the next on a key
+        // mismatch.
         if !matches!(
             result,
             Err(Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_))

@@ -1,4 +1,4 @@
-//! What rustls asks about the other side of a connection.
+//! The rustls verifiers for server and client certificates.
 
 use crate::unsupported::{Signs, check_key};
 use crate::{Authorities, Usage};
@@ -15,17 +15,18 @@ use webpki::{EndEntityCert, RawPublicKeyEntity, anchor_from_trusted_cert};
 use x509_cert::der::asn1::AnyRef;
 use x509_cert::der::{Encode, Tag};
 
-/// Whether a server's certificate must name the host that was connected to.
+/// Whether a server's certificate must match the host name that was connected to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HostNames {
-    /// Nodes have addresses that change.
+    /// Names are not checked. Used between nodes, whose addresses can change.
     Ignored,
-    /// Unless it names no host at all, as those made for Redis and Valkey often do.
+    /// Names are checked unless the certificate has none, as is common for Redis and Valkey
+    /// certificates.
     ComparedIfAny,
     Required,
 }
 
-/// Trusts the certificates of some authorities, whether servers or clients show them.
+/// Verifies server or client certificates against a set of trusted CAs.
 #[derive(Debug)]
 pub struct Peers {
     authorities: Arc<Authorities>,
@@ -35,7 +36,8 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// For a server. `mandatory`: clients without a certificate are refused.
+    /// Creates a verifier for client certificates. If `mandatory` is set, clients without one are
+    /// rejected.
     pub fn clients(authorities: Arc<Authorities>, mandatory: bool) -> Peers {
         Peers {
             names: authorities.names(),
@@ -63,7 +65,7 @@ impl Peers {
         let presented = match known {
             Ok(()) => return Ok(()),
             Err(webpki::Error::CertNotValidForName(names)) => names.presented,
-            // These have no room for them.
+            // Certificates before version 3 cannot have subject alternative names.
             Err(webpki::Error::UnsupportedCertVersion) => Vec::new(),
             Err(_) => return Err(CertificateError::BadEncoding.into()),
         };
@@ -78,7 +80,7 @@ impl Peers {
     }
 }
 
-/// The public key of a certificate of any version, as DER.
+/// Returns the DER-encoded public key of a certificate of any X.509 version.
 pub(crate) fn public_key(
     certificate: &CertificateDer<'_>,
 ) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
@@ -88,11 +90,11 @@ pub(crate) fn public_key(
     Ok(key.map_err(|_| CertificateError::BadEncoding)?.into())
 }
 
-/// Verifies in a handshake of TLS 1.2 that the peer has the key of its certificate. A scheme stands
-/// for an algorithm of each curve there.
+/// Verifies a TLS 1.2 handshake signature against the key in the peer's certificate. In TLS 1.2 a
+/// scheme does not fix the curve, so all of its algorithms are tried.
 ///
 /// # Errors
-/// It has not, or uses an unknown scheme.
+/// Fails if the signature is invalid or uses an unknown scheme.
 pub fn verify_tls12(
     message: &[u8],
     certificate: &CertificateDer<'_>,
@@ -116,10 +118,10 @@ pub fn verify_tls12(
     }
 }
 
-/// The same for TLS 1.3.
+/// Verifies a TLS 1.3 handshake signature against the key in the peer's certificate.
 ///
 /// # Errors
-/// As [`verify_tls12`].
+/// See [`verify_tls12`].
 pub fn verify_tls13(
     message: &[u8],
     certificate: &CertificateDer<'_>,

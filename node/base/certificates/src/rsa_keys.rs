@@ -1,4 +1,5 @@
-//! RSA beyond ring: PSS signatures with any salt length, and keys of type RSASSA-PSS (RFC 4055).
+//! RSA features that ring lacks: PSS signatures with any salt length, and RSASSA-PSS keys (RFC
+//! 4055).
 
 use rsa::sha2::{Digest, Sha224, Sha256, Sha384, Sha512};
 use rsa::{BoxedUint, Pss, PublicKey};
@@ -13,11 +14,12 @@ pub(crate) const RSA: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.1
 pub(crate) const PSS: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.10");
 const MGF1: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.1.8");
 
-/// A key of type [`PSS`] without restrictions.
+/// The algorithm identifier of a [`PSS`] key without parameter restrictions.
 pub(crate) const PSS_KEY: AlgorithmIdentifier =
     AlgorithmIdentifier::from_slice(b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0a");
 
-/// The TLS schemes for such keys (`rsa_pss_pss_*`, RFC 8446, 4.2.3), and their digest lengths.
+/// The TLS schemes for RSASSA-PSS keys (`rsa_pss_pss_*`, RFC 8446, 4.2.3), with their digest
+/// lengths.
 pub(crate) const PSS_SCHEMES: [(SignatureScheme, usize); 3] = [
     (SignatureScheme::Unknown(0x0809), 32),
     (SignatureScheme::Unknown(0x080a), 48),
@@ -27,7 +29,8 @@ pub(crate) const PSS_SCHEMES: [(SignatureScheme, usize); 3] = [
 /// Supported modulus sizes, the same as in ring.
 pub(crate) const BITS: RangeInclusive<u32> = 2048..=8192;
 
-/// The integers of a PKCS #1 key: modulus and exponent in a public key, more in a private one.
+/// Parses the integers of a PKCS #1 key: the modulus and exponent of a public key, or all
+/// components of a private key.
 pub(crate) fn integers(key: &[u8]) -> Option<Vec<BoxedUint>> {
     let integers = Vec::<UintRef<'_>>::from_der(key).ok()?.into_iter();
     let converted = integers.map(|integer| {
@@ -37,21 +40,21 @@ pub(crate) fn integers(key: &[u8]) -> Option<Vec<BoxedUint>> {
     converted.collect()
 }
 
-/// Size of a public key's modulus.
+/// Returns the modulus size of a public key, in bits.
 pub(crate) fn bits(key: &[u8]) -> Option<u32> {
     let integers = Vec::<UintRef<'_>>::from_der(key).ok()?;
     let modulus = integers.first()?.as_bytes();
     Some(u32::try_from(modulus.len() * 8).ok()? - modulus.first()?.leading_zeros())
 }
 
-/// `None` if the key is malformed or has an unsupported size.
+/// Parses a public key. Returns `None` if it is malformed or has an unsupported size.
 pub(crate) fn public_key(key: &[u8]) -> Option<PublicKey> {
     bits(key).filter(|bits| BITS.contains(bits))?;
     let [modulus, exponent] = <[BoxedUint; 2]>::try_from(integers(key)?).ok()?;
     PublicKey::new(modulus, exponent).ok()
 }
 
-/// Verifies a PSS signature that uses the SHA-2 function with `digest_len` bytes.
+/// Verifies a PSS signature that uses the SHA-2 function with a digest of `digest_len` bytes.
 pub(crate) fn verify_pss(
     digest_len: usize,
     salt_len: usize,
@@ -76,7 +79,7 @@ pub(crate) fn verify_pss(
     }
 }
 
-/// `RSASSA-PSS-params` with a SHA-2 function, which also generates the mask.
+/// `RSASSA-PSS-params` that use the same SHA-2 function for the digest and for MGF1.
 #[derive(Clone, Copy)]
 pub(crate) struct PssParameters {
     digest_len: usize,
@@ -84,7 +87,7 @@ pub(crate) struct PssParameters {
 }
 
 impl PssParameters {
-    /// `None` if they are malformed or unsupported.
+    /// Parses the parameters. Returns `None` if they are malformed or unsupported.
     pub fn parse(parameters: AnyRef<'_>) -> Option<PssParameters> {
         fn field<'a, T>(reader: &mut impl Reader<'a>, number: u8) -> der::Result<Option<T>>
         where
@@ -102,7 +105,7 @@ impl PssParameters {
                 field::<u8>(reader, 3)?,
             ))
         });
-        // The default of both functions is SHA-1.
+        // Both functions must be present, because they default to the unsupported SHA-1.
         let (Some(hash), Some(mask), salt_len, None | Some(1)) = fields.ok()? else {
             return None;
         };
@@ -120,12 +123,12 @@ impl PssParameters {
         })
     }
 
-    /// Verifies a signature that has these parameters. `key` is a `SubjectPublicKeyInfo`.
+    /// Verifies a signature with these parameters. `key` is a `SubjectPublicKeyInfo`.
     pub fn verify(self, key: &[u8], message: &[u8], signature: &[u8]) -> Option<()> {
         let key = SubjectPublicKeyInfoRef::from_der(key).ok()?;
         let is_allowed = match (key.algorithm.oid, key.algorithm.parameters) {
             (RSA, _) | (PSS, None) => true,
-            // The key fixes the function and a minimum salt length.
+            // A restricted key fixes the hash function and a minimum salt length.
             (PSS, Some(fixed)) => PssParameters::parse(fixed).is_some_and(|fixed| {
                 fixed.digest_len == self.digest_len && fixed.salt_len <= self.salt_len
             }),

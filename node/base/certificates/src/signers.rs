@@ -1,4 +1,4 @@
-//! Private keys that ring does not load: P-521, RSA of other sizes, and keys of type RSASSA-PSS.
+//! Signing with private keys that ring cannot load: P-521, other RSA sizes, and RSASSA-PSS keys.
 
 use crate::rsa_keys::{self, PSS, PSS_KEY, PSS_SCHEMES, RSA};
 use p521::ecdsa::signature::Signer as _;
@@ -23,7 +23,8 @@ const RSA_SCHEMES: [(SignatureScheme, usize); 3] = [
     (SignatureScheme::RSA_PSS_SHA512, 64),
 ];
 
-/// Loads a key with ring if possible, because ring signs faster.
+/// A key provider that prefers ring, which signs faster, and falls back to this module's
+/// implementations.
 #[derive(Debug)]
 pub(crate) struct Signers;
 
@@ -52,7 +53,7 @@ impl fmt::Debug for Secret {
 struct Key {
     secret: Secret,
     public: SubjectPublicKeyInfoDer<'static>,
-    /// With their digest lengths, in order of preference.
+    /// The supported schemes with their digest lengths, in order of preference.
     schemes: &'static [(SignatureScheme, usize)],
 }
 

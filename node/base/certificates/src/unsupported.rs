@@ -1,4 +1,4 @@
-//! Errors that name an algorithm which is not supported.
+//! Errors for unsupported algorithms that include the algorithm's name.
 
 use crate::rsa_keys::{self, PSS, RSA};
 use rustls::crypto::WebPkiSupportedAlgorithms;
@@ -9,7 +9,7 @@ use x509_cert::der::asn1::{AnyRef, ObjectIdentifier};
 use x509_cert::der::{Decode, Encode, SliceReader};
 use x509_cert::spki::SubjectPublicKeyInfoRef;
 
-/// OpenSSL's names for algorithms and curves. Others are shown by their object identifier only.
+/// OpenSSL's names for algorithms and curves. Others are shown only by their object identifier.
 const NAMES: [(&str, &str); 27] = [
     ("1.2.840.113549.1.1.1", "RSA"),
     ("1.2.840.113549.1.1.4", "md5WithRSAEncryption"),
@@ -45,12 +45,12 @@ const NAMES: [(&str, &str); 27] = [
 pub struct Unsupported(String);
 
 impl Unsupported {
-    /// `algorithm` is the content of an `AlgorithmIdentifier`.
+    /// Creates the error for a signature algorithm, given the content of its `AlgorithmIdentifier`.
     pub(crate) fn signature(algorithm: &[u8]) -> Unsupported {
         Unsupported(format!("signature algorithm {}", name(algorithm)))
     }
 
-    /// `algorithm` is the content of an `AlgorithmIdentifier`.
+    /// Creates the error for a key type, given the content of its `AlgorithmIdentifier`.
     pub(crate) fn key(algorithm: &[u8]) -> Unsupported {
         Unsupported(format!("key type {}", name(algorithm)))
     }
@@ -62,7 +62,7 @@ impl fmt::Display for Unsupported {
     }
 }
 
-/// rustls formats certificate errors with `Debug`.
+/// Same as `Display`, because rustls formats certificate errors with `Debug`.
 impl fmt::Debug for Unsupported {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
@@ -80,7 +80,7 @@ impl From<Unsupported> for Error {
 fn name(algorithm: &[u8]) -> String {
     let oid = SliceReader::new(algorithm).and_then(|mut reader| {
         let oid = ObjectIdentifier::decode(&mut reader)?;
-        // An elliptic curve key has its curve as the parameter.
+        // For an elliptic curve key, report the curve, which is in the parameter.
         Ok(ObjectIdentifier::decode(&mut reader).unwrap_or(oid))
     });
     let Ok(oid) = oid.map(|oid| oid.to_string()) else {
@@ -92,14 +92,15 @@ fn name(algorithm: &[u8]) -> String {
     }
 }
 
-/// What a key is used for.
+/// What a key is used to sign.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Signs {
     Certificates,
     Handshakes,
 }
 
-/// Checks the type and size of a `SubjectPublicKeyInfo`. A malformed one fails when it is used.
+/// Checks that the type and size of a `SubjectPublicKeyInfo` are supported. A malformed key passes
+/// here and fails when it is used.
 pub(crate) fn check_key(
     key: &[u8],
     signs: Signs,
@@ -117,7 +118,7 @@ pub(crate) fn check_key(
     let algorithm = key.algorithm.to_der().unwrap_or_default();
     let algorithm = AnyRef::from_der(&algorithm).map_or(&[][..], AnyRef::value);
     let mut known = algorithms.all.iter().map(|it| it.public_key_alg_id());
-    // Restrictions on a PSS key are implemented for certificates only.
+    // Parameter restrictions on PSS keys are implemented only for certificate signatures.
     let is_supported = known.any(|known| known.as_ref() == algorithm)
         || key.algorithm.oid == PSS && signs == Signs::Certificates;
     match is_supported {

@@ -1,4 +1,4 @@
-//! What a directive's kind does not say: which strings are refused nevertheless.
+//! Validation of individual directives, beyond what their [`Kind`](crate::Kind) checks.
 
 use super::title::expand;
 use holdfast_engine::boxed;
@@ -9,10 +9,10 @@ const IP_BYTES_MAX: usize = 46;
 const HASH_SEED_BYTES_MAX: usize = 256;
 const OOM_SCORES: usize = 3;
 
-/// Judges a value in its canonical form.
+/// Validates a directive's value, which must be in canonical form.
 ///
 /// # Errors
-/// What is wrong with it, as Valkey says it.
+/// Returns the reason, in Valkey's wording.
 pub(super) fn check(name: &str, value: &str) -> Result<(), String> {
     match name {
         "bf-error-rate" => share(value, "argument must be between 0 and 1 exclusive"),
@@ -67,7 +67,7 @@ fn require(holds: bool, otherwise: &str) -> Result<(), String> {
     holds.then_some(()).ok_or_else(|| otherwise.to_string())
 }
 
-/// A number between 0 and 1.
+/// Requires a number strictly between 0 and 1.
 fn share(value: &str, otherwise: &str) -> Result<(), String> {
     let number: f64 = value.parse().map_err(|_| "Invalid floating-point value")?;
     require(number > 0.0 && number < 1.0, otherwise)
@@ -97,7 +97,7 @@ fn hostname(value: &str) -> Result<(), String> {
     )
 }
 
-/// Whether nothing in a value has a meaning of its own in `nodes.conf`.
+/// Returns `true` if `value` contains no characters that are special in `nodes.conf`.
 pub fn is_plain(value: &str) -> bool {
     let refused = |c: u8| c <= b',' || c == 0x7f || b";<=>?@[]^{|}~\\".contains(&c);
     !value.bytes().any(refused)
@@ -118,10 +118,11 @@ fn oom_scores(value: &str) -> Result<(), String> {
     )
 }
 
-/// Whether a title comes of it: known variables, and something. Valkey tries it with an empty title.
+/// Returns `true` if the template uses only known variables and expands to a non-empty string. Like
+/// Valkey, this tests it with an empty `{title}`.
 fn is_title_template(template: &str) -> bool {
     let value = |variable: &str| match variable {
-        // What these stand for may be empty.
+        // These variables may expand to nothing.
         "title" | "server-mode" | "unixsocket" => Some(String::new()),
         "listen-addr" | "port" | "tls-port" | "config-file" => Some(variable.to_string()),
         _ => None,

@@ -1,9 +1,8 @@
-//! Directives that contradict each other, and those that have no effect.
+//! Detects conflicting directives and directives that have no effect.
 
 use super::{Config, ConfigError, DIRECTIVES, Directive, Support, durable_nodes, lookup};
 
-/// What is to be said in the log if somebody expects something of this value that this server does
-/// not do.
+/// Returns a warning for the server log if an unsupported directive is set to a non-default value.
 pub(super) fn idle_warning(d: &Directive, value: &str) -> Option<String> {
     match d.support {
         Support::Idle(why) if value != d.default => {
@@ -14,7 +13,7 @@ pub(super) fn idle_warning(d: &Directive, value: &str) -> Option<String> {
 }
 
 impl Config {
-    /// What can only be judged when all is read.
+    /// Checks constraints between directives, once the whole configuration has been read.
     pub(super) fn check(&self) -> Result<(), ConfigError> {
         let fail = |reason: &str| {
             Err(ConfigError {
@@ -52,25 +51,28 @@ impl Config {
         Ok(())
     }
 
-    /// Whether the server writes an append-only file. A shard's log takes its place.
+    /// Returns `true` if the server writes an append-only file. A durable shard uses its replicated
+    /// log instead.
     pub fn has_append_only_file(&self) -> bool {
         self.yes("appendonly") && self.get("durability") != "quorum"
     }
 
-    /// Whether this node is one of several that speak to each other over the cluster's bus: those
-    /// of a cluster, or of one durable server.
+    /// Returns `true` if this node uses the cluster bus, as a member of either a cluster or a
+    /// durable server.
     pub fn has_bus(&self) -> bool {
         self.yes("cluster-enabled") || !self.get("durable-nodes").is_empty()
     }
 
-    /// Whether this node of a cluster of durable shards passes clients' commands on, and takes those of others.
+    /// Returns `true` if this node forwards client commands and accepts forwarded ones, which
+    /// requires a cluster of durable shards.
     pub fn passes_on(&self) -> bool {
         let is_durable = self.yes("cluster-enabled") && self.get("durability") == "quorum";
         is_durable && self.yes("cluster-pass-on")
     }
 
-    /// Directives that are to guard the data and cannot do so under `durability quorum`, each with
-    /// the reason. Whoever sets one is not to believe that it does.
+    /// Returns the directives that are set to protect data but cannot do so under
+    /// `durability quorum`, each with an error message. Ignoring them would give the operator a
+    /// false sense of safety.
     pub fn idle_guards(&self) -> Vec<(&'static str, &'static str)> {
         if self.get("durability") != "quorum" {
             return Vec::new();
@@ -93,7 +95,7 @@ impl Config {
         idle.map(|(name, _, reason)| (name, reason)).collect()
     }
 
-    /// What is to be said in the log of a directive that was set and has no effect.
+    /// Returns a warning for the server log if the directive `name` is set but has no effect.
     pub fn idle_warning(&self, name: &str) -> Option<String> {
         let id = lookup(name)?;
         let (d, value) = (&DIRECTIVES[id], &self.values[id]);
@@ -167,7 +169,7 @@ mod tests {
         assert!(error.contains("needs durability async"), "{error}");
     }
 
-    /// Whoever wants replicas to be sent their data by TLS would have them sent in the clear.
+    /// `tls-replication` without `tls-cluster` would still send the shard's log in plaintext.
     #[test]
     fn a_shards_log_is_as_safe_as_replication_is_to_be() {
         let guards = |more: &[(&str, &str)]| {
@@ -204,7 +206,8 @@ mod tests {
         assert!(!config.expect("accepted").has_append_only_file());
     }
 
-    /// Somebody would believe that the data are guarded, or that nobody else gets in.
+    /// Accepting these combinations would suggest durability or access control that is not in
+    /// effect.
     #[test]
     fn what_contradicts_itself_is_refused() {
         for (line, is_valid) in [

@@ -1,32 +1,35 @@
-//! `durable-nodes`: where the nodes of a durable server are, and what follows from that list.
+//! The `durable-nodes` directive, which lists the nodes of a durable server, and the settings
+//! derived from it.
 
 use crate::Config;
 use holdfast_engine::sha1::sha1;
 use std::collections::BTreeSet;
 
-/// From the clients' port to the port for nodes, unless it is given.
+/// The default offset from the client port to the bus port.
 const BUS_PORT_OFFSET: u16 = 10_000;
 
-/// Why a list of two is refused.
+/// The error for a list of two nodes.
 const TWO: &str = "durable-nodes needs a third node, such as one with 'witness yes', which needs \
                    little memory and disk: two nodes alone would stop whenever one of them is away";
 
-/// Why a running node does not join a durable server, or leave it.
+/// The error for joining or leaving a durable server at run time.
 const FIXED: &str = "a running node can only get another list of three nodes or more in place of \
                      the one that it has";
 
-/// Why it gets no list of other nodes: these may be a server by themselves.
+/// The error for a new list that shares no node with the current one, and so may describe a
+/// different server.
 const FOREIGN: &str = "the new list has to share a place with the present one, written in the same \
                        way. Replace one node after the other";
 
-/// Where a node is. Its `Debug` form is part of [`Config::admission_digest`], and must not change.
+/// The address of a node. Its `Debug` output is part of [`Config::admission_digest`] and must not
+/// change.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct NodePlace {
-    /// A host name or an address.
+    /// A host name or an IP address.
     pub host: String,
-    /// For clients.
+    /// The client port.
     pub port: u16,
-    /// For other nodes.
+    /// The port for connections from other nodes.
     pub bus_port: u16,
 }
 
@@ -39,7 +42,7 @@ impl std::fmt::Display for NodePlace {
     }
 }
 
-/// Reads `host:port` or `host:port@bus-port`; an IPv6 address stands in brackets.
+/// Parses `host:port` or `host:port@bus-port`. An IPv6 address must be in brackets.
 fn place_of(word: &str) -> Option<NodePlace> {
     let port_of = |text: &str| text.parse::<u16>().ok().filter(|port| *port != 0);
     let (place, bus_port) = match word.split_once('@') {
@@ -59,10 +62,10 @@ fn place_of(word: &str) -> Option<NodePlace> {
     })
 }
 
-/// Whether a running node may get another list.
+/// Checks whether the list may change from `before` to `after` at run time.
 ///
 /// # Errors
-/// Why not.
+/// Returns the reason why the change is not allowed.
 pub fn may_change(before: &str, after: &str) -> Result<(), String> {
     let (before, after) = (read(before)?, read(after)?);
     if after.len() < 3 || before.is_empty() {
@@ -74,10 +77,10 @@ pub fn may_change(before: &str, after: &str) -> Result<(), String> {
     }
 }
 
-/// Reads the directive's value.
+/// Parses the value of `durable-nodes`.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails on a malformed address, a duplicate, or a list of exactly two nodes.
 pub fn read(value: &str) -> Result<Vec<NodePlace>, String> {
     let place = |word| {
         place_of(word).ok_or_else(|| {
@@ -101,7 +104,8 @@ pub fn read(value: &str) -> Result<Vec<NodePlace>, String> {
 }
 
 impl Config {
-    /// The nodes of the durable server that this node belongs to. Empty for any other node.
+    /// Returns the nodes of the durable server that this node belongs to, or an empty list if there
+    /// is none.
     pub fn server_nodes(&self) -> Vec<NodePlace> {
         match self.yes("cluster-enabled") {
             true => Vec::new(),
@@ -109,21 +113,23 @@ impl Config {
         }
     }
 
-    /// A digest of what a new node must have in common with the node that admits it: the
-    /// `cluster-name`, and a durable server's list in any order. `None` if there is neither.
+    /// Returns a digest of the settings that a joining node must share with the node that admits
+    /// it: `cluster-name` and the `durable-nodes` list, in any order. Returns `None` if neither is
+    /// set.
     pub fn admission_digest(&self) -> Option<[u8; 20]> {
         let mut places = self.server_nodes();
         places.sort();
         let name = self.get("cluster-name");
-        // Without a name this is the digest that earlier releases send.
+        // With an empty name, this matches the digest that earlier releases send.
         (!places.is_empty() || !name.is_empty())
             .then(|| sha1(format!("{places:?}{name}").as_bytes()))
     }
 
-    /// The port at which this node listens for other nodes.
+    /// Returns the port on which this node listens for other nodes.
     ///
-    /// As in Valkey, the default follows the client port of the kind that `tls-cluster` selects. But
-    /// the nodes of a durable server look for each other where their list says, with or without TLS.
+    /// As in Valkey, the default is derived from `port` or `tls-port`, depending on `tls-cluster`.
+    /// The nodes of a durable server instead use the bus port from `durable-nodes`, with or without
+    /// TLS, because that is where their peers connect.
     pub fn cluster_port(&self) -> u16 {
         let port = |name| u16::try_from(self.int(name)).unwrap_or(0);
         if port("cluster-port") != 0 {
@@ -136,7 +142,7 @@ impl Config {
         let base = client_ports.into_iter().find(|port| *port != 0);
         let default = base.unwrap_or(0).saturating_add(BUS_PORT_OFFSET);
         let places = self.server_nodes();
-        // Behind address translation the list has other ports than the node.
+        // Behind NAT, the ports in the list differ from the node's local ports.
         let is_translated = port("cluster-announce-bus-port") != 0;
         if is_translated || places.iter().any(|place| place.bus_port == default) {
             return default;
@@ -147,7 +153,7 @@ impl Config {
     }
 }
 
-/// The port for nodes, if all of the places have the same one.
+/// Returns the bus port if it is the same for all of `places`.
 fn common_bus_port<'a>(mut places: impl Iterator<Item = &'a NodePlace>) -> Option<u16> {
     let first = places.next()?.bus_port;
     places.all(|place| place.bus_port == first).then_some(first)
@@ -177,7 +183,8 @@ mod tests {
         assert_eq!(read[1].to_string(), "[::1]:7000");
     }
 
-    /// Other nodes have to be reached by what they ask for themselves.
+    /// The nodes of a durable server authenticate to each other with `requirepass` unless
+    /// `primaryauth` is set.
     #[test]
     fn one_directive_is_enough_for_the_password_of_a_durable_server() {
         let shown = |args: &[&str]| {
@@ -255,7 +262,8 @@ mod tests {
         }
     }
 
-    /// Nothing in the list matches this node any more, and `CONFIG REWRITE` has to keep the port.
+    /// After the client port changes, no list entry matches this node, so `CONFIG REWRITE` has to
+    /// persist the bus port explicitly.
     #[test]
     fn the_port_for_nodes_stays_when_client_ports_change() {
         let mut config = server("a:1 a:2 a:3", "--port 2 --tls-port 9");

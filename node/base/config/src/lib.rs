@@ -1,8 +1,8 @@
-//! Configuration in `valkey.conf` syntax: read from a file and from arguments, shown and changed by
-//! `CONFIG`, written back by `CONFIG REWRITE`.
+//! Server configuration in `valkey.conf` syntax: parsing of files and command-line arguments,
+//! `CONFIG GET`, `CONFIG SET` and `CONFIG REWRITE`.
 //!
-//! [`Config`] holds every directive as a checked, canonical string. What the data path needs of it is
-//! derived once into [`Settings`], so that no command parses a string.
+//! [`Config`] holds every directive as a validated, canonical string. The values that the data path
+//! needs are parsed once into [`Settings`], so that commands never parse them.
 
 mod checks;
 mod conflicts;
@@ -38,16 +38,18 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, Clone)]
 pub struct Config {
     values: Vec<String>,
-    /// Which directives a file, an argument or `CONFIG SET` has set.
+    /// Whether each directive was set explicitly, by a file, an argument or `CONFIG SET`.
     given: Vec<bool>,
     file: Option<PathBuf>,
-    /// `dir` at the start, if `CONFIG SET` has named another one since.
+    /// The value of `dir` at startup, if `CONFIG SET` has changed it since.
     home: Option<String>,
-    /// `dir` when the append-only file was begun, likewise.
+    /// The value of `dir` when the append-only file was started, if `CONFIG SET` has changed it
+    /// since.
     log_home: Option<String>,
-    /// The file has a primary, as it was read or written last.
+    /// Whether the configuration file, as last read or rewritten, sets `replicaof`.
     file_has_primary: bool,
-    /// Whether the command line has one, if it says anything of that. It wins over the file.
+    /// Whether the command line names a primary, or `None` if it does not mention `replicaof`.
+    /// Overrides the file.
     argument_has_primary: Option<bool>,
     renames: Vec<(String, String)>,
     users: Vec<Vec<Vec<u8>>>,
@@ -71,13 +73,13 @@ impl Default for Config {
     }
 }
 
-/// Whether the value of a directive is a secret.
+/// Returns `true` if the value of the directive `name` is a secret.
 pub fn is_sensitive(name: &[u8]) -> bool {
     let id = std::str::from_utf8(name).ok().and_then(lookup);
     id.is_some_and(|id| DIRECTIVES[id].flags & SENSITIVE != 0)
 }
 
-/// The directive of a name or alias, whatever its case.
+/// Returns the index in [`DIRECTIVES`] for a name or alias, ignoring case.
 pub fn lookup(name: &str) -> Option<usize> {
     let exact = DIRECTIVES.binary_search_by(|d| {
         d.name
@@ -95,22 +97,22 @@ fn has_wildcard(pattern: &[u8]) -> bool {
     pattern.iter().any(|byte| b"[*?".contains(byte))
 }
 
-/// A path from where this process was started. Nothing stands for that directory.
+/// Resolves `path` against the working directory. An empty path means the working directory itself.
 fn absolute(path: &str) -> PathBuf {
     let path = Path::new(if path.is_empty() { "." } else { path });
     std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf())
 }
 
 impl Config {
-    /// The `user` lines, without that word.
+    /// Returns the arguments of each `user` line.
     pub fn users(&self) -> &[Vec<Vec<u8>>] {
         &self.users
     }
 
-    /// The value of a directive of [`DIRECTIVES`].
+    /// Returns the value of a directive.
     ///
     /// # Panics
-    /// If there is no such directive: a mistake in this program.
+    /// Panics if `name` is not in [`DIRECTIVES`].
     pub fn get(&self, name: &str) -> &str {
         match lookup(name) {
             Some(id) => &self.values[id],
@@ -118,10 +120,10 @@ impl Config {
         }
     }
 
-    /// Whether a directive was set, by a file, an argument or a command.
+    /// Returns `true` if the directive was set explicitly, by a file, an argument or a command.
     ///
     /// # Panics
-    /// As [`Config::get`].
+    /// Panics if `name` is not in [`DIRECTIVES`].
     pub fn is_given(&self, name: &str) -> bool {
         match lookup(name) {
             Some(id) => self.given[id],
@@ -129,7 +131,8 @@ impl Config {
         }
     }
 
-    /// The password that this node shows to other nodes. Those of a durable server have one for all.
+    /// Returns the password with which this node authenticates to other nodes: `primaryauth`, or
+    /// for a durable server `requirepass` as a fallback.
     pub fn password_for_nodes(&self) -> &str {
         match self.get("primaryauth") {
             "" if !self.get("durable-nodes").is_empty() => self.get("requirepass"),
@@ -137,29 +140,30 @@ impl Config {
         }
     }
 
-    /// Whether a directive is `yes`.
+    /// Returns `true` if the directive is set to `yes`.
     pub fn yes(&self, name: &str) -> bool {
         self.get(name) == "yes"
     }
 
-    /// Numbers that follow from `hash-seed`: two to hash keys with, and three for what large
-    /// collections hold. `None`: it is not set, and they are to be drawn.
+    /// Derives five hash seeds from `hash-seed`: two for keys and three for the elements of large
+    /// collections. Returns `None` if it is not set, in which case the seeds must be chosen at
+    /// random.
     pub fn hash_numbers(&self) -> Option<[u64; 5]> {
         let seed = self.get("hash-seed").as_bytes();
         (!seed.is_empty()).then(|| hash_numbers(seed))
     }
 
-    /// A directive that is a number.
+    /// Returns the value of an integer directive.
     pub fn int(&self, name: &str) -> i64 {
         self.get(name).parse().unwrap_or(0)
     }
 
-    /// A number that cannot be negative, or a number of bytes.
+    /// Returns the value of a non-negative integer or byte size directive.
     pub fn size(&self, name: &str) -> usize {
         self.get(name).parse().unwrap_or(0)
     }
 
-    /// The file that the configuration was read from, if any; absolute.
+    /// Returns the absolute path of the configuration file, if there is one.
     pub fn file(&self) -> Option<&Path> {
         self.file.as_deref()
     }
@@ -168,15 +172,17 @@ impl Config {
         !self.get("replicaof").is_empty()
     }
 
-    /// The file says what this configuration does.
+    /// Records that the configuration file now matches this configuration.
     pub fn note_file(&mut self) {
-        // The log of a durable shard knows whom that follows: see `rewritten`.
+        // A durable shard learns its leader from the log, so `rewritten` omits `replicaof`.
         self.file_has_primary = self.has_primary() && self.get("durability") != "quorum";
     }
 
-    /// What has the next start follow a primary, whatever this process does now: `config-file` or
-    /// `command-line`, else `no`. If both do, it is the file. That can be written anew, and would
-    /// be overlooked once the command line is changed.
+    /// Returns what would make the next start a replica, regardless of the current role:
+    /// `config-file`, `command-line` or `no`.
+    ///
+    /// If both sources set `replicaof`, the file is reported. It can be rewritten, and would
+    /// otherwise be overlooked once the command line is changed.
     pub fn starts_as_replica(&self) -> &'static str {
         match (self.argument_has_primary, self.file_has_primary) {
             (None | Some(true), true) => "config-file",
@@ -185,44 +191,45 @@ impl Config {
         }
     }
 
-    /// `rename-command` pairs, in order.
+    /// Returns the `rename-command` pairs in order.
     pub fn renames(&self) -> &[(String, String)] {
         &self.renames
     }
 
-    /// What should be said in the log once logging works.
+    /// Returns the warnings to log once logging is initialized.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }
 
-    /// The directory that relative paths are meant from. The process does not change its own.
+    /// Returns the base directory for relative paths. The process never changes its working
+    /// directory.
     pub fn dir(&self) -> PathBuf {
         absolute(self.get("dir"))
     }
 
-    /// `dir` at the start: where a node keeps what it is.
+    /// Returns the value of `dir` at startup, which is where the node's identity is stored.
     fn home(&self) -> &str {
         let moved_from = self.home.as_deref();
         moved_from.unwrap_or_else(|| self.get("dir"))
     }
 
-    /// A path from there. `CONFIG SET dir` does not move it.
+    /// Resolves a path against the startup directory, which `CONFIG SET dir` does not affect.
     pub fn home_path(&self, relative: &str) -> PathBuf {
         absolute(self.home()).join(relative)
     }
 
-    /// Where the append-only file is. `CONFIG SET dir` does not move it.
+    /// Returns the base directory of the append-only file, which `CONFIG SET dir` does not move.
     fn log_home(&self) -> &str {
         let moved_from = self.log_home.as_deref();
         moved_from.unwrap_or_else(|| self.get("dir"))
     }
 
-    /// A path from there.
+    /// Resolves a path against the base directory of the append-only file.
     pub fn log_path(&self, relative: &str) -> PathBuf {
         absolute(self.log_home()).join(relative)
     }
 
-    /// A path of the configuration, taken from [`Config::dir`] if it is relative.
+    /// Resolves a path against [`Config::dir`].
     pub fn path(&self, relative: &str) -> PathBuf {
         self.dir().join(relative)
     }
@@ -233,12 +240,12 @@ impl Config {
     }
 }
 
-/// As [`Config::hash_numbers`], for any secret.
+/// Like [`Config::hash_numbers`], but for an arbitrary secret.
 pub fn hash_numbers(secret: &[u8]) -> [u64; 5] {
     [0, 1, 2, 3, 4].map(|n: u8| {
         let digest = sha1(&[&[n][..], secret].concat());
         let number = digest.first_chunk().map_or(0, |b| u64::from_le_bytes(*b));
-        // Zero would swallow what it is multiplied with.
+        // The seeds are used as multipliers, so they must not be zero.
         number | 1
     })
 }

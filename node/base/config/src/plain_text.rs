@@ -1,12 +1,12 @@
-//! Files that people have edited elsewhere: what some editors put in front of a text.
+//! Handles byte order marks and UTF-16 in text files edited on other systems.
 
-/// What editors of Windows put in front of a text in UTF-8.
+/// The UTF-8 byte order mark, which some Windows editors write.
 const MARK: &[u8] = "\u{feff}".as_bytes();
 
-/// The text of a file without the byte order mark that it may begin with.
+/// Returns the contents of a file without a leading byte order mark.
 ///
 /// # Errors
-/// It is UTF-16, as PowerShell writes it with `>`.
+/// Fails if the file is UTF-16, which PowerShell produces with `>`.
 pub fn plain_text(file: &[u8]) -> Result<&[u8], &'static str> {
     match file {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, 1..=255, ..] | [1..=255, 0, ..] => {

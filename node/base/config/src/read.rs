@@ -1,4 +1,4 @@
-//! How the configuration is read: the command line, the file that it names, and included files.
+//! Reads the configuration from the command line, the configuration file and included files.
 
 use super::conflicts::idle_warning;
 use super::{
@@ -10,34 +10,35 @@ use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-/// How deep `include` may nest.
+/// The maximum nesting depth of `include`.
 const INCLUDE_DEPTH_MAX: usize = 16;
 
-/// Why `loadmodule` and `MODULE LOAD` are refused.
+/// The error for `loadmodule` and `MODULE LOAD`.
 pub const NO_MODULES: &str = "Holdfast loads no modules: foreign code in its process could stall it, and break what it promises of \
                               durability";
 
-/// Judges lines that are about commands.
+/// Validates the directives that refer to commands, since this crate does not know the command
+/// table.
 pub trait Commands {
-    /// Judges all `rename-command` lines so far: the old names and the new ones.
+    /// Validates all `rename-command` lines read so far, given as `(old, new)` pairs.
     ///
     /// # Errors
-    /// What is wrong with the last one.
+    /// Returns the problem with the last line.
     fn check_renames(&self, renames: &[(String, String)]) -> Result<(), String>;
 
-    /// Judges a `user` line, given those before it. All are without that word.
+    /// Validates the arguments of a `user` line, given the arguments of the earlier `user` lines.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns the problem with the line.
     fn check_user(&self, before: &[Vec<Vec<u8>>], words: &[Vec<u8>]) -> Result<(), String>;
 }
 
-/// Why the configuration was refused: where, and the reason in Valkey's words.
+/// A configuration error, with its location and a reason in Valkey's wording.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigError {
     /// The file, or `None` for the command line.
     pub file: Option<PathBuf>,
-    /// Line in the file, from 1; 0 when no line is at fault.
+    /// The 1-based line number, or 0 if the error is not tied to a line.
     pub line: usize,
     pub text: String,
     pub reason: String,
@@ -68,8 +69,10 @@ impl fmt::Display for ConfigError {
 
 impl std::error::Error for ConfigError {}
 
-/// The arguments of the command line as lines of a configuration file: each that begins with two dashes where a name may stand
-/// begins a line. It may hold values, too; else what follows it is a value, whatever it begins with.
+/// Converts command-line arguments to configuration file lines.
+///
+/// An argument starting with `--` begins a new line and may include values. If it is only a name,
+/// the next argument is its value, even if that starts with `--`.
 fn options_as_lines<S: AsRef<str>>(args: &[S]) -> String {
     let mut out = String::new();
     let mut name_may_stand = true;
@@ -88,7 +91,7 @@ fn options_as_lines<S: AsRef<str>>(args: &[S]) -> String {
         out.push_str(option);
         out.push(' ');
         name_may_stand = split_args(option).is_none_or(|words| words.len() != 1);
-        // No save points at all need no value.
+        // `--save` without a value means no save points.
         let next = args.get(i + 1).map(AsRef::as_ref);
         if option.eq_ignore_ascii_case("save") && next.is_none_or(|n| n.starts_with("--")) {
             out.push_str("\"\"");
@@ -98,8 +101,9 @@ fn options_as_lines<S: AsRef<str>>(args: &[S]) -> String {
     out
 }
 
-/// The files that a pattern names, in order of name. As in a shell, a wildcard stands for no dot
-/// in front. Editors leave such files, and a folder that is mounted into a container has some.
+/// Returns the files that match a glob pattern, sorted by name. As in a shell, wildcards do not
+/// match a leading dot. This skips the hidden files that editors and container volume mounts
+/// create.
 fn matching_files(pattern: &str) -> Vec<PathBuf> {
     let mut found = vec![PathBuf::new()];
     for part in Path::new(pattern) {
@@ -114,7 +118,7 @@ fn matching_files(pattern: &str) -> Vec<PathBuf> {
             !is_hidden && holdfast_engine::glob::matches(glob, name)
         };
         let inside = |dir: PathBuf| {
-            // As in Valkey, what cannot be read has no such files.
+            // As in Valkey, an unreadable directory yields no matches.
             let entries = std::fs::read_dir(Path::new(".").join(&dir));
             let names = entries.into_iter().flatten().flatten();
             let names = names.map(|entry| entry.file_name()).filter(is_meant);
@@ -128,18 +132,19 @@ fn matching_files(pattern: &str) -> Vec<PathBuf> {
 }
 
 impl Config {
-    /// Reads `[file] [--directive value …]`, the arguments of the command line without the program's
-    /// name. Later settings win over earlier ones, arguments over the file.
+    /// Reads the configuration from the command-line arguments `[file] [--directive value …]`,
+    /// without the program name. Later settings override earlier ones, and arguments override the
+    /// file.
     ///
     /// # Errors
-    /// The first line or argument that is refused.
+    /// Returns the first invalid line or argument.
     pub fn read<S: AsRef<str>>(args: &[S], commands: &dyn Commands) -> Result<Config, ConfigError> {
         let mut config = Config::default();
         let mut rest = args;
         if let Some(first) = args.first().map(AsRef::as_ref)
             && !first.starts_with("--")
         {
-            // As in Valkey, this is the standard input. It cannot be written back.
+            // As in Valkey, `-` means stdin, which cannot be rewritten.
             let is_input = first == "-";
             let path = Path::new(if is_input { "/dev/stdin" } else { first });
             config.load_file(path, 0, commands)?;
@@ -165,7 +170,8 @@ impl Config {
             }
         }
         config.check()?;
-        // Whether they have an effect depends on `durability`, which may stand behind them.
+        // Warn about these last, because their effect depends on `durability`, which may be set
+        // after them.
         for name in ["save", "appendonly", "cluster-replica-no-failover"] {
             if config.is_given(name) {
                 let warning = config.idle_warning(name);
@@ -192,14 +198,14 @@ impl Config {
             unreadable(format!("Fatal error, can't open config file '{path}': {e}"))
         })?;
         let text = plain_text(&file).map_err(|e| unreadable(e.into()))?;
-        // Lines of an old editor end with the other byte. All of them would be one comment.
+        // Support CR-only line endings. Otherwise such a file could be read as a single comment.
         let end = match text.contains(&b'\n') {
             true => b'\n',
             false => b'\r',
         };
         for (i, line) in text.split(|byte| *byte == end).enumerate() {
             let bytes = line.trim_ascii();
-            // A comment may be in any encoding.
+            // Comments may use any encoding.
             if bytes.is_empty() || bytes.starts_with(b"#") {
                 continue;
             }
@@ -230,7 +236,8 @@ impl Config {
         Ok(())
     }
 
-    /// Without a wildcard the file must exist; with one, whatever matches is read, in order of name.
+    /// Handles `include`. A plain path must exist. A glob pattern includes all matching files in
+    /// name order.
     fn include(
         &mut self,
         pattern: &str,
@@ -250,7 +257,7 @@ impl Config {
         Ok(())
     }
 
-    /// Takes a line of the text, which has these words.
+    /// Applies one configuration line, given as raw `text` and as its parsed `words`.
     fn take(
         &mut self,
         text: &str,
@@ -260,7 +267,7 @@ impl Config {
     ) -> Result<(), String> {
         match (words[0].to_ascii_lowercase().as_str(), words.len()) {
             ("user", 2..) => {
-                // Their names and patterns need not be text.
+                // User names and patterns need not be UTF-8.
                 let words = split_bytes(text.as_bytes()).unwrap_or_default();
                 commands.check_user(&self.users, &words[1..])?;
                 self.users.push(words[1..].to_vec());
@@ -268,10 +275,10 @@ impl Config {
             }
             ("rename-command", 3) => {
                 self.renames.push((words[1].clone(), words[2].clone()));
-                // Now, so that the error names the line.
+                // Check immediately, so that the error reports this line.
                 commands.check_renames(&self.renames)
             }
-            // To ignore others would leave modules out without a word.
+            // Reject modules that are not built in instead of silently running without them.
             ("loadmodule", 2..) => match boxed::module_in(&words[1]) {
                 Some(module) => self.arguments(module, &words[2..], line),
                 None => Err(NO_MODULES.into()),
@@ -280,8 +287,9 @@ impl Config {
         }
     }
 
-    /// A module's arguments are directives here: `COMPACTION_POLICY` of the one with the `TS.` commands is
-    /// `ts-compaction-policy`, and so is that name itself. As there, a name without a value means nothing.
+    /// Applies the arguments of a `loadmodule` line as directives. For the module with the `TS.`
+    /// commands, both `COMPACTION_POLICY` and `ts-compaction-policy` set `ts-compaction-policy`. As
+    /// in the original modules, a name without a value is ignored.
     fn arguments(
         &mut self,
         module: &boxed::Module,
@@ -290,7 +298,7 @@ impl Config {
     ) -> Result<(), String> {
         for argument in words.chunks_exact(2) {
             let name = match &*argument[0].to_ascii_lowercase().replace('_', "-") {
-                // An old name.
+                // A legacy name.
                 "chunk-type" => "encoding".to_string(),
                 name => name.to_string(),
             };
@@ -335,7 +343,7 @@ impl Config {
             return Err("wrong number of arguments".into());
         }
         let mut value = values::canonical(d, &values, &self.values[id])?;
-        // `save` lines and arguments add up; the first of them replaces the default.
+        // `save` lines and arguments accumulate. The first one replaces the default.
         if d.kind == Kind::Save && self.given[id] && !value.is_empty() {
             value = format!("{} {value}", self.values[id]).trim().to_string();
         }
@@ -368,7 +376,7 @@ mod tests {
     }
 
     impl Config {
-        /// Without a look at lines that are about commands.
+        /// Reads the configuration without validating `user` and `rename-command` lines.
         pub(crate) fn from_args<S: AsRef<str>>(args: &[S]) -> Result<Config, ConfigError> {
             Config::read(args, &Any)
         }
@@ -380,7 +388,7 @@ mod tests {
         f
     }
 
-    /// What is left out without a word may be a password.
+    /// A silently skipped include could contain a password.
     #[test]
     fn a_pattern_includes_what_a_shell_would_name() {
         let dir = tempfile::tempdir().unwrap();
@@ -404,7 +412,7 @@ mod tests {
         }
     }
 
-    /// Files of old servers have them.
+    /// Old configuration files have comments in other encodings.
     #[test]
     fn comments_need_not_be_utf_8() {
         let f = file("");
@@ -418,7 +426,8 @@ mod tests {
         assert_eq!((error.line, error.file.is_some()), (2, true));
     }
 
-    /// Notepad begins files with a mark, PowerShell writes UTF-16, and the last line may not end.
+    /// Notepad adds a byte order mark, PowerShell writes UTF-16, and the final newline may be
+    /// missing.
     #[test]
     fn files_come_from_other_systems() {
         let f = file("");
@@ -459,7 +468,8 @@ mod tests {
         assert_eq!(c.get("save"), "1 2 3 4 5 6");
     }
 
-    /// A server that takes writes by now would follow again.
+    /// A promoted replica that still has `replicaof` configured would become a replica again on
+    /// restart.
     #[test]
     fn it_is_known_whether_the_next_start_follows() {
         let f = file("replicaof 10.0.0.1 6379\n");
@@ -526,7 +536,7 @@ mod tests {
         assert_eq!(e.reason, "argument couldn't be parsed into an integer");
     }
 
-    /// The start would go on until there is no memory.
+    /// Unbounded recursion would exhaust memory at startup.
     #[test]
     fn a_file_that_includes_itself_is_refused() {
         let f = file("");
@@ -542,7 +552,7 @@ mod tests {
         assert!(Config::from_args(&[&missing]).is_err());
     }
 
-    /// Has this file set a port only, and returns its name.
+    /// Overwrites `f` with a single `port` directive and returns its path.
     fn file_of_port(f: &tempfile::NamedTempFile) -> String {
         std::fs::write(f.path(), "port 7001\n").expect("written");
         f.path().to_string_lossy().into_owned()

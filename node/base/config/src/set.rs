@@ -1,4 +1,4 @@
-//! `CONFIG SET` and `CONFIG GET`: directives are changed and shown while the server runs.
+//! `CONFIG SET` and `CONFIG GET`: changing and querying directives at run time.
 
 use super::{
     Config, DIRECTIVES, HIDDEN, IMMUTABLE, Kind, MULTI, OWN, PROTECTED, durable_nodes,
@@ -7,13 +7,13 @@ use super::{
 use holdfast_engine::EventClass;
 use std::fmt;
 
-/// Why `CONFIG SET` was refused; its display is the error reply without the leading `-`.
+/// A `CONFIG SET` error. Its `Display` output is the error reply without the leading `-`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SetError {
     Unknown(String),
-    /// The value of this directive was refused.
+    /// The directive could not be set to the given value.
     Refused {
-        /// As the client wrote its name.
+        /// The name or alias that the client used.
         name: String,
         reason: String,
     },
@@ -38,7 +38,7 @@ impl fmt::Display for SetError {
     }
 }
 
-/// The one of a directive's two names that is meant.
+/// Returns the directive's alias if `name` matches it, and its main name otherwise.
 fn spelling(id: usize, name: &str) -> &'static str {
     let d = &DIRECTIVES[id];
     match d.alias.eq_ignore_ascii_case(name) {
@@ -48,10 +48,10 @@ fn spelling(id: usize, name: &str) -> &'static str {
 }
 
 impl Config {
-    /// Notes what a directive has come to by a command.
+    /// Records a value that a command has changed, without validating it.
     ///
     /// # Panics
-    /// If there is no such directive: a mistake in this program.
+    /// Panics if `name` is not in [`DIRECTIVES`].
     pub fn note(&mut self, name: &str, value: String) {
         match lookup(name) {
             Some(id) => {
@@ -62,28 +62,30 @@ impl Config {
         }
     }
 
-    /// Sets one directive without asking whether it may change at run time. For starting nodes from code.
+    /// Sets a directive even if it is immutable at run time. Used to start nodes programmatically.
     ///
     /// # Errors
-    /// Why the value was refused.
+    /// Returns the reason why the value is invalid.
     pub fn force(&mut self, name: &str, value: &str) -> Result<(), String> {
         if let Some(id) = lookup(name) {
-            // What was given before is replaced, `save` points as well.
+            // Replace the previous value, even for `save`, which normally accumulates.
             self.given[id] = false;
         }
         self.directive(&[name.to_string(), value.to_string()], 0)
     }
 
-    /// `CONFIG SET`: all of it or nothing. Returns the names of what was set.
+    /// Applies all of `pairs` or none (`CONFIG SET`). Returns the names of the directives that were
+    /// set.
     ///
     /// # Errors
-    /// The first pair that is refused.
+    /// Returns the error for the first rejected pair.
     pub fn set_all(
         &mut self,
         pairs: &[(&str, &str)],
         allow_protected: bool,
     ) -> Result<Vec<&'static str>, SetError> {
-        // A directive may be named twice if once by its other name: then the last counts, as in Valkey.
+        // As in Valkey, a directive may appear once by name and once by alias, and the last value
+        // wins.
         let mut seen: Vec<&'static str> = Vec::with_capacity(pairs.len());
         let mut ids: Vec<usize> = Vec::with_capacity(pairs.len());
         for (name, value) in pairs {
@@ -143,7 +145,8 @@ impl Config {
             self.values[*id] = value;
             self.given[*id] = true;
         }
-        // The other nodes of a durable server expect this port after a restart as well.
+        // Pin the bus port, because the other nodes of a durable server expect it to stay the same
+        // after a restart.
         if let Some(port) = listens_at.filter(|port| *port != self.cluster_port())
             && let Some(id) = lookup("cluster-port")
         {
@@ -152,7 +155,7 @@ impl Config {
         Ok(ids.into_iter().map(|id| DIRECTIVES[id].name).collect())
     }
 
-    /// A value as `CONFIG GET` shows it.
+    /// Formats a value for `CONFIG GET`.
     fn shown(&self, id: usize) -> String {
         let value = &self.values[id];
         match (&DIRECTIVES[id].kind, EventClass::parse(value)) {
@@ -161,7 +164,7 @@ impl Config {
         }
     }
 
-    /// `CONFIG GET`: names and values that match any of the patterns, sorted by name.
+    /// Returns the names and values that match any of the patterns, sorted by name (`CONFIG GET`).
     pub fn matching(&self, patterns: &[&[u8]]) -> Vec<(String, String)> {
         let mut found = std::collections::BTreeMap::new();
         for pattern in patterns {
@@ -263,7 +266,7 @@ mod tests {
         );
     }
 
-    /// A client could write files wherever the server may.
+    /// Otherwise a client could write files anywhere the server can.
     #[test]
     fn what_is_protected_needs_leave() {
         let mut c = Config::default();
@@ -276,7 +279,7 @@ mod tests {
         }
     }
 
-    /// A node would look for a server that it is not in.
+    /// Otherwise the node would try to reach a durable server that it is not a member of.
     #[test]
     fn a_node_stays_in_its_durable_server() {
         let args = "--durability quorum --durable-nodes a:7 b:7 c:7";
@@ -316,7 +319,7 @@ mod tests {
         assert!(!all.contains(&String::new()));
     }
 
-    /// The log of slow commands would show them.
+    /// Sensitive values must be redacted from the slow log.
     #[test]
     fn passwords_are_secrets_and_ports_are_not() {
         for (name, is_secret) in [

@@ -1,38 +1,39 @@
-//! What the data path needs of the configuration, parsed once.
+//! The configuration values that the data path needs, parsed once.
 
 use super::{Config, NodeMode};
 use holdfast_engine::{BloomConfig, CuckooConfig, EventClass, SeriesConfig};
 
-/// Limits on a client's pending output. Zero means none.
+/// Limits on a client's output buffer. Zero means no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct OutputLimit {
-    /// Above this many bytes the client is closed at once.
+    /// The client is disconnected as soon as its buffer exceeds this size.
     pub hard_bytes: usize,
-    /// Above this many bytes for [`OutputLimit::soft_seconds`] the client is closed.
+    /// The client is disconnected if its buffer exceeds this size for
+    /// [`OutputLimit::soft_seconds`].
     pub soft_bytes: usize,
     /// How long the soft limit may be exceeded.
     pub soft_seconds: u64,
 }
 
-/// What gets into a log of commands, and how much of it is kept.
+/// The threshold and capacity of a command log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LogLimits {
-    /// The least figure that is logged; `None` if nothing is.
+    /// The minimum duration or size that is logged, or `None` if the log is disabled.
     pub from: Option<u64>,
-    /// Entries that are kept.
+    /// The maximum number of entries.
     pub len: usize,
 }
 
-/// What is measured and logged of commands.
+/// Settings for command logs and statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Observed {
     /// `commandlog-…`: slow commands, large requests and large replies.
     pub logs: [LogLimits; 3],
-    /// `latency-monitor-threshold`, in milliseconds; 0 is off.
+    /// `latency-monitor-threshold`, in milliseconds. 0 disables the monitor.
     pub latency_ms: u64,
-    /// `latency-tracking`
+    /// Whether `latency-tracking` is enabled.
     pub tracking: bool,
-    /// `cluster-slot-stats-enabled`, in a cluster.
+    /// Whether `cluster-slot-stats-enabled` is set in cluster mode.
     pub slots: bool,
 }
 
@@ -70,109 +71,114 @@ impl Observed {
     }
 }
 
-/// Typed values of the directives that are looked at while commands run.
+/// Typed values of the directives that are read during command execution.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
-    /// `maxclients`
+    /// The maximum number of clients (`maxclients`).
     pub maxclients: usize,
-    /// `import-mode`: nothing expires.
+    /// Whether key expiry is suspended (`import-mode`).
     pub import_mode: bool,
-    /// `timeout`, in seconds; 0 is never.
+    /// The idle client timeout in seconds (`timeout`). 0 disables it.
     pub timeout_s: u64,
-    /// `tcp-keepalive`, in seconds; 0 is off.
+    /// The keepalive interval in seconds (`tcp-keepalive`). 0 disables it.
     pub tcp_keepalive_s: u64,
-    /// `client-query-buffer-limit`
+    /// The maximum size of a client's input buffer (`client-query-buffer-limit`).
     pub query_buffer_bytes_max: usize,
-    /// `proto-max-bulk-len`
+    /// The maximum length of a bulk string (`proto-max-bulk-len`).
     pub bulk_bytes_max: usize,
-    /// Limit for clients without subscriptions.
+    /// The output buffer limit for clients without subscriptions.
     pub output_normal: OutputLimit,
-    /// Limit for clients with subscriptions.
+    /// The output buffer limit for clients with subscriptions.
     pub output_pubsub: OutputLimit,
-    /// Limit for followers: no lower than the backlog.
+    /// The output buffer limit for replicas, raised to at least the backlog size.
     pub output_replica: OutputLimit,
-    /// How much a replica takes of the stream before it has loaded the file in front of it. 0: no
-    /// limit.
+    /// The maximum amount of the replication stream that a replica buffers while it loads the
+    /// preceding snapshot. 0 means no limit.
     pub ahead_bytes_max: usize,
-    /// `repl-backlog-size`
+    /// The size of the replication backlog (`repl-backlog-size`).
     pub backlog_bytes: usize,
-    /// `protected-mode`
+    /// Whether `protected-mode` is enabled.
     pub protected_mode: bool,
-    /// `max-new-connections-per-cycle`
+    /// The maximum number of connections accepted per turn (`max-new-connections-per-cycle`).
     pub accepts_per_turn_max: usize,
-    /// `max-new-tls-connections-per-cycle`
+    /// The maximum number of TLS connections accepted per turn
+    /// (`max-new-tls-connections-per-cycle`).
     pub tls_accepts_per_turn_max: usize,
-    /// `databases`, or `cluster-databases` when clustered.
+    /// The number of databases: `cluster-databases` in cluster mode, otherwise `databases`.
     pub databases: u16,
     /// How this node is deployed.
     pub mode: NodeMode,
-    /// [`Config::passes_on`]
+    /// Whether this node forwards commands. See [`Config::passes_on`].
     pub passes_on: bool,
-    /// `cluster-node-timeout`
+    /// The failure detection timeout (`cluster-node-timeout`).
     pub node_timeout_ms: u64,
-    /// `appendfsync always`
+    /// Whether `appendfsync` is `always`.
     pub syncs_always: bool,
-    /// `aof-timestamp-enabled`
+    /// Whether the append-only file includes timestamps (`aof-timestamp-enabled`).
     pub log_notes_time: bool,
-    /// `replica-read-only`
+    /// Whether a replica rejects writes (`replica-read-only`).
     pub replica_read_only: bool,
-    /// `replica-serve-stale-data`
+    /// Whether a replica serves reads while out of sync (`replica-serve-stale-data`).
     pub serves_stale_data: bool,
-    /// `extended-redis-compatibility`: errors name Redis.
+    /// Whether error messages name the server as Redis (`extended-redis-compatibility`).
     pub names_redis: bool,
-    /// `durability-reads quorum`: reads wait for a round of confirmations, not for a lease.
+    /// Whether reads wait for a round of quorum confirmations instead of relying on the lease
+    /// (`durability-reads quorum`).
     pub reads_ask_quorum: bool,
-    /// `durability-timeout`
+    /// The value of `durability-timeout`.
     pub durability_timeout_ms: u64,
-    /// `durability-max-write-size`
+    /// The maximum size of a write in a durable shard (`durability-max-write-size`).
     pub write_bytes_max: usize,
-    /// `enable-debug-command`: `no`, `yes` or `local`.
+    /// Which clients may use `DEBUG` (`enable-debug-command`).
     pub debug_command: Allowed,
-    /// `tls-auth-clients-user`: clients are whom their certificates name.
+    /// Whether clients are authenticated as the user named in their certificate
+    /// (`tls-auth-clients-user`).
     pub certificates_name_users: bool,
-    /// Who may use `MODULE LOAD`, which loads none.
+    /// Which clients may call `MODULE LOAD` (`enable-module-command`). The command never loads a
+    /// module.
     pub module_command: Allowed,
-    /// `enable-protected-configs`
+    /// Which clients may set protected directives (`enable-protected-configs`).
     pub protected_configs: Allowed,
-    /// `hz`, between 1 and 500.
+    /// The frequency of background tasks (`hz`), from 1 to 500.
     pub hz: u64,
     /// `active-expire-effort`, 1 to 10.
     pub active_expire_effort: u32,
-    /// `min-replicas-to-write`, unless `min-replicas-max-lag` turns it off.
+    /// `min-replicas-to-write`, or 0 if `min-replicas-max-lag` is 0, which disables the check.
     pub replicas_min: usize,
     /// `min-replicas-max-lag`, in seconds.
     pub replica_lag_max_s: u64,
-    /// `tracking-table-max-keys`; 0 is no limit.
+    /// `tracking-table-max-keys`. 0 means no limit.
     pub tracked_keys_max: usize,
-    /// What is measured and logged of commands.
+    /// Settings for command logs and statistics.
     pub observed: Observed,
-    /// `notify-keyspace-events`
+    /// The enabled classes of keyspace notifications (`notify-keyspace-events`).
     pub events: EventClass,
-    /// `maxmemory`, in bytes; 0 is no limit.
+    /// `maxmemory`, in bytes. 0 means no limit.
     pub memory_bytes_max: u64,
-    /// `maxmemory-clients`, in bytes; 0 is no limit.
+    /// `maxmemory-clients`, in bytes. 0 means no limit.
     pub client_bytes_max: usize,
-    /// `activedefrag`, and when and how.
+    /// The defragmentation settings, or `None` if `activedefrag` is off.
     pub defrag: Option<DefragLimits>,
     /// `maxmemory-eviction-tenacity`, 0 to 100.
     pub eviction_tenacity: u32,
-    /// Whether memory is asked for ahead of commands: unless `prefetch-batch-max-size` leaves nothing to be asked for together.
+    /// Whether keys are prefetched before commands execute. Requires `prefetch-batch-max-size`
+    /// above 1.
     pub prefetches: bool,
 }
 
-/// When to defragment the memory, and how much effort to make.
+/// The thresholds and CPU budget of active defragmentation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DefragLimits {
-    /// `active-defrag-ignore-bytes`
+    /// The amount of fragmentation below which nothing is done (`active-defrag-ignore-bytes`).
     pub ignore_bytes: usize,
-    /// `active-defrag-threshold-lower` and `-upper`: unused bytes in percent of those in use.
+    /// `active-defrag-threshold-lower` and `-upper`: unused bytes as a percentage of used bytes.
     pub threshold: (usize, usize),
-    /// `active-defrag-cycle-min` and `-max`: percent of the time.
+    /// `active-defrag-cycle-min` and `-max`: the percentage of time spent on defragmentation.
     pub cycle: (usize, usize),
 }
 
 impl DefragLimits {
-    /// What the configuration says; `None` without `activedefrag`.
+    /// Reads the limits from the configuration. Returns `None` if `activedefrag` is off.
     fn of(c: &Config) -> Option<DefragLimits> {
         c.yes("activedefrag").then(|| DefragLimits {
             ignore_bytes: c.size("active-defrag-ignore-bytes"),
@@ -187,7 +193,7 @@ impl DefragLimits {
         })
     }
 
-    /// Percent of the time to be spent, by how much is not used.
+    /// Returns the percentage of time to spend on defragmentation at the given fragmentation level.
     pub fn effort(&self, unused_percent: usize) -> u64 {
         let (lower, upper) = self.threshold;
         let (least, most) = self.cycle;
@@ -198,10 +204,10 @@ impl DefragLimits {
     }
 }
 
-/// Below this no client could do anything.
+/// The lower bound for `maxmemory-clients`. With less, no client could make progress.
 const CLIENT_BYTES_MIN: usize = 128 * 1024;
 
-/// `maxmemory-clients`: bytes, or a part of `maxmemory`.
+/// Resolves `maxmemory-clients`, which is either a byte count or a percentage of `maxmemory`.
 fn client_bytes_max(c: &Config) -> usize {
     let bytes = match c.get("maxmemory-clients").strip_suffix('%') {
         None => c.size("maxmemory-clients"),
@@ -214,12 +220,12 @@ fn client_bytes_max(c: &Config) -> usize {
     }
 }
 
-/// Who may use something dangerous.
+/// Which clients may use a dangerous feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Allowed {
     No,
     Yes,
-    /// Clients on this machine.
+    /// Only clients on this machine.
     Local,
 }
 
@@ -232,7 +238,7 @@ impl Allowed {
         }
     }
 
-    /// Whether a client may, given whether it is on this machine.
+    /// Returns `true` if a client is allowed. `local` says whether the client is on this machine.
     pub fn permits(self, local: bool) -> bool {
         match self {
             Allowed::No => false,
@@ -258,7 +264,7 @@ impl Settings {
             .collect();
         let limit = |i: usize| limits.get(i).copied().unwrap_or_default();
         let backlog_bytes = c.size("repl-backlog-size").max(16 << 10);
-        // A follower that comes back may be given the whole backlog at once. 0 is no limit.
+        // A reconnecting replica may be sent the whole backlog at once. 0 means no limit.
         let raised = |bytes: usize| {
             if bytes == 0 {
                 0
@@ -327,9 +333,10 @@ impl Settings {
     }
 }
 
-/// What new Bloom filters are like. The directives are those of the module as which `BF.` commands answer.
+/// Returns the defaults for new Bloom filters. They come from RedisBloom's directives under
+/// `extended-redis-compatibility`, and from valkey-bloom's otherwise.
 pub fn bloom(c: &Config) -> BloomConfig {
-    /// RedisBloom takes a higher rate for this one.
+    /// RedisBloom clamps higher error rates to this value.
     const REDIS_ERROR_MAX: f64 = 0.25;
     let default = BloomConfig::default();
     let share = |name, default| c.get(name).parse().unwrap_or(default);
@@ -355,12 +362,12 @@ pub fn bloom(c: &Config) -> BloomConfig {
     }
 }
 
-/// What new cuckoo filters are like.
+/// Returns the defaults for new cuckoo filters.
 pub fn cuckoo(c: &Config) -> CuckooConfig {
     let short = |name| u16::try_from(c.int(name)).unwrap_or(u16::MAX);
     let bucket_size = short("cf-bucket-size");
     CuckooConfig {
-        // An item has two buckets to lie in.
+        // Each item has two candidate buckets, so at least two are needed.
         capacity: (c.size("cf-initial-size") as u64).max(2 * u64::from(bucket_size)),
         bucket_size,
         iterations: short("cf-max-iterations"),
@@ -369,12 +376,12 @@ pub fn cuckoo(c: &Config) -> CuckooConfig {
     }
 }
 
-/// What new time series are like.
+/// Returns the defaults for new time series.
 pub fn series(c: &Config) -> SeriesConfig {
     let natural = |name| u64::try_from(c.int(name)).unwrap_or(0);
     SeriesConfig {
         retention_ms: natural("ts-retention-policy"),
-        // Chunks are made of whole words.
+        // Chunk sizes are multiples of 8 bytes.
         chunk_bytes: natural("ts-chunk-size-bytes") as u32 / 8 * 8,
         duplicates: c.get("ts-duplicate-policy").into(),
         ignore_ms: natural("ts-ignore-max-time-diff"),

@@ -1,25 +1,25 @@
-//! Every directive of Valkey 9.1 and our own, one row each.
+//! The table of all directives: those of Valkey 9.1 and Holdfast's own.
 //!
-//! A row says what the directive is called, what it takes, what it is by default and whether this
-//! server acts on it. If it does not, and users could notice, the row has the line for the log.
+//! Each row gives a directive's name, value type and default, and whether this server implements
+//! it. If it does not and users could notice, the row includes the warning to log.
 
 use Kind::{
     Bool, Enum, EventClasses, Flags, MemoryOrPercent, Octal, OutputLimits, Percentiles, Save, Str,
     Words,
 };
 
-/// What values a directive takes.
+/// The type of a directive's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// `yes` or `no`.
     Bool,
     /// Any string, possibly empty.
     Str,
-    /// One of the names.
+    /// One of the listed names.
     Enum(&'static [&'static str]),
-    /// Some of the names, separated by spaces.
+    /// A space-separated subset of the listed names.
     Flags(&'static [&'static str]),
-    /// An integer in a range, both ends included.
+    /// An integer in `min..=max`.
     Int { min: i64, max: i64 },
     /// An octal number up to `max`.
     Octal { max: i64 },
@@ -32,61 +32,63 @@ pub enum Kind {
     },
     /// A number of bytes, or a percentage of `maxmemory`.
     MemoryOrPercent,
-    /// Any number of words.
+    /// A list of arguments of any length.
     Words,
-    /// Pairs of seconds and changes.
+    /// Save points: pairs of seconds and number of changes.
     Save,
     /// `<class> <hard> <soft> <seconds>`, repeated.
     OutputLimits,
-    /// Letters of classes of keyspace events.
+    /// A string of keyspace event class letters.
     EventClasses,
-    /// Any number of percentages.
+    /// A list of percentiles.
     Percentiles,
 }
 
-/// What this server does with a directive.
+/// Whether this server implements a directive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Support {
-    /// It acts on it.
+    /// The directive is implemented.
     Acts,
-    /// Nothing, and nobody can notice: it is about parts that this server does not have.
+    /// The directive is ignored with no visible effect, because it tunes something that this server
+    /// does not have.
     Moot,
-    /// Nothing. What users have to know of that, as the end of a sentence for the log.
+    /// The directive is ignored and users could notice. The text completes the warning that is
+    /// logged.
     Idle(&'static str),
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct Directive {
-    /// Its name, in lower case.
+    /// The name, in lowercase.
     pub name: &'static str,
-    /// Another name for it; empty if there is none.
+    /// An alternative name, or an empty string.
     pub alias: &'static str,
     pub kind: Kind,
-    /// Its value when nobody sets it.
     pub default: &'static str,
-    /// Bits of [`IMMUTABLE`] and its neighbours.
+    /// A combination of flag bits such as [`IMMUTABLE`].
     pub flags: u8,
-    /// What this server does with it.
+    /// Whether this server implements the directive.
     pub support: Support,
 }
 
 pub const NONE: u8 = 0;
-/// Set at the start only.
+/// The directive can only be set at startup.
 pub const IMMUTABLE: u8 = 1;
-/// Never shown in logs.
+/// The value is never shown in logs.
 pub const SENSITIVE: u8 = 2;
-/// `CONFIG GET` shows it only when asked for by its full name.
+/// `CONFIG GET` returns the directive only for its exact name, not for a pattern.
 pub const HIDDEN: u8 = 4;
-/// `CONFIG SET` of it needs `enable-protected-configs`.
+/// Changing the directive with `CONFIG SET` requires `enable-protected-configs`.
 pub const PROTECTED: u8 = 8;
 pub const MULTI: u8 = 16;
-/// Valkey has none of that name, so that tools which set everything to what it is do not know that it is [`IMMUTABLE`].
+/// The directive is specific to Holdfast. Even if it is [`IMMUTABLE`], `CONFIG SET` accepts its
+/// current value, because Valkey tools that write back every setting do not know to skip it.
 pub const OWN: u8 = 32;
 
 const MAX: i64 = i64::MAX;
-/// The highest number of bytes where Valkey keeps it in a signed number.
+/// The maximum byte count for values that Valkey stores as a signed integer.
 const BYTES: u64 = i64::MAX as u64;
-// The simulator's logs are small, to be cut often.
+// The simulator uses small logs so that they are compacted often.
 const RAFT_LOG_MIN: i64 = if cfg!(madsim) { 16384 } else { 1048576 };
 const RAFT_SEGMENT_MIN: i64 = if cfg!(madsim) { 4096 } else { 65536 };
 
@@ -98,8 +100,8 @@ const fn memory(min: i64, max: u64) -> Kind {
     Kind::Memory { min, max }
 }
 
-/// Rows of the table: what this server does with a directive (see [`Support`]), its name `or` another, what it takes, its
-/// default, and its flags if it has any.
+/// Builds the directive table. Each row has the form `support "name" [or "alias"]: kind => default
+/// [, flags];`, where `support` selects a [`Support`] variant.
 macro_rules! directives {
     ($($acts:ident $(($why:literal))? $name:literal $(or $alias:literal)? : $kind:expr => $default:expr $(, $flags:expr)?;)*) => {
         &[$(Directive {
@@ -116,7 +118,8 @@ macro_rules! directives {
     (@ idle $why:literal) => { Support::Idle($why) };
 }
 
-/// Directives that old configuration files still hold and that have no meaning any more.
+/// Obsolete directives that are accepted and ignored, because old configuration files still contain
+/// them.
 pub const DEPRECATED: &[&str] = &[
     "list-max-ziplist-entries",
     "list-max-ziplist-value",
@@ -223,7 +226,8 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "databases": int(1, 2147483647) => "16", IMMUTABLE;
     acts  "dbfilename": Str => "dump.rdb", PROTECTED;
     moot  "debug-context": Str => "", HIDDEN;
-    // For tests of rolling upgrades: the node is of a version that knows no newer format level of the log. 0 is none.
+    // For rolling upgrade tests: emulates a version that supports log format levels only up to this
+    // one. 0 disables the limit.
     acts  "debug-format-level": int(0, 2147483647) => "0", IMMUTABLE | HIDDEN | OWN;
     acts  "dir": Str => "", PROTECTED;
     acts  "disable-thp": Bool => "yes", IMMUTABLE;
@@ -301,7 +305,8 @@ pub const DIRECTIVES: &[Directive] = directives! {
     acts  "propagation-error-behavior": Enum(&["ignore", "panic", "panic-on-replicas"]) => "ignore";
     acts  "protected-mode": Bool => "yes";
     acts  "proto-max-bulk-len": memory(1048576, BYTES) => "536870912";
-    // The directives of the log's own port, which it had before it shared the one for other nodes.
+    // The `raft-port` and `raft-announce-*` directives date from when the log had its own port
+    // instead of sharing the bus port.
     idle("the log of a shard uses the port for other nodes, whose address is 'cluster-announce-ip'") "raft-announce-ip": Str => "", IMMUTABLE | HIDDEN | OWN;
     idle("the log of a shard uses the port for other nodes, which is announced by 'cluster-announce-bus-port'") "raft-announce-port": int(0, 65535) => "0", IMMUTABLE | HIDDEN | OWN;
     acts  "raft-election-timeout": int(50, 60000) => "450", IMMUTABLE | OWN;

@@ -1,9 +1,9 @@
-//! `proc-title-template`: what the process calls itself.
+//! Builds the process title from `proc-title-template`.
 
 use super::Config;
 
-/// Puts values for the variables of a template: words in braces. Two opening braces stand for one. Nothing if the template ends
-/// within a variable, or there is no such variable. Spaces at both ends are left out.
+/// Substitutes the `{variable}` references in a template and trims surrounding spaces. `{{` yields
+/// a literal `{`. Returns `None` if a variable is unterminated or unknown.
 pub(super) fn expand(template: &str, value: impl Fn(&str) -> Option<String>) -> Option<String> {
     let mut out = String::new();
     let mut rest = template;
@@ -23,7 +23,7 @@ pub(super) fn expand(template: &str, value: impl Fn(&str) -> Option<String>) -> 
 }
 
 impl Config {
-    /// The title of the process that was started as `program`.
+    /// Returns the process title for a server started as `program`.
     pub fn title(&self, program: &str) -> String {
         let ports = [self.get("port"), self.get("tls-port")];
         let value = |variable: &str| {
@@ -46,7 +46,7 @@ impl Config {
                 _ => return None,
             })
         };
-        // It was looked at when it was set.
+        // The template was validated when it was set.
         expand(self.get("proc-title-template"), value).unwrap_or_default()
     }
 }

@@ -1,12 +1,14 @@
-//! What a directive's words mean: checking them and bringing them into one canonical form.
+//! Parsing, validation and canonicalization of directive values.
 
 use super::table::{Directive, Kind};
 use holdfast_engine::EventClass;
 use std::fmt;
 
-/// Splits a line into words as Valkey does: blanks separate, double quotes allow `\n`, `\r`, `\t`,
-/// `\b`, `\a` and `\xHH`, single quotes allow `\'` only; quoted
-/// and unquoted parts may follow each other within a word. `None` means unbalanced quotes.
+/// Splits a line into arguments as Valkey does. Returns `None` if quotes are unbalanced.
+///
+/// Whitespace separates arguments. Double quotes support the escapes `\n`, `\r`, `\t`, `\b`, `\a`
+/// and `\xHH`, and single quotes support only `\'`. One argument may combine quoted and unquoted
+/// parts.
 pub fn split_args(line: &str) -> Option<Vec<String>> {
     let raw = split_bytes(line.as_bytes())?;
     Some(
@@ -16,7 +18,7 @@ pub fn split_args(line: &str) -> Option<Vec<String>> {
     )
 }
 
-/// [`split_args`] for bytes that need not be text.
+/// Like [`split_args`], but for input that need not be UTF-8.
 pub fn split_bytes(b: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut out = Vec::new();
     let mut i = 0;
@@ -95,7 +97,7 @@ fn hex(c: Option<&u8>) -> Option<u8> {
     (*c? as char).to_digit(16).map(|d| d as u8)
 }
 
-/// A string in the form in which [`split_args`] reads it back.
+/// Quotes a string so that [`split_args`] parses it back unchanged.
 pub fn quote(s: impl AsRef<[u8]>) -> String {
     let s = s.as_ref();
     let mut out = String::with_capacity(s.len() + 2);
@@ -117,8 +119,8 @@ pub fn quote(s: impl AsRef<[u8]>) -> String {
     out
 }
 
-/// Bytes meant by `512`, `1k` (1000), `1kb` (1024), … `1gb`; without digits, none, as in Valkey. `None` if it is none of these or
-/// too large.
+/// Parses a byte count such as `512`, `1k` (1000), `1kb` (1024) or `1gb`. As in Valkey, a value
+/// without digits is 0. Returns `None` if the value is malformed or overflows.
 pub fn parse_memory(s: &str) -> Option<u64> {
     let digits = s.len() - s.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (n, unit) = s.split_at(digits);
@@ -167,19 +169,21 @@ fn one_of(names: &[&str], word: &str) -> Result<String, String> {
         })
 }
 
-/// What is above is taken for this.
+/// Higher values of `hz` are clamped to this.
 const HZ_MAX: i64 = 500;
 
-/// The classes of `client-output-buffer-limit`, in the order in which they are shown.
+/// The client classes of `client-output-buffer-limit`, in display order.
 pub const OUTPUT_CLASSES: [&str; 3] = ["normal", "slave", "pubsub"];
 
-/// Brings the words given for a directive into the form in which it is kept; `old` is its value so far
-/// (an output buffer limit of one class leaves the others as they are).
+/// Validates a directive's arguments and converts them to the canonical stored form. `old` is the
+/// current value, which is needed because setting one class of output buffer limits keeps the
+/// others.
 ///
 /// # Errors
-/// What is wrong with the words, as Valkey says it.
+/// Returns the reason, in Valkey's wording.
 pub fn canonical(d: &Directive, words: &[&str], old: &str) -> Result<String, String> {
-    // What is no text would be kept as another value: a password that nobody could give.
+    // Invalid UTF-8 has been converted lossily. Storing the result could set a password that no
+    // client can supply.
     if words
         .iter()
         .any(|word| word.contains(char::REPLACEMENT_CHARACTER))
@@ -260,7 +264,7 @@ fn by_kind(d: &Directive, words: &[&str], old: &str) -> Result<String, String> {
                     Ok(format!("{p}%"))
                 };
             }
-            // Valkey takes what does not fit into its signed number for a percentage.
+            // Valkey treats a value that overflows its signed integer as a percentage.
             let v = i64::try_from(parse_memory(w).ok_or_else(neither)?).map_err(|_| too_much())?;
             Ok(v.to_string())
         }

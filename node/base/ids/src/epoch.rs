@@ -1,40 +1,43 @@
-//! The numbers that decide between two shards which both own a slot by their logs.
+//! Slot epochs, which resolve conflicts between two shards whose logs both claim a slot.
 //!
-//! That happens in one way only: an operator gives the slots of a shard that cannot be asked to
-//! another one, and the first shard comes back. Each log is right about itself, so the logs have to
-//! be compared. The shard that was given the slots later has the greater [`SlotEpoch`].
+//! Such a conflict arises in only one way: an operator reassigns the slots of an unreachable shard,
+//! and that shard later returns. Each log is consistent on its own, so the two claims have to be
+//! compared. The shard that was assigned the slots later has the greater [`SlotEpoch`].
 
 use std::fmt;
 
 use crate::ShardId;
 
-/// [`SlotEpoch::taken`] of slots that were assigned to a node without a cluster.
+/// The [`SlotEpoch::taken`] of slots assigned to a node that was not yet part of a cluster.
 pub const ALONE: u64 = 1;
-/// What becomes of it, and of slots that an earlier version assigned, when nobody in the cluster has
-/// disputed them. So a node that joins with slots of its own never takes them from those who have them.
-/// Whoever takes slots later draws a greater one.
+/// The [`SlotEpoch::taken`] to which [`ALONE`] slots, and slots assigned by an earlier version, are
+/// promoted if no node in the cluster disputes them. This ensures that a node that joins with slots
+/// of its own never takes them from their current owners. Later assignments use a greater epoch.
 pub const SETTLED: u64 = 2;
 
-/// How new a shard's ownership of a slot is. The greater one counts.
+/// The recency of a shard's claim to a slot. The greater epoch wins.
 ///
-/// `taken` and `by` name one assignment by an operator. Of the shards that have had the slot since,
-/// the hand-offs see to it that one owns it. A hand-off raises `moves` alone. So slots that a shard
-/// passes on after they were taken from it never outrank those that were taken.
+/// `taken` and `by` identify one assignment by an operator. Among the shards that have held the
+/// slot since then, the hand-off protocol guarantees a single owner. A hand-off increments only
+/// `moves`, so a shard that hands off a slot after it was reassigned can never outrank the
+/// reassignment.
 ///
-/// The default is the least one: of slots that an earlier version assigned.
+/// The default is the lowest epoch. It is used for slots assigned by an earlier version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SlotEpoch {
-    /// An epoch of the cluster, above all that were known when an operator assigned the slot. 0 if an
-    /// earlier version did, [`ALONE`] if the node was alone, [`SETTLED`] once it has been in a cluster.
+    /// A cluster epoch greater than any known when the operator assigned the slot. It is 0 if an
+    /// earlier version made the assignment, [`ALONE`] if the node was not in a cluster, and
+    /// [`SETTLED`] once such a node has joined one.
     pub taken: u64,
-    /// The shard that it was assigned to. Decides between two that were given the slot at one time.
+    /// The shard to which the slot was assigned. Breaks ties between concurrent assignments.
     pub by: ShardId,
-    /// How often the slot has been handed off since.
+    /// The number of hand-offs since the assignment.
     pub moves: u32,
 }
 
 impl SlotEpoch {
-    /// As a log has it, where 0 means that an earlier version wrote the record.
+    /// Creates an epoch from a log record, in which `taken == 0` means that an earlier version
+    /// wrote the record.
     pub fn assigned(taken: u64, by: ShardId) -> Self {
         if taken == 0 {
             Self::default()
@@ -43,18 +46,18 @@ impl SlotEpoch {
         }
     }
 
-    /// Of slots that an operator assigns to a shard under this epoch of the cluster.
+    /// Creates the epoch for slots that an operator assigns to shard `by` at `cluster_epoch`.
     pub fn taken(cluster_epoch: u64, by: ShardId) -> Self {
         let (taken, moves) = (cluster_epoch, 0);
         Self { taken, by, moves }
     }
 
-    /// Whether both go back to one assignment.
+    /// Returns `true` if both epochs derive from the same assignment.
     pub fn is_kin_of(self, other: Self) -> bool {
         (self.taken, self.by) == (other.taken, other.by)
     }
 
-    /// Of the same slot once it has been handed off.
+    /// Returns the slot's epoch after one more hand-off.
     pub fn moved(self) -> Self {
         let moves = self.moves.saturating_add(1);
         Self { moves, ..self }

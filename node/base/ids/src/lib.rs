@@ -1,4 +1,5 @@
-//! Identities of nodes, members, shards and jobs, roles in a shard, and sets of hash slots, for all crates.
+//! Types shared by all crates: ids of nodes, members, shards and jobs, shard roles, and sets of
+//! hash slots.
 //!
 //! A slot is a number below [`SLOTS`].
 

@@ -1,5 +1,6 @@
-//! Identities: 20 bytes, written as 40 hexadecimal digits, as on Valkey's bus and in `CLUSTER NODES`.
-//! Nodes and shards can also have names with other letters ([`crate::spellings`]).
+//! Ids of 20 bytes, written as 40 hexadecimal digits as on Valkey's cluster bus and in
+//! `CLUSTER NODES`. Node and shard ids may also have non-hexadecimal names (see
+//! [`crate::spellings`]).
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -7,10 +8,10 @@ use std::str::FromStr;
 
 use crate::spellings;
 
-/// Length of an id's text, in bytes.
+/// The length of an id's text form, in bytes.
 pub const ID_TEXT_LEN: usize = 40;
 
-/// A text is not that of an id.
+/// The error for a malformed id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("an id is 40 hexadecimal digits")]
 pub struct BadId;
@@ -22,24 +23,25 @@ macro_rules! id {
         pub struct $name(pub [u8; 20]);
 
         impl $name {
-            /// Reads the text; `None` if it is not that of an id.
+            /// Parses the text form. Returns `None` if it is malformed.
             pub fn parse(text: &[u8]) -> Option<Self> {
                 $read(text).map($name)
             }
 
-            /// From a slice that must have 20 bytes.
+            /// Creates an id from a slice, which must be exactly 20 bytes long.
             pub fn from_slice(bytes: &[u8]) -> Result<Self, BadId> {
                 bytes.try_into().map($name).map_err(|_| BadId)
             }
 
-            /// The 40 characters, in lower case.
+            /// Returns the 40-character lowercase text form.
             pub fn text(&self) -> [u8; ID_TEXT_LEN] {
                 spellings::name_of(&self.0).unwrap_or_else(|| text_of(&self.0))
             }
         }
 
         impl Ord for $name {
-            /// As bytes compare, but as numbers: openraft compares ids whenever it looks at its state.
+            /// Equivalent to comparing bytes, but uses integers for speed: openraft compares ids on
+            /// every access to its state.
             #[inline]
             fn cmp(&self, other: &Self) -> Ordering {
                 as_numbers(&self.0).cmp(&as_numbers(&other.0))
@@ -76,26 +78,27 @@ macro_rules! id {
 }
 
 id! {
-    /// A node, by its name in the cluster. Drawn at its first start, and kept in `nodes.conf`.
+    /// A node's name in the cluster. Chosen at random on first start and stored in `nodes.conf`.
     NodeId, bytes_of_name
 }
 id! {
-    /// A member of a shard's log. Drawn when a node joins, never given out again, and lost with the
-    /// node's vote and log. A node that loses them joins as another member.
+    /// Identifies a member of a shard's Raft group. Chosen at random when a node joins, and never
+    /// reused. A node that loses its vote and log also loses this id, and rejoins as a new member.
     MemberId, bytes_of
 }
 id! {
-    /// A shard: a primary with its replicas. It is also the id of the shard's Raft group.
+    /// Identifies a shard (a primary and its replicas) and also its Raft group.
     ShardId, bytes_of_name
 }
 id! {
-    /// One attempt to move slots. Drawn by the source, and never used twice: a second attempt for the
-    /// same slots is another job. What the protocol may forget rests on this.
+    /// Identifies one attempt to migrate slots. Chosen at random by the source and never reused, so
+    /// a retry for the same slots is a new job. The protocol relies on this to discard old state
+    /// safely.
     JobId, bytes_of
 }
 
 impl ShardId {
-    /// The id that no shard has.
+    /// A sentinel value that identifies no shard.
     pub const NONE: ShardId = ShardId([0; 20]);
 }
 
@@ -162,7 +165,8 @@ mod tests {
         let ids = names.each_ref().map(|name| name.parse::<NodeId>().unwrap());
         assert_ne!(ids[0], ids[1]);
         assert_eq!(ids.map(|id| id.to_string()), names);
-        // As a log gives it back, and as a node writes it that has not heard the name.
+        // The id round-trips through its raw bytes (as stored in a log) and through hexadecimal (as
+        // written by a node that has not seen the name).
         assert_eq!(NodeId::from_slice(&ids[0].0).unwrap().to_string(), names[0]);
         assert_eq!(NodeId::parse(&text_of(&ids[0].0)), Some(ids[0]));
         assert_eq!(names[0].parse::<MemberId>(), Err(BadId));

@@ -1,4 +1,4 @@
-//! Sets of hash slots as ranges: what users write, and what log entries have.
+//! Sets of hash slots stored as ranges, the form used in commands and log entries.
 
 use std::fmt;
 
@@ -8,16 +8,16 @@ use crate::{SLOTS, SlotSet};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SlotRanges(Vec<(u16, u16)>);
 
-/// Why a list of ranges is not a set of slots.
+/// An error in a list of slot ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RangeError {
-    /// No range at all.
+    /// The list is empty.
     Empty,
     /// A slot number of 16384 or more.
     OutOfRange(u16),
     /// The first slot is greater than the last.
     Backwards(u16, u16),
-    /// Two ranges share a slot: the later range, then the earlier one.
+    /// Two ranges overlap. The fields are the later range and the earlier one.
     Overlap((u16, u16), (u16, u16)),
 }
 
@@ -41,12 +41,12 @@ impl fmt::Display for RangeError {
 impl std::error::Error for RangeError {}
 
 impl SlotRanges {
-    /// Checks and normalizes inclusive ranges given in any order.
+    /// Validates and normalizes inclusive ranges given in any order.
     pub fn new(ranges: &[(u16, u16)]) -> Result<Self, RangeError> {
         if ranges.is_empty() {
             return Err(RangeError::Empty);
         }
-        // There may be a range for each slot.
+        // There can be one range per slot, so avoid a quadratic overlap check.
         let mut taken = [false; SLOTS as usize];
         for &(a, b) in ranges {
             if a >= SLOTS || b >= SLOTS {
@@ -79,23 +79,25 @@ impl SlotRanges {
         Self(vec![(0, SLOTS - 1)])
     }
 
-    /// The set of one slot. Panics above 16383: callers have checked the number.
+    /// Creates a set of one slot.
+    ///
+    /// # Panics
+    /// Panics if `slot` is above 16383. Callers must validate it first.
     pub fn single(slot: u16) -> Self {
         assert!(slot < SLOTS, "slot {slot} out of range");
         Self(vec![(slot, slot)])
     }
 
-    /// The ranges, ascending; each includes both of its ends.
+    /// Returns the inclusive ranges in ascending order.
     pub fn ranges(&self) -> &[(u16, u16)] {
         &self.0
     }
 
-    /// Whether there is no slot in the set.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Number of slots in the set.
+    /// Returns the number of slots in the set.
     pub fn len(&self) -> usize {
         self.0
             .iter()
@@ -103,30 +105,29 @@ impl SlotRanges {
             .sum()
     }
 
-    /// Every slot, ascending.
+    /// Iterates over the slots in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u16> + '_ {
         self.0.iter().flat_map(|&(a, b)| a..=b)
     }
 
-    /// Whether the slot is in the set.
     pub fn contains(&self, slot: u16) -> bool {
         let after = self.0.partition_point(|&(a, _)| a <= slot);
         after > 0 && slot <= self.0[after - 1].1
     }
 
-    /// The same set as a bitmap.
+    /// Converts the set to a bitmap.
     pub fn to_set(&self) -> SlotSet {
         SlotSet::from_ranges(self.0.iter().copied())
     }
 
-    /// The slots of this set that are not in the other one.
+    /// Returns the slots of this set that are not in `other`.
     pub fn without(&self, other: &SlotRanges) -> SlotRanges {
         let mut left = self.to_set();
         left.remove_all(other);
         left.to_ranges()
     }
 
-    /// The lowest slot that is in both sets.
+    /// Returns the lowest slot that is in both sets.
     pub fn first_common(&self, other: &SlotRanges) -> Option<u16> {
         let (mut i, mut j) = (0, 0);
         while i < self.0.len() && j < other.0.len() {
@@ -141,14 +142,14 @@ impl SlotRanges {
 }
 
 impl SlotSet {
-    /// The same set as ranges.
+    /// Converts the set to ranges.
     pub fn to_ranges(&self) -> SlotRanges {
         SlotRanges(self.ranges().collect())
     }
 }
 
 impl fmt::Display for SlotRanges {
-    /// `0-5 7-7`, as `CLUSTER GETSLOTMIGRATIONS` shows them.
+    /// Formats the ranges like `0-5 7-7`, as in `CLUSTER GETSLOTMIGRATIONS`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, (a, b)) in self.0.iter().enumerate() {
             let space = if i == 0 { "" } else { " " };

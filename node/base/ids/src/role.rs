@@ -1,12 +1,13 @@
-/// What a node is to its shard.
+/// A node's role in its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShardRole {
-    /// It takes the shard's writes.
+    /// Accepts the shard's writes.
     Primary,
-    /// It has the primary's data, or is about to get them.
+    /// Holds a copy of the primary's data, or is about to receive one.
     Replica,
-    /// It votes, and has no data. On the bus it is a primary without slots, in a shard of its own.
+    /// Votes but stores no data. On the cluster bus it appears as a primary without slots, in a
+    /// shard of its own.
     Witness,
-    /// It was removed from the shard while it was away. Its data are old.
+    /// Was removed from the shard while offline. Its data is stale.
     Removed,
 }

@@ -1,21 +1,22 @@
-//! Sets of hash slots as bitmaps.
+//! Sets of hash slots stored as bitmaps.
 
 use std::fmt;
 use std::sync::Arc;
 
 use crate::SlotRanges;
 
-/// How many hash slots a cluster has.
+/// The number of hash slots in a cluster.
 pub const SLOTS: u16 = 16384;
 
 const WORDS: usize = SLOTS as usize / 64;
 
-/// Bytes of a slot bitmap on the wire.
+/// The size of a slot bitmap on the wire, in bytes.
 pub const BITMAP_LEN: usize = SLOTS as usize / 8;
 
-/// A set of hash slots, as a bitmap. Copies share it until one of them changes.
+/// A set of hash slots, stored as a copy-on-write bitmap.
 ///
-/// On the wire slot `s` is bit `s & 7` of byte `s / 8`, which is bit `s & 63` of little-endian word `s / 64`.
+/// On the wire, slot `s` is bit `s & 7` of byte `s / 8`, which is bit `s & 63` of little-endian
+/// word `s / 64`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SlotSet {
     words: Arc<[u64; WORDS]>,
@@ -27,7 +28,7 @@ impl Default for SlotSet {
     }
 }
 
-/// The words that have the slots from `first` to `last`, each with the bits of these.
+/// Returns `(word index, bit mask)` for each bitmap word that overlaps the slots `first..=last`.
 fn run(first: u16, last: u16) -> impl Iterator<Item = (usize, u64)> {
     let last = last.min(SLOTS - 1);
     (first / 64..=last / 64).map(move |word| {
@@ -47,14 +48,14 @@ impl SlotSet {
         }
     }
 
-    /// All 16384 slots.
+    /// Returns the set of all 16384 slots.
     pub fn full() -> SlotSet {
         SlotSet {
             words: Arc::new([u64::MAX; WORDS]),
         }
     }
 
-    /// The set behind a bitmap as it stands on the wire.
+    /// Creates a set from a bitmap in wire format.
     pub fn from_bitmap(bitmap: &[u8; BITMAP_LEN]) -> SlotSet {
         let mut words = [0; WORDS];
         for (word, bytes) in words.iter_mut().zip(bitmap.chunks_exact(8)) {
@@ -65,14 +66,14 @@ impl SlotSet {
         }
     }
 
-    /// Appends the bitmap as it stands on the wire.
+    /// Appends the bitmap in wire format.
     pub fn write_bitmap(&self, out: &mut Vec<u8>) {
         for word in self.words.iter() {
             out.extend_from_slice(&word.to_le_bytes());
         }
     }
 
-    /// Whether a wire bitmap holds the same slots, without making a set of it.
+    /// Compares the set with a bitmap in wire format, without allocating.
     pub fn equals_bitmap(&self, bitmap: &[u8; BITMAP_LEN]) -> bool {
         self.words
             .iter()
@@ -80,7 +81,7 @@ impl SlotSet {
             .all(|(word, bytes)| word.to_le_bytes() == bytes)
     }
 
-    /// Whether `slot` is in the set. Numbers from 16384 on never are.
+    /// Returns `true` if `slot` is in the set. Always `false` for 16384 and above.
     #[inline]
     pub fn contains(&self, slot: u16) -> bool {
         self.words
@@ -88,17 +89,19 @@ impl SlotSet {
             .is_some_and(|word| word >> (slot & 63) & 1 == 1)
     }
 
-    /// Whether all slots from `first` to `last` are in the set. Numbers from 16384 on do not count.
+    /// Returns `true` if all of `first..=last` are in the set. Numbers of 16384 and above are
+    /// ignored.
     pub fn contains_run(&self, first: u16, last: u16) -> bool {
         run(first, last).all(|(word, bits)| self.words[word] & bits == bits)
     }
 
-    /// Whether any slot from `first` to `last` is in the set.
+    /// Returns `true` if any of `first..=last` is in the set.
     pub fn intersects_run(&self, first: u16, last: u16) -> bool {
         run(first, last).any(|(word, bits)| self.words[word] & bits != 0)
     }
 
-    /// Adds `slot`; true if it was not there. Numbers from 16384 on are ignored.
+    /// Adds `slot` and returns `true` if it was not present. Numbers of 16384 and above are
+    /// ignored.
     pub fn insert(&mut self, slot: u16) -> bool {
         let is_new = slot < SLOTS && !self.contains(slot);
         if is_new {
@@ -107,7 +110,7 @@ impl SlotSet {
         is_new
     }
 
-    /// Takes `slot` out; true if it was there.
+    /// Removes `slot` and returns `true` if it was present.
     pub fn remove(&mut self, slot: u16) -> bool {
         let is_there = self.contains(slot);
         if is_there {
@@ -116,7 +119,7 @@ impl SlotSet {
         is_there
     }
 
-    /// How many slots the set holds.
+    /// Returns the number of slots in the set.
     pub fn len(&self) -> usize {
         self.words
             .iter()
@@ -124,12 +127,11 @@ impl SlotSet {
             .sum()
     }
 
-    /// Whether the set holds no slot.
     pub fn is_empty(&self) -> bool {
         self.words.iter().all(|word| *word == 0)
     }
 
-    /// Takes out every slot that `other` holds.
+    /// Removes all slots that are in `other`.
     pub fn subtract(&mut self, other: &SlotSet) {
         if self.intersects(other) {
             let words = Arc::make_mut(&mut self.words);
@@ -139,7 +141,7 @@ impl SlotSet {
         }
     }
 
-    /// Adds every slot that `other` holds.
+    /// Adds all slots that are in `other`.
     pub fn extend(&mut self, other: &SlotSet) {
         let words = Arc::make_mut(&mut self.words);
         for (word, other) in words.iter_mut().zip(other.words.iter()) {
@@ -147,7 +149,7 @@ impl SlotSet {
         }
     }
 
-    /// Adds every slot of these ranges.
+    /// Adds all slots in the given ranges.
     pub fn insert_all(&mut self, slots: &SlotRanges) {
         let words = Arc::make_mut(&mut self.words);
         for &(first, last) in slots.ranges() {
@@ -155,7 +157,7 @@ impl SlotSet {
         }
     }
 
-    /// Takes out every slot of these ranges.
+    /// Removes all slots in the given ranges.
     pub fn remove_all(&mut self, slots: &SlotRanges) {
         let words = Arc::make_mut(&mut self.words);
         for &(first, last) in slots.ranges() {
@@ -163,17 +165,17 @@ impl SlotSet {
         }
     }
 
-    /// The lowest of these slots that is in the set.
+    /// Returns the lowest of `slots` that is in the set.
     pub fn first_in(&self, slots: &SlotRanges) -> Option<u16> {
         slots.iter().find(|&slot| self.contains(slot))
     }
 
-    /// The lowest of these slots that is not in the set.
+    /// Returns the lowest of `slots` that is not in the set.
     pub fn first_missing(&self, slots: &SlotRanges) -> Option<u16> {
         slots.iter().find(|&slot| !self.contains(slot))
     }
 
-    /// Whether the two sets share a slot.
+    /// Returns `true` if the two sets have a slot in common.
     pub fn intersects(&self, other: &SlotSet) -> bool {
         self.words
             .iter()
@@ -181,7 +183,7 @@ impl SlotSet {
             .any(|(a, b)| a & b != 0)
     }
 
-    /// The slots, ascending.
+    /// Iterates over the slots in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u16> + '_ {
         self.words.iter().enumerate().flat_map(|(index, word)| {
             let mut word = *word;
@@ -193,7 +195,7 @@ impl SlotSet {
         })
     }
 
-    /// The maximal runs of consecutive slots, ascending, both ends included.
+    /// Iterates over the maximal inclusive ranges of consecutive slots, in ascending order.
     pub fn ranges(&self) -> impl Iterator<Item = (u16, u16)> + '_ {
         let mut slots = self.iter().peekable();
         std::iter::from_fn(move || {
@@ -206,7 +208,7 @@ impl SlotSet {
         })
     }
 
-    /// The set of the slots in these ranges, both ends included.
+    /// Creates a set from inclusive ranges.
     pub fn from_ranges(ranges: impl IntoIterator<Item = (u16, u16)>) -> SlotSet {
         let mut words = [0; WORDS];
         for (start, end) in ranges {

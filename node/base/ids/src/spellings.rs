@@ -1,23 +1,25 @@
-//! Names that are not hexadecimal. Valkey draws hexadecimal ones, but takes all lower-case letters,
-//! and so a `nodes.conf` written by hand can have them.
+//! Support for node and shard names that are not hexadecimal. Valkey generates hexadecimal names
+//! but accepts any lowercase letters, so a hand-written `nodes.conf` may contain them.
 //!
-//! Such a name does not fit into 20 bytes. Its id is [`MARK`] and a digest of it, the same on every
-//! node, and the process remembers how it is spelled.
+//! Such a name does not fit into 20 bytes. Its id is [`MARK`] followed by a digest of the name,
+//! which is the same on every node. A process-wide table maps the id back to the name.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use crate::ID_TEXT_LEN;
 
-/// How such an id begins. No other id makes anybody look at [`KNOWN`], but one in four billion.
+/// The prefix of ids derived from a name. Only one random id in four billion has it, so other ids
+/// almost never need a lookup in [`KNOWN`].
 const MARK: [u8; 4] = [0xff, 0xff, 0xff, 0xfe];
 
-/// Enough for the nodes and the shards of the largest cluster. Further names are refused.
+/// The capacity of the name table, enough for the nodes and shards of the largest cluster. Further
+/// names are rejected.
 const MAX_KNOWN: usize = 4096;
 
 static KNOWN: Mutex<BTreeMap<[u8; 20], [u8; ID_TEXT_LEN]>> = Mutex::new(BTreeMap::new());
 
-/// The id of a name of 40 digits and lower-case letters.
+/// Derives the id for a name of 40 digits and lowercase letters, and registers the name.
 pub(crate) fn id_of(name: &[u8]) -> Option<[u8; 20]> {
     let name: [u8; ID_TEXT_LEN] = name.try_into().ok()?;
     if !name.iter().all(|c| matches!(c, b'0'..=b'9' | b'a'..=b'z')) {
@@ -33,7 +35,7 @@ pub(crate) fn id_of(name: &[u8]) -> Option<[u8; 20]> {
     (known.get(&id) == Some(&name)).then_some(id)
 }
 
-/// The name that [`id_of`] has made this id of.
+/// Returns the name from which [`id_of`] derived this id.
 pub(crate) fn name_of(id: &[u8; 20]) -> Option<[u8; ID_TEXT_LEN]> {
     if !id.starts_with(&MARK) {
         return None;
@@ -42,7 +44,7 @@ pub(crate) fn name_of(id: &[u8; 20]) -> Option<[u8; ID_TEXT_LEN]> {
     known.get(id).copied()
 }
 
-/// FNV-1a of 128 bits. Logs hold these ids, so it never changes.
+/// 128-bit FNV-1a. These ids are stored in logs, so the function must never change.
 fn digest(name: &[u8]) -> u128 {
     const BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = (1 << 88) + 0x13b;

@@ -1,8 +1,8 @@
-//! What wakes a consumer.
+//! The flag that coordinates waking a sleeping consumer.
 
 use crate::sync::{AtomicBool, Ordering, fence};
 
-/// Tells producers whether the consumer sleeps.
+/// Lets producers know whether the consumer is asleep and needs to be woken.
 #[derive(Debug)]
 pub struct Bell {
     asleep: AtomicBool,
@@ -17,26 +17,30 @@ impl Default for Bell {
 }
 
 impl Bell {
-    /// For the consumer, before it looks at its queues for the last time and then sleeps, if there is nothing in them.
+    /// Announces that the consumer is about to sleep. The consumer must check its queues once more
+    /// after this call, and sleep only if they are empty.
     pub fn lie_down(&self) {
-        // A swap, so that it comes behind every swap of a producer that it does not see.
+        // A swap instead of a store, so that it synchronizes with any earlier swap by a producer.
         self.asleep.swap(true, Ordering::AcqRel);
         fence(Ordering::SeqCst);
     }
 
-    /// For the consumer that is awake again, or had no reason to sleep. Somebody may have woken it meanwhile, once.
+    /// Marks the consumer as awake, after it has slept or decided not to. A producer may already
+    /// have claimed the wake-up, so one spurious wake-up can follow.
     pub fn get_up(&self) {
         self.asleep.swap(false, Ordering::AcqRel);
     }
 
-    /// For a producer that has put something in: whether it is the one to wake the consumer. If so it must do that.
+    /// Called by a producer after a push. Returns `true` if this producer has claimed the wake-up,
+    /// in which case it must wake the consumer.
     #[must_use]
     pub fn must_wake(&self) -> bool {
         fence(Ordering::SeqCst);
         self.asleep.load(Ordering::Relaxed) && self.asleep.swap(false, Ordering::AcqRel)
     }
 
-    /// Whether the consumer sleeps, or is about to. By the time of the answer it may be otherwise.
+    /// Returns `true` if the consumer is asleep or about to sleep. The result may be out of date
+    /// immediately.
     pub fn is_asleep(&self) -> bool {
         self.asleep.load(Ordering::Relaxed)
     }

@@ -1,11 +1,13 @@
-//! A bounded queue from one thread to another, without locks, and the bell that wakes whoever waits for several of them.
+//! A bounded, lock-free, single-producer single-consumer queue, and a flag for waking a consumer
+//! that waits on several queues.
 //!
-//! A [`Ring`] has one [`Producer`] and one [`Consumer`]; nothing in it is allocated after its making. A full one gives back what
-//! is pushed: what happens then is the producer's to say.
+//! A [`Ring`] has one [`Producer`] and one [`Consumer`], and does not allocate after creation.
+//! Pushing to a full queue returns the value, and the producer decides what to do with it.
 //!
-//! A [`Bell`] belongs to one consumer, who sleeps somewhere else than on a queue (in `epoll`). Ringing it costs one load while
-//! the consumer is awake. Both sides look at the queue and at the bell, in opposite order, with a full fence in between, so
-//! that either the consumer sees what was pushed or the producer sees that the consumer sleeps.
+//! A [`Bell`] belongs to one consumer, which sleeps outside the queue (in `epoll`). While the
+//! consumer is awake, a producer's check of the flag is a single load. The two sides access the
+//! queue and the flag in opposite order with a full fence in between, so either the consumer sees
+//! the pushed value or the producer sees that the consumer is asleep.
 //!
 //! Tested with loom: `cargo loom`.
 
@@ -27,7 +29,7 @@ pub(crate) mod sync {
     pub use std::sync::Arc;
     pub use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 
-    /// What loom's has, for nothing.
+    /// A zero-cost wrapper with the same API as loom's `UnsafeCell`.
     #[derive(Debug)]
     pub struct UnsafeCell<T>(std::cell::UnsafeCell<T>);
 

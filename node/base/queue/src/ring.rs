@@ -1,25 +1,27 @@
-//! The queue.
+//! The single-producer single-consumer ring buffer.
 
 use crate::sync::{Arc, AtomicUsize, Ordering, UnsafeCell};
 use std::fmt;
 use std::mem::MaybeUninit;
 
-/// A place in memory that shares no cache line with another.
+/// Aligns a value so that it does not share a cache line with any other.
 #[repr(align(128))]
 struct Alone<T>(T);
 
 struct Ring<T> {
     places: Box<[UnsafeCell<MaybeUninit<T>>]>,
-    /// How many have been taken, ever. Written by the consumer.
+    /// The total number of values popped, wrapping. Written only by the consumer.
     taken: Alone<AtomicUsize>,
-    /// How many have been put in, ever. Written by the producer.
+    /// The total number of values pushed, wrapping. Written only by the producer.
     put: Alone<AtomicUsize>,
 }
 
-// SAFETY: a place belongs to the producer until `put` passes it, and to the consumer from then until `taken` does; each writes its
-// own counter with `Release` and reads the other's with `Acquire`. What crosses is `T`, which can be sent.
+// SAFETY: a slot is owned by the producer until `put` advances past it, and then by the consumer
+// until `taken` does. Each side stores its own counter with `Release` and loads the other's with
+// `Acquire`. Only values of `T` cross threads, and `T` is `Send`.
 unsafe impl<T: Send> Send for Ring<T> {}
-// SAFETY: as above; there is one producer and one consumer, since neither can be cloned and both are used by `&mut`.
+// SAFETY: as for `Send`. There is only one producer and one consumer, because neither can be cloned
+// and both require `&mut self`.
 unsafe impl<T: Send> Sync for Ring<T> {}
 
 impl<T> Ring<T> {
@@ -36,7 +38,8 @@ impl<T> Drop for Ring<T> {
             self.put.0.load(Ordering::Relaxed),
         );
         while n != end {
-            // SAFETY: both ends are gone, and what lies between the counters has been put in and not taken.
+            // SAFETY: both halves have been dropped, and the slots between the two counters hold
+            // initialized values that were never popped.
             self.place(n)
                 .with_mut(|p| unsafe { (*p).assume_init_drop() });
             n = n.wrapping_add(1);
@@ -44,26 +47,26 @@ impl<T> Drop for Ring<T> {
     }
 }
 
-/// The end where things are put in.
+/// The sending half of the queue.
 pub struct Producer<T> {
     ring: Arc<Ring<T>>,
     put: usize,
-    /// How many had been taken when that was last looked at.
+    /// A cached copy of the consumer's counter.
     taken_seen: usize,
 }
 
-/// The end where things are taken out, in the same order.
+/// The receiving half of the queue. Values arrive in FIFO order.
 pub struct Consumer<T> {
     ring: Arc<Ring<T>>,
     taken: usize,
-    /// How many had been put in when that was last looked at.
+    /// A cached copy of the producer's counter.
     put_seen: usize,
 }
 
-/// A queue with room for so many, which is a power of two.
+/// Creates a queue with a capacity of `room` values.
 ///
 /// # Panics
-/// `room` is not a power of two.
+/// Panics if `room` is not a power of two.
 pub fn ring<T>(room: usize) -> (Producer<T>, Consumer<T>) {
     assert!(room.is_power_of_two(), "{room} is no power of two");
     let ring = Arc::new(Ring {
@@ -87,17 +90,17 @@ pub fn ring<T>(room: usize) -> (Producer<T>, Consumer<T>) {
 }
 
 impl<T> Producer<T> {
-    /// Puts something in.
+    /// Appends a value to the queue.
     ///
     /// # Errors
-    /// The queue is full; here it is back.
+    /// Returns the value if the queue is full.
     #[inline]
     pub fn push(&mut self, value: T) -> Result<(), T> {
         if self.room() == 0 {
             return Err(value);
         }
         self.ring.place(self.put).with_mut(|p| {
-            // SAFETY: `room` says that the consumer has done with this place.
+            // SAFETY: `room` returned nonzero, so the consumer has released this slot.
             unsafe { (*p).write(value) };
         });
         self.put = self.put.wrapping_add(1);
@@ -105,7 +108,7 @@ impl<T> Producer<T> {
         Ok(())
     }
 
-    /// For how many more there is room, at least; 0 only if it is full.
+    /// Returns a lower bound on the free capacity. It is 0 only if the queue is full.
     #[inline]
     pub fn room(&mut self) -> usize {
         let places = self.ring.places.len();
@@ -117,14 +120,14 @@ impl<T> Producer<T> {
 }
 
 impl<T> Consumer<T> {
-    /// Takes out what has been in there for longest.
+    /// Removes and returns the oldest value.
     #[inline]
     pub fn pop(&mut self) -> Option<T> {
         if self.is_empty() {
             return None;
         }
-        // SAFETY: `is_empty` has seen, by `Acquire`, that the producer has put something here; it is taken out once, since the
-        // counter moves on.
+        // SAFETY: the `Acquire` load in `is_empty` showed that the producer has initialized this
+        // slot. The value is read only once, because the counter advances below.
         let value = self
             .ring
             .place(self.taken)
@@ -134,7 +137,7 @@ impl<T> Consumer<T> {
         Some(value)
     }
 
-    /// Whether nothing is there.
+    /// Returns `true` if the queue is empty.
     #[inline]
     pub fn is_empty(&mut self) -> bool {
         if self.taken == self.put_seen {

@@ -1,12 +1,12 @@
-//! RESP2, RESP3 and inline commands, in and out of byte buffers.
+//! Parsing and serialization of RESP2, RESP3 and inline commands, on byte buffers.
 //!
-//! - [`RequestParser`] finds the next command in a client's query buffer. It yields the arguments as spans of
-//!   that buffer (no copy) and resumes after more bytes have come without looking at the old ones again.
+//! - [`RequestParser`] finds the next command in a client's query buffer. It returns the arguments
+//!   as spans of that buffer without copying, and resumes on new input without rescanning.
 //! - [`mod@write`] appends replies to a `Vec<u8>`.
-//! - [`reply`] parses replies, for the connections on which we are the client.
-//! - [`skip`] finds where they end, for whoever hands them on.
+//! - [`reply`] parses replies on outgoing connections.
+//! - [`skip`] finds reply boundaries, for forwarding replies without parsing them.
 //!
-//! The crate owns no socket, and never allocates for an argument whose bytes have not come.
+//! This crate performs no I/O and never allocates for an argument before its bytes have arrived.
 
 #![forbid(unsafe_code)]
 
@@ -19,10 +19,10 @@ pub mod write;
 pub use number::{format_double, format_i64, parse_i64};
 pub use request::{INLINE_MAX_BYTES, Limits, Parse, ProtocolError, RequestParser};
 
-/// The protocol version that a connection has chosen with `HELLO`.
+/// The protocol version that a connection selected with `HELLO`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Proto {
-    /// RESP2, what a connection speaks before `HELLO 3`.
+    /// RESP2, the default until the client sends `HELLO 3`.
     #[default]
     Resp2,
     /// RESP3.

@@ -1,4 +1,5 @@
-//! Numbers as the protocol writes them: exact integers, and doubles in the shortest form that reads back equal.
+//! Number formatting and parsing for the protocol: canonical integers, and doubles in the shortest
+//! form that round-trips.
 
 const PAIRS: &[u8; 200] = b"0001020304050607080910111213141516171819\
 2021222324252627282930313233343536373839\
@@ -6,7 +7,7 @@ const PAIRS: &[u8; 200] = b"0001020304050607080910111213141516171819\
 6061626364656667686970717273747576777879\
 8081828384858687888990919293949596979899";
 
-/// The decimal digits of an integer, without allocation.
+/// The decimal text of an integer, stored inline.
 #[derive(Clone, Copy)]
 pub struct IntText {
     bytes: [u8; 20],
@@ -59,8 +60,8 @@ pub fn format_i64(value: i64) -> IntText {
     }
 }
 
-/// Parses an integer in its one canonical form: no spaces, no plus sign, no leading zeros, no `-0`.
-/// What this accepts prints back to the very same bytes, so a string may be kept as an integer.
+/// Parses an integer in canonical form: no spaces, plus sign, leading zeros or `-0`. Accepted input
+/// formats back to identical bytes, so such a string can be stored as an integer.
 #[inline]
 pub fn parse_i64(text: &[u8]) -> Option<i64> {
     let (negative, digits) = match text {
@@ -78,7 +79,7 @@ pub fn parse_i64(text: &[u8]) -> Option<i64> {
         if d > 9 {
             return None;
         }
-        // At most 19 digits: below 10^19, which fits.
+        // Cannot overflow: 19 digits are below 10^19, which fits in a `u64`.
         value = value * 10 + u64::from(d);
     }
     if negative {
@@ -88,8 +89,9 @@ pub fn parse_i64(text: &[u8]) -> Option<i64> {
     }
 }
 
-/// Formats a double as Valkey's `addReplyDouble` and score conversions do: integers plain, everything else in
-/// the shortest digits that read back equal, in scientific notation where that is shorter.
+/// Formats a double like Valkey's `addReplyDouble` and score conversions. Integral values are
+/// written as integers. Other values use the shortest digits that round-trip, in scientific
+/// notation where that is shorter.
 pub fn format_double(value: f64) -> String {
     if value.is_nan() {
         return "nan".into();
@@ -106,7 +108,8 @@ pub fn format_double(value: f64) -> String {
     format_shortest(value)
 }
 
-/// Formats a double in the shortest digits that read back equal, integers too: as Valkey's `fpconv_dtoa`.
+/// Formats a double with the shortest digits that round-trip, even if it is integral, like Valkey's
+/// `fpconv_dtoa`.
 pub fn format_shortest(value: f64) -> String {
     if !value.is_finite() || value == 0.0 {
         return format_double(value);

@@ -1,42 +1,42 @@
-//! Replies, as a client reads them: used on connections where we are the client, and by tests.
+//! A parser for RESP replies, used on outgoing connections and in tests.
 
 use crate::number::parse_i64;
 
-/// How deep replies may be nested; deeper ones are refused instead of exhausting the stack.
+/// The maximum nesting depth. Deeper replies are rejected to avoid a stack overflow.
 const DEPTH_MAX: usize = 32;
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// `+`
+    /// A simple string (`+`).
     Simple(Vec<u8>),
-    /// `-`, with its code word.
+    /// An error (`-` or `!`), including its error code.
     Error(Vec<u8>),
-    /// `:`
+    /// An integer (`:`).
     Int(i64),
-    /// `$`
+    /// A bulk string (`$`).
     Bulk(Vec<u8>),
-    /// `$-1`, `*-1` or `_`
+    /// A null (`$-1`, `*-1` or `_`).
     Null,
-    /// `*`
+    /// An array (`*`).
     Array(Vec<Reply>),
-    /// `%`, as pairs
+    /// A map (`%`), as key-value pairs.
     Map(Vec<(Reply, Reply)>),
-    /// `~`
+    /// A set (`~`).
     Set(Vec<Reply>),
-    /// `>`
+    /// A push message (`>`).
     Push(Vec<Reply>),
-    /// `,`
+    /// A double (`,`).
     Double(f64),
-    /// `#`
+    /// A boolean (`#`).
     Bool(bool),
-    /// `(`
+    /// A big number (`(`).
     BigNumber(Vec<u8>),
-    /// `=`: the format and the text.
+    /// A verbatim string (`=`), as format and text.
     Verbatim(Vec<u8>, Vec<u8>),
 }
 
 impl Reply {
-    /// The bytes of a string reply of any kind.
+    /// Returns the content of any string-like reply.
     pub fn as_bytes(&self) -> Option<&[u8]> {
         match self {
             Reply::Simple(b) | Reply::Bulk(b) | Reply::BigNumber(b) | Reply::Verbatim(_, b) => {
@@ -46,13 +46,13 @@ impl Reply {
         }
     }
 
-    /// Whether this is `+OK`.
+    /// Returns `true` if the reply is `+OK`.
     pub fn is_ok(&self) -> bool {
         matches!(self, Reply::Simple(s) if s == b"OK")
     }
 }
 
-/// What cannot be a reply.
+/// The error for input that is not a valid reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InvalidReply;
 
@@ -64,11 +64,11 @@ impl std::fmt::Display for InvalidReply {
 
 impl std::error::Error for InvalidReply {}
 
-/// Parses one reply at the start of `buf`: the reply and the bytes it took, or `None` when more bytes are needed.
-/// Nothing is kept between calls. Attributes are skipped.
+/// Parses one reply at the start of `buf`. Returns the reply and the number of bytes consumed, or
+/// `None` if more input is needed. Keeps no state between calls, and skips attributes.
 ///
 /// # Errors
-/// The bytes are no reply, or one nested too deep.
+/// Fails if the input is malformed or nested too deeply.
 pub fn parse(buf: &[u8]) -> Result<Option<(Reply, usize)>, InvalidReply> {
     let mut at = 0;
     match value(buf, &mut at, 0) {
@@ -108,7 +108,7 @@ fn bytes<'a>(buf: &'a [u8], at: &mut usize, len: i64) -> Result<&'a [u8], Stop> 
 }
 
 fn values(buf: &[u8], at: &mut usize, count: i64, depth: usize) -> Result<Vec<Reply>, Stop> {
-    // Grows as elements come, never by an announced length.
+    // Do not preallocate from the untrusted count.
     let mut out = Vec::new();
     for _ in 0..count {
         out.push(value(buf, at, depth + 1)?);

@@ -4,17 +4,17 @@ use std::fmt;
 
 use crate::number::parse_i64;
 
-/// The longest inline request, and the longest line that may announce a length (Valkey's
-/// `PROTO_INLINE_MAX_SIZE`).
+/// The maximum size of an inline request or a length line (Valkey's `PROTO_INLINE_MAX_SIZE`).
 pub const INLINE_MAX_BYTES: usize = 64 * 1024;
 
-/// What a connection may send. The caller passes it with every call, since it changes with authentication and
-/// configuration.
+/// Limits on a connection's requests. They are passed with every call because authentication and
+/// configuration can change them.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// The longest argument, in bytes (`proto-max-bulk-len`).
+    /// The maximum argument length in bytes (`proto-max-bulk-len`).
     pub bulk_bytes_max: usize,
-    /// Until a client has authenticated it may send ten arguments of 16 KiB, so that unauthenticated peers cannot fill memory.
+    /// Whether the client has authenticated. Until then it is limited to ten arguments of 16 KiB
+    /// each, so that it cannot exhaust memory.
     pub authenticated: bool,
 }
 
@@ -27,45 +27,48 @@ impl Default for Limits {
     }
 }
 
-/// What the parser made of the bytes so far.
+/// The result of parsing the available input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Parse {
-    /// No whole command yet. At least `missing` more bytes are needed before calling again can help.
+    /// The command is incomplete. Parsing cannot progress until at least `missing` more bytes
+    /// arrive.
     Incomplete {
-        /// A lower bound, at least 1; the exact figure once the length of an argument is known.
+        /// A lower bound of at least 1. Exact for the current argument once its length is known.
         missing: usize,
     },
-    /// A command of `consumed` bytes; its arguments are at hand until the next call of [`RequestParser::parse`].
+    /// A complete command. Its arguments remain available until the next call to
+    /// [`RequestParser::parse`].
     Command {
-        /// Bytes from the start of the buffer that this command took.
+        /// The length of the command, from the start of the buffer.
         consumed: usize,
     },
-    /// `consumed` bytes that are no command (an empty line or an empty array): skip them, answer nothing.
+    /// An empty line or empty array of `consumed` bytes. The caller should skip it without
+    /// replying.
     Empty { consumed: usize },
 }
 
-/// What is wrong with a request. The connection is to be closed after the error reply.
+/// A malformed request. The connection must be closed after the error reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProtocolError {
-    /// An inline request without end within [`INLINE_MAX_BYTES`].
+    /// An inline request has no line ending within [`INLINE_MAX_BYTES`].
     InlineTooBig,
-    /// The line that announces the number of arguments is too long.
+    /// The line with the argument count is too long.
     MultibulkLineTooBig,
-    /// The line that announces the length of an argument is too long.
+    /// The line with an argument's length is too long.
     BulkLineTooBig,
-    /// The number of arguments is not a number, or too large.
+    /// The argument count is malformed or too large.
     MultibulkLength,
-    /// The length of an argument is not a number, negative, or above the limit.
+    /// An argument's length is malformed, negative or above the limit.
     BulkLength,
-    /// Too many arguments from a client that has not authenticated.
+    /// An unauthenticated client sent too many arguments.
     UnauthenticatedMultibulk,
-    /// Too long an argument from a client that has not authenticated.
+    /// An unauthenticated client sent an argument that is too long.
     UnauthenticatedBulk,
-    /// An argument does not begin with `$` but with this byte.
+    /// An argument starts with this byte instead of `$`.
     ExpectedBulk(u8),
-    /// An inline request with an open quote.
+    /// An inline request has an unterminated quote.
     UnbalancedQuotes,
-    /// A line or argument that does not end in CR LF.
+    /// A line or argument does not end in CRLF.
     Crlf,
 }
 
@@ -91,7 +94,7 @@ impl fmt::Display for ProtocolError {
 
 impl std::error::Error for ProtocolError {}
 
-/// Room for so many arguments is kept from one command to the next.
+/// The maximum argument capacity retained between commands.
 const ARGS_KEEP: usize = 1024;
 
 #[derive(Clone, Copy, Debug)]
@@ -100,42 +103,44 @@ struct Span {
     end: usize,
 }
 
-/// Finds one command at a time at the start of a buffer.
+/// An incremental parser that extracts one command at a time from the start of a buffer.
 ///
-/// Call [`parse`](Self::parse) with the unconsumed bytes. As long as it says `Incomplete`, call it again with
-/// the same bytes and more behind them (they may have moved in memory). After `Command` or `Empty` the next
-/// call starts at the byte behind the consumed ones. After an error the connection is of no more use.
+/// Call [`parse`](Self::parse) with the unconsumed input. While it returns `Incomplete`, call it
+/// again with the same bytes plus any new ones. The buffer may move in memory between calls. After
+/// `Command` or `Empty`, the next buffer must start after the consumed bytes. After an error, the
+/// connection is unusable.
 #[derive(Debug, Default)]
 pub struct RequestParser {
     args: Vec<Span>,
-    /// Arguments of an inline command, unquoted; `args` points into it while `inline` is set.
+    /// The unquoted arguments of an inline command. `args` refers to this buffer while `inline` is
+    /// set.
     unquoted: Vec<u8>,
     inline: bool,
-    /// The last call ended a command: the next one begins afresh.
+    /// Whether the previous call completed a command, so that the next call starts a new one.
     finished: bool,
-    /// Arguments still to come; 0 before the header has been read.
+    /// The number of arguments left to parse, or 0 before the header has been read.
     remaining: usize,
-    /// Length of the argument whose bytes are awaited.
+    /// The length of the pending argument, once its header has been read.
     bulk_len: Option<usize>,
-    /// Where the awaited line or argument begins.
+    /// The offset of the pending line or argument.
     pos: usize,
-    /// How far the awaited line has been searched for its end.
+    /// The offset up to which the pending line has been scanned for its terminator.
     searched: usize,
 }
 
 impl RequestParser {
-    /// A parser at the start of a connection.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Number of arguments of the command just parsed, its name included.
+    /// Returns the number of arguments of the last parsed command, including its name.
     #[inline]
     pub fn argc(&self) -> usize {
         self.args.len()
     }
 
-    /// An argument of the command just parsed; `buf` is what was given to [`parse`](Self::parse). Empty if there is none.
+    /// Returns an argument of the last parsed command, or an empty slice if `index` is out of
+    /// range. `buf` must be the buffer passed to [`parse`](Self::parse).
     #[inline]
     pub fn arg<'a>(&'a self, buf: &'a [u8], index: usize) -> &'a [u8] {
         let source = if self.inline { &self.unquoted[..] } else { buf };
@@ -145,8 +150,8 @@ impl RequestParser {
             .unwrap_or_default()
     }
 
-    /// As [`arg`](Self::arg), borrowed from `buf` alone: for multibulk commands only. Those of inline commands lie in the
-    /// parser; here they are empty.
+    /// Like [`arg`](Self::arg), but borrows only from `buf`. Returns an empty slice for inline
+    /// commands, whose arguments are stored in the parser.
     #[inline]
     pub fn span<'a>(&self, buf: &'a [u8], index: usize) -> &'a [u8] {
         let span = self.args.get(index).filter(|_| !self.inline);
@@ -154,21 +159,22 @@ impl RequestParser {
             .unwrap_or_default()
     }
 
-    /// Whether the command just parsed is an inline one, whose arguments lie in the parser.
+    /// Returns `true` if the last parsed command was inline, so that its arguments are stored in
+    /// the parser.
     #[inline]
     pub fn is_inline(&self) -> bool {
         self.inline
     }
 
-    /// Forgets what it has seen: the next call of [`parse`](Self::parse) begins a command. For callers that have parsed ahead of
-    /// what they then could execute.
+    /// Discards any partial state, so that the next [`parse`](Self::parse) starts a new command.
+    /// For callers that parsed further ahead than they could execute.
     pub fn restart(&mut self) {
         self.finished = true;
         self.remaining = 0;
         self.bulk_len = None;
     }
 
-    /// All arguments of the command just parsed, in order.
+    /// Iterates over the arguments of the last parsed command.
     #[inline]
     pub fn args<'a>(&'a self, buf: &'a [u8]) -> impl ExactSizeIterator<Item = &'a [u8]> + 'a {
         let source = if self.inline { &self.unquoted[..] } else { buf };
@@ -177,14 +183,17 @@ impl RequestParser {
             .map(move |s| source.get(s.start..s.end).unwrap_or_default())
     }
 
-    /// The bulk argument whose bytes are being awaited: its offset in the buffer and its length. With it a
-    /// caller can make room for all of it at once.
+    /// Returns the buffer offset and length of the pending bulk argument, so that the caller can
+    /// reserve space for all of it at once.
     pub fn awaited_bulk(&self) -> Option<(usize, usize)> {
         self.bulk_len.map(|len| (self.pos, len))
     }
 
-    /// The awaited argument has been gathered elsewhere, with the end of line behind it: in the buffer its bytes are not, and what follows it begins
-    /// where it would. Returns which of the command's arguments it is; here it is an empty one. `None` if none is awaited.
+    /// Marks the pending bulk argument as read into a separate buffer. Its bytes and trailing CRLF
+    /// must be absent from the parser's input, with the following data in their place.
+    ///
+    /// Returns the argument's index, or `None` if no argument is pending. The parser reports that
+    /// argument as empty.
     pub fn skip_bulk(&mut self) -> Option<usize> {
         self.bulk_len.take()?;
         let index = self.args.len();
@@ -197,7 +206,7 @@ impl RequestParser {
         Some(index)
     }
 
-    /// Gives back the room that the last command has taken, unless another one has begun.
+    /// Frees the memory used by the last command, unless another command is partially parsed.
     pub fn give_back(&mut self) {
         if self.finished {
             self.args = Vec::new();
@@ -205,20 +214,21 @@ impl RequestParser {
         }
     }
 
-    /// Looks for the next command at the start of `buf`.
+    /// Parses the next command at the start of `buf`.
     #[inline]
     pub fn parse(&mut self, buf: &[u8], limits: &Limits) -> Result<Parse, ProtocolError> {
         if self.finished {
             self.finished = false;
             self.args.clear();
-            // One command of very many arguments is no reason to keep room for the next.
+            // Do not retain the capacity from a command with unusually many arguments.
             if self.args.capacity() > ARGS_KEEP {
                 self.args = Vec::new();
             }
             self.pos = 0;
             self.searched = 0;
         }
-        // Arguments are there without any to come if the last one was gathered elsewhere.
+        // `remaining` is also 0 if `skip_bulk` consumed the last argument, but then `args` is not
+        // empty.
         if self.remaining == 0 && self.args.is_empty() {
             match buf.first() {
                 None => return Ok(Parse::Incomplete { missing: 1 }),
@@ -294,7 +304,8 @@ impl RequestParser {
         Ok(Parse::Command { consumed: self.pos })
     }
 
-    /// Takes the next arguments as long as they are whole, faultless and shorter than 100 bytes. Most commands have no others.
+    /// Fast path for complete, well-formed arguments shorter than 100 bytes. Most commands have no
+    /// others.
     #[inline(always)]
     fn take_short_arguments(&mut self, buf: &[u8], limits: &Limits) {
         let (mut rest, mut remaining) = (buf.get(self.pos..).unwrap_or_default(), self.remaining);
@@ -326,15 +337,16 @@ impl RequestParser {
         }
     }
 
-    /// Reads the number in the line at `self.pos`, behind its first byte. `Some((number, next))` once the line
-    /// is whole; the number is `None` where the text is no integer.
+    /// Parses the number that follows the type byte at `self.pos`. Returns
+    /// `Some((number, next offset))` once the line is complete. The number is `None` if it is
+    /// malformed.
     #[inline]
     fn length_line(
         &mut self,
         buf: &[u8],
         too_big: ProtocolError,
     ) -> Result<Option<(Option<i64>, usize)>, ProtocolError> {
-        // The common line has one to three digits.
+        // Fast path for the common case of one or two digits.
         let line = buf.get(self.pos..).unwrap_or_default();
         match line {
             [_, a @ b'0'..=b'9', b'\r', b'\n', ..] => {
@@ -377,7 +389,7 @@ impl RequestParser {
                 let number = buf.get(self.pos + 1..end).and_then(parse_i64);
                 Ok(Some((number, end + 2)))
             }
-            // Valkey looks at the first byte of an argument's line before it minds the line's end.
+            // Valkey checks an argument's type byte before its line ending.
             Some(_) => match buf.get(self.pos) {
                 Some(b'$' | b'*') | None => Err(ProtocolError::Crlf),
                 Some(other) => Err(ProtocolError::ExpectedBulk(*other)),
@@ -413,8 +425,8 @@ impl RequestParser {
     }
 }
 
-/// Splits a line at white space, with double quotes (and backslash escapes in them) and single quotes, as
-/// `valkey-cli` and the inline protocol understand it.
+/// Splits a line at whitespace, handling single quotes and double quotes with backslash escapes,
+/// like `valkey-cli` and the inline protocol.
 fn split_quoted(line: &[u8], out: &mut Vec<u8>, args: &mut Vec<Span>) -> Result<(), ProtocolError> {
     let is_space = |b: u8| b.is_ascii_whitespace() || b == 0x0b;
     let mut rest = line.iter().copied().peekable();
@@ -426,7 +438,7 @@ fn split_quoted(line: &[u8], out: &mut Vec<u8>, args: &mut Vec<Span>) -> Result<
         let start = out.len();
         while let Some(b) = rest.next() {
             match b {
-                // Quoted and unquoted parts may follow each other within an argument.
+                // One argument may combine quoted and unquoted parts.
                 b'"' | b'\'' => quoted(b, &mut rest, out)?,
                 0 => break,
                 b if is_space(b) => break,
@@ -474,7 +486,8 @@ fn quoted(
     }
 }
 
-/// Behind `\x`: two hex digits make a byte, anything else is an `x` and itself.
+/// Handles the input after `\x`. Two hex digits yield one byte. Anything else yields a literal `x`
+/// followed by that input.
 fn hex_escape(rest: &mut std::iter::Peekable<impl Iterator<Item = u8>>, out: &mut Vec<u8>) {
     let hex = |b: u8| char::from(b).to_digit(16).map(|d| d as u8);
     let Some(high) = rest.next_if(u8::is_ascii_hexdigit) else {

@@ -1,39 +1,39 @@
-//! Finds where replies end, in a stream that may be cut anywhere. Nothing is kept but a few numbers,
-//! and no byte is looked at twice.
+//! Finds reply boundaries in a stream that may be split at any point. Uses constant space and never
+//! rescans input.
 
 use crate::reply::InvalidReply;
 
-/// One reply after the other.
+/// A scanner for a sequence of replies.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Skip {
-    /// Values that are still to come until the reply is whole.
+    /// The number of values remaining in the current reply.
     values: u64,
-    /// Bytes of a string that are still to come, the end of its line included.
+    /// The number of bytes remaining in the current bulk string, including its CRLF.
     bytes: u64,
     line: Line,
     head: Option<Head>,
 }
 
-/// What a reply begins with.
+/// The first line of a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// The byte that says what it is.
+    /// The RESP type byte.
     pub kind: u8,
-    /// The number behind it: a length, a count, or an integer. 0 if there is none.
+    /// The length, count or integer after the type byte, or 0 if there is none.
     pub number: i64,
 }
 
-/// The line that is being read.
+/// The state of the line being scanned.
 #[derive(Clone, Copy, Debug, Default)]
 struct Line {
-    /// 0 if none has begun.
+    /// The type byte, or 0 if no line has started.
     kind: u8,
     number: i64,
     is_negative: bool,
 }
 
 impl Line {
-    /// Whether its number says how much follows.
+    /// Returns `true` if the line's number is a length or an element count.
     fn counts(&self) -> bool {
         matches!(
             self.kind,
@@ -43,11 +43,11 @@ impl Line {
 }
 
 impl Skip {
-    /// Goes on with the next bytes. Returns how many of them belong to the present reply, and whether it ends with them. What
-    /// follows belongs to the next one.
+    /// Scans the next input. Returns the number of bytes that belong to the current reply, and
+    /// whether they complete it. Any remaining bytes belong to the next reply.
     ///
     /// # Errors
-    /// They are no reply.
+    /// Fails if the input is not a valid reply.
     pub fn on_bytes(&mut self, data: &[u8]) -> Result<(usize, bool), InvalidReply> {
         if !self.is_within() {
             (self.values, self.head) = (1, None);
@@ -69,17 +69,18 @@ impl Skip {
         Ok((at, false))
     }
 
-    /// Whether a part of a reply has come, and its end has not.
+    /// Returns `true` if a reply has started but is not complete.
     pub fn is_within(&self) -> bool {
         self.values > 0 || self.bytes > 0
     }
 
-    /// What the present reply begins with, or the last one if that has ended.
+    /// Returns the first line of the current reply, or of the previous reply if none is in
+    /// progress.
     pub fn head(&self) -> Option<Head> {
         self.head
     }
 
-    /// Reads a line, or a part of one. Returns how many bytes that was.
+    /// Scans all or part of a line. Returns the number of bytes consumed.
     fn on_line(&mut self, data: &[u8]) -> Result<usize, InvalidReply> {
         let end = data.iter().position(|byte| *byte == b'\n');
         let taken = end.map_or(data.len(), |end| end + 1);
@@ -124,14 +125,14 @@ impl Skip {
         self.head.get_or_insert(Head { kind, number });
         let more = match (kind, u64::try_from(number)) {
             _ if !line.counts() => 0,
-            // Null.
+            // A negative length means null.
             (_, Err(_)) => 0,
             (b'$' | b'=' | b'!', Ok(len)) => {
                 self.bytes = len.checked_add(2).ok_or(InvalidReply)?;
                 0
             }
             (b'%', Ok(pairs)) => pairs.checked_mul(2).ok_or(InvalidReply)?,
-            // The value that it describes is still to come.
+            // An attribute is followed by the value that it describes.
             (b'|', Ok(pairs)) => {
                 let values = pairs.checked_mul(2).and_then(|n| n.checked_add(1));
                 values.ok_or(InvalidReply)?

@@ -1,6 +1,7 @@
-//! Replies, appended to an output buffer.
+//! Serializes RESP replies by appending to an output buffer.
 //!
-//! Functions that take a [`Proto`] write what that version of the protocol has; the others are the same in both.
+//! Functions that take a [`Proto`] write the form for that protocol version. The others are
+//! independent of the version.
 
 use crate::Proto;
 use crate::number::{format_double, format_i64};
@@ -18,7 +19,7 @@ fn header(out: &mut Vec<u8>, kind: u8, value: i64) {
     out.extend_from_slice(CRLF);
 }
 
-/// `+text`: a status. The text must not contain CR or LF.
+/// Appends a simple string, `+text`. The text must not contain CR or LF.
 #[inline]
 pub fn simple(out: &mut Vec<u8>, text: &str) {
     out.push(b'+');
@@ -26,14 +27,14 @@ pub fn simple(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(CRLF);
 }
 
-/// `+OK`.
+/// Appends `+OK`.
 #[inline]
 pub fn ok(out: &mut Vec<u8>) {
     out.extend_from_slice(b"+OK\r\n");
 }
 
-/// `-text`: an error with its code word, without the dash, for example `ERR syntax error`.
-/// CR and LF in the text become spaces, since client input may be quoted in it.
+/// Appends an error, `-text`. `text` includes the error code but not the dash, as in
+/// `ERR syntax error`. CR and LF are replaced with spaces, since the text may quote client input.
 pub fn error(out: &mut Vec<u8>, text: &[u8]) {
     out.push(b'-');
     out.extend(
@@ -43,13 +44,13 @@ pub fn error(out: &mut Vec<u8>, text: &[u8]) {
     out.extend_from_slice(CRLF);
 }
 
-/// `:value`.
+/// Appends an integer, `:value`.
 #[inline]
 pub fn int(out: &mut Vec<u8>, value: i64) {
     header(out, b':', value);
 }
 
-/// `$len bytes`: a binary-safe string.
+/// Appends a binary-safe bulk string.
 #[inline]
 pub fn bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     out.reserve(bytes.len() + 24);
@@ -58,18 +59,18 @@ pub fn bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(CRLF);
 }
 
-/// The length of a bulk string, whose bytes and end follow.
+/// Appends only the header of a bulk string. The caller must append the content and CRLF.
 pub fn bulk_len(out: &mut Vec<u8>, len: usize) {
     header(out, b'$', len as i64);
 }
 
-/// An integer as a bulk string.
+/// Appends an integer as a bulk string.
 #[inline]
 pub fn bulk_int(out: &mut Vec<u8>, value: i64) {
     bulk(out, format_i64(value).as_bytes());
 }
 
-/// Null where a value is expected: `$-1` or `_`.
+/// Appends a null value: `$-1` in RESP2, `_` in RESP3.
 #[inline]
 pub fn null(out: &mut Vec<u8>, proto: Proto) {
     out.extend_from_slice(match proto {
@@ -78,7 +79,7 @@ pub fn null(out: &mut Vec<u8>, proto: Proto) {
     });
 }
 
-/// Null where an array is expected: `*-1` or `_`.
+/// Appends a null array: `*-1` in RESP2, `_` in RESP3.
 #[inline]
 pub fn null_array(out: &mut Vec<u8>, proto: Proto) {
     out.extend_from_slice(match proto {
@@ -87,13 +88,14 @@ pub fn null_array(out: &mut Vec<u8>, proto: Proto) {
     });
 }
 
-/// The header of an array of `len` elements.
+/// Appends the header of an array of `len` elements.
 #[inline]
 pub fn array(out: &mut Vec<u8>, len: usize) {
     header(out, b'*', len as i64);
 }
 
-/// The header of a map of `pairs` pairs; in RESP2 an array of twice as many elements.
+/// Appends the header of a map of `pairs` entries. In RESP2 this is an array of twice as many
+/// elements.
 #[inline]
 pub fn map(out: &mut Vec<u8>, proto: Proto, pairs: usize) {
     match proto {
@@ -102,7 +104,7 @@ pub fn map(out: &mut Vec<u8>, proto: Proto, pairs: usize) {
     }
 }
 
-/// The header of a set; in RESP2 an array.
+/// Appends the header of a set. In RESP2 this is an array.
 #[inline]
 pub fn set(out: &mut Vec<u8>, proto: Proto, len: usize) {
     header(
@@ -112,7 +114,7 @@ pub fn set(out: &mut Vec<u8>, proto: Proto, len: usize) {
     );
 }
 
-/// The header of a push message; in RESP2 an array.
+/// Appends the header of a push message. In RESP2 this is an array.
 #[inline]
 pub fn push(out: &mut Vec<u8>, proto: Proto, len: usize) {
     header(
@@ -122,13 +124,13 @@ pub fn push(out: &mut Vec<u8>, proto: Proto, len: usize) {
     );
 }
 
-/// The header of an attribute of `pairs` pairs (RESP3 only; write nothing of the kind in RESP2).
+/// Appends the header of an attribute of `pairs` entries. Must only be used with RESP3.
 #[inline]
 pub fn attribute(out: &mut Vec<u8>, pairs: usize) {
     header(out, b'|', pairs as i64);
 }
 
-/// A double: `,value`, or a bulk string in RESP2.
+/// Appends a double: `,value` in RESP3, a bulk string in RESP2.
 pub fn double(out: &mut Vec<u8>, proto: Proto, value: f64) {
     let text = format_double(value);
     match proto {
@@ -141,7 +143,7 @@ pub fn double(out: &mut Vec<u8>, proto: Proto, value: f64) {
     }
 }
 
-/// A boolean: `#t`/`#f`, or `:1`/`:0` in RESP2.
+/// Appends a boolean: `#t` or `#f` in RESP3, `:1` or `:0` in RESP2.
 #[inline]
 pub fn boolean(out: &mut Vec<u8>, proto: Proto, value: bool) {
     out.extend_from_slice(match (proto, value) {
@@ -152,7 +154,7 @@ pub fn boolean(out: &mut Vec<u8>, proto: Proto, value: bool) {
     });
 }
 
-/// A big number in decimal digits: `(digits`, or a bulk string in RESP2.
+/// Appends a big number given as decimal digits: `(digits` in RESP3, a bulk string in RESP2.
 pub fn big_number(out: &mut Vec<u8>, proto: Proto, digits: &str) {
     match proto {
         Proto::Resp2 => bulk(out, digits.as_bytes()),
@@ -164,7 +166,8 @@ pub fn big_number(out: &mut Vec<u8>, proto: Proto, digits: &str) {
     }
 }
 
-/// Text with a three-letter format (`txt`, `mkd`): `=len fmt:text`, or a bulk string in RESP2.
+/// Appends a verbatim string with a three-letter format such as `txt` or `mkd`. In RESP2 this is a
+/// plain bulk string.
 pub fn verbatim(out: &mut Vec<u8>, proto: Proto, format: &[u8; 3], text: &[u8]) {
     match proto {
         Proto::Resp2 => bulk(out, text),
@@ -178,7 +181,7 @@ pub fn verbatim(out: &mut Vec<u8>, proto: Proto, format: &[u8; 3], text: &[u8]) 
     }
 }
 
-/// A request: an array of bulk strings. Also the form of effects in the journal.
+/// Appends a command as an array of bulk strings. Effects in the journal use the same encoding.
 pub fn command<A: AsRef<[u8]>>(out: &mut Vec<u8>, argv: &[A]) {
     array(out, argv.len());
     for arg in argv {

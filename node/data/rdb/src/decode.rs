@@ -1,8 +1,9 @@
-//! Values as RDB encodes them, decoded a piece at a time.
+//! Incremental decoding of RDB values.
 //!
-//! Every function works on the bytes that have come so far. [`Stop::More`] means that the piece at hand (a
-//! length, one string) is not whole yet: nothing was consumed, come again with at least that many bytes.
-//! No allocation is larger than the bytes that have come, compressed strings aside, which are bounded by LZF's ratio.
+//! Every function works on the bytes received so far. [`Stop::More`] means that the current item
+//! (such as a length or one string) is incomplete: nothing was consumed, and the caller must retry
+//! once the given number of bytes is available. No allocation exceeds the size of the received
+//! input, except for compressed strings, which are bounded by LZF's maximum ratio.
 
 use crate::format::{container, kind};
 use crate::module::{self, ModuleDecoder};
@@ -19,10 +20,10 @@ use holdfast_engine::{StrValue, Value};
 use holdfast_resp::format_i64;
 use holdfast_resp::number::IntText;
 
-/// Why a piece could not be decoded.
+/// The reason why an item could not be decoded.
 #[derive(Debug)]
 pub(crate) enum Stop {
-    /// It takes at least this many bytes from its start.
+    /// The input must be at least this many bytes long.
     More(usize),
     Bad(String),
 }
@@ -33,27 +34,27 @@ impl From<&'static str> for Stop {
     }
 }
 
-/// What a string turned out to be.
+/// A decoded string.
 pub(crate) enum Text<'a> {
     Bytes(&'a [u8]),
-    /// The digits of this integer.
+    /// An integer-encoded string, whose content is the decimal form of this number.
     Int(i64),
-    /// What has been unpacked.
+    /// A compressed string, which was decompressed into the caller's buffer.
     Unpacked,
 }
 
-/// Room for a string that is not there as it is.
+/// Buffers for strings that cannot be borrowed from the input.
 #[derive(Default)]
 struct Scratch {
     unpacked: Vec<u8>,
     digits: Option<IntText>,
 }
 
-/// Bytes at hand and how far they are read.
+/// A cursor over the bytes received so far.
 pub(crate) struct Input<'a> {
     pub bytes: &'a [u8],
     pub at: usize,
-    /// Longest string that is believed.
+    /// The maximum accepted string length.
     pub string_max: usize,
 }
 
@@ -84,7 +85,7 @@ impl<'a> Input<'a> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
-    /// A length, or the number of a special string encoding.
+    /// Reads a length (`Ok`) or the number of a special string encoding (`Err`).
     fn length_or_encoding(&mut self) -> Result<Result<u64, u8>, Stop> {
         let first = self.byte()?;
         Ok(match first >> 6 {
@@ -114,7 +115,8 @@ impl<'a> Input<'a> {
         }
     }
 
-    /// A string in any of its encodings, without an allocation of its own: what was compressed is in `unpacked` then.
+    /// Reads a string in any encoding without allocating a new buffer. A compressed string is
+    /// decompressed into `unpacked`.
     pub fn text(&mut self, unpacked: &mut Vec<u8>) -> Result<Text<'a>, Stop> {
         Ok(match self.length_or_encoding()? {
             Ok(n) => {
@@ -136,7 +138,7 @@ impl<'a> Input<'a> {
         })
     }
 
-    /// A string in any of its encodings.
+    /// Reads a string in any encoding into a new vector.
     pub fn string(&mut self) -> Result<Vec<u8>, Stop> {
         let mut unpacked = Vec::new();
         Ok(match self.text(&mut unpacked)? {
@@ -146,7 +148,7 @@ impl<'a> Input<'a> {
         })
     }
 
-    /// Passes over a string, without unpacking it.
+    /// Skips a string without decompressing it.
     pub fn pass_over_string(&mut self) -> Result<(), Stop> {
         let len = match self.length_or_encoding()? {
             Ok(n) => self.string_length(n)?,
@@ -163,7 +165,8 @@ impl<'a> Input<'a> {
         self.take(len).map(drop)
     }
 
-    /// The same, where it lies if it is there as it is.
+    /// Reads a string in any encoding. Borrows from the input if possible, and from `scratch`
+    /// otherwise.
     fn element<'s>(&mut self, scratch: &'s mut Scratch) -> Result<&'s [u8], Stop>
     where
         'a: 's,
@@ -175,7 +178,7 @@ impl<'a> Input<'a> {
         })
     }
 
-    /// A score as text, as `ZSET` before version 8 has it.
+    /// Reads a score in the text format that `ZSET` used before RDB version 8.
     fn old_double(&mut self) -> Result<f64, Stop> {
         match self.byte()? {
             255 => Ok(f64::NEG_INFINITY),
@@ -189,16 +192,16 @@ impl<'a> Input<'a> {
     }
 }
 
-/// What a finished value turned out to be.
+/// The result of decoding a complete value.
 pub(crate) enum Decoded {
     Value(Value),
-    /// A collection without elements: old versions left such keys behind; they are dropped.
+    /// An empty collection. Old servers could leave such keys behind, and they are dropped on load.
     Empty,
 }
 
-/// A value being decoded.
+/// The state of a partially decoded value.
 pub(crate) enum Decoder {
-    /// Nothing read yet; the value's type.
+    /// Only the type byte has been read.
     Start(u8),
     List {
         left: u64,
@@ -227,7 +230,7 @@ pub(crate) enum Decoder {
     Module(ModuleDecoder),
 }
 
-/// Why a type cannot be read, if it cannot.
+/// Returns the reason why values of type `kind` cannot be read, or `None` if they can.
 pub(crate) fn refuse(kind: u8) -> Option<&'static str> {
     match kind {
         kind::STRING..=kind::ZSET_2 | kind::HASH_ZIPMAP..=kind::LIST_QUICKLIST => None,
@@ -243,7 +246,7 @@ pub(crate) fn refuse(kind: u8) -> Option<&'static str> {
 }
 
 impl Decoder {
-    /// Decodes one piece more; the value when it is whole.
+    /// Decodes the next item. Returns the value once it is complete.
     pub fn step(
         &mut self,
         input: &mut Input<'_>,
@@ -344,12 +347,13 @@ impl Decoder {
     }
 }
 
-/// What a container's error becomes: which one it is, in Valkey's words, and what is wrong.
+/// Returns a function that wraps a reason in Valkey's "integrity check failed" message for
+/// `container`.
 pub(crate) fn broken(container: &'static str) -> impl Fn(&'static str) -> Stop {
     move |reason| Stop::Bad(format!("{container} integrity check failed. ({reason})"))
 }
 
-/// One node of a quicklist.
+/// Reads one quicklist node and appends it to `list`.
 fn quick_node(
     version: u8,
     input: &mut Input<'_>,
@@ -379,7 +383,8 @@ fn quick_node(
     Ok(())
 }
 
-/// Reads what comes first: the whole value when it is one string, else the count of its elements.
+/// Starts decoding a value. Returns the complete value (`Ok`) if it is stored as a single string,
+/// and otherwise reads its header and returns a decoder for the rest (`Err`).
 fn start(
     kind: u8,
     input: &mut Input<'_>,
@@ -412,7 +417,8 @@ fn start(
                 }),
                 (kind::SET, _) => Err(Decoder::Set {
                     left,
-                    // No integer: such a set has another type, as a rule.
+                    // Assume non-integer members, since integer sets are normally stored as
+                    // intsets.
                     set: SetValue::new_for(b"", count, limits),
                 }),
                 (kind::HASH | kind::HASH_2, _) => {

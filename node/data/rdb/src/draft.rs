@@ -1,7 +1,8 @@
-//! Encoded values whose long strings are still to be compressed.
+//! Encoded RDB data whose compression is deferred.
 //!
-//! Compressing and summing up cost more than all the rest of writing RDB. Whoever owns the data only copies it into a
-//! [`Draft`]; a [`Packer`], on a thread of its own where that matters, makes the bytes of the file of it.
+//! Compression and checksumming cost more than the rest of RDB writing combined. The thread that
+//! owns the data only copies it into a [`Draft`]. A [`Packer`], which can run on another thread,
+//! then turns the draft into the final file bytes.
 
 use crate::encode::push_length;
 use crate::format::Checksum;
@@ -9,20 +10,21 @@ use holdfast_engine::lzf::Compressor;
 
 const ROOM_MAX: usize = 256 << 10;
 
-/// Strings of up to so many bytes are not worth compressing.
+/// Strings up to this length are not worth compressing.
 const PLAIN_BYTES_MAX: usize = 20;
 
-/// Bytes of a file, but for the strings that a [`Packer`] may compress: of those it has the content only, without a length.
+/// A section of an RDB file, in final form except for compressible strings. Those are stored
+/// without a length prefix, which the [`Packer`] adds.
 #[derive(Debug, Default)]
 pub struct Draft {
     bytes: Vec<u8>,
-    /// Where such strings lie in `bytes`, and how long they are.
+    /// The offset and length in `bytes` of each compressible string.
     strings: Vec<(usize, usize)>,
     compress: bool,
 }
 
 impl Draft {
-    /// An empty draft, in which long strings are to be compressed or not.
+    /// Creates an empty draft. `compress` enables compression of long strings.
     pub(crate) fn new(compress: bool) -> Self {
         Draft {
             compress,
@@ -30,12 +32,12 @@ impl Draft {
         }
     }
 
-    /// Bytes gathered so far; packed they are hardly more, and mostly less.
+    /// Returns the current size in bytes. The packed size is usually smaller and at most slightly
+    /// larger.
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Whether nothing was gathered.
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
@@ -57,13 +59,13 @@ impl Draft {
         self.bytes.extend_from_slice(s);
     }
 
-    /// All bytes of a draft in which nothing is to be compressed.
+    /// Returns the bytes of a draft that has compression disabled.
     pub(crate) fn plain(&self) -> &[u8] {
         debug_assert!(!self.compress, "lengths of strings are missing");
         &self.bytes
     }
 
-    /// Begins anew in the same memory, unless that is large.
+    /// Empties the draft, keeping its allocation up to a size limit.
     pub(crate) fn clear(&mut self) {
         self.bytes.clear();
         self.bytes.shrink_to(ROOM_MAX);
@@ -80,7 +82,8 @@ impl Draft {
         self.strings.extend(strings);
     }
 
-    /// Takes what was gathered. There is room for about as much again, so that it need not be moved while it grows.
+    /// Takes the contents, leaving an empty draft preallocated to a similar size to avoid
+    /// reallocation.
     pub(crate) fn take(&mut self) -> Draft {
         let next = Draft {
             bytes: Vec::with_capacity(self.bytes.len().min(ROOM_MAX) * 9 / 8),
@@ -91,7 +94,7 @@ impl Draft {
     }
 }
 
-/// Makes the bytes of a file of its drafts, in their order, and sums them up.
+/// Converts a sequence of drafts into file bytes, compressing strings and computing the checksum.
 #[derive(Debug)]
 pub struct Packer {
     sum: Option<Checksum>,
@@ -99,7 +102,8 @@ pub struct Packer {
 }
 
 impl Packer {
-    /// A packer for one file; without a checksum the file says zero, which readers take for "not checked".
+    /// Creates a packer for one file. If `checksum` is false, the stored checksum is zero, which
+    /// makes readers skip verification.
     pub fn new(checksum: bool) -> Self {
         Packer {
             sum: checksum.then(Checksum::new),
@@ -107,7 +111,7 @@ impl Packer {
         }
     }
 
-    /// The bytes of the next draft.
+    /// Packs the next draft and returns its file bytes.
     pub fn pack(&mut self, draft: Draft) -> Vec<u8> {
         let bytes = self.bytes_of(draft);
         if let Some(sum) = &mut self.sum {
@@ -143,7 +147,8 @@ impl Packer {
         out
     }
 
-    /// The checksum of all so far: the last eight bytes of a file.
+    /// Returns the checksum of everything packed so far, which forms the last eight bytes of the
+    /// file.
     pub fn seal(&self) -> [u8; 8] {
         self.sum.as_ref().map_or(0, Checksum::value).to_le_bytes()
     }

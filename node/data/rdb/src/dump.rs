@@ -1,4 +1,4 @@
-//! `DUMP` payloads: one value with its type before and a footer behind.
+//! `DUMP` payloads, which consist of a type byte, one value and a footer.
 //!
 //! ```text
 //! | type u8 | value | RDB version u16 LE | CRC-64 of all before it, LE |
@@ -15,15 +15,16 @@ use holdfast_engine::{BadPayload, LoadBatch, Value, ValueCodec, ValueRef};
 /// The engine's codec for `DUMP` and `RESTORE`.
 #[derive(Debug, Clone, Default)]
 pub struct DumpCodec {
-    /// The forms that restored values take.
+    /// The limits that select the in-memory encoding of restored values.
     pub limits: TypeLimits,
-    /// The version in which streams are written. Others are in the oldest one that holds them.
+    /// The RDB version used for streams. Other types use the oldest version that can represent
+    /// them.
     pub version: RdbVersion,
-    /// Whether long strings are compressed.
+    /// Whether to compress long strings.
     pub compress: bool,
-    /// Whether the checksum is not compared (for tests).
+    /// Whether to skip checksum verification (for tests).
     pub ignore_checksum: bool,
-    /// Whether payloads of versions that we do not know are tried.
+    /// Whether to attempt payloads of unknown RDB versions.
     pub relaxed: bool,
 }
 
@@ -36,15 +37,15 @@ fn add_footer(out: &mut Vec<u8>, version: RdbVersion) {
 }
 
 impl DumpCodec {
-    /// Encodes a value, in the oldest version that holds it.
+    /// Encodes a value in the oldest RDB version that can represent it.
     ///
-    /// A client may give the payload to `RESTORE`, which replicas are sent as it is. A server that
-    /// the version is too new for would refuse it, and lack the key.
+    /// A client may pass the payload to `RESTORE`, which is replicated verbatim. A replica that
+    /// does not support the version would reject the command and be missing the key.
     pub fn encode(&self, v: ValueRef<'_>) -> Vec<u8> {
         let version = match encode::kind_of(v, self.version) {
-            // No older version has fields that expire.
+            // Older versions have no hash field expiry.
             kind::HASH_2 => RdbVersion::V80,
-            // Nor does one say when consumers were active last.
+            // Older versions do not store the active time of consumers.
             kind::STREAM_LISTPACKS_3 => RdbVersion::V11,
             _ => RdbVersion::V10,
         };
@@ -56,12 +57,13 @@ impl DumpCodec {
         out
     }
 
-    /// Whether a payload has a value of a module's type. The rest of it may be malformed.
+    /// Returns `true` if the payload's type byte denotes a module value. The rest of the payload is
+    /// not validated.
     pub fn is_of_module(payload: &[u8]) -> bool {
         payload.first() == Some(&kind::MODULE_2)
     }
 
-    /// The payload of `FUNCTION DUMP`: the texts of libraries.
+    /// Encodes the source code of function libraries as a `FUNCTION DUMP` payload.
     pub fn encode_functions<'a>(&self, libraries: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
         let mut draft = Draft::new(self.compress);
         for code in libraries {
@@ -69,15 +71,16 @@ impl DumpCodec {
             encode::string(&mut draft, code);
         }
         let mut out = Packer::new(false).pack(draft);
-        // The first one that has them.
+        // Version 10 is the first that supports functions.
         add_footer(&mut out, RdbVersion::V10);
         out
     }
 
-    /// The libraries in such a payload.
+    /// Decodes the libraries in a `FUNCTION DUMP` payload.
     ///
     /// # Errors
-    /// When the footer is wrong, or there is something else in it; the text is for the client.
+    /// Fails if the footer is invalid or the payload contains anything but libraries. The message
+    /// is meant for the client.
     pub fn decode_functions(&self, payload: &[u8]) -> Result<Vec<Vec<u8>>, BadPayload> {
         let body = self.without_footer(payload)?;
         let mut input = Input {
@@ -99,7 +102,7 @@ impl DumpCodec {
         Ok(libraries)
     }
 
-    /// What stands before a footer that is right.
+    /// Verifies the footer and returns the bytes before it.
     fn without_footer<'a>(&self, payload: &'a [u8]) -> Result<&'a [u8], BadPayload> {
         let footer_at = payload
             .len()
@@ -116,7 +119,8 @@ impl DumpCodec {
         Ok(body)
     }
 
-    /// The same codec for payloads that another node has taken, whatever its settings were.
+    /// Returns a codec with relaxed version and checksum checks, for payloads that another node has
+    /// already accepted under its own settings.
     pub fn lenient(&self) -> DumpCodec {
         DumpCodec {
             ignore_checksum: true,
@@ -128,7 +132,7 @@ impl DumpCodec {
     /// Decodes a payload.
     ///
     /// # Errors
-    /// When the footer is wrong, or the value malformed or of a type that we do not have.
+    /// Fails if the footer is invalid, or if the value is malformed or of an unsupported type.
     pub fn decode(&self, payload: &[u8]) -> Result<Value, BadPayload> {
         let body = self.without_footer(payload)?;
         let bad =

@@ -1,4 +1,5 @@
-//! Values in the encodings that Redis 7.2 and every Valkey read. Version 10 has those of Redis 7.0.
+//! Encodes values in the RDB formats that Redis 7.2 and all Valkey versions read. RDB version 10
+//! uses the formats of Redis 7.0.
 
 use crate::draft::Draft;
 use crate::format::{RdbVersion, container, kind};
@@ -8,21 +9,23 @@ use holdfast_engine::ValueRef;
 use holdfast_engine::types::{HashValue, ListValue, SetValue, ZsetValue};
 use holdfast_resp::parse_i64;
 
-/// Elements of a large collection that one piece has; other encodings than tables come whole.
+/// The maximum number of elements per chunk of a large collection. Compact encodings are always
+/// written whole.
 pub(crate) const PIECE_ELEMENTS: usize = 512;
-/// Bytes of a long string or of list nodes that one piece has.
+/// The target size of one chunk of a large value, in bytes.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
-/// Longer strings come in pieces, and are not compressed: their packer need not hold them whole.
+/// Longer strings are written in chunks and left uncompressed, so that the packer need not hold
+/// them whole.
 const STRING_WHOLE_MAX: usize = 1 << 20;
 
-/// Appends a length: 6, 14, 32 or 64 bits, the two high bits of the first byte saying which.
+/// Appends a length of 6, 14, 32 or 64 bits. The two high bits of the first byte select the format.
 pub(crate) fn length(out: &mut Draft, n: u64) {
     let mut bytes = Vec::new();
     push_length(&mut bytes, n);
     out.extend_from_slice(&bytes);
 }
 
-/// [`length`], into plain bytes.
+/// Like [`length`], but appends to a byte vector.
 pub(crate) fn push_length(out: &mut Vec<u8>, n: u64) {
     match n {
         0..=0x3f => out.push(n as u8),
@@ -40,7 +43,7 @@ pub(crate) fn push_length(out: &mut Vec<u8>, n: u64) {
     }
 }
 
-/// Appends a string; small integers take one, two or four bytes.
+/// Appends a string. Small integers are encoded in one, two or four bytes.
 pub(crate) fn string(out: &mut Draft, s: &[u8]) {
     if s.len() <= 11
         && let Some(v) = parse_i64(s)
@@ -67,7 +70,7 @@ fn raw_string(out: &mut Draft, s: &[u8]) {
     out.string(s);
 }
 
-/// The type under which [`value`] encodes a value.
+/// Returns the RDB type byte for the encoding that [`value`] uses.
 pub(crate) fn kind_of(v: ValueRef<'_>, version: RdbVersion) -> u8 {
     let is_old = version == RdbVersion::V10;
     match v {
@@ -88,7 +91,7 @@ pub(crate) fn kind_of(v: ValueRef<'_>, version: RdbVersion) -> u8 {
     }
 }
 
-/// Appends a value without its type.
+/// Appends a value without its type byte.
 pub(crate) fn value(out: &mut Draft, v: ValueRef<'_>, version: RdbVersion) {
     let mut from = Some(0);
     while let Some(at) = from {
@@ -96,8 +99,9 @@ pub(crate) fn value(out: &mut Draft, v: ValueRef<'_>, version: RdbVersion) {
     }
 }
 
-/// Appends the part of a value that begins at `from`: 0, or what the piece before it returned. `None` when that was the
-/// last one. Between two pieces the value must not have changed.
+/// Appends one chunk of a value. `from` is 0 for the first chunk, and afterwards the cursor
+/// returned by the previous call. Returns `None` after the last chunk. The value must not change
+/// between calls.
 pub(crate) fn piece(
     out: &mut Draft,
     v: ValueRef<'_>,
@@ -166,7 +170,7 @@ pub(crate) fn piece(
                 string(out, field.key);
                 string(out, field.value);
                 if with_expiry {
-                    // In milliseconds; all ones (-1) for none, as in memory.
+                    // In milliseconds. All ones (-1) means no expiry, as in memory.
                     out.extend_from_slice(&field.expire_at_ms.to_le_bytes());
                 }
                 if out.len() - start > PIECE_BYTES {
@@ -193,7 +197,7 @@ pub(crate) fn piece(
             if from == 0 {
                 length(out, z.len() as u64);
             }
-            // From the greatest down, as Valkey writes it.
+            // Write in descending order, as Valkey does.
             let end = z.len() - from;
             let (start, mut next) = (out.len(), from);
             for (m, score) in z.range(end.saturating_sub(PIECE_ELEMENTS)..end, true) {

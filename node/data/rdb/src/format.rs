@@ -1,13 +1,13 @@
-//! The numbers of the RDB format, its checksum, and its versions.
+//! The constants, checksum and versions of the RDB format.
 
 use std::ops::RangeInclusive;
 
 use crc::{Algorithm, Crc, Table};
 
-/// The auxiliary field that holds one definition for search. Other servers skip it.
+/// The auxiliary field that holds one search definition. Other servers ignore it.
 pub(crate) const AUX_SEARCH: &str = "holdfast-search";
 
-/// Opcodes that stand where a value's type may stand.
+/// Opcodes, which can appear in place of a value's type byte.
 pub(crate) mod op {
     pub const SLOT_IMPORT: u8 = 243;
     pub const SLOT_INFO: u8 = 244;
@@ -49,7 +49,7 @@ pub(crate) mod kind {
     pub const HASH_2: u8 = 22;
 }
 
-/// Containers of a `LIST_QUICKLIST_2` node.
+/// The container types of a `LIST_QUICKLIST_2` node.
 pub(crate) mod container {
     pub const PLAIN: u64 = 1;
     pub const PACKED: u64 = 2;
@@ -69,7 +69,7 @@ const JONES: Algorithm<u64> = Algorithm {
 
 static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&JONES);
 
-/// A checksum being computed.
+/// An incrementally computed checksum.
 #[derive(Clone)]
 pub(crate) struct Checksum(crc::Digest<'static, u64, Table<16>>);
 
@@ -93,21 +93,21 @@ impl Checksum {
     }
 }
 
-/// CRC-64 ("Jones") of `bytes`, as RDB and `DUMP` use it.
+/// Returns the "Jones" CRC-64 of `bytes`, as used by RDB files and `DUMP`.
 pub fn crc64(bytes: &[u8]) -> u64 {
     CRC.checksum(bytes)
 }
 
-/// The version that a file or payload is written in.
+/// The RDB version in which a file or payload is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum RdbVersion {
-    /// 10, magic `REDIS`: what Redis 7.0 and all later versions read. It does not say when
-    /// consumers of streams were active last.
+    /// Version 10, with magic `REDIS`. Readable by Redis 7.0 and later. Does not store the active
+    /// time of stream consumers.
     V10,
-    /// 11, magic `REDIS`: what Redis 7.2, Valkey 7.2 and all later Valkey versions read.
+    /// Version 11, with magic `REDIS`. Readable by Redis 7.2 and by Valkey 7.2 and later.
     #[default]
     V11,
-    /// 80, magic `VALKEY`: Valkey 9.0 and later.
+    /// Version 80, with magic `VALKEY`. Readable by Valkey 9.0 and later.
     V80,
 }
 
@@ -120,7 +120,7 @@ impl RdbVersion {
         }
     }
 
-    /// The nine bytes that begin a file.
+    /// Returns the nine-byte file header.
     pub fn magic(self) -> &'static [u8; 9] {
         match self {
             RdbVersion::V10 => b"REDIS0010",
@@ -130,16 +130,17 @@ impl RdbVersion {
     }
 }
 
-/// Versions of formats that share no more than the name with ours.
+/// Version numbers that belong to other, incompatible RDB formats.
 pub(crate) const FOREIGN_VERSIONS: RangeInclusive<u32> = 12..=79;
 
-/// The newest version that we know.
+/// The newest supported version.
 pub(crate) const NEWEST_VERSION: u32 = 80;
 
-/// Types and opcodes that have another meaning in a file that begins with `REDIS`.
+/// Types and opcodes that have a different meaning in files with the `REDIS` magic.
 pub(crate) const FOREIGN_TYPES: RangeInclusive<u8> = 22..=243;
 
-/// Whether a version is read. `relaxed` tries versions that we do not know, as long as nothing unknown is in them.
+/// Returns `true` if `version` can be read. With `relaxed`, unknown versions are attempted and fail
+/// only on unknown content.
 pub(crate) fn readable(version: u32, relaxed: bool) -> bool {
     version >= 1 && (relaxed || version <= NEWEST_VERSION && !FOREIGN_VERSIONS.contains(&version))
 }

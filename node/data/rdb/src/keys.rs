@@ -1,12 +1,12 @@
-//! Keys on their way to another node, many at a time: records as a file has them, with nothing
-//! around them.
+//! Batches of keys for transfer to another node, encoded as RDB records without a file header or
+//! footer.
 //!
 //! ```text
 //! | (EXPIRETIME_MS, unix time u64 LE) type u8 | key | value | … |
 //! ```
 //!
-//! All keys are of one database, which whoever sends them names. There is no checksum: a chunk
-//! travels on a connection, and a log sums up its own records.
+//! All keys in a chunk belong to one database, which the sender specifies separately. There is no
+//! checksum, because chunks travel over a connection or in log records, which have their own.
 
 use crate::decode::{Decoded, Decoder, Input, Stop, Text};
 use crate::draft::Draft;
@@ -17,12 +17,12 @@ use crate::reader::STRING_BYTES_MAX;
 use holdfast_engine::{BadPayload, LoadBatch, LoadHead, ValueRef};
 use holdfast_resp::format_i64;
 
-/// Gathers keys for [`DumpCodec::read_keys`].
+/// Builds a chunk of keys, to be decoded with [`DumpCodec::read_keys`].
 #[derive(Debug, Default)]
 pub struct KeyChunk(Draft);
 
 impl KeyChunk {
-    /// Adds a key, with the unix time in milliseconds at which it expires.
+    /// Appends a key. `expire_at_ms` is its expiry as Unix time in milliseconds.
     pub fn push(&mut self, key: &[u8], expire_at_ms: Option<u64>, value: ValueRef<'_>) {
         if let Some(at) = expire_at_ms {
             self.0.push(op::EXPIRETIME_MS);
@@ -33,22 +33,21 @@ impl KeyChunk {
         encode::value(&mut self.0, value, RdbVersion::V80);
     }
 
-    /// The keys so far.
+    /// Returns the encoded keys.
     pub fn as_bytes(&self) -> &[u8] {
         self.0.plain()
     }
 
-    /// Bytes that they take.
+    /// Returns the encoded size in bytes.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Begins anew, and keeps the memory unless a large value has been in it.
+    /// Empties the chunk, keeping its allocation up to a size limit.
     pub fn clear(&mut self) {
         self.0.clear();
     }
@@ -63,11 +62,11 @@ fn malformed(at: usize, stop: Stop) -> BadPayload {
 }
 
 impl DumpCodec {
-    /// Adds the keys of a [`KeyChunk`] to a batch, as keys of this database.
+    /// Decodes a [`KeyChunk`] and adds its keys to `batch` under database `db`.
     ///
     /// # Errors
-    /// They are malformed, or of a type that is not known here. Some of them may be in the batch
-    /// then.
+    /// Fails if a key is malformed or has an unknown type. Earlier keys may already have been
+    /// added.
     pub fn read_keys(
         &self,
         db: u32,
@@ -164,7 +163,7 @@ mod tests {
         chunk
     }
 
-    /// Logs have these bytes: later versions have to read them.
+    /// This format is stored in logs, so later versions must be able to read it.
     #[test]
     fn the_bytes_are_those_of_a_file() {
         let expect = [

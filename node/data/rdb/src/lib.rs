@@ -1,14 +1,15 @@
-//! The RDB format, a chunk at a time, and `DUMP` payloads.
+//! Incremental reading and writing of the RDB format, and `DUMP` payloads.
 //!
-//! - [`RdbWriter`] writes a file key by key into a buffer that its owner drains.
-//! - [`RdbReader`] is fed bytes in chunks of any size and yields [`Event`]s. It reads versions 1 to 11 (`REDIS`)
-//!   and 80 (`VALKEY`) with strings, lists, sets, sorted sets, hashes and streams in all their encodings; what it cannot
-//!   read is an [`RdbError`] with offset and reason. No bytes make it panic or take memory out of proportion.
-//! - [`DumpCodec`] makes and reads the payloads of `DUMP` and `RESTORE`.
-//! - [`RdbSink`] takes an engine's snapshot.
-//! - [`KeyChunk`] has keys without a file, for another node.
+//! - [`RdbWriter`] writes a file key by key into a buffer that the caller drains.
+//! - [`RdbReader`] accepts input in chunks of any size and yields [`Event`]s. It reads versions 1
+//!   to 11 (`REDIS`) and 80 (`VALKEY`), with all encodings of strings, lists, sets, sorted sets,
+//!   hashes and streams. Unreadable input yields an [`RdbError`] with an offset and a reason. No
+//!   input causes a panic or a disproportionate allocation.
+//! - [`DumpCodec`] encodes and decodes the payloads of `DUMP` and `RESTORE`.
+//! - [`RdbSink`] writes an engine snapshot as RDB.
+//! - [`KeyChunk`] encodes keys without file framing, for transfer to another node.
 //!
-//! The crate touches no file.
+//! This crate performs no file I/O.
 
 #![forbid(unsafe_code)]
 

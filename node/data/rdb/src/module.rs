@@ -1,10 +1,11 @@
-//! Values of modules: items that say what they are.
+//! Module values, which are encoded as a sequence of self-describing items.
 //!
 //! ```text
 //! | type's name and version, u64 | opcode, item | … | EOF |
 //! ```
 //!
-//! The name has nine letters of six bits each, above ten bits of the version. Numbers and opcodes are lengths.
+//! The type id holds a nine-character name at six bits per character, followed by a ten-bit
+//! version. Integers and opcodes use the RDB length encoding.
 
 use crate::decode::{Input, Stop, Text};
 use crate::draft::Draft;
@@ -37,7 +38,7 @@ fn type_id(name: &str, version: u16) -> u64 {
     numbers.fold(0, |id, number| id << 6 | number) << VERSION_BITS | u64::from(version)
 }
 
-/// As [`encode::piece`].
+/// Appends one chunk of a module value. See [`encode::piece`].
 pub(crate) fn piece(out: &mut Draft, value: &dyn BoxedValue, from: usize) -> Option<usize> {
     if from == 0 {
         encode::length(out, type_id(value.name(), value.version()));
@@ -82,16 +83,16 @@ impl SaveItems for Items<'_> {
     }
 }
 
-/// What was passed over.
+/// The kind of item that was skipped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Passed {
-    /// The integer 0: a list without elements begins with it.
+    /// The integer 0, which is how an empty list is encoded.
     Zero,
     Item,
     End,
 }
 
-/// Passes over an item, or the end behind the last one.
+/// Skips one item or the end marker.
 pub(crate) fn pass_over(input: &mut Input<'_>) -> Result<Passed, Stop> {
     match input.length()? {
         op::EOF => return Ok(Passed::End),
@@ -105,7 +106,8 @@ pub(crate) fn pass_over(input: &mut Input<'_>) -> Result<Passed, Stop> {
     Ok(Passed::Item)
 }
 
-/// The same, if it is an integer. Whether it was one.
+/// Reads an opcode and, if it denotes an unsigned integer, skips the integer. Returns whether it
+/// did.
 pub(crate) fn pass_over_integer(input: &mut Input<'_>) -> Result<bool, Stop> {
     let is_integer = input.length()? == op::UINT;
     if is_integer {
@@ -114,7 +116,8 @@ pub(crate) fn pass_over_integer(input: &mut Input<'_>) -> Result<bool, Stop> {
     Ok(is_integer)
 }
 
-/// Gathers the items of a value until all have come, and has its type make the value of them.
+/// Buffers the items of a module value until all have arrived, then passes them to the type's
+/// loader.
 pub(crate) struct ModuleDecoder {
     row: &'static TypeRow,
     version: u16,
@@ -122,7 +125,7 @@ pub(crate) struct ModuleDecoder {
 }
 
 impl ModuleDecoder {
-    /// `None` if there is no such type.
+    /// Creates a decoder for the module type `id`. Returns `None` if the type is unknown.
     pub fn new(id: u64) -> Option<Self> {
         let name = type_name(id);
         let row = boxed::types().find(|row| row.name == name)?;
@@ -133,7 +136,7 @@ impl ModuleDecoder {
         })
     }
 
-    /// Takes the items that have come; the value when that are all.
+    /// Consumes the complete items in `input`. Returns the value once the end marker is reached.
     pub fn step(&mut self, input: &mut Input<'_>) -> Result<Option<Value>, Stop> {
         let start = input.at;
         loop {
@@ -204,7 +207,7 @@ impl LoadItems for Gathered<'_> {
         if self.input.at == self.input.bytes.len() {
             return Ok(None);
         }
-        // They were whole when they were gathered.
+        // Only complete items were buffered, so `More` is not expected here.
         self.item().map(Some).map_err(|stop| match stop {
             Stop::Bad(reason) => reason,
             Stop::More(_) => "an item is cut off".into(),
@@ -216,7 +219,7 @@ impl LoadItems for Gathered<'_> {
 mod tests {
     use super::*;
 
-    /// As valkey-json's values begin.
+    /// Uses the type id of valkey-json values.
     #[test]
     fn names_are_numbers() {
         let id = type_id("ReJSON-RL", 3);

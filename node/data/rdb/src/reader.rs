@@ -1,4 +1,4 @@
-//! Reading an RDB file from bytes that come in chunks of any size.
+//! Reads an RDB file incrementally from chunks of any size.
 
 use crate::decode::{Decoded, Decoder, Input, Stop, Text, refuse};
 use crate::format::{
@@ -10,27 +10,27 @@ use holdfast_engine::types::TypeLimits;
 use holdfast_engine::{AccessNote, LoadBatch, LoadHead, Value};
 use holdfast_resp::format_i64;
 
-/// Longest string that is believed unless [`RdbReader::with_limits`] says otherwise: what a key can hold can be saved, and has to
-/// be read again.
+/// The default maximum string length, which [`RdbReader::with_limits`] can override. It equals the
+/// largest string that a key can hold, so anything that can be saved can be loaded.
 pub const STRING_BYTES_MAX: usize = holdfast_engine::STR_BYTES_MAX;
 
-/// Most slot ranges of one import record.
+/// The maximum number of slot ranges in a slot import record.
 const RANGES_MAX: u64 = 16384;
-/// Length of the job's name in such a record.
+/// The length of the job name in a slot import record.
 const JOB_NAME_BYTES: usize = 40;
 
-/// How a file is read.
+/// Options for reading an RDB file.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadOptions {
-    /// The forms that values take.
+    /// The limits that select the in-memory encoding of loaded values.
     pub limits: TypeLimits,
-    /// Longest string that is believed.
+    /// The maximum accepted string length.
     pub string_bytes_max: usize,
-    /// Versions that we do not know are tried, as long as nothing unknown is in them.
+    /// Whether to attempt unknown versions, failing only on unknown content.
     pub relaxed: bool,
-    /// The checksum is compared.
+    /// Whether to verify the checksum.
     pub checksum: bool,
-    /// What modules have written that we do not have is passed over instead of refused.
+    /// Whether to skip data of unknown modules instead of failing.
     pub skip_modules: bool,
 }
 
@@ -46,35 +46,35 @@ impl Default for ReadOptions {
     }
 }
 
-/// What kind of thing is wrong with a file.
+/// The kind of an [`RdbError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// It does not begin as an RDB file does.
+    /// The file does not start with an RDB signature.
     Signature,
-    /// It is of a version that is not read.
+    /// The file's version is not supported.
     Version(u32),
-    /// A type or opcode of another implementation's format, or a later one's, in a file of this version.
+    /// A type or opcode from a foreign or newer format. The fields are the type byte and the file's
+    /// version.
     UnknownType(u8, u32),
-    /// The checksum is another.
+    /// The checksum does not match.
     Checksum,
     Short,
     Malformed,
 }
 
-/// What is wrong with a file, and where.
+/// An error in an RDB file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("RDB: {reason} at offset {offset}")]
 pub struct RdbError {
-    /// Offset in the file of the piece that could not be read.
+    /// The file offset of the item that could not be read.
     pub offset: u64,
-    /// What is wrong with it.
+    /// A description of the problem.
     pub reason: String,
-    /// The kind of it.
     pub fault: Fault,
 }
 
 impl RdbError {
-    /// What Valkey's log says of it, and where it is.
+    /// Returns log lines for this error in Valkey's wording, including the offset.
     pub fn log_lines(&self) -> Vec<String> {
         let at = self.offset;
         match self.fault {
@@ -93,14 +93,14 @@ impl RdbError {
     }
 }
 
-/// What a file holds, in its order.
+/// An item read from an RDB file. Events are produced in file order.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Event {
-    /// The header: the version, and whether the magic was `VALKEY`.
+    /// The file header.
     Version {
         version: u32,
-        /// `VALKEY` instead of `REDIS`.
+        /// Whether the magic is `VALKEY` instead of `REDIS`.
         valkey: bool,
     },
     Aux {
@@ -109,78 +109,83 @@ pub enum Event {
     },
     /// The database of the keys that follow.
     SelectDb(u32),
-    /// How many keys and expiries the database has: a hint, not to be trusted.
+    /// An untrusted hint of the number of keys and expiries in the database.
     ResizeDb {
         keys: u64,
-        /// Keys with an expiry.
+        /// The number of keys with an expiry.
         expires: u64,
     },
-    /// How many keys and expiries a slot has: a hint, not to be trusted.
+    /// An untrusted hint of the number of keys and expiries in a slot.
     SlotInfo {
-        /// The slot as the file has it.
+        /// The slot number, not validated.
         slot: u64,
         keys: u64,
-        /// Keys with an expiry.
+        /// The number of keys with an expiry.
         expires: u64,
     },
-    /// A slot import that was under way at the writer.
+    /// A slot import that was in progress when the file was written.
     SlotImport {
         job: Vec<u8>,
-        /// Its slots, first and last.
+        /// The imported slots, as inclusive ranges.
         ranges: Vec<(u16, u16)>,
     },
-    /// The text of a definition beside keys.
+    /// The text of a definition stored outside the keyspace: a function library or a search
+    /// definition.
     Definition(Kind, Vec<u8>),
     Key {
         db: u32,
         key: Vec<u8>,
-        /// When it expires: unix time in milliseconds.
+        /// The expiry as Unix time in milliseconds.
         expire_at_ms: Option<u64>,
-        /// Seconds since its last access, if the file says so.
+        /// The LRU idle time in seconds, if the file has it.
         idle_s: Option<u64>,
-        /// How often it is used, logarithmically, if the file says so.
+        /// The logarithmic LFU counter, if the file has it.
         frequency: Option<u8>,
         value: Value,
     },
-    /// A key with a collection that has no elements; it is to be left out.
+    /// A key that holds an empty collection and should be skipped.
     EmptyKey(Vec<u8>),
-    /// Only of [`RdbReader::poll_batch`]: there is enough in the batch.
+    /// The batch is full. Produced only by [`RdbReader::poll_batch`].
     Batch,
-    /// Something that a module has written, passed over: the module's name.
+    /// Data of the named module was skipped.
     Module(String),
-    /// The file is whole and its checksum right (or absent, before version 5 or when the writer left it out).
+    /// The file is complete and its checksum is valid or absent (before version 5, or if the writer
+    /// disabled it).
     End,
 }
 
 enum State {
     Header,
-    /// Between records, with the attributes of the key to come.
+    /// Between records. Attributes for the next key may already have been read.
     Record,
-    /// In a key's value.
+    /// Reading a key's value.
     Value {
         key: Vec<u8>,
         kind: u8,
         decoder: Box<Decoder>,
     },
-    /// In what a module of this name has written.
+    /// Skipping a value of the named module type.
     Module(String),
-    /// The same beside the keys, and whether there was anything in it.
+    /// Skipping the named module's auxiliary data. The flag records whether any item other than
+    /// zero was seen.
     Beside(String, bool),
     Footer,
     Done,
 }
 
-/// See the module's documentation: [`RdbReader::feed`] bytes, then call [`RdbReader::poll`] until it says `None`.
+/// An incremental RDB reader. Call [`RdbReader::feed`] with input, then [`RdbReader::poll`] until
+/// it returns `None`.
 pub struct RdbReader {
     buf: Vec<u8>,
-    /// Bytes of `buf` that are read.
+    /// The number of bytes of `buf` consumed.
     at: usize,
-    /// Offset in the file of the first byte of `buf`.
+    /// The file offset of the first byte of `buf`.
     offset: u64,
-    /// Bytes of `buf` that must be there before trying again is worth it.
+    /// The length that `buf` must reach before parsing is retried.
     need: usize,
     sum: Checksum,
-    /// Bytes of `buf` that are in the sum: many at a time are summed up faster than piece by piece.
+    /// The number of bytes of `buf` included in `sum`. Checksumming is deferred because it is
+    /// faster on large blocks.
     summed: usize,
     version: u32,
     state: State,
@@ -189,21 +194,21 @@ pub struct RdbReader {
     options: ReadOptions,
     failed: bool,
     stored_sum: Option<u64>,
-    /// What is being read, for whoever reports an error.
+    /// The current parsing stage, for error reports.
     doing: &'static str,
-    /// A key and a string, unpacked.
+    /// Decompression buffers for a key and a string value.
     scratch: [Vec<u8>; 2],
 }
 
-/// How much a batch is to hold.
+/// The limits at which a batch is full.
 #[derive(Debug, Clone, Copy)]
 pub struct BatchSize {
     pub keys: usize,
-    /// Bytes of the file that they come from.
+    /// The maximum number of file bytes consumed for one batch.
     pub bytes: u64,
 }
 
-/// What is said of a key before it comes.
+/// The attributes that precede a key in the file.
 #[derive(Debug, Clone, Copy, Default)]
 struct Attributes {
     expire_at_ms: Option<u64>,
@@ -218,12 +223,12 @@ impl Default for RdbReader {
 }
 
 impl RdbReader {
-    /// A reader that gives values the forms that `limits` ask for.
+    /// Creates a reader that chooses in-memory encodings according to `limits`.
     pub fn new(limits: TypeLimits) -> Self {
         Self::with_limits(limits, STRING_BYTES_MAX)
     }
 
-    /// A reader that believes strings of up to `string_max` bytes.
+    /// Creates a reader that accepts strings of up to `string_max` bytes.
     pub fn with_limits(limits: TypeLimits, string_max: usize) -> Self {
         Self::with_options(ReadOptions {
             limits,
@@ -252,7 +257,7 @@ impl RdbReader {
         }
     }
 
-    /// Takes the next bytes of the file.
+    /// Appends the next bytes of the file to the input buffer.
     pub fn feed(&mut self, bytes: &[u8]) {
         if self.at > 0 {
             self.sum_up();
@@ -265,7 +270,7 @@ impl RdbReader {
         self.buf.extend_from_slice(bytes);
     }
 
-    /// Sums up what has been read. The checksum covers all that comes before it.
+    /// Adds the consumed bytes to the checksum, which covers everything before the checksum itself.
     fn sum_up(&mut self) {
         if self.options.checksum && !matches!(self.state, State::Done) {
             self.sum.update(&self.buf[self.summed..self.at]);
@@ -273,25 +278,26 @@ impl RdbReader {
         self.summed = self.at;
     }
 
-    /// Offset in the file up to which all is read.
+    /// Returns the file offset up to which input has been consumed.
     pub fn offset(&self) -> u64 {
         self.offset + self.at as u64
     }
 
-    /// Whether [`Event::End`] was reached.
+    /// Returns `true` if [`Event::End`] has been reached.
     pub fn is_finished(&self) -> bool {
         matches!(self.state, State::Done)
     }
 
-    /// Bytes behind the end of the file that were fed as well (an AOF after its preamble, a command stream).
+    /// Returns any bytes fed beyond the end of the RDB data, such as the commands after an AOF
+    /// preamble or a replication stream.
     pub fn into_rest(mut self) -> Vec<u8> {
         self.buf.split_off(self.at)
     }
 
-    /// Says that no more bytes come.
+    /// Signals the end of the input.
     ///
     /// # Errors
-    /// When the file is not whole.
+    /// Fails if the file is truncated.
     pub fn end_of_input(&self) -> Result<(), RdbError> {
         match self.state {
             State::Done => Ok(()),
@@ -299,22 +305,24 @@ impl RdbReader {
         }
     }
 
-    /// The version, once it is known.
+    /// Returns the RDB version, or 0 if the header has not been read.
     pub fn version(&self) -> u32 {
         self.version
     }
 
-    /// What was being read last, in Valkey's words: `read-key`, `read-object-value` and the like.
+    /// Returns the most recent parsing stage under Valkey's name for it, such as `read-key` or
+    /// `read-object-value`.
     pub fn doing(&self) -> &'static str {
         self.doing
     }
 
-    /// The checksum that the file ends with, once that is read; zero says that there is none. `None` in versions without.
+    /// Returns the checksum stored in the footer, where zero means that none was computed. Returns
+    /// `None` before the footer is read, and for versions without a checksum.
     pub fn stored_checksum(&self) -> Option<u64> {
         self.stored_sum
     }
 
-    /// The key whose value is being read, and the value's type.
+    /// Returns the key whose value is being read, and the value's type byte.
     pub fn key(&self) -> Option<(&[u8], u8)> {
         match &self.state {
             State::Value { key, kind, .. } => Some((key, *kind)),
@@ -330,11 +338,11 @@ impl RdbReader {
         }
     }
 
-    /// The next event, or `None` when more bytes are needed.
+    /// Returns the next event, or `None` if more input is needed.
     ///
     /// # Errors
-    /// When the file is malformed, of a version or with a type that we do not read, or its checksum is wrong.
-    /// The reader stays failed.
+    /// Fails if the file is malformed, has an unsupported version or type, or has a wrong checksum.
+    /// After an error, all further calls fail.
     pub fn poll(&mut self) -> Result<Option<Event>, RdbError> {
         loop {
             if matches!(self.state, State::Footer) {
@@ -387,11 +395,11 @@ impl RdbReader {
 }
 
 impl RdbReader {
-    /// As [`poll`](Self::poll), but keys go into a batch, until there is enough in it: then [`Event::Batch`] is returned. The batch
-    /// is to be taken care of before any other event, too.
+    /// Like [`poll`](Self::poll), but appends keys to `batch` and returns [`Event::Batch`] when it
+    /// is full. The caller must also process the batch before handling any other event.
     ///
     /// # Errors
-    /// As of [`poll`](Self::poll).
+    /// See [`poll`](Self::poll).
     pub fn poll_batch(
         &mut self,
         batch: &mut LoadBatch,
@@ -427,7 +435,7 @@ impl RdbReader {
         }
     }
 
-    /// Reads keys with strings, as long as such come and are all there. Whatever else comes is left where it is.
+    /// Fast path that reads consecutive string keys. Stops before any other or incomplete record.
     fn read_strings(&mut self, batch: &mut LoadBatch, size: BatchSize, from: u64) {
         let mut input = Input {
             bytes: &self.buf,
@@ -460,7 +468,7 @@ impl RdbReader {
     }
 }
 
-/// What is unpacked into stays for the next string, unless it is larger.
+/// Decompression buffers larger than this are freed instead of reused.
 const SCRATCH_BYTES_MAX: usize = 1 << 20;
 
 fn access_note(idle_s: Option<u64>, frequency: Option<u8>) -> Option<AccessNote> {
@@ -468,7 +476,8 @@ fn access_note(idle_s: Option<u64>, frequency: Option<u8>) -> Option<AccessNote>
     frequency.or(idle_s.map(AccessNote::IdleSeconds))
 }
 
-/// Reads a key with a string, with what is said of it in front. What is wrong, or no such thing, is for others to say.
+/// Reads one string key and its attributes. Fails on malformed input and on any other record, both
+/// of which are left to the general path.
 fn read_string(
     input: &mut Input<'_>,
     db: u32,
@@ -510,12 +519,12 @@ fn read_string(
     Ok(())
 }
 
-/// A time before 1970 is long past.
+/// Converts a signed timestamp, clamping negative values to 0 (already expired).
 fn milliseconds(at: u64) -> u64 {
     u64::try_from(at as i64).unwrap_or(0)
 }
 
-/// The parts of a reader that a step changes.
+/// Borrows the reader's fields that a parsing step needs.
 struct Draft<'a> {
     version: &'a mut u32,
     db: &'a mut u32,
@@ -528,7 +537,7 @@ struct Draft<'a> {
 }
 
 impl Draft<'_> {
-    /// Reads one piece; changes nothing unless the piece is whole.
+    /// Reads one item. Makes no progress unless the item is complete.
     fn step(&mut self, state: &mut State, input: &mut Input<'_>) -> Result<Option<Event>, Stop> {
         match state {
             State::Header => {
@@ -749,7 +758,7 @@ impl Draft<'_> {
     }
 }
 
-/// Whether there are values of this type at all, whether or not we read them.
+/// Returns `true` if `kind` is a defined value type, supported or not.
 fn is_value(kind: u8) -> bool {
     matches!(kind, 0..=7 | 9..=22)
 }

@@ -1,23 +1,25 @@
-//! A snapshot's sink that writes RDB.
+//! A snapshot sink that writes RDB.
 
 use crate::format::RdbVersion;
 use crate::writer::RdbWriter;
 use holdfast_engine::{Eviction, SnapshotSink, ValueRef};
 use std::any::Any;
 
-/// Encodes the keys of a snapshot; the server drains it between steps.
+/// Encodes the keys of a snapshot as RDB. The server drains it between snapshot steps.
 pub struct RdbSink {
-    /// What the keys are written to. Auxiliary fields go in before the first key, [`RdbWriter::finish`] comes last.
+    /// The underlying writer. Auxiliary fields must be written before the first key, and
+    /// [`RdbWriter::finish`] called last.
     pub writer: RdbWriter,
-    /// The policy by which accesses to keys are written, and the time of the file. `None`: they are not.
+    /// The eviction policy and snapshot time used to write each key's LRU or LFU data. `None` omits
+    /// that data.
     pub access: Option<(Eviction, u64)>,
-    /// Bytes that have been taken from the writer and still wait in memory. They count as pending.
+    /// Bytes taken from the writer that are still buffered in memory. They count as pending.
     pub waiting_bytes: usize,
     keys: u64,
 }
 
 impl RdbSink {
-    /// A sink that begins a file of this version.
+    /// Creates a sink that starts a new file of the given version.
     pub fn new(version: RdbVersion) -> Self {
         RdbSink {
             writer: RdbWriter::new(version),
@@ -27,7 +29,7 @@ impl RdbSink {
         }
     }
 
-    /// A sink that goes on where a writer has begun.
+    /// Creates a sink that continues the file started by `writer`.
     pub fn of(writer: RdbWriter) -> Self {
         RdbSink {
             writer,
@@ -37,7 +39,7 @@ impl RdbSink {
         }
     }
 
-    /// Keys written so far.
+    /// Returns the number of keys written so far.
     pub fn keys(&self) -> u64 {
         self.keys
     }

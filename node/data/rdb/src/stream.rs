@@ -1,4 +1,4 @@
-//! Streams, in all three versions of their encoding.
+//! The RDB encoding of streams, in all three versions.
 //!
 //! ```text
 //! | nodes | (first id: 16 bytes as a string, listpack as a string) … | length | last id |
@@ -8,7 +8,7 @@
 //!          | consumers | (name | seen | active, from version 3 on | pending | (id: 16 bytes) …) …) … |
 //! ```
 //!
-//! Numbers are lengths, but for times: Unix milliseconds in 8 bytes.
+//! Numbers use the RDB length encoding, except for times, which are 8-byte Unix milliseconds.
 
 use crate::decode::{Input, Stop, broken};
 use crate::draft::Draft;
@@ -25,16 +25,17 @@ fn put_id(out: &mut Draft, id: StreamId) {
     length(out, id.seq);
 }
 
-/// Goes through the parts of a stream behind its nodes, which are numbered so that writing can stop and go on at each.
+/// Writes the parts of a stream that follow its nodes. The parts are numbered so that writing can
+/// pause and resume at any of them.
 struct Parts<'a> {
     out: &'a mut Draft,
     start: usize,
-    /// The part to begin with.
+    /// The number of the first part to write.
     from: usize,
     number: usize,
 }
 
-/// Writing goes on with this part later.
+/// The number of the part at which writing must resume.
 struct Pause(usize);
 
 impl Parts<'_> {
@@ -49,7 +50,7 @@ impl Parts<'_> {
         Ok(())
     }
 
-    /// Parts of [`PIECE_ELEMENTS`] elements each.
+    /// Writes `len` elements as parts of [`PIECE_ELEMENTS`] elements each.
     fn elements(
         &mut self,
         len: usize,
@@ -61,7 +62,7 @@ impl Parts<'_> {
     }
 }
 
-/// Appends the part of a stream that begins at `from`; see `encode::piece`.
+/// Appends the chunk of a stream that starts at `from`. See `encode::piece`.
 pub(crate) fn piece(
     out: &mut Draft,
     stream: &StreamValue,
@@ -95,7 +96,7 @@ pub(crate) fn piece(
         .map(|Pause(at)| at)
 }
 
-/// `says_active`: when each consumer was active last is a part of it.
+/// Writes the counters and consumer groups. `says_active` includes each consumer's active time.
 fn behind_nodes(
     parts: &mut Parts<'_>,
     stream: &StreamValue,
@@ -153,17 +154,17 @@ enum Stage {
     Groups { left: u64 },
 }
 
-/// A group being decoded.
+/// The state of a partially decoded consumer group.
 struct GroupDecoder {
     name: Vec<u8>,
     group: StreamGroup,
     pending_left: u64,
     consumers_left: Option<u64>,
-    /// The consumer whose pending entries come, and how many.
+    /// The current consumer and the number of its pending entries left to read.
     consumer: (ConsumerId, u64),
 }
 
-/// A stream being decoded.
+/// The state of a partially decoded stream.
 pub(crate) struct StreamDecoder {
     version: u8,
     stage: Stage,
@@ -184,7 +185,7 @@ fn time(input: &mut Input<'_>) -> Result<i64, Stop> {
 }
 
 impl StreamDecoder {
-    /// Begins a stream of this kind, whose number of nodes has been read.
+    /// Creates a decoder for RDB type `kind`, after the node count has been read.
     pub fn new(kind: u8, nodes: u64) -> Self {
         StreamDecoder {
             version: match kind {
@@ -201,7 +202,7 @@ impl StreamDecoder {
         }
     }
 
-    /// Decodes one piece more; the stream when it is whole.
+    /// Decodes the next item. Returns the stream once it is complete.
     pub fn step(&mut self, input: &mut Input<'_>) -> Result<Option<StreamValue>, Stop> {
         if let Some(mut decoder) = self.group.take() {
             let step = decoder.step(self.version, input);
@@ -279,7 +280,7 @@ impl StreamDecoder {
 }
 
 impl GroupDecoder {
-    /// Decodes one piece more. Whether the group is whole.
+    /// Decodes the next item. Returns `true` once the group is complete.
     fn step(&mut self, version: u8, input: &mut Input<'_>) -> Result<bool, Stop> {
         if self.pending_left > 0 {
             let (id, delivered_ms) = (raw_id(input)?, time(input)?);

@@ -1,4 +1,4 @@
-//! Writing an RDB file, a key at a time.
+//! Writes an RDB file one key at a time.
 //!
 //! ```text
 //! | magic and version | AUX name value … | SELECTDB n | (expiry) type key value … | EOF | CRC-64, LE |
@@ -11,29 +11,31 @@ use holdfast_engine::catalog::Kind;
 use holdfast_engine::{AccessNote, ValueRef};
 use std::collections::VecDeque;
 
-/// What is not taken is cut into drafts of about this length. So whoever takes one has little to
-/// pack, and none is copied while it grows.
+/// Buffered output is split into drafts of about this size. This bounds the work of packing one
+/// draft and avoids copying large buffers as they grow.
 const DRAFT_BYTES: usize = 1 << 20;
 
-/// Writes an RDB file into a buffer that its owner drains with [`RdbWriter::take`] at any moment.
+/// Writes an RDB file into a buffer, which the caller can drain at any time with
+/// [`RdbWriter::take`].
 ///
-/// The order of calls is the order of the file: auxiliary fields, then keys, then [`RdbWriter::finish`].
-/// Whoever packs on another thread takes drafts ([`RdbWriter::take_draft`]) instead, and seals the file itself.
+/// Calls must follow the file's order: auxiliary fields, then keys, then [`RdbWriter::finish`]. To
+/// compress on another thread, use [`RdbWriter::take_draft`] instead. The caller must then append
+/// the checksum itself.
 pub struct RdbWriter {
-    /// What comes before `out`.
+    /// Full drafts that precede `out`.
     ahead: VecDeque<Draft>,
     out: Draft,
-    /// Keys that came while one was half written; they follow it.
+    /// Keys written while another key was partially written. They are emitted after that key.
     aside: Draft,
-    /// What comes before `aside`.
+    /// Full drafts that precede `aside`.
     ahead_aside: VecDeque<Draft>,
-    /// A key is half written.
+    /// Whether a key is partially written.
     open: bool,
     packer: Packer,
     version: RdbVersion,
     refused: Option<(u32, Vec<u8>)>,
     db: Option<u32>,
-    /// Of the next key.
+    /// The LRU or LFU data for the next key.
     access: Option<AccessNote>,
     taken: u64,
     finished: bool,
@@ -41,12 +43,12 @@ pub struct RdbWriter {
 }
 
 impl RdbWriter {
-    /// Begins a file of this version.
+    /// Starts a file of the given version, without compression.
     pub fn new(version: RdbVersion) -> Self {
         Self::with_compression(version, false)
     }
 
-    /// [`RdbWriter::new`], with long strings compressed or not.
+    /// Starts a file of the given version, optionally compressing long strings.
     pub fn with_compression(version: RdbVersion, compress: bool) -> Self {
         let mut out = Draft::new(compress);
         out.extend_from_slice(version.magic());
@@ -67,14 +69,14 @@ impl RdbWriter {
         }
     }
 
-    /// An auxiliary field: a name and a value that readers skip if they do not know the name.
+    /// Writes an auxiliary field. Readers ignore fields whose name they do not know.
     pub fn aux(&mut self, name: &str, value: &[u8]) {
         self.out.push(op::AUX);
         encode::string(&mut self.out, name.as_bytes());
         encode::string(&mut self.out, value);
     }
 
-    /// A definition beside keys.
+    /// Writes a function library or a search definition.
     pub fn definition(&mut self, kind: Kind, text: &[u8]) {
         match kind {
             Kind::Library => {
@@ -85,7 +87,8 @@ impl RdbWriter {
         }
     }
 
-    /// The database of the keys that follow. [`RdbWriter::key`] does this by itself where it is missing.
+    /// Selects the database for the following keys. [`RdbWriter::key`] calls this automatically
+    /// when needed.
     pub fn select_db(&mut self, db: u32) {
         let out = self.target();
         out.push(op::SELECTDB);
@@ -93,20 +96,20 @@ impl RdbWriter {
         self.db = Some(db);
     }
 
-    /// How many keys, and keys with an expiry, the database has: a hint to the reader.
+    /// Writes a hint of the number of keys and expiries in the database.
     pub fn resize_db(&mut self, keys: u64, expires: u64) {
         self.out.push(op::RESIZEDB);
         encode::length(&mut self.out, keys);
         encode::length(&mut self.out, expires);
     }
 
-    /// How many keys, and keys with an expiry, the slot has whose keys follow: a hint to the reader.
+    /// Writes a hint of the number of keys and expiries in the slot whose keys follow.
     pub fn slot_info(&mut self, slot: u16, keys: u64, expires: u64) {
         self.aux("slot-info", format!("{slot},{keys},{expires},0").as_bytes());
     }
 
-    /// A slot import that is under way: the job's name, 40 hexadecimal digits, and its slots, first and
-    /// last. Readers know it from version 80 on; older files are without it.
+    /// Records a slot import in progress, with its 40-digit hexadecimal job name and its inclusive
+    /// slot ranges. Does nothing for versions before 80, which lack this record.
     pub fn slot_import(&mut self, job: &str, ranges: &[(u16, u16)]) {
         if self.version != RdbVersion::V80 {
             return;
@@ -120,19 +123,19 @@ impl RdbWriter {
         }
     }
 
-    /// One key, with the unix time in milliseconds at which it expires.
+    /// Writes one key. `expire_at_ms` is its expiry as Unix time in milliseconds.
     pub fn key(&mut self, db: u32, key: &[u8], expire_at_ms: Option<u64>, value: ValueRef<'_>) {
         self.begin_key(db, key, expire_at_ms, value);
         let version = self.version;
         encode::value(self.target(), value, version);
     }
 
-    /// What is known of accesses to the key that is begun next.
+    /// Sets the LRU or LFU data for the next key.
     pub fn note_access(&mut self, note: Option<AccessNote>) {
         self.access = note;
     }
 
-    /// Where whole keys go.
+    /// Returns the draft to which whole keys are currently written.
     fn target(&mut self) -> &mut Draft {
         if !self.open {
             return begin_draft(&mut self.ahead, &mut self.out);
@@ -140,8 +143,9 @@ impl RdbWriter {
         begin_draft(&mut self.ahead_aside, &mut self.aside)
     }
 
-    /// Part of a key: `from` is 0 at first, then what the part before returned, until that is `None`. The value
-    /// must be the same for all of them. Meanwhile other keys may be written whole.
+    /// Writes one chunk of a key. `from` is 0 for the first chunk, and afterwards the cursor
+    /// returned by the previous call. Returns `None` after the last chunk. The value must not
+    /// change between calls, but other keys may be written whole in between.
     pub fn key_piece(
         &mut self,
         db: u32,
@@ -204,12 +208,13 @@ impl RdbWriter {
         self.version
     }
 
-    /// The first key, with its database, that this version has no form for: whoever reads the file would not understand it.
+    /// Returns the database and name of the first key that this RDB version cannot represent. If
+    /// there is one, the file is unreadable.
     pub fn refused(&self) -> Option<(u32, &[u8])> {
         self.refused.as_ref().map(|(db, key)| (*db, &key[..]))
     }
 
-    /// Ends the file. Nothing may be written afterwards.
+    /// Writes the end marker. Nothing may be written afterwards.
     pub fn finish(&mut self) {
         if !self.finished {
             self.finished = true;
@@ -217,27 +222,28 @@ impl RdbWriter {
         }
     }
 
-    /// Bytes that can be taken, before compression.
+    /// Returns the uncompressed size of the output that is ready to be taken.
     pub fn ready_bytes(&self) -> usize {
         bytes_of(&self.ahead) + self.out.len()
     }
 
-    /// Bytes written but not taken, before compression.
+    /// Returns the uncompressed size of the output that has not been taken yet.
     pub fn pending_bytes(&self) -> usize {
         self.ready_bytes() + self.aside_bytes()
     }
 
-    /// Those of them that cannot be taken yet: they come behind a key that is half written.
+    /// Returns the number of pending bytes that cannot be taken until a partially written key is
+    /// complete.
     pub fn aside_bytes(&self) -> usize {
         bytes_of(&self.ahead_aside) + self.aside.len()
     }
 
-    /// Bytes written in all, taken or not, before compression.
+    /// Returns the uncompressed size of all output that has been taken or is ready.
     pub fn total_bytes(&self) -> u64 {
         self.taken + self.ready_bytes() as u64
     }
 
-    /// All bytes that can be taken. Behind [`RdbWriter::finish`] the checksum comes last.
+    /// Takes all output that is ready. After [`RdbWriter::finish`], this includes the checksum.
     pub fn take(&mut self) -> Vec<u8> {
         let mut bytes = self.take_part();
         while self.ready_bytes() > 0 {
@@ -251,13 +257,13 @@ impl RdbWriter {
         bytes
     }
 
-    /// The bytes of the next draft. There may be more to take.
+    /// Takes and packs the next draft. More output may remain.
     pub fn take_part(&mut self) -> Vec<u8> {
         let draft = self.take_draft();
         self.packer.pack(draft)
     }
 
-    /// The next draft, still to be packed. There may be more to take.
+    /// Takes the next draft without packing it. More output may remain.
     pub fn take_draft(&mut self) -> Draft {
         let draft = match self.ahead.pop_front() {
             Some(draft) => draft,
@@ -268,7 +274,8 @@ impl RdbWriter {
     }
 }
 
-/// Where to go on behind these drafts: in the last one, or in another if that is long enough.
+/// Returns the draft to append to. If `last` is full, it is first moved to `ahead` and a new one is
+/// started.
 fn begin_draft<'a>(ahead: &mut VecDeque<Draft>, last: &'a mut Draft) -> &'a mut Draft {
     if last.len() > DRAFT_BYTES {
         let full = last.take();

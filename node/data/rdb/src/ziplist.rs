@@ -1,4 +1,4 @@
-//! Ziplists and zipmaps: the small encodings of RDB versions before 10, read only.
+//! Read-only support for ziplists and zipmaps, the compact encodings of RDB versions before 10.
 //!
 //! ```text
 //! ziplist: | bytes u32 | tail offset u32 | count u16 | entry … | 0xFF |
@@ -8,12 +8,14 @@
 use crate::reader::STRING_BYTES_MAX;
 use holdfast_engine::types::listpack::Listpack;
 
-/// Longer ones are refused. No server writes any, but a few MB can be unpacked into one.
+/// The maximum accepted size. No server writes larger ones, but a few MB of compressed input can
+/// expand beyond it.
 const BYTES_MAX: usize = 2 << 30;
-// A zipmap's listpack may be longer by a third. One that does not fit into 4 GiB ends the process.
+// A listpack can be a third larger than the zipmap it was converted from, and one that exceeds 4
+// GiB aborts the process.
 const _: () = assert!(BYTES_MAX / 3 * 4 < STRING_BYTES_MAX);
 
-/// Turns a ziplist into a listpack, checking every entry.
+/// Converts a ziplist to a listpack, validating every entry.
 pub(crate) fn to_listpack(b: &[u8]) -> Result<Listpack, &'static str> {
     const BAD: &str = "malformed ziplist";
     let word = |at: usize| -> Option<usize> {
@@ -106,10 +108,10 @@ pub(crate) fn to_listpack(b: &[u8]) -> Result<Listpack, &'static str> {
     Ok(lp)
 }
 
-/// Turns a zipmap (hashes of Redis before 2.6) into a listpack of fields and values.
+/// Converts a zipmap (the hash encoding of Redis before 2.6) to a listpack of fields and values.
 ///
-/// `| count u8 | length, field, length, free u8, value, free bytes … | 0xFF |`, a length being one byte
-/// below 254, or 254 and a u32.
+/// The layout is `| count u8 | length, field, length, free u8, value, free bytes … | 0xFF |`. A
+/// length is either one byte below 254, or 254 followed by a u32.
 pub(crate) fn zipmap_to_listpack(b: &[u8]) -> Result<Listpack, &'static str> {
     const BAD: &str = "malformed zipmap";
     if b.len() > BYTES_MAX {
@@ -130,7 +132,8 @@ pub(crate) fn zipmap_to_listpack(b: &[u8]) -> Result<Listpack, &'static str> {
                     .map_err(|_| BAD)?;
                 *at += 4;
                 match u32::from_le_bytes(raw) as usize {
-                    // Readers that take a length for one of a single byte where it could be would go astray.
+                    // Reject non-minimal lengths. Readers that derive the prefix size from the
+                    // value would misparse them.
                     n if n < 254 => Err("zipmap length longer than it need be"),
                     n => Ok(Some(n)),
                 }
@@ -151,7 +154,7 @@ pub(crate) fn zipmap_to_listpack(b: &[u8]) -> Result<Listpack, &'static str> {
         return Err(BAD);
     }
     let count = lp.len() / 2;
-    // 254 says that there are more than the byte can tell.
+    // A count byte of 254 means that the count does not fit in one byte.
     if count == 0 || (b[0] < 254 && usize::from(b[0]) != count) {
         return Err("zipmap element count mismatch");
     }
@@ -164,7 +167,8 @@ mod tests {
 
     #[test]
     fn reads_all_encodings() {
-        // "2", "5", then -1 (8 bit), 1000 (16 bit), "hello": laid out by hand from the format's description.
+        // The entries "2", "5", -1 (8 bits), 1000 (16 bits) and "hello", encoded according to the
+        // format description.
         let mut b = vec![0, 0, 0, 0, 0, 0, 0, 0, 5, 0];
         b.extend_from_slice(&[0, 0xf3]);
         b.extend_from_slice(&[2, 0xf6]);

@@ -1,4 +1,4 @@
-//! `server`, which is also called `redis`: what scripts see of the server.
+//! The `server` table (also named `redis`), which is the API that scripts use to access the server.
 
 use crate::debugger::session;
 use crate::interpreter::{may_go_on, raise_kill, weigh};
@@ -8,18 +8,19 @@ use crate::shared::{Run, Shared};
 use crate::{Called, LogLevel, Options};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
-/// Raises an error's table.
+/// Pushes an error table and returns the marker that raises it.
 fn raise(lua: Stack, text: &str) -> Raise {
     push_error(lua, text.as_bytes());
     Raise
 }
 
-/// `server.call` and `server.pcall`.
+/// Implements `server.call` and `server.pcall`.
 fn execute(lua: Stack, raises: bool) -> Returned {
     let run = Shared::run(lua.0);
     run.calls = run.calls.wrapping_add(1);
-    // Commands may take long, and are few instructions.
-    // SAFETY: Lua calls this, and there is nothing to drop yet.
+    // A command can be slow yet take few Lua instructions, so check for interruption here too.
+    //
+    // SAFETY: this is called from Lua, and no local needs dropping yet.
     if run.killed || run.calls.is_multiple_of(CALLS_A_STEP) && !unsafe { may_go_on(lua.0) } {
         return Err(raise_kill(lua));
     }
@@ -42,7 +43,7 @@ fn execute(lua: Stack, raises: bool) -> Returned {
     let mut called = run.server().call(&argv, call, &mut reply);
     drop(argv);
     while let Ok(Called::Pending) = called {
-        // SAFETY: a script runs, and nothing of it is borrowed.
+        // SAFETY: a script is running, and no borrow of its state is live.
         if !unsafe { Run::wait(Shared::run(lua.0)) } {
             called = Err("The reply cannot be waited for here".into());
         } else if Shared::run(lua.0).killed {
@@ -51,7 +52,7 @@ fn execute(lua: Stack, raises: bool) -> Returned {
             called = Ok(Called::Answered);
         }
     }
-    // There may be as many arguments as there is room for.
+    // Clear the stack, which the arguments may have filled completely.
     lua.set_top(0);
     if let Some(debugger) = session(lua) {
         let reply = called.as_ref().map(|_| &reply[..]);
@@ -79,17 +80,17 @@ fn execute(lua: Stack, raises: bool) -> Returned {
     }
 }
 
-/// Commands between two questions whether to go on.
+/// The number of commands between checks of whether the script may continue.
 const CALLS_A_STEP: u32 = 16;
-/// What the buffer for replies keeps from one command to the next.
+/// The maximum reply buffer capacity retained between commands.
 const REPLY_BYTES_KEPT: usize = 64 << 10;
 
-/// `server.call`
+/// Implements `server.call`.
 pub(crate) fn call(lua: Stack) -> Returned {
     execute(lua, true)
 }
 
-/// `server.breakpoint`: whether there is somebody to stop for.
+/// Implements `server.breakpoint`, which returns whether a debugger is attached.
 fn breakpoint(lua: Stack) -> Returned {
     let debugger = session(lua);
     lua.push_bool(debugger.is_some());
@@ -129,14 +130,14 @@ fn sha1hex(lua: Stack) -> Returned {
     Ok(1)
 }
 
-/// The SHA-1 of a text: how scripts are called.
+/// Returns the SHA-1 of `text`, which is how scripts are identified.
 pub fn sha1(text: &[u8]) -> [u8; 20] {
     let mut bytes = [0; 20];
     bytes.copy_from_slice(digest(&SHA1_FOR_LEGACY_USE_ONLY, text).as_ref());
     bytes
 }
 
-/// [`sha1`] in hexadecimal.
+/// Returns [`sha1`] as a hexadecimal string.
 pub fn sha1_hex(text: &[u8]) -> String {
     let digits = sha1(text).into_iter();
     digits.map(|byte| format!("{byte:02x}")).collect()
@@ -159,8 +160,9 @@ fn log(lua: Stack) -> Returned {
     };
     let words: Vec<&[u8]> = (2..=count).filter_map(|at| lua.text(at)).collect();
     let text = words.join(&b' ');
-    // While a library is loaded there is no script.
-    // SAFETY: nobody else borrows it now.
+    // `run` is `None` while a library is being loaded.
+    //
+    // SAFETY: no other borrow of the shared state is live.
     let run = unsafe { (*Shared::of(lua.0)).run.as_mut() };
     if let Some(run) = run {
         run.server().log(level, &String::from_utf8_lossy(&text));
@@ -214,7 +216,7 @@ fn acl_check_cmd(lua: Stack) -> Returned {
     Ok(1)
 }
 
-/// `os.clock`
+/// Implements `os.clock`.
 pub(crate) fn clock(lua: Stack) -> Returned {
     let run: &mut Run = Shared::run(lua.0);
     let seconds = run.server().clock();
@@ -222,7 +224,7 @@ pub(crate) fn clock(lua: Stack) -> Returned {
     Ok(1)
 }
 
-/// What the table has in every state: the log and versions.
+/// Adds the logging and version entries, which the `server` table has in every context.
 pub(crate) fn set_common(lua: Stack, options: &Options) {
     set_function(lua, "log", function!(log));
     for (name, level) in [
@@ -254,7 +256,7 @@ pub(crate) fn set_function(lua: Stack, name: &str, function: Function) {
     lua.set(-2, name);
 }
 
-/// What the table has for scripts and functions that run.
+/// Adds the entries that are available to running scripts and functions.
 pub(crate) fn set_all(lua: Stack, options: &Options) {
     set_common(lua, options);
     set_function(lua, "call", function!(call));
@@ -277,9 +279,9 @@ pub(crate) fn set_all(lua: Stack, options: &Options) {
     }
 }
 
-/// What only scripts have, not functions.
+/// Adds the entries that are available to scripts but not to functions.
 pub(crate) fn set_for_scripts(lua: Stack) {
-    // Effects are replicated, always.
+    // A no-op, since scripts are always replicated as effects.
     set_function(
         lua,
         "replicate_commands",
@@ -292,11 +294,12 @@ pub(crate) fn set_for_scripts(lua: Stack) {
     set_function(lua, "debug", function!(crate::debugger::show_values));
 }
 
-/// An error's table for whatever was raised, with the place. Called by Lua where an error is raised, before it leaps.
+/// The error handler. Converts the raised value to an error table and adds its source location. Lua
+/// calls it at the point of the error, before unwinding.
 pub(crate) fn handle_error(lua: Stack) -> Returned {
-    // Scripts may call it as they like.
+    // Scripts can call the handler directly with any arguments.
     lua.set_top(1);
-    // A protected table is not to be written to.
+    // A read-only table must not be modified, so wrap it like a non-table value.
     if lua.kind(1) != Type::Table || crate::sandbox::is_protected(lua, 1) {
         let text = match (lua.text(1), lua.kind(1)) {
             (Some(text), _) => text.to_vec(),
@@ -309,10 +312,10 @@ pub(crate) fn handle_error(lua: Stack) -> Returned {
         lua.set(-2, "err");
         lua.replace(1);
     }
-    // Where it was raised: in the script, or in a function that the script has called.
+    // Find the location of the error. If a C function raised it, use its caller.
     let place = (1..=2).find_map(|level| {
         let info = lua.info(level, c"Sl")?;
-        // SAFETY: Lua gives texts that end with zero.
+        // SAFETY: Lua returns NUL-terminated strings.
         let (what, source) = unsafe {
             let text = |text| std::ffi::CStr::from_ptr(text).to_bytes();
             (text(info.what), text(info.source))

@@ -1,4 +1,5 @@
-//! A text that a function of ours builds for Lua, while errors may jump over that function.
+//! A string builder for native functions that does not leak if a Lua error longjmps past the
+//! function.
 
 use crate::lua::State;
 use mlua_sys as sys;
@@ -6,15 +7,16 @@ use std::ffi::c_int;
 use std::mem::MaybeUninit;
 use std::slice;
 
-/// Where a text begins, in the frame of its function.
+/// The initial storage of a [`Buffer`], in the caller's stack frame.
 pub(crate) type Small = [MaybeUninit<u8>; 512];
 
 pub(crate) const SMALL: Small = [MaybeUninit::uninit(); 512];
 
-/// The text goes on in memory of Lua's, which the collector frees whatever happens.
+/// A byte buffer that spills into Lua userdata, which the garbage collector frees even after an
+/// error.
 pub(crate) struct Buffer {
     state: *mut State,
-    /// Where on Lua's stack that memory is.
+    /// The Lua stack index that anchors the userdata.
     place: c_int,
     bytes: *mut u8,
     len: usize,
@@ -22,10 +24,11 @@ pub(crate) struct Buffer {
 }
 
 impl Buffer {
-    /// The value at `place` is the buffer's.
+    /// Creates a buffer that may overwrite the Lua stack slot `place`.
     ///
     /// # Safety
-    /// As long as the buffer is used, `small` stays where it is, and Lua runs the function that has made it.
+    /// While the buffer is in use, `small` must not move, and the native function that created the
+    /// buffer must still be running.
     pub unsafe fn new(state: *mut State, place: c_int, small: &mut Small) -> Buffer {
         Buffer {
             state,
@@ -36,11 +39,11 @@ impl Buffer {
         }
     }
 
-    /// Appends a text. `more` bytes are likely to follow.
+    /// Appends `text`. `more` is a hint of how many bytes will follow.
     #[inline]
     pub fn add(&mut self, text: &[u8], more: usize) {
         self.reserve(text.len(), more);
-        // SAFETY: there is room for it.
+        // SAFETY: `reserve` ensured sufficient capacity.
         unsafe {
             let end = self.bytes.add(self.len);
             end.copy_from_nonoverlapping(text.as_ptr(), text.len());
@@ -58,7 +61,8 @@ impl Buffer {
     #[cold]
     fn grow(&mut self, room: usize) {
         let room = room.max(self.room / 2 * 3);
-        // SAFETY: Lua runs the buffer's function. An error finds nothing here that is to be dropped.
+        // SAFETY: the buffer's native function is running. If Lua raises an error, nothing here
+        // needs dropping.
         unsafe {
             let grown = sys::lua_newuserdata(self.state, room).cast::<u8>();
             grown.copy_from_nonoverlapping(self.bytes, self.len);
@@ -67,16 +71,17 @@ impl Buffer {
         }
     }
 
-    /// Appends a text again and again.
+    /// Appends `text` `count` times.
     pub fn repeat(&mut self, text: &[u8], count: usize) {
         let len = text.len() * count;
         self.reserve(len, 0);
         let end = self.len + len;
         self.add(&text[..text.len().min(len)], 0);
-        // What is there becomes twice as much.
+        // Double the repeated part on each iteration.
         while self.len < end {
             let there = len - (end - self.len);
-            // SAFETY: so much is there, and for all there is room.
+            // SAFETY: `there` bytes are initialized, and the full length was reserved, so `add`
+            // does not reallocate.
             let there = unsafe {
                 let start = self.bytes.add(end - len);
                 slice::from_raw_parts(start, there.min(end - self.len))
@@ -85,9 +90,9 @@ impl Buffer {
         }
     }
 
-    /// Pushes the text.
+    /// Pushes the contents onto the Lua stack as a string.
     pub fn push(&self) {
-        // SAFETY: as for `grow`.
+        // SAFETY: as in `grow`.
         unsafe { sys::lua_pushlstring_(self.state, self.bytes.cast(), self.len) }
     }
 }

@@ -1,4 +1,5 @@
-//! The debugger of `valkey-cli --ldb`: it stops a script at its lines, and does what whoever debugs says.
+//! The Lua debugger used by `valkey-cli --ldb`. It stops a script at source lines and executes
+//! debugger commands.
 
 use crate::api;
 use crate::interpreter::{REAL_GLOBALS, may_go_on, raise_kill};
@@ -9,44 +10,45 @@ use mlua_sys as sys;
 use std::ffi::CStr;
 
 const BREAKPOINTS_MAX: usize = 64;
-/// Of a value so many bytes are shown, unless another length is asked for.
+/// The default length at which displayed values are truncated (`maxlen`).
 const VALUE_BYTES: usize = 256;
 const VALUE_BYTES_MIN: usize = 60;
-/// Tables in tables are shown so far.
+/// The maximum depth to which nested tables are displayed.
 const LEVELS_MAX: u32 = 10;
 
 #[derive(Debug)]
 pub(crate) struct Debugger {
     source: Vec<Vec<u8>>,
     breakpoints: Vec<usize>,
-    /// It stops at the next line, and commands are shown.
+    /// Whether single-stepping is on, which stops at the next line and logs commands.
     pub steps: bool,
-    /// The script has asked to be stopped at the next line.
+    /// Whether the script called `server.breakpoint()` to stop at the next line.
     pub called: bool,
-    /// Where the script is.
+    /// The current line number.
     line: usize,
-    /// What is to be shown.
+    /// Output lines not yet sent to the client.
     lines: Vec<Vec<u8>>,
     value_bytes_max: usize,
-    /// It was said that values are cut.
+    /// Whether the hint about truncated values has been shown.
     hinted: bool,
 }
 
-/// What follows a command.
+/// What to do after a debugger command.
 enum Next {
-    /// The script goes on.
+    /// Resume the script.
     Run,
     Ask,
 }
 
-/// The session, if there is one.
+/// Returns the debugging session, if there is one.
 pub(crate) fn session<'a>(lua: Stack) -> Option<&'a mut Debugger> {
-    // SAFETY: it lives as long as the script runs, and nobody keeps what is returned while Lua runs.
+    // SAFETY: the debugger lives as long as the script runs, and callers do not hold the reference
+    // while Lua code executes.
     unsafe { (*Shared::of(lua.0)).debugger.as_mut() }
 }
 
 impl Debugger {
-    /// For a script with this text: it stops at the first line.
+    /// Creates a debugger for the script `source` that stops at the first line.
     pub fn new(source: &[u8]) -> Debugger {
         let text = source.trim_ascii_end();
         Debugger {
@@ -61,13 +63,13 @@ impl Debugger {
         }
     }
 
-    /// Has a line shown.
+    /// Queues a line of output.
     pub fn say(&mut self, text: impl AsRef<[u8]>) {
         let blank = |c: &u8| if matches!(c, b'\r' | b'\n') { b' ' } else { *c };
         self.lines.push(text.as_ref().iter().map(blank).collect());
     }
 
-    /// Has a value shown, if need be a part of it.
+    /// Queues a value for output, truncated to `maxlen`.
     fn say_value(&mut self, mut text: Vec<u8>) {
         let is_cut = self.value_bytes_max > 0 && text.len() > self.value_bytes_max;
         if is_cut {
@@ -80,7 +82,7 @@ impl Debugger {
         }
     }
 
-    /// A command that the script is about to call, while it is watched.
+    /// Logs a command that the script is about to call, if single-stepping.
     pub fn on_command(&mut self, argv: &[&[u8]]) {
         const SHOWN_MAX: usize = 10;
         if !self.steps {
@@ -97,7 +99,7 @@ impl Debugger {
         self.say(text);
     }
 
-    /// What it was answered.
+    /// Logs a command's reply, if single-stepping.
     pub fn on_reply(&mut self, reply: Result<&[u8], &str>) {
         match reply {
             _ if !self.steps => {}
@@ -110,7 +112,7 @@ impl Debugger {
         }
     }
 
-    /// What is still to be shown.
+    /// Takes the queued output lines.
     pub fn take_lines(&mut self) -> Vec<Vec<u8>> {
         std::mem::take(&mut self.lines)
     }
@@ -193,9 +195,9 @@ impl Debugger {
     }
 }
 
-/// The script has come to another line, or has executed many instructions.
+/// The Lua hook, called on each new line and after a fixed number of instructions.
 pub(crate) unsafe extern "C-unwind" fn on_line(state: *mut State, event: *mut sys::lua_Debug) {
-    // SAFETY: Lua calls it, within a script; there is nothing to drop here.
+    // SAFETY: Lua calls this during a script, and nothing here needs dropping.
     unsafe {
         if (*event).event != sys::LUA_HOOKCOUNT {
             enter(state, stop);
@@ -209,7 +211,7 @@ fn stop(lua: Stack) -> Returned {
     let Some(info) = lua.info(0, c"Sl") else {
         return Ok(0);
     };
-    // SAFETY: Lua gives a text that ends with zero.
+    // SAFETY: Lua returns a NUL-terminated string.
     let source = unsafe { CStr::from_ptr(info.source) }.to_bytes();
     let (Some(debugger), true) = (session(lua), source == b"@user_script") else {
         return Ok(0);
@@ -229,7 +231,7 @@ fn stop(lua: Stack) -> Returned {
         show(lua);
         let command = next_command(lua)?;
         if command.is_empty() {
-            // Nobody debugs any more.
+            // The debugging client has gone, so let the script run to completion.
             if let Some(debugger) = session(lua) {
                 debugger.breakpoints.clear();
             }
@@ -246,7 +248,7 @@ fn show(lua: Stack) {
     Shared::run(lua.0).server().show(lines);
 }
 
-/// Waits for what is to be done. Empty if nobody will say.
+/// Waits for the next debugger command. Returns an empty command if none can arrive.
 fn next_command(lua: Stack) -> Result<Vec<Vec<u8>>, Raise> {
     loop {
         let run = Shared::run(lua.0);
@@ -256,7 +258,7 @@ fn next_command(lua: Stack) -> Result<Vec<Vec<u8>>, Raise> {
         if let Some(command) = run.server().next_command() {
             return Ok(command);
         }
-        // SAFETY: a script runs, and nothing of it is borrowed.
+        // SAFETY: a script is running, and no borrow of its state is live.
         if !unsafe { Run::wait(Shared::run(lua.0)) } {
             return Ok(Vec::new());
         }
@@ -327,9 +329,11 @@ const HELP: &str = "lua debugger help:
 [a]bort              Stop the execution of the script. In sync mode
                      dataset changes will be retained.";
 
-/// Calls `f` with each local variable of a function, which is on top then. `level` counts from the running one.
+/// Calls `f` with the name of each local variable in the frame at `level` (0 is the running
+/// function), with its value on top of the stack. Returns `false` if there is no such frame.
 fn each_local(lua: Stack, level: i32, mut f: impl FnMut(&[u8])) -> bool {
-    // SAFETY: Lua fills in what it is given; names end with zero, and are valid as long as the function runs.
+    // SAFETY: Lua initializes `frame`. The names are NUL-terminated and valid while the function is
+    // running.
     unsafe {
         let mut frame: sys::lua_Debug = std::mem::zeroed();
         if sys::lua_getstack(lua.0, level, &mut frame) == 0 {
@@ -391,7 +395,7 @@ fn trace(lua: Stack) {
         let Some(info) = lua.info(level, c"Snl") else {
             return;
         };
-        // SAFETY: Lua gives texts that end with zero, or none.
+        // SAFETY: Lua returns NUL-terminated strings, and `name` is checked for null.
         let (source, name) = unsafe {
             let name = (!info.name.is_null()).then(|| CStr::from_ptr(info.name).to_bytes());
             (CStr::from_ptr(info.source).to_bytes(), name)
@@ -405,8 +409,9 @@ fn trace(lua: Stack) {
     }
 }
 
-/// A hook calls this, and within one Lua calls no other in the same thread. In another one the code
-/// can be suspended and killed as the script can.
+/// Evaluates `code` in a new Lua thread. This runs inside a hook, and Lua disables hooks for the
+/// current thread meanwhile. In a separate thread, the code can be suspended and killed like the
+/// script itself.
 fn evaluate(lua: Stack, code: &[u8]) {
     let top = lua.top();
     let own = lua.push_thread();
@@ -441,13 +446,13 @@ fn call(lua: Stack, words: &[Vec<u8>]) {
     lua.push_function(function!(api::call));
     words.iter().for_each(|word| lua.push_bytes(word));
     watch(true);
-    // What came of it has been shown.
+    // The reply or error has already been logged.
     let _ = lua.call(words.len() as i32, 1, 0);
     watch(false);
     lua.set_top(top);
 }
 
-/// `server.debug`: shows its arguments.
+/// Implements `server.debug`, which logs its arguments to the debugger.
 pub(crate) fn show_values(lua: Stack) -> Returned {
     let values: Vec<Vec<u8>> = (1..=lua.top()).map(|at| value(lua, at, 0)).collect();
     if let Some(debugger) = session(lua) {
@@ -457,7 +462,7 @@ pub(crate) fn show_values(lua: Stack) -> Returned {
     Ok(0)
 }
 
-/// A value as text.
+/// Formats a Lua value for display.
 fn value(lua: Stack, at: i32, level: u32) -> Vec<u8> {
     if level == LEVELS_MAX || !lua.reserve(4) {
         return b"<max recursion level reached! Nested table?>".to_vec();
@@ -492,7 +497,7 @@ fn value(lua: Stack, at: i32, level: u32) -> Vec<u8> {
     }
 }
 
-/// A number as C prints it with `%g`.
+/// Formats a number like C's `%g`.
 fn general(number: f64) -> String {
     const DIGITS: i32 = 6;
     if number == 0.0 || !number.is_finite() {
@@ -513,7 +518,7 @@ fn general(number: f64) -> String {
     trim(&format!("{number:.decimals$}"))
 }
 
-/// Appends a reply as people read it; returns what follows it.
+/// Appends one reply in human-readable form and returns the remaining input.
 fn readable<'a>(reply: &'a [u8], out: &mut Vec<u8>) -> &'a [u8] {
     let Some(end) = reply.windows(2).position(|pair| pair == b"\r\n") else {
         return &[];

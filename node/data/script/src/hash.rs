@@ -1,15 +1,15 @@
-//! The hash of long strings in Lua: all of their bytes count.
+//! A hash function for long Lua strings that covers all of their bytes.
 
 use std::ffi::{c_char, c_uint};
 
-/// Lua calls this for strings of 32 bytes or more, see `build.rs`.
+/// Called by the patched Lua for strings of 32 bytes or more. See `build.rs`.
 ///
 /// # Safety
-/// There are `len` bytes.
+/// `text` must be valid for reads of `len` bytes.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn holdfast_hash(text: *const c_char, len: usize) -> c_uint {
     const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
-    // SAFETY: the caller's.
+    // SAFETY: guaranteed by the caller.
     let text = unsafe { std::slice::from_raw_parts(text.cast::<u8>(), len) };
     let (words, rest) = text.as_chunks();
     let mut last = [0; 8];
@@ -35,13 +35,13 @@ mod tests {
         for at in 0..text.len() {
             for byte in 0..100 {
                 let before = std::mem::replace(&mut text[at], byte);
-                // SAFETY: that is its length.
+                // SAFETY: the pointer and length come from the same array.
                 let hash = unsafe { holdfast_hash(text.as_ptr().cast(), text.len()) };
                 all.insert(hash & 0xF_FFFF);
                 text[at] = before;
             }
         }
-        // As many as if they were random: 2^20 places for 50,000.
+        // The expected number of distinct values for 50,000 random hashes in 2^20 buckets.
         assert!((48_000..49_600).contains(&all.len()), "{}", all.len());
     }
 }

@@ -1,4 +1,4 @@
-//! One Lua state, and what is run in it.
+//! The interpreter: one Lua state and the scripts or functions that run in it.
 
 use crate::api;
 use crate::debugger::{Debugger, on_line};
@@ -16,75 +16,79 @@ use mlua_sys as sys;
 use std::ffi::{CStr, c_int};
 use std::ptr::NonNull;
 
-/// Instructions between two questions whether to go on.
+/// The number of Lua instructions between checks of whether the script may continue.
 const STEP_INSTRUCTIONS: c_int = 1000;
-/// A function that has handled so many bytes counts as a step: scripts call it again and again.
+/// A native function that processes this many bytes counts as a full step, because scripts may call
+/// it in a loop.
 const HEAVY_BYTES: usize = 64 << 10;
-/// Lua's functions take much of it: 200 of them may call each other, with buffers of 8 KiB.
+/// The size of the script's native stack. Lua allows 200 nested C calls, and some have 8 KiB
+/// buffers.
 const STACK_BYTES: usize = 8 << 20;
-/// So many scripts are run between two steps of the collector that nobody waits for.
+/// The number of script runs between explicit garbage collection steps.
 const COLLECT_EVERY: u32 = 50;
 
-// Places in the registry.
+// Indices in the Lua registry.
 pub(crate) const REAL_GLOBALS: c_int = 1;
 const HANDLER: c_int = 2;
-/// What looks globals up.
+/// The table through which globals are looked up.
 const LOOKUP: c_int = 3;
-/// What a library sees while it is loaded.
+/// The globals visible to a library while it is loading.
 const LIBRARY_GLOBALS: c_int = 4;
 
-/// How an interpreter is made.
+/// Options for creating an interpreter.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// For functions, not for scripts.
+    /// Whether the interpreter runs functions instead of scripts.
     pub for_functions: bool,
-    /// Scripts have `getfenv`, `setfenv` and `newproxy`, by which they can get at each other.
+    /// Whether to expose `getfenv`, `setfenv` and `newproxy`, which let scripts interfere with each
+    /// other.
     pub allows_insecure: bool,
-    /// Bytes that Lua may have.
+    /// The memory limit of the Lua state, in bytes.
     pub memory_bytes_max: usize,
-    /// For `math.random`.
+    /// The seed for `math.random`.
     pub seed: u64,
-    /// `server.REDIS_VERSION`
+    /// The value of `server.REDIS_VERSION`.
     pub redis_version: String,
-    /// `server.VALKEY_VERSION`
+    /// The value of `server.VALKEY_VERSION`.
     pub valkey_version: String,
-    /// `server.SERVER_NAME`
+    /// The value of `server.SERVER_NAME`.
     pub server_name: String,
 }
 
-/// A compiled script. To be started only as long as it has not been forgotten.
+/// A handle to a compiled script. It must not be started after the script has been removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Script(c_int);
 
-/// How far a script is.
+/// The execution state of a script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// It has ended: see [`Interpreter::finish`].
+    /// The script has ended. Call [`Interpreter::finish`] for its result.
     Done,
-    /// It is to go on later: see [`Interpreter::resume`].
+    /// The script is suspended. Call [`Interpreter::resume`] to continue it.
     Suspended,
 }
 
-/// What came of a script.
+/// The outcome of a finished script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// Its reply is an error that has not been counted yet.
+    /// Whether the reply is an error that has not yet been counted in the error statistics.
     pub has_new_error: bool,
 }
 
-/// See the module's description.
+/// A Lua state that runs one script or function at a time.
 pub struct Interpreter {
     lua: Stack,
     shared: NonNull<Shared>,
     for_functions: bool,
     stack: Option<DefaultStack>,
     suspended: Option<Coroutine<(), (), bool, DefaultStack>>,
-    /// The script has ended well, with its result on top.
+    /// Whether the script ended successfully, leaving its result on top of the stack.
     is_well: bool,
     runs: u32,
 }
 
-// SAFETY: state and stack belong to it alone, and nothing in them belongs to a thread.
+// SAFETY: the interpreter exclusively owns the Lua state and the coroutine stack, and neither
+// contains anything thread-specific.
 unsafe impl Send for Interpreter {}
 
 impl std::fmt::Debug for Interpreter {
@@ -96,12 +100,13 @@ impl std::fmt::Debug for Interpreter {
 impl Drop for Interpreter {
     fn drop(&mut self) {
         if let Some(mut coroutine) = self.suspended.take() {
-            // SAFETY: nothing of ours on its stack has anything to drop; Lua's own memory goes with the state.
+            // SAFETY: no Rust value on the coroutine's stack needs dropping, and Lua's memory is
+            // freed with the state.
             unsafe { coroutine.force_reset() };
         }
-        // Nobody is there any more whom finalisers could ask.
+        // Finalizers that run during `lua_close` must not reach the server.
         self.shared().run = None;
-        // SAFETY: nothing else uses them.
+        // SAFETY: there are no other users of the state or of `shared`.
         unsafe {
             sys::lua_close(self.lua.0);
             drop(Box::from_raw(self.shared.as_ptr()));
@@ -110,14 +115,14 @@ impl Drop for Interpreter {
 }
 
 impl Interpreter {
-    /// A state with all libraries.
+    /// Creates a Lua state with all libraries loaded.
     ///
     /// # Panics
-    /// Lua cannot be set up: a mistake of ours.
+    /// Panics if Lua cannot be initialized, which indicates a bug.
     pub fn new(options: &Options) -> Interpreter {
         let shared = Shared::new(options.memory_bytes_max, options.seed);
         let shared = Box::into_raw(Box::new(shared));
-        // SAFETY: the allocator is given what it needs.
+        // SAFETY: `shared` is the user data that `allocate` expects.
         let state = unsafe { sys::lua_newstate(allocate, shared.cast()) };
         assert!(!state.is_null(), "there is memory for Lua");
         let lua = Stack(state);
@@ -162,7 +167,7 @@ impl Interpreter {
         lua.set_top(0);
         Interpreter {
             lua,
-            // SAFETY: it was made from a box.
+            // SAFETY: the pointer came from `Box::into_raw`, so it is not null.
             shared: unsafe { NonNull::new_unchecked(shared) },
             for_functions: options.for_functions,
             stack: None,
@@ -173,22 +178,22 @@ impl Interpreter {
     }
 
     fn shared(&mut self) -> &mut Shared {
-        // SAFETY: it lives as long as this, and no Lua code runs meanwhile.
+        // SAFETY: `shared` lives as long as `self`, and no Lua code runs during the borrow.
         unsafe { self.shared.as_mut() }
     }
 
-    /// Bytes that Lua has.
+    /// Returns the number of bytes allocated by Lua.
     pub fn memory(&self) -> usize {
-        // SAFETY: as above.
+        // SAFETY: as in `shared`.
         unsafe { self.shared.as_ref().used }
     }
 
-    /// `math.randomseed`: has `math.random` give certain numbers from now on.
+    /// Seeds `math.random`, like `math.randomseed`.
     pub fn seed_random(&mut self, seed: i32) {
         self.shared().random.seed(seed);
     }
 
-    /// Whether a script is suspended.
+    /// Returns `true` if a script is suspended.
     pub fn is_suspended(&self) -> bool {
         self.suspended.is_some()
     }
@@ -196,7 +201,7 @@ impl Interpreter {
     /// Compiles a script.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns the compiler's error message.
     pub fn compile(&mut self, code: &[u8]) -> Result<Script, String> {
         self.compile_as(code, c"@user_script").map(|()| {
             let place = self.shared().places.take();
@@ -225,18 +230,21 @@ impl Interpreter {
         self.shared().places.give_back(place);
     }
 
-    /// Forgets a library's functions.
+    /// Removes a library's functions from the Lua registry.
     pub fn forget_functions(&mut self, functions: &[Function]) {
         functions
             .iter()
             .for_each(|function| self.forget_place(function.place));
     }
 
-    /// Runs a library's code, and returns the functions that it has registered. `is_late` is asked now and then: whoever loads a
-    /// library that others have loaded before says `false`, lest copies differ.
+    /// Runs a library's code and returns the functions that it registered.
+    ///
+    /// `is_late` is polled periodically and aborts the load by returning `true`. When loading a
+    /// library that another node has already accepted, it must always return `false`, or replicas
+    /// could diverge.
     ///
     /// # Errors
-    /// What is wrong with it. Nothing of it stays.
+    /// Returns the error message. None of the library's functions stay registered.
     pub fn load_library(
         &mut self,
         code: &[u8],
@@ -247,13 +255,13 @@ impl Interpreter {
             .map_err(|text| format!("Error compiling function: {text}"))?;
         look_globals_up_in(lua, LIBRARY_GLOBALS);
         type IsLate<'a> = NonNull<dyn FnMut() -> bool + 'a>;
-        // SAFETY: it is asked only until this returns.
+        // SAFETY: the callback is only invoked before this function returns.
         let is_late = unsafe { std::mem::transmute::<IsLate<'_>, IsLate<'static>>(is_late.into()) };
         self.shared().loading = Some(Loading {
             is_late: Some(is_late),
             ..Loading::default()
         });
-        // SAFETY: as all calls of the C interface.
+        // SAFETY: the state is valid; see the rules in `lua.rs`.
         unsafe { sys::lua_sethook(lua.0, Some(on_loading), sys::LUA_MASKCOUNT, LOADING_STEP) };
         let loaded = lua.call(0, 0, 0);
         set_hook(lua.0, None, 0);
@@ -288,7 +296,7 @@ impl Interpreter {
         self.execute(0)
     }
 
-    /// Calls a function of a library.
+    /// Starts a function from a library.
     pub fn start_function(
         &mut self,
         function: &Function,
@@ -304,7 +312,7 @@ impl Interpreter {
         self.execute(2)
     }
 
-    /// Puts handler and function on the stack.
+    /// Prepares a run and pushes the error handler and the function.
     fn begin(&mut self, place: c_int, server: &mut dyn Server, kill_text: &'static str) {
         assert!(self.suspended.is_none(), "one script at a time");
         self.lua.set_top(0);
@@ -334,27 +342,29 @@ impl Interpreter {
         }
     }
 
-    /// What earlier scripts have left is no reason for the next one to fail: where Lua finds no memory it fails at once, and does
-    /// not collect first.
+    /// Runs a full garbage collection if memory use is high. Lua fails an allocation without
+    /// collecting first, so garbage from earlier scripts could otherwise make the next one fail.
     fn make_room(&mut self) {
         let shared = self.shared();
         if shared.used <= shared.crowded {
             return;
         }
-        // SAFETY: as all calls of the C interface.
+        // SAFETY: the state is valid; see the rules in `lua.rs`.
         unsafe { sys::lua_gc(self.lua.0, sys::LUA_GCCOLLECT, 0) };
-        // If much is in use, not each time.
+        // Raise the threshold if much memory is still live, to avoid collecting before every
+        // script.
         let shared = self.shared();
         let middle = |from: usize| from + shared.limit.saturating_sub(from) / 2;
         shared.crowded = middle(0).max(middle(shared.used));
     }
 
-    /// Has the next script stop at its lines. `source` is what its client has sent.
+    /// Enables the debugger for the next script. `source` is the script text that the client sent.
     pub fn debug(&mut self, source: &[u8]) {
         self.shared().debugger = Some(Debugger::new(source));
     }
 
-    /// Ends that, and returns what is still to be shown. `None` if there was nothing to end.
+    /// Ends the debugging session and returns its remaining output, or `None` if there was no
+    /// session.
     pub fn end_debugging(&mut self) -> Option<Vec<Vec<u8>>> {
         let mut debugger = self.shared().debugger.take()?;
         debugger.say("<endsession>");
@@ -367,7 +377,7 @@ impl Interpreter {
         });
         let lua = self.lua;
         let body = move |yielder: &Yielder<(), ()>, ()| {
-            // SAFETY: nobody else borrows it now.
+            // SAFETY: no other borrow of the shared state is live.
             unsafe {
                 if let Some(run) = &mut (*Shared::of(lua.0)).run {
                     run.yielder = Some(NonNull::from(yielder));
@@ -393,10 +403,10 @@ impl Interpreter {
         }
     }
 
-    /// Goes on with a script that is suspended.
+    /// Resumes the suspended script.
     ///
     /// # Panics
-    /// None is.
+    /// Panics if no script is suspended.
     pub fn resume(&mut self, server: &mut dyn Server) -> Progress {
         let coroutine = self.suspended.take().expect("a script is suspended");
         if let Some(run) = &mut self.shared().run {
@@ -405,14 +415,14 @@ impl Interpreter {
         self.go_on(coroutine)
     }
 
-    /// Has the script end with an error as soon as it goes on.
+    /// Makes the script fail with an error as soon as it resumes.
     pub fn kill(&mut self) {
         if let Some(run) = &mut self.shared().run {
             run.killed = true;
         }
     }
 
-    /// Appends the reply of a script that has ended.
+    /// Appends the reply of a finished script to `out`.
     pub fn finish(&mut self, proto: Proto, out: &mut Vec<u8>) -> Outcome {
         let lua = self.lua;
         set_hook(lua.0, None, 0);
@@ -426,16 +436,16 @@ impl Interpreter {
         self.shared().spare_reply = run.map(|run| run.reply).unwrap_or_default();
         self.runs += 1;
         if self.runs.is_multiple_of(COLLECT_EVERY) {
-            // SAFETY: as all calls of the C interface.
+            // SAFETY: the state is valid; see the rules in `lua.rs`.
             unsafe { sys::lua_gc(lua.0, sys::LUA_GCSTEP, COLLECT_EVERY as c_int) };
         }
         Outcome { has_new_error }
     }
 }
 
-/// The error on top.
+/// Writes the error on top of the stack as a reply. Returns `true` if it has not been counted yet.
 fn write_failure(lua: Stack, out: &mut Vec<u8>) -> bool {
-    /// More of a text that is no error of ours is not shown.
+    /// The length at which an error message is truncated if it is not an error table.
     const TEXT_BYTES_MAX: usize = 100;
     if lua.kind(-1) != Type::Table {
         let text = lua.text(-1).unwrap_or(b"execution failure");
@@ -462,9 +472,9 @@ fn write_failure(lua: Stack, out: &mut Vec<u8>) -> bool {
     !error.counted
 }
 
-/// The server, without its lifetime.
+/// Erases the lifetime of `server`.
 fn lasting(server: &mut dyn Server) -> NonNull<dyn Server> {
-    // SAFETY: it is used only until `start` or `resume` return.
+    // SAFETY: the pointer is only used until `start` or `resume` returns.
     unsafe { std::mem::transmute(NonNull::from(server)) }
 }
 
@@ -476,7 +486,8 @@ fn push_texts(lua: Stack, texts: &[&[u8]]) {
     }
 }
 
-/// Protects all libraries and the globals, which are on top, and puts what stands for them into their place.
+/// Makes all libraries and the globals table (on top of the stack) read-only by replacing them with
+/// proxies.
 fn lock(lua: Stack) {
     for name in [
         "string",
@@ -496,7 +507,7 @@ fn lock(lua: Stack) {
     }
     lua.get(-1, "server");
     lua.set(-2, "redis");
-    // What strings have by themselves is not to be changed either.
+    // Protect the string metatable as well.
     lua.push_bytes(b"");
     lua.get_metatable(-1);
     lua.push_table(0, 1);
@@ -508,7 +519,7 @@ fn lock(lua: Stack) {
     refuse_missing(lua);
     lua.copy(-1);
     lua.set_element(REGISTRY, REAL_GLOBALS);
-    // What `getmetatable(_G)` gives.
+    // The table that `getmetatable(_G)` returns.
     lua.push_table(0, 1);
     lua.push_function(function!(sandbox::missing));
     lua.set(-2, "__index");
@@ -524,13 +535,13 @@ fn lock(lua: Stack) {
     lua.replace_globals();
 }
 
-/// Remembers the metatable of what stands for the globals, on top.
+/// Stores the metatable of the globals proxy (on top of the stack) in the registry.
 fn keep_lookup(lua: Stack) {
     lua.get_metatable(-1);
     lua.set_element(REGISTRY, LOOKUP);
 }
 
-/// Has scripts see other globals.
+/// Redirects global lookups to the table at registry index `place`.
 fn look_globals_up_in(lua: Stack, place: c_int) {
     lua.get_element(REGISTRY, LOOKUP);
     lua.get_element(REGISTRY, place);
@@ -538,7 +549,7 @@ fn look_globals_up_in(lua: Stack, place: c_int) {
     lua.pop(1);
 }
 
-/// What a library sees while it is loaded: `server` with little in it.
+/// Creates the globals that a library sees while loading: only a reduced `server` table.
 fn add_library_globals(lua: Stack, options: &Options) {
     lua.push_table(0, 2);
     lua.push_table(0, 12);
@@ -554,18 +565,19 @@ fn add_library_globals(lua: Stack, options: &Options) {
 }
 
 fn set_hook(state: *mut State, hook: Option<sys::lua_Hook>, mask: c_int) {
-    // SAFETY: as all calls of the C interface.
+    // SAFETY: the state is valid; see the rules in `lua.rs`.
     unsafe { sys::lua_sethook(state, hook, mask, STEP_INSTRUCTIONS) };
 }
 
-/// A function of ours has handled so many bytes for a script.
+/// Accounts for a native function processing `bytes` bytes. If that is a lot, schedules an
+/// interrupt check for the next instruction.
 pub(crate) fn weigh(lua: Stack, bytes: usize) {
     if bytes < HEAVY_BYTES {
         return;
     }
-    // SAFETY: as all calls of the C interface.
+    // SAFETY: the state is valid; see the rules in `lua.rs`.
     unsafe {
-        // A library that is being loaded has another hook.
+        // Library loading uses a different hook, which must stay in place.
         let runs = (*Shared::of(lua.0)).run.is_some();
         if runs && sys::lua_gethookmask(lua.0) == sys::LUA_MASKCOUNT {
             sys::lua_sethook(lua.0, Some(on_step), sys::LUA_MASKCOUNT, 1);
@@ -573,9 +585,9 @@ pub(crate) fn weigh(lua: Stack, bytes: usize) {
     }
 }
 
-/// A script has executed many instructions.
+/// The count hook, which periodically checks whether the script may continue.
 unsafe extern "C-unwind" fn on_step(state: *mut State, _: *mut sys::lua_Debug) {
-    // SAFETY: Lua calls it, within a script; there is nothing to drop here.
+    // SAFETY: Lua calls this during a script, and nothing here needs dropping.
     unsafe {
         if sys::lua_gethookcount(state) == 1 && sys::lua_gethookmask(state) == sys::LUA_MASKCOUNT {
             set_hook(state, Some(on_step), sys::LUA_MASKCOUNT);
@@ -586,49 +598,51 @@ unsafe extern "C-unwind" fn on_step(state: *mut State, _: *mut sys::lua_Debug) {
     }
 }
 
-/// Asks whether the script goes on, and waits if not yet.
+/// Asks the server whether the script may continue, suspending it if requested. Returns `false` if
+/// it was killed.
 ///
 /// # Safety
-/// To be called within Lua, without any borrow of what it shares with us.
+/// Must be called from within Lua, with no borrow of the shared state live.
 pub(crate) unsafe fn may_go_on(state: *mut State) -> bool {
-    // SAFETY: the caller's.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         let run = (*Shared::of(state)).run.as_mut().map(|run| run as *mut Run);
         run.is_none_or(|run| Run::interrupt(run))
     }
 }
 
-/// The error of a script that is to end.
+/// Pushes the error for a killed script.
 pub(crate) fn raise_kill(lua: Stack) -> Raise {
-    // From now on every line ends: the script may catch errors.
+    // The script may catch the error, so raise it again on every line.
     set_hook(lua.0, Some(on_step), sys::LUA_MASKLINE);
     push_error(lua, Shared::run(lua.0).kill_text.as_bytes());
     Raise
 }
 
-/// A function of ours has worked for as long as many instructions take, and is not done yet.
+/// Checks for interruption from within a long-running native function.
 pub(crate) fn worked(lua: Stack) -> Result<(), Raise> {
-    // SAFETY: nobody else borrows it now.
+    // SAFETY: no other borrow of the shared state is live.
     if unsafe { (*Shared::of(lua.0)).loading.is_some() } {
         return may_go_on_loading(lua);
     }
-    // SAFETY: nothing of what is shared is borrowed.
+    // SAFETY: no borrow of the shared state is live.
     match unsafe { may_go_on(lua.0) } {
         true => Ok(()),
         false => Err(raise_kill(lua)),
     }
 }
 
-/// A library that is being loaded has executed many instructions.
+/// The count hook used while a library is loading.
 unsafe extern "C-unwind" fn on_loading(state: *mut State, _: *mut sys::lua_Debug) {
-    // SAFETY: Lua calls it; there is nothing to drop here.
+    // SAFETY: Lua calls this, and nothing here needs dropping.
     unsafe {
         enter(state, |lua| may_go_on_loading(lua).map(|()| 0));
     }
 }
 
 fn may_go_on_loading(lua: Stack) -> Result<(), Raise> {
-    // SAFETY: nobody else borrows it now, and who is asked lives until the library is loaded.
+    // SAFETY: no other borrow of the shared state is live, and the `is_late` callback outlives the
+    // load.
     let is_late = unsafe {
         let Some(loading) = &mut (*Shared::of(lua.0)).loading else {
             return Ok(());

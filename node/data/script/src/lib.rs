@@ -1,10 +1,12 @@
-//! Lua for scripts and functions: PUC Lua 5.1, which they are written for, in the surroundings that Valkey gives them.
+//! Runs Lua scripts and functions on PUC Lua 5.1, the implementation they are written for, with the
+//! same environment as Valkey.
 //!
-//! An [`Interpreter`] holds one Lua state. It knows nothing of keys and clients: what a script asks for goes to a
-//! [`Server`]. A script that runs for long can be suspended and goes on later, on a stack of its own.
+//! An [`Interpreter`] holds one Lua state. It knows nothing about keys or clients, and passes a
+//! script's requests to a [`Server`]. Scripts run on their own stack, so a long-running one can be
+//! suspended and resumed later.
 //!
-//! Nothing that a script does stays for the next one: globals and libraries cannot be changed (`sandbox.rs`), and what
-//! they can be told to do otherwise is forgotten at the end.
+//! Scripts are isolated from each other: globals and libraries are read-only (`sandbox.rs`), and
+//! library settings are reset between scripts.
 
 mod api;
 mod buffer;
@@ -28,24 +30,24 @@ pub use api::{sha1, sha1_hex};
 pub use interpreter::{Interpreter, Options, Outcome, Progress, Script};
 pub use library::{FLAGS, Function, flag};
 
-/// What becomes of a script that has run for a while.
+/// The server's decision about a script that has been running for a while.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Interrupt {
     Continue,
-    /// It goes on when it is told to: [`Interpreter::resume`].
+    /// Suspend the script until [`Interpreter::resume`] is called.
     Suspend,
-    /// It ends with an error.
+    /// Terminate the script with an error.
     Kill,
 }
 
-/// How `server.call` is to be executed.
+/// Options for executing `server.call`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Call {
-    /// The reply comes in RESP3: `server.setresp(3)`.
+    /// Whether the reply uses RESP3 (`server.setresp(3)`).
     pub resp3: bool,
-    /// The effects go to the append-only file: `server.set_repl`.
+    /// Whether effects are written to the append-only file (`server.set_repl`).
     pub to_file: bool,
-    /// The effects go to replicas.
+    /// Whether effects are sent to replicas (`server.set_repl`).
     pub to_replicas: bool,
 }
 
@@ -59,59 +61,63 @@ impl Default for Call {
     }
 }
 
-/// Levels of `server.log`.
+/// The log levels of `server.log`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogLevel {
-    /// 0
+    /// `LOG_DEBUG` (0).
     Debug,
-    /// 1
+    /// `LOG_VERBOSE` (1).
     Verbose,
-    /// 2
+    /// `LOG_NOTICE` (2).
     Notice,
-    /// 3
+    /// `LOG_WARNING` (3).
     Warning,
 }
 
-/// How far a command is.
+/// The state of a command called from a script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Called {
-    /// Its reply is there.
+    /// The reply is available.
     Answered,
-    /// Its reply is to come: the script is suspended until [`Server::answer`] has it.
+    /// The reply is not available yet. The script is suspended until [`Server::answer`] provides
+    /// it.
     Pending,
 }
 
-/// What scripts ask for.
+/// The interface through which scripts access the server.
 pub trait Server {
-    /// Executes a command and appends its reply. What is refused before it is executed is an error as text, which may begin
-    /// with `-` and a code word.
+    /// Executes a command and appends its reply.
     ///
     /// # Errors
-    /// That text.
+    /// Returns a message if the command is rejected before execution. The message may start with
+    /// `-` and an error code.
     fn call(&mut self, argv: &[&[u8]], call: Call, reply: &mut Vec<u8>) -> Result<Called, String>;
 
-    /// Appends the reply of a command that was [`Called::Pending`], if it has come. Only asked for by who has said so.
+    /// Appends the reply of a pending command and returns `true` if it has arrived. Called only
+    /// after `call` has returned [`Called::Pending`].
     fn answer(&mut self, _reply: &mut Vec<u8>) -> bool {
         true
     }
 
-    /// Shows lines to who debugs the script.
+    /// Sends output lines to the debugging client.
     fn show(&mut self, _lines: Vec<Vec<u8>>) {}
 
-    /// What who debugs wants next. `None`: not known yet; the script is suspended until it is. Empty: nobody debugs any more.
+    /// Returns the next debugger command. `None` means that none has arrived yet, and suspends the
+    /// script. An empty command means that the debugging client is gone.
     fn next_command(&mut self) -> Option<Vec<Vec<u8>>> {
         Some(Vec::new())
     }
 
-    /// Whether the user who runs the script may execute a command. `None`: there is no such command.
+    /// Returns whether the script's user may execute the command, or `None` if the command does not
+    /// exist.
     fn may_execute(&mut self, argv: &[&[u8]]) -> Option<bool>;
 
-    /// Writes into the log.
+    /// Writes a message to the server log.
     fn log(&mut self, level: LogLevel, text: &str);
 
-    /// Processor time, in seconds, for `os.clock`.
+    /// Returns the CPU time in seconds, for `os.clock`.
     fn clock(&mut self) -> f64;
 
-    /// The script has executed many more instructions.
+    /// Called periodically while a script runs, to decide whether it continues.
     fn interrupt(&mut self) -> Interrupt;
 }

@@ -1,16 +1,19 @@
-//! Libraries of functions: their code runs once, and registers functions with `server.register_function`.
+//! Function libraries. A library's code runs once at load time and registers functions with
+//! `server.register_function`.
 
 use crate::lua::{REGISTRY, Raise, Returned, Stack, Type};
 use crate::reply::push_error;
 use crate::shared::Shared;
 use std::ptr::NonNull;
 
-/// Instructions between two looks at a library that is being loaded. Some take long: they make large strings.
+/// The number of instructions between timeout checks while a library loads. It is small because
+/// single instructions can be slow, for example when they build large strings.
 pub(crate) const LOADING_STEP: i32 = 1000;
-/// So many steps a library may take while it is loaded. Counted, not timed: every copy of the data must come to the same end.
+/// The maximum number of steps for loading a library. The limit is a count instead of a time so
+/// that all replicas reach the same result.
 pub(crate) const LOADING_STEPS_MAX: u32 = 100_000;
 
-/// Flags of functions and scripts, by their names.
+/// The names of the flags for functions and scripts.
 pub const FLAGS: [&str; 5] = [
     "no-writes",
     "allow-oom",
@@ -19,34 +22,35 @@ pub const FLAGS: [&str; 5] = [
     "allow-cross-slot-keys",
 ];
 
-/// A function of a library.
+/// A function registered by a library.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Function {
     pub name: Vec<u8>,
-    /// What it is for.
+    /// The description given at registration.
     pub description: Option<Vec<u8>>,
-    /// Those of [`FLAGS`] that it has, as bits.
+    /// A bit set of indices into [`FLAGS`].
     pub flags: u8,
-    /// Where the state keeps it.
+    /// The function's index in the Lua registry.
     pub(crate) place: i32,
 }
 
-/// What a library that is being loaded has registered.
+/// The state of a library that is being loaded.
 #[derive(Debug, Default)]
 pub(crate) struct Loading {
     pub functions: Vec<Function>,
     pub steps: u32,
-    /// Whether it has taken too long. Valid until it is loaded.
+    /// A callback that reports whether loading has timed out. The pointer is valid only during the
+    /// load.
     pub is_late: Option<NonNull<dyn FnMut() -> bool>>,
 }
 
-/// `server.register_function`
+/// Implements `server.register_function`.
 pub(crate) fn register(lua: Stack) -> Returned {
     let refuse = |text: &str| {
         push_error(lua, text.as_bytes());
         Raise
     };
-    // SAFETY: nobody else borrows it now.
+    // SAFETY: no other borrow of the shared state is live.
     let shared = unsafe { &mut *Shared::of(lua.0) };
     if shared.loading.is_none() {
         return Err(refuse(
@@ -59,7 +63,7 @@ pub(crate) fn register(lua: Stack) -> Returned {
         _ => Err("wrong number of arguments to server.register_function"),
     }
     .map_err(refuse)?;
-    // The callback is on top.
+    // The callback is on top of the stack.
     function.place = shared.places.take();
     lua.set_element(REGISTRY, function.place);
     if let Some(loading) = &mut shared.loading {
@@ -91,7 +95,7 @@ fn read_named(lua: Stack) -> Result<Function, &'static str> {
         );
     }
     let (mut name, mut description, mut flags, mut has_callback) = (None, None, 0, false);
-    // Below the fields that are looked at, the callback has its place.
+    // Reserve stack index 2 for the callback, below the iteration key and value.
     lua.push_nil();
     lua.push_nil();
     while lua.next(1) {
@@ -151,7 +155,7 @@ fn read_named(lua: Stack) -> Result<Function, &'static str> {
     })
 }
 
-/// The flags in the table on top.
+/// Parses the flag names in the table on top of the stack.
 fn read_flags(lua: Stack) -> Option<u8> {
     let mut flags = 0;
     for i in 1.. {
@@ -167,7 +171,7 @@ fn read_flags(lua: Stack) -> Option<u8> {
     Some(flags)
 }
 
-/// The bit of a flag of this name.
+/// Returns the bit for the flag `name`.
 pub fn flag(name: &[u8]) -> Option<u8> {
     let at = FLAGS
         .iter()

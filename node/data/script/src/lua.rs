@@ -1,15 +1,17 @@
-//! A thin layer over Lua's C interface, with the rules that keep Rust's frames whole.
+//! A thin wrapper around Lua's C API, with rules that keep Lua errors from skipping Rust
+//! destructors.
 //!
-//! An error in Lua is a jump to the nearest protected call, over all frames in between. No frame of ours that has
-//! something to drop may be among them:
+//! A Lua error longjmps to the nearest protected call, across all frames in between. None of those
+//! frames may own a value that needs dropping:
 //!
-//! 1. What Lua calls is made by [`function!`]. Its body returns [`Raise`], and the jump is made when the body's frame
-//!    is gone.
-//! 2. While a body runs, allocation does not fail (see [`Shared`]), so what allocates raises no error.
-//! 3. A body runs no Lua code and no metamethods, but in a protected call ([`Stack::call`]).
+//! 1. Functions that Lua calls are created with [`function!`]. The body returns [`Raise`], and the
+//!    jump happens only after the body's frame is gone.
+//! 2. Allocation does not fail while a body runs (see [`Shared`]), so API calls that allocate raise
+//!    no errors.
+//! 3. A body runs Lua code or metamethods only in a protected call ([`Stack::call`]).
 //!
-//! A [`Stack`] is valid while the function runs that was given it. Bytes from it are valid as long as their value
-//! lies on the stack or in a table.
+//! A [`Stack`] is valid while the function that received it is running. Byte slices obtained from
+//! it are valid while their value stays on the stack or in a table.
 
 use crate::shared::Shared;
 use mlua_sys as sys;
@@ -18,18 +20,18 @@ use std::slice;
 
 pub(crate) use sys::lua_State as State;
 
-/// An error: its value lies on top of the stack.
+/// Marks a Lua error whose value is on top of the stack.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Raise;
 
-/// What a function does: how many results it has put on top of the stack.
+/// The result of a native function: the number of values it pushed, or an error.
 pub(crate) type Returned = Result<c_int, Raise>;
 
 pub(crate) const REGISTRY: c_int = sys::LUA_REGISTRYINDEX;
-/// The table of globals.
+/// The pseudo-index of the globals table.
 pub(crate) const GLOBALS: c_int = sys::LUA_GLOBALSINDEX;
 
-/// The types of Lua's values.
+/// The type of a Lua value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Type {
     None,
@@ -43,15 +45,15 @@ pub(crate) enum Type {
     Other,
 }
 
-/// The values that a function works with. Places count from 1 at the bottom and from -1 at the top.
+/// A function's Lua stack. Indices count from 1 at the bottom and from -1 at the top.
 #[derive(Clone, Copy)]
 pub(crate) struct Stack(pub *mut State);
 
-/// Makes a function that Lua can call of one that takes a [`Stack`].
+/// Wraps a function that takes a [`Stack`] as a C function that Lua can call.
 macro_rules! function {
     ($body:expr) => {{
         unsafe extern "C-unwind" fn called(state: *mut $crate::lua::State) -> ::std::ffi::c_int {
-            // SAFETY: Lua calls it, with its own state.
+            // SAFETY: only Lua calls this, with a valid state.
             unsafe { $crate::lua::enter(state, $body) }
         }
         called as $crate::lua::Function
@@ -59,20 +61,21 @@ macro_rules! function {
 }
 pub(crate) use function;
 
-/// A function that Lua can call.
+/// A C function that Lua can call.
 pub(crate) type Function = sys::lua_CFunction;
 
-/// Runs a function's body, and raises its error when all that it had is dropped.
+/// Runs a native function's body, and raises its error only after all its locals have been dropped.
 ///
 /// # Safety
-/// To be called by Lua only.
+/// Must only be called from a function that Lua invoked.
 #[inline]
 pub(crate) unsafe fn enter(state: *mut State, body: impl FnOnce(Stack) -> Returned) -> c_int {
     let shared = Shared::of(state);
-    // SAFETY: it lives as long as the state.
+    // SAFETY: `shared` lives as long as the state.
     let before = unsafe { std::mem::replace(&mut (*shared).lenient, true) };
     let returned = body(Stack(state));
-    // SAFETY: as above. The error lies on the stack, and no frame from here to Lua has anything to drop.
+    // SAFETY: `shared` is still valid. The error is on the stack, and no frame between here and Lua
+    // has anything to drop.
     unsafe {
         (*shared).lenient = before;
         match returned {
@@ -82,8 +85,8 @@ pub(crate) unsafe fn enter(state: *mut State, body: impl FnOnce(Stack) -> Return
     }
 }
 
-// SAFETY, for all calls of the C interface below: the state is alive as long as the function that was given it. None of
-// them raises an error under the rules above, and all places are there, as their callers see to.
+// SAFETY, for all C API calls below: the state outlives the function that received it. Under the
+// module's rules none of the calls raises an error, and callers ensure that the indices are valid.
 impl Stack {
     pub fn top(self) -> c_int {
         unsafe { sys::lua_gettop(self.0) }
@@ -97,7 +100,7 @@ impl Stack {
         unsafe { sys::lua_settop(self.0, -count - 1) }
     }
 
-    /// Makes room for more values. `false`: there are too many.
+    /// Reserves `count` more stack slots. Returns `false` if the stack cannot grow that much.
     pub fn reserve(self, count: c_int) -> bool {
         unsafe { sys::lua_checkstack(self.0, count) != 0 }
     }
@@ -106,12 +109,12 @@ impl Stack {
         unsafe { sys::lua_pushvalue(self.0, at) }
     }
 
-    /// Moves the top value to this place, and those from there on up.
+    /// Moves the top value to index `at`, shifting the values from there up.
     pub fn insert(self, at: c_int) {
         unsafe { sys::lua_insert(self.0, at) }
     }
 
-    /// Puts the top value into the place of another.
+    /// Pops the top value and stores it at index `at`.
     pub fn replace(self, at: c_int) {
         unsafe { sys::lua_replace(self.0, at) }
     }
@@ -134,7 +137,7 @@ impl Stack {
         }
     }
 
-    /// The name of a value's type, for messages.
+    /// Returns the name of a value's type, for error messages.
     pub fn kind_name(self, at: c_int) -> &'static str {
         let name = unsafe {
             let name = sys::lua_typename(self.0, sys::lua_type(self.0, at));
@@ -143,12 +146,12 @@ impl Stack {
         name.to_str().unwrap_or("value")
     }
 
-    /// The bytes of a string. Not of a number.
+    /// Returns the bytes of a string. Does not convert numbers.
     pub fn string<'a>(self, at: c_int) -> Option<&'a [u8]> {
         (self.kind(at) == Type::String).then(|| self.text(at))?
     }
 
-    /// The bytes of a string, or of a number, which becomes one.
+    /// Returns the bytes of a string, or of a number, which is converted to a string in place.
     pub fn text<'a>(self, at: c_int) -> Option<&'a [u8]> {
         let mut len = 0;
         unsafe {
@@ -157,12 +160,12 @@ impl Stack {
         }
     }
 
-    /// A number, or a string that is one.
+    /// Returns the value of a number or a numeric string.
     pub fn number(self, at: c_int) -> Option<f64> {
         unsafe { (sys::lua_isnumber(self.0, at) != 0).then(|| sys::lua_tonumber(self.0, at)) }
     }
 
-    /// Whether a value counts as true.
+    /// Returns `true` unless the value is `nil` or `false`.
     pub fn truth(self, at: c_int) -> bool {
         unsafe { sys::lua_toboolean(self.0, at) != 0 }
     }
@@ -171,12 +174,12 @@ impl Stack {
         unsafe { sys::lua_touserdata(self.0, at) }
     }
 
-    /// What tells a table or function from others.
+    /// Returns the address of a table or function, for identity comparison.
     pub fn identity(self, at: c_int) -> usize {
         unsafe { sys::lua_topointer(self.0, at) as usize }
     }
 
-    /// The length of a string, or a length of a table.
+    /// Returns the length of a string or table, like the `#` operator.
     pub fn len(self, at: c_int) -> usize {
         unsafe { sys::lua_objlen(self.0, at) }
     }
@@ -205,37 +208,39 @@ impl Stack {
         unsafe { sys::lua_pushcclosure(self.0, function, 0) }
     }
 
-    /// A function with the top values as its own.
+    /// Pops `values` values and pushes a closure that has them as upvalues.
     pub fn push_closure(self, function: Function, values: c_int) {
         unsafe { sys::lua_pushcclosure(self.0, function, values) }
     }
 
-    /// Where a function's own value is.
+    /// Returns the pseudo-index of an upvalue of the running function.
     pub const fn own(index: c_int) -> c_int {
         sys::lua_upvalueindex(index)
     }
 
-    /// A new table with room for so many elements and fields.
+    /// Pushes a new table, preallocated for the given numbers of array elements and hash fields.
     pub fn push_table(self, elements: usize, fields: usize) {
-        /// More room is made when it is needed.
+        /// The preallocation limit. Larger tables grow on demand.
         const AT_ONCE_MAX: usize = 1 << 16;
         let room = |n: usize| n.min(AT_ONCE_MAX) as c_int;
         unsafe { sys::lua_createtable(self.0, room(elements), room(fields)) }
     }
 
-    /// A new thread, which has the globals and the hook of this one. It lives while it is on top here.
+    /// Pushes a new Lua thread that inherits this one's globals and hook. It stays alive while it
+    /// is on this stack.
     pub fn push_thread(self) -> Stack {
         Stack(unsafe { sys::lua_newthread(self.0) })
     }
 
-    /// Puts the field on top, without metamethods.
+    /// Pushes `table[name]`, without invoking metamethods.
     pub fn get(self, table: c_int, name: &str) {
         let table = self.absolute(table);
         self.push_bytes(name.as_bytes());
         self.get_by_top(table);
     }
 
-    /// Replaces the key on top with its value, without metamethods.
+    /// Replaces the key on top of the stack with its value in `table`, without invoking
+    /// metamethods.
     pub fn get_by_top(self, table: c_int) {
         unsafe { sys::lua_rawget_(self.0, table) }
     }
@@ -244,7 +249,7 @@ impl Stack {
         unsafe { sys::lua_rawgeti_(self.0, table, index) }
     }
 
-    /// Takes the value on top and makes it a field, without metamethods.
+    /// Pops a value and stores it as `table[name]`, without invoking metamethods.
     pub fn set(self, table: c_int, name: &str) {
         let table = self.absolute(table);
         self.push_bytes(name.as_bytes());
@@ -252,7 +257,8 @@ impl Stack {
         self.set_by_top(table);
     }
 
-    /// Takes key and value from the top, without metamethods. The key is neither nil nor NaN.
+    /// Pops a key and a value and stores them in `table`, without invoking metamethods. The key
+    /// must not be nil or NaN.
     pub fn set_by_top(self, table: c_int) {
         unsafe { sys::lua_rawset(self.0, table) }
     }
@@ -261,30 +267,30 @@ impl Stack {
         unsafe { sys::lua_rawseti_(self.0, table, index) }
     }
 
-    /// Replaces the key on top with the next key and its value; `false` behind the last, with nothing on top. The key is
-    /// one of the table's.
+    /// Pops a key and pushes the next key and value of `table`. At the end, pushes nothing and
+    /// returns `false`. The popped key must be nil or present in the table.
     pub fn next(self, table: c_int) -> bool {
         unsafe { sys::lua_next(self.0, table) != 0 }
     }
 
-    /// Puts the metatable on top, if there is one.
+    /// Pushes the value's metatable and returns `true` if it has one.
     pub fn get_metatable(self, at: c_int) -> bool {
         unsafe { sys::lua_getmetatable(self.0, at) != 0 }
     }
 
-    /// Takes a table, or nil, from the top.
+    /// Pops a table or nil and sets it as the metatable of the value at `at`.
     pub fn set_metatable(self, at: c_int) {
         unsafe {
             sys::lua_setmetatable(self.0, at);
         }
     }
 
-    /// Makes the table on top the table of globals.
+    /// Pops a table and makes it the globals table.
     pub fn replace_globals(self) {
         self.replace(GLOBALS);
     }
 
-    /// A place counted from the bottom.
+    /// Converts a relative stack index to an absolute one.
     pub fn absolute(self, at: c_int) -> c_int {
         match at {
             -1000..0 => self.top() + at + 1,
@@ -292,8 +298,8 @@ impl Stack {
         }
     }
 
-    /// Calls the function that lies below `arguments`, with the handler at `handler`, if that is not 0. Its results, or its
-    /// error, take their place.
+    /// Calls the function below the top `arguments` values in protected mode, replacing them all
+    /// with the results or the error. `handler` is the index of the error handler, or 0 for none.
     pub fn call(self, arguments: c_int, results: c_int, handler: c_int) -> Result<(), Raise> {
         let shared = Shared::of(self.0);
         let status = unsafe {
@@ -305,10 +311,11 @@ impl Stack {
         if status == 0 { Ok(()) } else { Err(Raise) }
     }
 
-    /// Compiles a text, and leaves a function or an error's text on top.
+    /// Compiles source code and pushes the resulting function or the error message.
     ///
-    /// The collector stands still meanwhile, whatever the parser holds on to (CVE-2025-49844). Bytecode,
-    /// which nobody checks, is read as text, since a blank stands in front of it.
+    /// The garbage collector is stopped during compilation, so that it cannot free objects that the
+    /// parser still uses (CVE-2025-49844). A space is prepended to the code, so that bytecode,
+    /// which Lua does not verify, is parsed as text.
     pub fn compile(self, code: &[u8], name: &CStr) -> Result<(), Raise> {
         struct Parts<'a>([&'a [u8]; 2]);
         unsafe extern "C-unwind" fn read(
@@ -316,7 +323,7 @@ impl Stack {
             parts: *mut c_void,
             len: *mut usize,
         ) -> *const std::ffi::c_char {
-            // SAFETY: these are the parts below, which outlive the compilation.
+            // SAFETY: `parts` points to the `Parts` created below, which outlives the compilation.
             unsafe {
                 let Parts(parts) = &mut *parts.cast::<Parts<'_>>();
                 let next = parts.iter_mut().find(|part| !part.is_empty());
@@ -338,14 +345,14 @@ impl Stack {
         if status == 0 { Ok(()) } else { Err(Raise) }
     }
 
-    /// Raises a text with the place in the script that a function was called from.
+    /// Pushes an error message, prefixed with the calling script's location.
     pub fn error(self, text: &str) -> Raise {
         let place = self.place(1);
         self.push_bytes(format!("{place}{text}").as_bytes());
         Raise
     }
 
-    /// Where in a script a function on the way here is: `user_script:3: `.
+    /// Returns the source location of the call frame at `level`, such as `user_script:3: `.
     fn place(self, level: c_int) -> String {
         let Some(info) = self.info(level, c"Sl") else {
             return String::new();
@@ -357,10 +364,10 @@ impl Stack {
         format!("{}:{}: ", source.to_string_lossy(), info.currentline)
     }
 
-    /// What is known of a function on the way here.
+    /// Returns debug information about the call frame at `level`.
     pub fn info(self, level: c_int, what: &CStr) -> Option<sys::lua_Debug> {
         let mut info = std::mem::MaybeUninit::<sys::lua_Debug>::zeroed();
-        // Zeros are a value of this plain structure, which Lua fills.
+        // All zeros is a valid value of this plain C struct, which Lua then fills in.
         unsafe {
             if sys::lua_getstack(self.0, level, info.as_mut_ptr()) == 0 {
                 return None;
@@ -370,7 +377,7 @@ impl Stack {
         }
     }
 
-    /// An argument is not what it should be.
+    /// Pushes a "bad argument" error for argument `at`.
     pub fn bad_argument(self, at: c_int, why: &str) -> Raise {
         let info = self.info(0, c"n");
         let name = info
@@ -388,17 +395,17 @@ impl Stack {
         self.bad_argument(at, &format!("{expected} expected, got {found}"))
     }
 
-    /// An argument that is a string or a number.
+    /// Returns a string argument. Numbers are converted.
     pub fn text_argument<'a>(self, at: c_int) -> Result<&'a [u8], Raise> {
         self.text(at).ok_or_else(|| self.wrong_type(at, "string"))
     }
 
-    /// An argument that is a number, or a string that is one.
+    /// Returns a number argument. Numeric strings are converted.
     pub fn number_argument(self, at: c_int) -> Result<f64, Raise> {
         self.number(at).ok_or_else(|| self.wrong_type(at, "number"))
     }
 
-    /// An argument that is a table.
+    /// Checks that an argument is a table.
     pub fn table_argument(self, at: c_int) -> Result<(), Raise> {
         match self.kind(at) {
             Type::Table => Ok(()),
@@ -406,12 +413,12 @@ impl Stack {
         }
     }
 
-    /// A whole number; what is beyond the range becomes its end.
+    /// Returns an integer argument. Out-of-range values saturate.
     pub fn int_argument(self, at: c_int) -> Result<i64, Raise> {
         self.number_argument(at).map(|n| n as i64)
     }
 
-    /// The same, with a value for one that is not given.
+    /// Like `int_argument`, but returns `otherwise` if the argument is absent or nil.
     pub fn int_argument_or(self, at: c_int, otherwise: i64) -> Result<i64, Raise> {
         match self.kind(at) {
             Type::None | Type::Nil => Ok(otherwise),

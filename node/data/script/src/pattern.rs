@@ -1,7 +1,7 @@
-//! Lua's patterns.
+//! Lua pattern matching.
 //!
-//! They match by trying, and a short pattern may try for years on a short text. So a search counts its steps, and asks now and
-//! then whether the script goes on.
+//! Matching uses backtracking, so even a short pattern can take years on a short text. A search
+//! therefore counts its work and periodically checks whether the script may continue.
 
 use crate::interpreter::worked;
 use crate::lua::{Raise, Stack};
@@ -11,28 +11,29 @@ use std::ops::{Deref, DerefMut, Range};
 use std::slice;
 
 const CAPTURES_MAX: usize = 32;
-/// Repeated parts of a pattern are matched by recursion.
+/// The recursion limit. Repetitions in a pattern are matched recursively.
 const DEPTH_MAX: u32 = 5000;
-/// So many bytes of text and pattern are looked at between two questions whether to go on.
+/// The number of text and pattern bytes examined between checks of whether the script may continue.
 pub(crate) const WORK_STEP: usize = 64 << 10;
 
-/// Where a match ends, if there is one.
+/// The end offset of a match, or `None` if there is no match.
 type End = Result<Option<usize>, Raise>;
 
-/// A part of the text that the pattern has in parentheses.
+/// The span of text matched by a parenthesized part of the pattern.
 #[derive(Clone, Copy)]
 struct Capture {
     start: usize,
-    /// Or one of the two below.
+    /// The length, or one of the sentinels `OPEN` and `POSITION`.
     len: usize,
 }
 
-/// The length of a capture whose end has not been reached.
+/// The sentinel length of a capture that has not been closed yet.
 const OPEN: usize = usize::MAX;
-/// The length of one that is only a position.
+/// The sentinel length of a position capture, `()`.
 const POSITION: usize = usize::MAX - 1;
 
-/// The captures so far. A search is too short to fill all places first.
+/// The captures of the current match. The array starts uninitialized because filling it would
+/// dominate a short search.
 struct Captures {
     places: [MaybeUninit<Capture>; CAPTURES_MAX],
     count: usize,
@@ -47,7 +48,7 @@ impl Captures {
         }
     }
 
-    /// `false`: there are too many.
+    /// Appends a capture. Returns `false` if the limit has been reached.
     fn push(&mut self, capture: Capture) -> bool {
         let place = self.places.get_mut(self.count);
         self.count += usize::from(place.is_some());
@@ -59,36 +60,36 @@ impl Deref for Captures {
     type Target = [Capture];
 
     fn deref(&self) -> &[Capture] {
-        // SAFETY: so many were written.
+        // SAFETY: the first `count` elements are initialized.
         unsafe { slice::from_raw_parts(self.places.as_ptr().cast(), self.count) }
     }
 }
 
 impl DerefMut for Captures {
     fn deref_mut(&mut self) -> &mut [Capture] {
-        // SAFETY: as above.
+        // SAFETY: the first `count` elements are initialized.
         unsafe { slice::from_raw_parts_mut(self.places.as_mut_ptr().cast(), self.count) }
     }
 }
 
-/// What a script gets for a capture.
+/// The value of a capture, as returned to the script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Captured<'a> {
     Text(&'a [u8]),
-    /// It counts from 1.
+    /// A 1-based position.
     Position(usize),
 }
 
-/// What matches a single byte.
+/// A pattern item that matches a single byte.
 #[derive(Clone, Copy)]
 enum Single<'a> {
     Any,
     Byte(u8),
-    /// `[^x]`: any but this one.
+    /// Any byte except this one, as in `[^x]`.
     Other(u8),
-    /// `%a` and its like.
+    /// A character class such as `%a`.
     Class(u8),
-    /// What stands in brackets.
+    /// The contents of a bracketed set.
     Set(&'a [u8]),
 }
 
@@ -104,7 +105,7 @@ impl Single<'_> {
         }
     }
 
-    /// How many bytes match one after the other.
+    /// Returns the length of the longest matching prefix of `text`.
     fn run(self, text: &[u8]) -> usize {
         fn count(text: &[u8], has: impl Fn(u8) -> bool) -> usize {
             let end = text.iter().position(|byte| !has(*byte));
@@ -119,7 +120,7 @@ impl Single<'_> {
         }
     }
 
-    /// How many bytes of the pattern are looked at for each byte of the text.
+    /// Returns the number of pattern bytes examined per byte of text.
     fn cost(self) -> usize {
         match self {
             Single::Set(set) => set.len() + 2,
@@ -153,7 +154,8 @@ fn set_has(set: &[u8], byte: u8) -> bool {
     while let [first, rest @ ..] = set {
         let (has, rest) = match (first, rest) {
             (b'%', [class, rest @ ..]) => (class_has(*class, byte), rest),
-            // Behind a range that ends with `%`: Lua reads on, and finds the bracket.
+            // After a range that ends in `%`, stock Lua reads on and treats the closing bracket as
+            // escaped.
             (b'%', []) => (byte == b']', rest),
             (from, [b'-', to, rest @ ..]) => ((*from..=*to).contains(&byte), rest),
             (own, rest) => (*own == byte, rest),
@@ -170,9 +172,9 @@ fn set_has(set: &[u8], byte: u8) -> bool {
 pub(crate) struct Search<'a> {
     lua: Stack,
     text: &'a [u8],
-    /// Ends with a zero, the only one.
+    /// NUL-terminated, with no interior NUL.
     pattern: &'a [u8],
-    /// Matches begin only where the search does.
+    /// Whether a match must begin at the start of the search.
     pub is_anchored: bool,
     captures: Captures,
     depth: u32,
@@ -192,7 +194,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The same, where `^` at the beginning of the pattern has a meaning.
+    /// Like `new`, but treats a leading `^` in the pattern as an anchor.
     pub fn anchored(lua: Stack, text: &'a [u8], pattern: &'a CStr) -> Search<'a> {
         let mut search = Search::new(lua, text, pattern);
         if let [b'^', pattern @ ..] = search.pattern {
@@ -201,7 +203,7 @@ impl<'a> Search<'a> {
         search
     }
 
-    /// The first match that begins at `from` or behind it.
+    /// Returns the first match that starts at or after `from`.
     pub fn find(&mut self, from: usize) -> Result<Option<Range<usize>>, Raise> {
         let last = if self.is_anchored {
             from
@@ -217,15 +219,15 @@ impl<'a> Search<'a> {
         Ok(None)
     }
 
-    /// How many captures the last match has.
+    /// Returns the number of captures in the last match.
     pub fn captures(&self) -> usize {
         self.captures.len()
     }
 
-    /// A capture of the last match.
+    /// Returns a capture of the last match.
     ///
     /// # Errors
-    /// Its text.
+    /// Returns Lua's error message if the capture does not exist or is unfinished.
     #[inline]
     pub fn capture(&self, index: usize) -> Result<Captured<'a>, &'static CStr> {
         match self.captures.get(index) {
@@ -254,7 +256,7 @@ impl<'a> Search<'a> {
         worked(self.lua)
     }
 
-    /// Matches the pattern from `p` on with the text from `at` on.
+    /// Matches the pattern from offset `p` against the text from offset `at`.
     fn rest(&mut self, mut at: usize, mut p: usize) -> End {
         loop {
             self.work(1)?;
@@ -305,7 +307,7 @@ impl<'a> Search<'a> {
         end
     }
 
-    /// What matches a byte at `p`, and where the pattern goes on.
+    /// Parses the single-byte item at pattern offset `p`. Returns it and the offset after it.
     #[inline]
     fn single(&mut self, p: usize) -> Result<(Single<'a>, usize), Raise> {
         Ok(match self.pattern[p] {
@@ -327,10 +329,10 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// Where the bracket is that ends a set.
+    /// Returns the offset of the bracket that closes a set.
     fn set_end(&self, start: usize) -> Result<usize, Raise> {
         let mut p = start + usize::from(self.pattern[start] == b'^');
-        // A bracket that comes first belongs to the set.
+        // A `]` in first position is a literal member of the set.
         loop {
             match self.pattern[p] {
                 0 => return Err(self.error("malformed pattern (missing ']')")),
@@ -343,10 +345,11 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// As many bytes as match, and fewer if the rest does not match then.
+    /// Matches a greedy repetition: takes as many bytes as possible, then backtracks until the rest
+    /// of the pattern matches.
     fn most(&mut self, at: usize, single: Single<'a>, least: usize, next: usize) -> End {
         let (mut end, cost) = (at, single.cost());
-        // The usual sets are short.
+        // Avoid the division for short sets, which are the common case.
         let part_len = if cost < 64 {
             WORK_STEP / 64
         } else {
@@ -374,7 +377,7 @@ impl<'a> Search<'a> {
         Ok(None)
     }
 
-    /// As few bytes as the rest lets.
+    /// Matches a lazy repetition: takes as few bytes as the rest of the pattern allows.
     fn fewest(&mut self, mut at: usize, single: Single<'a>, next: usize) -> End {
         loop {
             if let Some(end) = self.deeper(at, next)? {
@@ -416,7 +419,8 @@ impl<'a> Search<'a> {
         Ok(end)
     }
 
-    /// What `%` makes of the letter or digit at `p`, if it is no class. Returns where text and pattern go on.
+    /// Matches `%b`, `%f` or a back reference, whose letter or digit is at `p`. Returns the next
+    /// text and pattern offsets.
     #[inline(never)]
     fn special(&mut self, at: usize, p: usize) -> Result<Option<(usize, usize)>, Raise> {
         Ok(match self.pattern[p] {
@@ -426,7 +430,7 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// `%1`: the text of a capture once more.
+    /// Matches a back reference such as `%1`.
     fn again(&mut self, at: usize, digit: u8) -> End {
         let index = usize::from(digit).checked_sub(usize::from(b'1'));
         let Some(Ok(captured)) = index.map(|index| self.capture(index)) else {
@@ -439,7 +443,7 @@ impl<'a> Search<'a> {
         Ok(self.text[at..].starts_with(text).then(|| at + text.len()))
     }
 
-    /// `%bxy`: from an `x` to the `y` that belongs to it.
+    /// Matches `%bxy`: text from an `x` to its balancing `y`.
     fn balanced(&mut self, at: usize, p: usize) -> End {
         let (begin, end) = match self.pattern[p..] {
             [begin, end, ..] if begin != 0 && end != 0 => (begin, end),
@@ -464,7 +468,8 @@ impl<'a> Search<'a> {
         Ok(None)
     }
 
-    /// `%f[set]`: the byte here is in the set, and the one before is not. Returns where the pattern goes on.
+    /// Matches `%f[set]`: the current byte is in the set and the previous one is not. Returns the
+    /// next pattern offset.
     fn frontier(&mut self, at: usize, p: usize) -> End {
         if self.pattern[p] != b'[' {
             return Err(self.error("missing '[' after '%f' in pattern"));

@@ -1,6 +1,7 @@
-//! `math.random`: the generator `lrand48`, so that a seed gives the numbers that it gives elsewhere.
+//! The generator for `math.random`. It implements `lrand48`, so that a seed gives the same sequence
+//! as on other servers.
 
-/// Its state, of 48 bits.
+/// The 48-bit generator state.
 #[derive(Clone, Debug)]
 pub(crate) struct Random(u64);
 
@@ -14,12 +15,12 @@ impl Random {
         Random(seed & MASK)
     }
 
-    /// `math.randomseed`
+    /// Implements `math.randomseed`.
     pub fn seed(&mut self, seed: i32) {
         self.0 = u64::from(seed as u32) << 16 | TAIL;
     }
 
-    /// From 0 on, below 1.
+    /// Returns a number in `[0, 1)`.
     pub fn next(&mut self) -> f64 {
         const MAX: u64 = i32::MAX as u64;
         self.0 = self.0.wrapping_mul(FACTOR).wrapping_add(ADDEND) & MASK;

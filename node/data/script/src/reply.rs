@@ -1,11 +1,12 @@
-//! Replies as Lua's values, and Lua's values as replies.
+//! Conversion between RESP replies and Lua values.
 
 use crate::lua::{Raise, Stack, Type};
 use crate::shared::Shared;
 use holdfast_resp::{Proto, write};
 use smallvec::SmallVec;
 
-/// Puts an error's table on top: `{err = 'CODE text'}`. A text that begins with `-` has a code word.
+/// Pushes an error table, `{err = 'CODE text'}`. If `text` starts with `-`, it includes its own
+/// error code. Otherwise the code is `ERR`.
 pub(crate) fn push_error(lua: Stack, text: &[u8]) {
     let text = match text.strip_prefix(b"-") {
         Some(rest) => {
@@ -29,16 +30,17 @@ fn trimmed(mut text: &[u8]) -> &[u8] {
     text
 }
 
-/// The error on top was counted when the command failed.
+/// Marks the error table on top of the stack as already counted in the error statistics.
 pub(crate) fn mark_as_counted(lua: Stack) {
     lua.push_bool(true);
     lua.set(-2, "ignore_error_stats_update");
 }
 
-/// Puts a command's reply on top. Whether it is an error.
+/// Converts a command's reply to a Lua value and pushes it. Returns `true` if the reply is an
+/// error.
 ///
 /// # Errors
-/// It is no reply, or has too many parts in each other.
+/// Fails if the reply is malformed or nested too deeply.
 pub(crate) fn push_reply(lua: Stack, reply: &[u8]) -> Result<bool, ()> {
     let mut reader = Reader { rest: reply };
     reader.push(lua)?;
@@ -58,7 +60,7 @@ impl<'a> Reader<'a> {
         Ok(line)
     }
 
-    /// The text behind a length.
+    /// Reads `len` bytes followed by CRLF.
     fn sized(&mut self, len: usize) -> Result<&'a [u8], ()> {
         let (text, rest) = self.rest.split_at_checked(len).ok_or(())?;
         self.rest = rest.strip_prefix(b"\r\n").ok_or(())?;
@@ -102,7 +104,7 @@ impl<'a> Reader<'a> {
                     self.push(lua)?;
                     self.push(lua)?;
                     match lua.kind(-2) {
-                        // No table has such a key.
+                        // Lua tables cannot have a nil key.
                         Type::Nil => lua.pop(2),
                         _ => lua.set_by_top(-3),
                     }
@@ -146,7 +148,7 @@ impl<'a> Reader<'a> {
                 lua.set(-2, "format");
                 lua.set(-2, "verbatim_string");
             }
-            // Attributes are not shown. What they belong to follows.
+            // Attributes are hidden from scripts. Skip them and read the value that follows.
             b'|' => {
                 for _ in 0..2 * len()? {
                     self.push(lua)?;
@@ -160,25 +162,25 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// A table with one field.
+/// Pushes a table with one string field.
 pub(crate) fn push_field(lua: Stack, name: &str, value: &[u8]) {
     lua.push_table(0, 1);
     lua.push_bytes(value);
     lua.set(-2, name);
 }
 
-/// What an error says of itself.
+/// The fields of a Lua error.
 #[derive(Debug, Default)]
 pub(crate) struct ErrorInfo {
     pub text: Vec<u8>,
-    /// Where it happened: source and line.
+    /// The source name and line where the error was raised.
     pub place: Option<(Vec<u8>, Vec<u8>)>,
-    /// It was counted when a command failed.
+    /// Whether the error was already counted when a command failed.
     pub counted: bool,
 }
 
 impl ErrorInfo {
-    /// Of the error on top, which is a string or a table.
+    /// Reads the error on top of the stack, which is a string or a table.
     pub fn of_top(lua: Stack) -> ErrorInfo {
         if lua.kind(-1) != Type::Table {
             let text = lua.text(-1).unwrap_or(b"unknown error");
@@ -206,26 +208,27 @@ impl ErrorInfo {
     }
 }
 
-/// Tables within tables beyond this depth are not written: a table may be in itself.
+/// The maximum nesting depth of a reply. A limit is needed because a table can contain itself.
 const DEPTH_MAX: u32 = 500;
-/// Longer replies end there.
+/// The size at which a reply is truncated.
 const BYTES_MAX: usize = 512 << 20;
 
-/// In which form values are written.
+/// The settings and limits for converting a value to a reply.
 #[derive(Clone, Copy)]
 struct Form {
-    /// The script has chosen RESP3.
+    /// Whether the script selected RESP3.
     resp3: bool,
     proto: Proto,
     depth: u32,
-    /// Where the output may end. It begins with what the client has yet to read of earlier replies.
+    /// The output length at which the reply is truncated. It is an offset because the buffer may
+    /// already hold earlier, unsent replies.
     end: usize,
 }
 
-/// Appends the value on top as a reply, and takes it off. `resp3`: as the script has chosen. Whether it is an error that
-/// has not been counted.
+/// Pops the top value and appends it as a reply. `resp3` says whether the script selected RESP3.
+/// Returns `true` if the reply is an error that has not been counted yet.
 pub(crate) fn write_reply(lua: Stack, resp3: bool, proto: Proto, out: &mut Vec<u8>) -> bool {
-    // SAFETY: nobody else borrows it now.
+    // SAFETY: no other borrow of the shared state is live.
     unsafe { (*Shared::of(lua.0)).reply_is_cut = false };
     let form = Form {
         resp3,
@@ -244,12 +247,13 @@ fn write_value(lua: Stack, form: Form, out: &mut Vec<u8>) -> bool {
         end,
     } = form;
     let mut fails = false;
-    // SAFETY: as above.
+    // SAFETY: no other borrow of the shared state is live.
     let is_cut = unsafe { &mut (*Shared::of(lua.0)).reply_is_cut };
-    // A table that contains itself several times would have no end of values: what follows the first end is short.
+    // A table that contains itself several times expands exponentially, so stop expanding tables
+    // once any limit has been hit.
     let is_table = lua.kind(-1) == Type::Table;
-    // Nor would one end in time that contains another one twice, and so on. And one long string may
-    // be there a million times.
+    // Repeated references to the same table or long string can also produce huge output without a
+    // cycle, so limit the size too.
     let is_long = out.len() > end;
     *is_cut |= is_long;
     if depth > DEPTH_MAX || is_long || *is_cut && is_table || !lua.reserve(8) {
@@ -276,7 +280,7 @@ fn write_value(lua: Stack, form: Form, out: &mut Vec<u8>) -> bool {
     fails
 }
 
-/// A number as C makes a whole one of it on Valkey's machines: what does not fit becomes the least.
+/// Converts a double to an integer like a C cast on x86-64: out-of-range values become `i64::MIN`.
 fn whole(number: f64) -> i64 {
     const LIMIT: f64 = 9_223_372_036_854_775_808.0;
     match (-LIMIT..LIMIT).contains(&number) {
@@ -285,7 +289,7 @@ fn whole(number: f64) -> i64 {
     }
 }
 
-/// One line of a reply.
+/// Replaces CR and LF with spaces, so that the text fits in a single-line reply.
 fn one_line(text: &[u8]) -> Vec<u8> {
     let blank = |c: &u8| match c {
         b'\r' | b'\n' => b' ',
@@ -344,7 +348,7 @@ fn write_table(lua: Stack, form: Form, out: &mut Vec<u8>) -> bool {
     }
     lua.pop(1);
     let start = out.len();
-    // The head is known when the elements are.
+    // The header is inserted afterwards, once the number of elements is known.
     let head = |out: &mut Vec<u8>, head: fn(&mut Vec<u8>, Proto, usize), len| {
         let mut bytes = Vec::new();
         head(&mut bytes, proto, len);
@@ -394,10 +398,11 @@ fn write_table(lua: Stack, form: Form, out: &mut Vec<u8>) -> bool {
     false
 }
 
-/// A command's arguments: strings, and numbers in their shortest form. They stay on the stack.
+/// Returns the values on the stack as command arguments, converting numbers to their shortest text
+/// form. The values stay on the stack.
 ///
 /// # Errors
-/// There are none, or one is neither.
+/// Fails if there are no arguments, or if one is neither a string nor a number.
 pub(crate) fn arguments<'a>(lua: Stack) -> Result<SmallVec<[&'a [u8]; 8]>, Raise> {
     let count = lua.top();
     if count == 0 {

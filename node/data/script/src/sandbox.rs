@@ -1,8 +1,9 @@
-//! Tables that no script can change, and the functions that would get around that.
+//! The script sandbox: read-only tables, and replacements for the functions that could bypass them.
 //!
-//! Stock Lua has no read-only tables. What scripts see of a protected table is an empty one in its place, whose metatable
-//! looks things up in the real one and refuses to be written to. Scripts never get hold of the real table: functions that
-//! pass metatables by are replaced here, or called with a look at their first argument.
+//! Stock Lua has no read-only tables. A protected table is therefore replaced by an empty proxy,
+//! whose metatable forwards reads to the real table and rejects writes. Scripts never obtain the
+//! real table: functions that bypass metatables are either replaced here or wrapped with a check of
+//! their first argument.
 
 use crate::api::set_function;
 use crate::interpreter::{REAL_GLOBALS, raise_kill};
@@ -13,18 +14,18 @@ use crate::shared::Shared;
 use mlua_sys as sys;
 use std::ffi::{c_int, c_void};
 
-/// In a metatable, the key of the real table.
+/// Its address is the key under which a proxy's metatable stores the real table.
 static REAL: u8 = 0;
 
 const READ_ONLY: &str = "Attempt to modify a readonly table";
-/// Longer sources make the lexer miscount (CVE-2025-46819).
+/// The maximum source size. Longer input overflows a counter in the lexer (CVE-2025-46819).
 const SOURCE_BYTES_MAX: usize = 256 << 20;
 
 fn push_key(lua: Stack) {
     lua.push_pointer((&raw const REAL).cast_mut().cast::<c_void>());
 }
 
-/// Puts the real table on top if this one stands for it.
+/// If the value at `at` is a proxy, pushes the real table and returns `true`.
 fn push_real(lua: Stack, at: c_int) -> bool {
     if lua.kind(at) != Type::Table || !lua.get_metatable(at) {
         return false;
@@ -39,7 +40,7 @@ fn push_real(lua: Stack, at: c_int) -> bool {
     found
 }
 
-/// Whether a table is protected.
+/// Returns `true` if the value at `at` is a read-only proxy.
 pub(crate) fn is_protected(lua: Stack, at: c_int) -> bool {
     let found = push_real(lua, at);
     if found {
@@ -48,7 +49,8 @@ pub(crate) fn is_protected(lua: Stack, at: c_int) -> bool {
     found
 }
 
-/// Replaces the table on top by one that stands for it. `shown`: what `getmetatable` gives.
+/// Replaces the table on top of the stack with a read-only proxy. `shown` is the index of the value
+/// that `getmetatable` returns for the proxy.
 pub(crate) fn protect(lua: Stack, shown: Option<c_int>) {
     let shown = shown.map(|at| lua.absolute(at));
     lua.push_table(0, 0);
@@ -69,7 +71,7 @@ pub(crate) fn protect(lua: Stack, shown: Option<c_int>) {
     lua.remove(-2);
 }
 
-/// Gives the table on top a metatable that raises an error for what is not there.
+/// Makes reading a missing key from the table on top of the stack raise an error.
 pub(crate) fn refuse_missing(lua: Stack) {
     lua.push_table(0, 1);
     lua.push_function(function!(missing));
@@ -85,12 +87,12 @@ pub(crate) fn missing(lua: Stack) -> Returned {
     )))
 }
 
-/// Calls the function that a closure has for its own, as if it were called itself.
+/// Calls the wrapped C function, stored in the first upvalue, with the current stack.
 ///
 /// # Safety
-/// To be called by Lua only, from a frame with nothing to drop.
+/// Must only be called from a function that Lua invoked and that has nothing to drop.
 unsafe fn call_own(state: *mut State) -> c_int {
-    // SAFETY: the caller's.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         match sys::lua_tocfunction(state, Stack::own(1)) {
             Some(function) => function(state),
@@ -99,9 +101,10 @@ unsafe fn call_own(state: *mut State) -> c_int {
     }
 }
 
-/// A function that reads its first argument without metamethods: it is given the real table.
+/// Wraps a function that reads its first argument without metamethods, substituting the real table
+/// for a proxy.
 unsafe extern "C-unwind" fn reading(state: *mut State) -> c_int {
-    // SAFETY: Lua calls it, and nothing here is to be dropped.
+    // SAFETY: Lua calls this, and nothing here needs dropping.
     unsafe {
         enter(state, |lua| {
             if push_real(lua, 1) {
@@ -113,9 +116,10 @@ unsafe extern "C-unwind" fn reading(state: *mut State) -> c_int {
     }
 }
 
-/// A function that writes to its first argument without metamethods.
+/// Wraps a function that writes to its first argument without metamethods, rejecting read-only
+/// tables.
 unsafe extern "C-unwind" fn writing(state: *mut State) -> c_int {
-    // SAFETY: as above.
+    // SAFETY: Lua calls this, and nothing here needs dropping.
     unsafe {
         enter(state, |lua| match is_protected(lua, 1) {
             true => {
@@ -128,9 +132,9 @@ unsafe extern "C-unwind" fn writing(state: *mut State) -> c_int {
     }
 }
 
-/// `getfenv`, which gives what stands for the globals in their place.
+/// Wraps `getfenv` to return the proxy instead of the real globals table.
 unsafe extern "C-unwind" fn getfenv(state: *mut State) -> c_int {
-    // SAFETY: as above.
+    // SAFETY: Lua calls this, and nothing here needs dropping.
     unsafe {
         let count = call_own(state);
         enter(state, |lua| {
@@ -147,9 +151,9 @@ unsafe extern "C-unwind" fn getfenv(state: *mut State) -> c_int {
     }
 }
 
-/// `coroutine.resume`, from which a script that is to end does not go on.
+/// Wraps `coroutine.resume` so that a killed script cannot continue after it returns.
 unsafe extern "C-unwind" fn resume(state: *mut State) -> c_int {
-    // SAFETY: as above.
+    // SAFETY: Lua calls this, and nothing here needs dropping.
     unsafe {
         let count = call_own(state);
         enter(state, |lua| match is_killed(lua) {
@@ -160,7 +164,8 @@ unsafe extern "C-unwind" fn resume(state: *mut State) -> c_int {
     }
 }
 
-/// Replaces a function of the table on top by one that calls it.
+/// Replaces the function `name` in the table on top of the stack with the wrapper `by`, which gets
+/// the original as its upvalue.
 fn wrap(lua: Stack, name: &str, by: Function) {
     lua.get(-1, name);
     lua.push_closure(by, 1);
@@ -169,7 +174,7 @@ fn wrap(lua: Stack, name: &str, by: Function) {
 
 fn pairs(lua: Stack) -> Returned {
     lua.table_argument(1)?;
-    // The stock function finds nothing in what stands for a table.
+    // The stock `next` would see a proxy as empty, so use the wrapped one.
     let next = if is_protected(lua, 1) { 2 } else { 1 };
     lua.copy(Stack::own(next));
     lua.copy(1);
@@ -177,7 +182,7 @@ fn pairs(lua: Stack) -> Returned {
     Ok(3)
 }
 
-/// Errors come as their texts, where they are tables of ours.
+/// Implements `pcall`. An error table is returned as its message.
 fn pcall(lua: Stack) -> Returned {
     if lua.top() == 0 {
         return Err(lua.bad_argument(1, "value expected"));
@@ -190,7 +195,7 @@ fn pcall(lua: Stack) -> Returned {
             lua.push_bool(true);
             lua.insert(1);
         }
-        // A script that is to end catches nothing any more.
+        // A killed script cannot catch errors.
         Err(Raise) if is_killed(lua) => return Err(Raise),
         Err(Raise) => {
             if lua.kind(-1) == Type::Table {
@@ -209,20 +214,20 @@ fn pcall(lua: Stack) -> Returned {
 }
 
 fn is_killed(lua: Stack) -> bool {
-    // SAFETY: nobody else borrows it now.
+    // SAFETY: no other borrow of the shared state is live.
     let run = unsafe { &(*Shared::of(lua.0)).run };
     run.as_ref().is_some_and(|run| run.killed)
 }
 
-/// The handler is called when what has failed is over. Lua would call it where the error is, and within a hook nothing could
-/// stop it.
+/// Implements `xpcall`, but calls the handler after unwinding. Stock Lua calls it at the point of
+/// the error, which may be inside a hook, where it could not be interrupted.
 fn xpcall(lua: Stack) -> Returned {
     if lua.top() < 2 {
         return Err(lua.bad_argument(2, "value expected"));
     }
     lua.set_top(2);
     lua.insert(1);
-    // Below: the handler. On top: the function.
+    // The handler is now at index 1, with the function above it.
     match lua.call(0, sys::LUA_MULTRET, 0) {
         Ok(()) => {
             if !lua.reserve(1) {
@@ -249,7 +254,7 @@ fn loadstring(lua: Stack) -> Returned {
         Type::None | Type::Nil => code,
         _ => lua.text_argument(2)?,
     };
-    // A name with a zero would be cut there, and what follows it lost.
+    // A NUL byte would silently truncate the chunk name.
     let name = match std::ffi::CString::new(name) {
         Ok(name) => name,
         Err(_) if lua.kind(2) == Type::String => {
@@ -270,7 +275,7 @@ fn loadstring(lua: Stack) -> Returned {
     }
 }
 
-/// With any bounds (CVE-2025-46817).
+/// Implements `unpack` without overflowing on extreme bounds (CVE-2025-46817).
 fn unpack(lua: Stack) -> Returned {
     lua.table_argument(1)?;
     let clamp = |n: i64| n.clamp(i64::from(i32::MIN), i64::from(i32::MAX));
@@ -288,7 +293,8 @@ fn unpack(lua: Stack) -> Returned {
     Ok(count)
 }
 
-/// The collector belongs to all scripts: it can be asked and run, not stopped.
+/// Implements `collectgarbage`. The collector is shared by all scripts, so they may query and run
+/// it but not stop or tune it.
 fn collectgarbage(lua: Stack) -> Returned {
     let option = match lua.kind(1) {
         Type::None | Type::Nil => b"collect",
@@ -296,12 +302,12 @@ fn collectgarbage(lua: Stack) -> Returned {
     };
     let number = match option {
         b"count" => {
-            // SAFETY: nobody else borrows it now.
+            // SAFETY: no other borrow of the shared state is live.
             let used = unsafe { (*Shared::of(lua.0)).used };
             used as f64 / 1024.0
         }
         b"collect" | b"step" => {
-            // SAFETY: as all calls of the C interface.
+            // SAFETY: the state is valid; see the rules in `lua.rs`.
             unsafe { sys::lua_gc(lua.0, sys::LUA_GCCOLLECT, 0) };
             0.0
         }
@@ -317,7 +323,7 @@ fn collectgarbage(lua: Stack) -> Returned {
 }
 
 fn random(lua: Stack) -> Returned {
-    // SAFETY: nobody else borrows it now.
+    // SAFETY: no other borrow of the shared state is live.
     let r = unsafe { (*Shared::of(lua.0)).random.next() };
     let empty = |at| lua.bad_argument(at, "interval is empty");
     let number = match lua.top() {
@@ -344,12 +350,13 @@ fn random(lua: Stack) -> Returned {
 
 fn randomseed(lua: Stack) -> Returned {
     let seed = lua.int_argument(1)? as i32;
-    // SAFETY: nobody else borrows it now.
+    // SAFETY: no other borrow of the shared state is live.
     unsafe { (*Shared::of(lua.0)).random.seed(seed) };
     Ok(0)
 }
 
-/// What reads its code piece by piece, by way of `loadstring`.
+/// An implementation of `load` that collects the chunks and passes them to the sandboxed
+/// `loadstring`.
 const LOAD: &std::ffi::CStr = c"
 local loadstring, concat, type, error = loadstring, table.concat, type, error
 return function(read, name)
@@ -364,8 +371,8 @@ return function(read, name)
   return loadstring(concat(parts), name or '=(load)')
 end";
 
-/// Takes out of the table of globals, which is on top, what scripts must not have, and replaces what gets around
-/// protection.
+/// Removes forbidden functions from the globals table on top of the stack, and replaces those that
+/// could bypass the sandbox.
 pub(crate) fn prepare_globals(lua: Stack, allows_insecure: bool) {
     const REMOVED: [&str; 5] = ["dofile", "loadfile", "print", "module", "require"];
     const INSECURE: [&str; 3] = ["newproxy", "setfenv", "getfenv"];

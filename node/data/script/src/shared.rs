@@ -1,4 +1,5 @@
-//! What all functions of one Lua state share. Lua's allocator keeps a pointer to it, so it is found from anywhere.
+//! State shared by all native functions of one Lua state. It is stored as the allocator's user
+//! data, so it is reachable from any `lua_State`.
 
 use crate::libs::json;
 use crate::lua::State;
@@ -9,42 +10,44 @@ use std::alloc::{Layout, alloc, dealloc, handle_alloc_error, realloc};
 use std::ffi::c_void;
 use std::ptr::{NonNull, null_mut};
 
-/// See the module's description.
+/// The Rust-side state of an interpreter.
 pub(crate) struct Shared {
-    /// Bytes that Lua has.
+    /// The number of bytes allocated by Lua.
     pub used: usize,
-    /// With more it is told that there is no memory.
+    /// The memory limit, above which Lua's allocations fail.
     pub limit: usize,
-    /// With more, the next script begins with a full collection.
+    /// The memory use above which a full garbage collection runs before the next script.
     pub crowded: usize,
-    /// Code of ours is running: what it allocates does not fail, or an error would leap over its frames.
+    /// Set while Rust code runs. Allocations then ignore the limit, because an out-of-memory error
+    /// would longjmp over Rust frames.
     pub lenient: bool,
     pub random: Random,
     pub json: json::Configs,
-    /// Places in the registry for functions.
+    /// The allocator of registry indices for compiled functions.
     pub places: Places,
-    /// The buffer for replies, between two scripts.
+    /// The reply buffer, kept here between scripts for reuse.
     pub spare_reply: Vec<u8>,
-    /// The script that is running.
+    /// The running script, if any.
     pub run: Option<Run>,
-    /// What functions of scripts have instead that the collector calls while none runs.
+    /// A placeholder for `run`, used by finalizers that the collector calls while no script is
+    /// running.
     idle: Run,
-    /// Tables in its reply went too deep, and no more are written.
+    /// Whether the reply being written has hit a limit, after which no more tables are expanded.
     pub reply_is_cut: bool,
-    /// What watches the script that runs.
+    /// The debugger attached to the running script.
     pub debugger: Option<crate::debugger::Debugger>,
-    /// A library that is being loaded.
+    /// The library that is being loaded, if any.
     pub loading: Option<crate::library::Loading>,
 }
 
-/// The registry has functions at whole numbers.
+/// Allocates the integer keys under which functions are stored in the Lua registry.
 #[derive(Debug)]
 pub(crate) struct Places {
     next: i32,
     free: Vec<i32>,
 }
 
-/// The places below are for what all scripts need.
+/// Lower registry indices are reserved for the interpreter.
 pub(crate) const FIRST_PLACE: i32 = 8;
 
 impl Default for Places {
@@ -69,17 +72,17 @@ impl Places {
     }
 }
 
-/// A script that is running.
+/// The state of a running script.
 pub(crate) struct Run {
-    /// The server, as long as the script is not suspended.
+    /// The server. Valid only while the script is not suspended.
     pub server: NonNull<dyn Server>,
-    /// Where it runs, if it can be suspended.
+    /// The handle for suspending the script's coroutine, if it can be suspended.
     pub yielder: Option<NonNull<Yielder<(), ()>>>,
     pub call: Call,
     pub reply: Vec<u8>,
-    /// Inside of a call: another one would come from a hook.
+    /// Whether a `server.call` is in progress. A nested call could only come from a hook.
     pub calling: bool,
-    /// How many commands it has called.
+    /// The number of commands that the script has called.
     pub calls: u32,
     pub killed: bool,
     pub kill_text: &'static str,
@@ -87,31 +90,33 @@ pub(crate) struct Run {
 
 impl Run {
     pub fn server(&mut self) -> &mut dyn Server {
-        // SAFETY: it is given anew whenever the script goes on, and lives until the script ends or is suspended. Functions of
-        // ours borrow it one at a time.
+        // SAFETY: the pointer is refreshed on every resume and stays valid until the script ends or
+        // is suspended. Native functions borrow it one at a time.
         unsafe { self.server.as_mut() }
     }
 
-    /// Suspends the script once. `false`: it cannot be.
+    /// Suspends the script once. Returns `false` if it cannot be suspended.
     ///
     /// # Safety
-    /// As [`Run::interrupt`].
+    /// See [`Run::interrupt`].
     pub unsafe fn wait(run: *mut Run) -> bool {
-        // SAFETY: the caller's.
+        // SAFETY: guaranteed by the caller.
         let yielder = unsafe { (*run).yielder };
         if let Some(yielder) = yielder {
-            // SAFETY: it lives as long as the script runs.
+            // SAFETY: the yielder lives as long as the script runs.
             unsafe { yielder.as_ref() }.suspend(());
         }
         yielder.is_some()
     }
 
-    /// Asks whether to go on, and waits if not yet. `false`: the script is to end.
+    /// Asks the server whether the script may continue, suspending it for as long as requested.
+    /// Returns `false` if it was killed.
     ///
     /// # Safety
-    /// To be called by the running script, without any borrow of this.
+    /// Must be called from the running script, with no borrow of `*run` live.
     pub unsafe fn interrupt(run: *mut Run) -> bool {
-        // SAFETY: the caller's. What lies behind the pointer may change while the script is suspended.
+        // SAFETY: guaranteed by the caller. No reference is held across a suspension, during which
+        // `*run` may change.
         unsafe {
             loop {
                 let interrupt = (*run).server().interrupt();
@@ -120,7 +125,7 @@ impl Run {
                         (*run).killed = true;
                         return false;
                     }
-                    // Also one that is to end: it may have much to do before it has.
+                    // Suspend even a killed script, since it may take a long time to unwind.
                     (Interrupt::Suspend, Some(yielder)) => yielder.as_ref().suspend(()),
                     (Interrupt::Continue, _) | (Interrupt::Suspend, None) => return !(*run).killed,
                 }
@@ -142,7 +147,7 @@ impl Shared {
             spare_reply: Vec::new(),
             run: None,
             idle: Run {
-                // Without a size, it is anywhere.
+                // The type is zero-sized, so a dangling pointer is valid.
                 server: NonNull::<Nobody>::dangling(),
                 yielder: None,
                 call: Call::default(),
@@ -158,24 +163,25 @@ impl Shared {
         }
     }
 
-    /// Of a state. The pointer is valid as long as the state.
+    /// Returns the shared data of `state`. The pointer is valid as long as the state.
     #[inline]
     pub fn of(state: *mut State) -> *mut Shared {
         let mut shared: *mut c_void = null_mut();
-        // SAFETY: the state is one of ours, whose allocator has this pointer.
+        // SAFETY: this crate created the state, with a `Shared` as the allocator's user data.
         unsafe { mlua_sys::lua_getallocf(state, &raw mut shared) };
         shared.cast()
     }
 
-    /// The script that is running, for a function that it has called.
+    /// Returns the running script's state, or a placeholder if no script is running.
     pub fn run<'a>(state: *mut State) -> &'a mut Run {
-        // SAFETY: functions of ours borrow it one at a time, and not across anything that runs Lua code.
+        // SAFETY: native functions borrow the shared state one at a time, and never across a call
+        // that runs Lua code.
         let shared = unsafe { &mut *Shared::of(state) };
         shared.run.as_mut().unwrap_or(&mut shared.idle)
     }
 }
 
-/// The server while no script runs.
+/// A stub server, used while no script is running.
 struct Nobody;
 
 impl Server for Nobody {
@@ -198,10 +204,11 @@ impl Server for Nobody {
     }
 }
 
-/// Lua's allocator.
+/// The `lua_Alloc` function, which tracks memory use and enforces the limit.
 ///
 /// # Safety
-/// `shared` is a [`Shared`]; the rest is as Lua has it: a block with its size, or none, and the new size.
+/// `shared` must point to a [`Shared`]. `block` must be null or an allocation of `old` bytes made
+/// by this function.
 pub(crate) unsafe extern "C" fn allocate(
     shared: *mut c_void,
     block: *mut c_void,
@@ -209,7 +216,8 @@ pub(crate) unsafe extern "C" fn allocate(
     new: usize,
 ) -> *mut c_void {
     const ALIGN: usize = 16;
-    // SAFETY: no block is larger than half of all memory, so that sizes are good; the rest is the caller's.
+    // SAFETY: sizes are limited to half of `isize::MAX`, so the layouts are valid. The caller
+    // guarantees the rest.
     unsafe {
         let layout = |size| Layout::from_size_align_unchecked(size, ALIGN);
         let shared = shared.cast::<Shared>();

@@ -1,7 +1,9 @@
-//! `table.sort`, which may take long: strings may be long and alike, and the order the worst one.
+//! An interruptible `table.sort`. Sorting can be slow if the strings are long and similar or the
+//! input is a worst case.
 //!
-//! It is the quicksort of Lua 5.1, comparison by comparison: scripts can see in which order equal elements end up, and what
-//! becomes of an order that contradicts itself. As in `strings.rs`, nothing here is ever to be dropped.
+//! This is Lua 5.1's quicksort with exactly the same comparisons, because scripts can observe the
+//! order of equal elements and the result of an inconsistent comparator. As in `strings.rs`,
+//! nothing here may need dropping.
 
 use crate::interpreter::worked;
 use crate::lua::{State, enter};
@@ -9,20 +11,21 @@ use crate::pattern::WORK_STEP;
 use mlua_sys as sys;
 use std::ffi::c_int;
 
-/// What a comparison costs besides the bytes of a string.
+/// The fixed cost of one comparison, in addition to the length of any string.
 const COMPARISON: usize = 64;
 
-/// Lua's stack has the table at 1 and the order, a function or nil, at 2.
+/// The state of a sort. The table is at stack index 1 and the comparator (a function or nil) at
+/// index 2.
 struct Sort {
     state: *mut State,
     has_order: bool,
-    /// About so many bytes have been looked at since the script was last asked whether it goes on.
+    /// The approximate number of bytes examined since the last interrupt check.
     work: usize,
 }
 
-/// `table.sort`
+/// Implements `table.sort`.
 pub(crate) unsafe extern "C-unwind" fn sort(state: *mut State) -> c_int {
-    // SAFETY: Lua calls it, with its own state.
+    // SAFETY: only Lua calls this, with a valid state.
     unsafe {
         sys::luaL_checktype(state, 1, sys::LUA_TTABLE);
         let len = sys::lua_objlen(state, 1) as c_int;
@@ -41,9 +44,10 @@ pub(crate) unsafe extern "C-unwind" fn sort(state: *mut State) -> c_int {
     0
 }
 
-// SAFETY, for all calls of the C interface below: Lua runs `sort`, and each function leaves the stack as it says.
+// SAFETY, for all C API calls below: they run within `sort`, which Lua called, and each method
+// keeps the stack layout that it documents.
 impl Sort {
-    /// Sorts the elements from `low` to `high`.
+    /// Sorts the elements in `low..=high`.
     fn range(&mut self, mut low: c_int, mut high: c_int) {
         while low < high {
             self.order(low, high);
@@ -55,7 +59,7 @@ impl Sort {
                 return;
             }
             let pivot = self.partition(low, middle, high);
-            // The smaller part is sorted by recursion, which bounds its depth.
+            // Recurse into the smaller part only, to bound the recursion depth.
             if pivot - low < high - pivot {
                 self.range(low, pivot - 1);
                 low = pivot + 1;
@@ -66,10 +70,10 @@ impl Sort {
         }
     }
 
-    /// Moves what comes before the middle element to its left, and what comes behind it to its right. Returns where the element
-    /// is then. The first and the last one are already on their sides.
+    /// Partitions the range around the element at `middle` and returns that element's final index.
+    /// The elements at `low` and `high` must already be on the correct sides.
     fn partition(&mut self, low: c_int, middle: c_int, high: c_int) -> c_int {
-        /// Where the middle element is on Lua's stack.
+        /// The stack index of the pivot value.
         const PIVOT: c_int = 3;
         self.push(middle);
         self.swap(middle, high - 1);
@@ -102,7 +106,7 @@ impl Sort {
         left
     }
 
-    /// Swaps two elements if the second one is less. Returns whether it was.
+    /// Swaps two elements if the second is less than the first. Returns `true` if it swapped them.
     fn order(&mut self, first: c_int, second: c_int) -> bool {
         self.push(first);
         self.push(second);
@@ -141,7 +145,7 @@ impl Sort {
         }
     }
 
-    /// Compares two values on Lua's stack.
+    /// Compares the values at two stack indices.
     fn is_less(&mut self, first: c_int, second: c_int) -> bool {
         let state = self.state;
         unsafe {

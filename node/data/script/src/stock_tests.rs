@@ -1,4 +1,5 @@
-//! The functions that replace Lua's own, side by side with these: results, errors, and what callbacks see.
+//! Differential tests of the replacement functions against stock Lua, covering results, errors and
+//! callback arguments.
 
 use crate::api::set_function;
 use crate::lua::{GLOBALS, Stack};
@@ -6,7 +7,7 @@ use crate::shared::{Shared, allocate};
 use mlua_sys as sys;
 use proptest::prelude::*;
 
-/// A state with Lua's libraries and nothing around them.
+/// A Lua state with the standard libraries and no sandbox.
 struct Plain {
     lua: Stack,
     shared: *mut Shared,
@@ -15,7 +16,8 @@ struct Plain {
 impl Plain {
     fn new(has_ours: bool) -> Plain {
         let shared = Box::into_raw(Box::new(Shared::new(1 << 30, 1)));
-        // SAFETY: the allocator is given what it needs, and the libraries find nothing but Lua.
+        // SAFETY: `shared` is the user data that `allocate` expects, and the libraries are opened
+        // on a fresh state.
         let lua = unsafe {
             let state = sys::lua_newstate(allocate, shared.cast());
             sys::luaL_openlibs(state);
@@ -44,7 +46,7 @@ impl Plain {
 
 impl Drop for Plain {
     fn drop(&mut self) {
-        // SAFETY: nothing else uses them.
+        // SAFETY: there are no other users of the state or of `shared`.
         unsafe {
             sys::lua_close(self.lua.0);
             drop(Box::from_raw(self.shared));
@@ -52,7 +54,7 @@ impl Drop for Plain {
     }
 }
 
-/// All results of a call as text, or its error.
+/// Lua helpers that format all results of a call, or its error, as text.
 const SHOW: &str = "
     local addressed = {table = '', ['function'] = ''}
     function show(...)
@@ -65,7 +67,7 @@ const SHOW: &str = "
     end
     function calls(f) return show(pcall(f)) end";
 
-/// Runs the same code with our functions and with Lua's.
+/// Asserts that `code` gives the same result with the replacements as with stock Lua.
 fn compare(code: &str) -> Result<(), TestCaseError> {
     thread_local!(static STATES: [Plain; 2] = [Plain::new(true), Plain::new(false)]);
     STATES.with(|[ours, stock]| {
@@ -102,7 +104,7 @@ fn pattern() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(part, 0..7).prop_map(|parts| parts.concat())
 }
 
-/// What is passed where a number is expected.
+/// Generates valid and invalid values for a numeric argument.
 fn number() -> impl Strategy<Value = String> {
     prop_oneof![
         6 => (-16..17_i32).prop_map(|number| number.to_string()),
@@ -145,7 +147,7 @@ proptest! {
             ("find", format!("{pattern}, {at}, {plain}")),
             ("match", format!("{pattern}, {at}")),
         ] {
-            // Errors of methods count the arguments otherwise.
+            // Error messages number the arguments differently for method calls.
             let call = match method {
                 true => format!("({text}):{name}({arguments})"),
                 false => format!("string.{name}({text}, {arguments})"),
@@ -239,7 +241,8 @@ fn arguments_and_long_texts() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
-    /// Also with orders that contradict themselves, or fail. Each comparison is the same.
+    /// The sequence of comparisons must match stock Lua, even for inconsistent or failing
+    /// comparators.
     #[test]
     fn sorting(
         numbers in prop::collection::vec(0..60_u32, 0..70),

@@ -1,7 +1,9 @@
-//! `find`, `match`, `gmatch`, `gsub` and `rep` of Lua's `string`, for scripts that may ask for anything.
+//! Replacements for `find`, `match`, `gmatch`, `gsub` and `rep` in Lua's `string` library that are
+//! safe for untrusted scripts.
 //!
-//! Lua calls these functions directly. They call Lua code, and errors jump over them from any call of the C interface, so
-//! nothing in them is ever to be dropped. What they build lies on Lua's stack. Only the search itself runs within [`enter`].
+//! Lua calls these functions directly. They run Lua code, and any C API call may longjmp over them,
+//! so they must not own anything that needs dropping. Their output is built on the Lua stack. Only
+//! the search itself runs inside [`enter`].
 
 use crate::api::set_function;
 use crate::buffer::{Buffer, SMALL};
@@ -15,21 +17,22 @@ use std::slice;
 
 const REP_BYTES_MAX: usize = 1 << 30;
 
-/// Puts the functions into the library, which is on top.
+/// Installs the functions in the `string` table, which must be on top of the stack.
 pub(crate) fn replace(lua: Stack) {
     set_function(lua, "find", find);
     set_function(lua, "match", find_captures);
     set_function(lua, "gmatch", gmatch);
-    // Its name in Lua 5.0.
+    // The Lua 5.0 name of `gmatch`.
     set_function(lua, "gfind", gmatch);
     set_function(lua, "gsub", gsub);
     set_function(lua, "rep", rep);
 }
 
-// SAFETY, for all functions below: Lua calls them, with its own state, and nothing in them is to be dropped. Texts are valid as
-// long as their values lie on the stack, which is as long as the function runs.
+// SAFETY, for all functions below: Lua calls them with a valid state, and nothing in them needs
+// dropping. String slices are valid while their values are on the stack, which is until the
+// function returns.
 
-/// An argument that is a string or a number.
+/// Returns a string argument. Numbers are converted.
 #[inline]
 unsafe fn text<'a>(state: *mut State, at: c_int) -> &'a [u8] {
     let mut len = 0;
@@ -42,9 +45,9 @@ unsafe fn text<'a>(state: *mut State, at: c_int) -> &'a [u8] {
     }
 }
 
-/// The same as patterns are read: up to the first zero.
+/// Interprets a Lua string as a pattern, which ends at the first NUL byte.
 unsafe fn pattern(text: &[u8]) -> &CStr {
-    // Lua puts a zero behind each text.
+    // Lua strings are always NUL-terminated.
     unsafe { CStr::from_ptr(text.as_ptr().cast()) }
 }
 
@@ -56,7 +59,7 @@ unsafe fn push_place(state: *mut State, place: usize) {
     unsafe { sys::lua_pushinteger(state, place as sys::lua_Integer) }
 }
 
-/// The next match; see [`Search::find`].
+/// Returns the next match. See [`Search::find`].
 unsafe fn next(state: *mut State, search: &mut Search<'_>, from: usize) -> Option<Range<usize>> {
     let mut found = None;
     unsafe {
@@ -68,7 +71,8 @@ unsafe fn next(state: *mut State, search: &mut Search<'_>, from: usize) -> Optio
     found
 }
 
-/// A capture, or an error. Without any, the whole match counts as the first one.
+/// Returns a capture or raises an error. If the pattern has no captures, the whole match `all` is
+/// the first capture.
 unsafe fn capture<'a>(
     state: *mut State,
     search: &Search<'a>,
@@ -85,9 +89,9 @@ unsafe fn capture<'a>(
     }
 }
 
-/// Pushes the first captures, and returns how many.
+/// Pushes the first `count` captures and returns `count`.
 unsafe fn push_captures(state: *mut State, search: &Search<'_>, count: usize, all: &[u8]) -> c_int {
-    /// Lua has room for more values whenever it calls a function.
+    /// Lua guarantees more free stack slots than this on entry to a C function.
     const ROOM: usize = 10;
     unsafe {
         if count > ROOM {
@@ -103,14 +107,15 @@ unsafe fn push_captures(state: *mut State, search: &Search<'_>, count: usize, al
     count as c_int
 }
 
-/// Where a search begins. Places count from 1, and from -1 at the end.
+/// Returns the start offset given by argument 3, which is 1-based and counts from the end if
+/// negative.
 unsafe fn start(state: *mut State, len: usize) -> usize {
     let place = unsafe { sys::luaL_optinteger(state, 3, 1) } as i64;
     let from_end = if place < 0 { len as i64 + 1 } else { 0 };
     usize::try_from(place + from_end - 1).map_or(0, |start| start.min(len))
 }
 
-/// Whether a pattern, which ends with its first zero, matches only itself.
+/// Returns `true` if the pattern has no special characters before its first NUL byte.
 fn is_plain(pattern: &[u8]) -> bool {
     let special = |byte: &u8| {
         matches!(
@@ -123,7 +128,7 @@ fn is_plain(pattern: &[u8]) -> bool {
 }
 
 fn find_text(text: &[u8], sought: &[u8]) -> Option<usize> {
-    /// To try each place costs less than to prepare for a long search.
+    /// Up to this product of lengths, a naive search is cheaper than setting up `memmem`.
     const TRIED_BYTES: usize = 4096;
     match sought {
         [] => Some(0),
@@ -135,7 +140,7 @@ fn find_text(text: &[u8], sought: &[u8]) -> Option<usize> {
     }
 }
 
-/// `string.find`
+/// Implements `string.find`.
 unsafe extern "C-unwind" fn find(state: *mut State) -> c_int {
     unsafe {
         let (text, sought) = (text(state, 1), text(state, 2));
@@ -161,7 +166,7 @@ unsafe extern "C-unwind" fn find(state: *mut State) -> c_int {
     }
 }
 
-/// `string.match`
+/// Implements `string.match`.
 unsafe extern "C-unwind" fn find_captures(state: *mut State) -> c_int {
     unsafe {
         let (text, pattern) = (text(state, 1), pattern(text(state, 2)));
@@ -175,7 +180,7 @@ unsafe extern "C-unwind" fn find_captures(state: *mut State) -> c_int {
     }
 }
 
-/// `string.gmatch`
+/// Implements `string.gmatch`.
 unsafe extern "C-unwind" fn gmatch(state: *mut State) -> c_int {
     unsafe {
         text(state, 1);
@@ -187,7 +192,7 @@ unsafe extern "C-unwind" fn gmatch(state: *mut State) -> c_int {
     }
 }
 
-/// What it returns: a function that has the text, the pattern and where it goes on.
+/// The iterator that `gmatch` returns. Its upvalues are the text, the pattern and the next offset.
 unsafe extern "C-unwind" fn next_captures(state: *mut State) -> c_int {
     unsafe {
         let (text, pattern) = (
@@ -196,7 +201,7 @@ unsafe extern "C-unwind" fn next_captures(state: *mut State) -> c_int {
         );
         let from = sys::lua_tointeger_(state, Stack::own(3)) as usize;
         let mut search = Search::new(Stack(state), text, pattern);
-        // An empty match at the end is the last one.
+        // An empty match at the end of the text ends the iteration.
         let found = (from <= text.len()).then(|| next(state, &mut search, from));
         let Some(found) = found.flatten() else {
             return 0;
@@ -207,7 +212,7 @@ unsafe extern "C-unwind" fn next_captures(state: *mut State) -> c_int {
     }
 }
 
-/// `string.gsub`
+/// Implements `string.gsub`.
 unsafe extern "C-unwind" fn gsub(state: *mut State) -> c_int {
     const TOP: c_int = 5;
     unsafe {
@@ -243,7 +248,7 @@ unsafe extern "C-unwind" fn gsub(state: *mut State) -> c_int {
             }
             at = found.end;
             if found.is_empty() {
-                // The next match begins behind the next byte.
+                // After an empty match, copy one byte so that the search advances.
                 let Some(byte) = text.get(at..=at) else {
                     break;
                 };
@@ -261,7 +266,8 @@ unsafe extern "C-unwind" fn gsub(state: *mut State) -> c_int {
     }
 }
 
-/// What a function or table, the third argument, has for a match. It lies on top of the stack.
+/// Returns the replacement for a match from the function or table in argument 3. Leaves the value
+/// on top of the stack.
 unsafe fn look_up<'a>(state: *mut State, search: &Search<'a>, all: &'a [u8]) -> &'a [u8] {
     unsafe {
         if sys::lua_type(state, 3) == sys::LUA_TFUNCTION {
@@ -283,7 +289,8 @@ unsafe fn look_up<'a>(state: *mut State, search: &Search<'a>, all: &'a [u8]) -> 
     }
 }
 
-/// Adds a text in which `%1` stands for the first capture, and `%0` for the whole match.
+/// Appends a replacement string, expanding `%0` to the whole match and `%1` to `%9` to the
+/// captures.
 unsafe fn add_template(
     state: *mut State,
     buffer: &mut Buffer,
@@ -294,7 +301,7 @@ unsafe fn add_template(
 ) {
     while let Some(at) = template.iter().position(|byte| *byte == b'%') {
         buffer.add(&template[..at], more);
-        // Lua has a zero behind each text.
+        // For a trailing `%`, stock Lua reads the string's NUL terminator.
         let escaped = template.get(at + 1).unwrap_or(&0);
         match escaped {
             b'0' => buffer.add(all, more),
@@ -315,7 +322,7 @@ unsafe fn add_template(
     buffer.add(template, more);
 }
 
-/// `string.rep`
+/// Implements `string.rep`.
 unsafe extern "C-unwind" fn rep(state: *mut State) -> c_int {
     unsafe {
         let text = text(state, 1);

@@ -1,4 +1,5 @@
-//! `holdfast bench` alone, which builds in seconds: `cargo run --release -p holdfast-bench --example generator -- --help`.
+//! A standalone `holdfast bench`, which builds in seconds: `cargo run --release -p holdfast-bench
+//! --example generator -- --help`.
 
 use std::process::ExitCode;
 

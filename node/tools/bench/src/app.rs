@@ -1,4 +1,5 @@
-//! The command: options in, figures out.
+//! The entry point of `holdfast bench`: parses the options, runs the benchmark and writes the
+//! reports.
 
 use std::ffi::OsString;
 use std::io::{ErrorKind, Write as _};
@@ -19,9 +20,10 @@ use crate::report;
 use crate::run::{self, Watcher as _};
 use crate::server::Identity;
 
-/// Runs `holdfast bench` with the arguments behind it.
+/// Runs `holdfast bench` with the arguments that follow the subcommand name.
 ///
-/// The exit code is 0 after a run (also one that the user interrupted), 1 after a failure and 2 for a wrong command line.
+/// The exit code is 0 after a run (even an interrupted one), 1 after a failure and 2 for an invalid
+/// command line.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let options = match options::parse(args) {
         Ok(options) => options,
@@ -32,7 +34,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 fn execute(options: &Options) -> Result<(), Failure> {
     let interrupted = Arc::new(AtomicBool::new(false));
-    // The first asks for what was measured so far, the second ends the program.
+    // The first signal stops the run and reports the results so far. The second terminates the
+    // process.
     for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM] {
         signal_hook::flag::register_conditional_default(signal, Arc::clone(&interrupted))
             .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&interrupted)))
@@ -70,7 +73,7 @@ fn write(path: &Path, text: &str) -> Result<(), Failure> {
     std::fs::write(path, text).map_err(|e| Failure::new(format!("{}: {e}", path.display())))
 }
 
-/// Tables go to the output, unless JSON does.
+/// Prints a table to stdout, unless stdout is used for JSON.
 fn say(options: &Options, text: &str) -> Result<(), Failure> {
     match options.json {
         Some(Sink::Output) => Ok(()),
@@ -78,7 +81,7 @@ fn say(options: &Options, text: &str) -> Result<(), Failure> {
     }
 }
 
-/// Whoever reads the output may have had enough of it.
+/// Writes to stdout. Ignores a broken pipe, since the reader may exit early.
 fn put(text: &str) -> Result<(), Failure> {
     match std::io::stdout().write_all(text.as_bytes()) {
         Err(e) if e.kind() != ErrorKind::BrokenPipe => {

@@ -1,4 +1,4 @@
-//! Charts as SVG: lines over an axis, several below each other, and bars in groups.
+//! Renders line charts and grouped bar charts as vertically stacked SVG panels.
 
 use std::fmt::Write;
 
@@ -12,31 +12,31 @@ const COLOURS: [&str; 6] = [
     "#2563eb", "#d97706", "#059669", "#9333ea", "#dc2626", "#6b7280",
 ];
 
-/// A line, or a colour of bars.
+/// A data series: one line, or the bars of one colour.
 #[derive(Clone, Debug)]
 pub struct Series {
     pub name: String,
-    /// For a line: x and y. For bars: the number of the group and its value.
+    /// `(x, y)` for a line, `(group index, value)` for bars.
     pub points: Vec<(f64, f64)>,
 }
 
-/// What is on the axis below.
+/// The kind of x-axis.
 #[derive(Clone, Debug)]
 pub enum Axis {
     /// Seconds from 0.
     Seconds,
-    /// Percentiles, wider the nearer they are to 100.
+    /// Percentiles, on a scale that stretches towards 100.
     Percentiles,
-    /// Names of groups of bars.
+    /// The labels of the bar groups.
     Groups(Vec<String>),
 }
 
-/// What is on the axis beside a chart.
+/// The unit of the y-axis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Values {
-    /// Numbers of a unit.
+    /// Plain numbers with the given unit.
     Numbers(&'static str),
-    /// Microseconds, shown in the unit that suits them.
+    /// Microseconds, displayed as us, ms or s depending on magnitude.
     Micros,
 }
 
@@ -55,15 +55,15 @@ impl Values {
 #[derive(Clone, Debug)]
 pub struct Panel {
     pub title: String,
-    /// What is on the axis beside it.
+    /// The unit of the y-axis.
     pub values: Values,
     pub axis: Axis,
     pub series: Vec<Series>,
-    /// Whether the values' axis is logarithmic.
+    /// Whether the y-axis is logarithmic.
     pub logarithmic: bool,
 }
 
-/// The charts below each other.
+/// Renders the panels as one SVG document, stacked vertically.
 pub fn draw(panels: &[Panel]) -> String {
     let height = PANEL * panels.len() as f64;
     let mut svg = format!(
@@ -83,7 +83,7 @@ pub fn draw(panels: &[Panel]) -> String {
     svg
 }
 
-/// Where on the axis a percentile lies: each nine has the same width.
+/// Maps a percentile to an x position such that 90, 99, 99.9 and so on are evenly spaced.
 fn percentile_position(percent: f64) -> f64 {
     -((100.0 - percent).max(1e-7) / 100.0).log10()
 }
@@ -242,7 +242,7 @@ impl Scale {
     }
 }
 
-/// The next of 1, 2, 4, 5 or 8 times a power of ten.
+/// Rounds `value` up to a round number that is suitable as an axis limit.
 fn nice_above(value: f64) -> f64 {
     let power = 10f64.powf(value.max(1e-12).log10().floor());
     let steps = [1.0, 1.2, 1.6, 2.0, 2.4, 3.2, 4.0, 5.0, 6.0, 8.0, 10.0];

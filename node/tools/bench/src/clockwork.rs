@@ -1,4 +1,5 @@
-//! The clock of an open loop.
+//! The send schedule for open-loop load, in which commands are due at a set rate regardless of
+//! replies.
 
 use std::collections::VecDeque;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -10,19 +11,20 @@ use rustix::time::{
 
 use crate::random::Numbers;
 
-/// When commands are due, in nanoseconds since the start.
+/// Tracks when the next command is due, in nanoseconds since the start of the run.
 pub(crate) struct Clockwork {
     pub next: f64,
     gap: f64,
     random: bool,
-    /// Clients that may send another.
+    /// Clients that may send another command.
     pub free: VecDeque<u32>,
     timer: OwnedFd,
     armed: u64,
 }
 
 impl Clockwork {
-    /// For one of `threads` threads that together send `rate` commands a second from `clients` clients of this thread.
+    /// Creates the schedule for one of `threads` threads that together send `rate` commands per
+    /// second. `clients` is the number of clients on this thread.
     pub fn new(
         rate: f64,
         random: bool,
@@ -31,7 +33,7 @@ impl Clockwork {
         clients: u32,
     ) -> rustix::io::Result<Clockwork> {
         Ok(Clockwork {
-            // The threads' commands lie between each other's.
+            // Stagger the threads so that their commands interleave.
             next: 1e9 / rate * thread as f64,
             gap: 1e9 / rate * threads as f64,
             random,
@@ -44,12 +46,12 @@ impl Clockwork {
         })
     }
 
-    /// What becomes readable when the next command is due.
+    /// Returns a descriptor that becomes readable when the next command is due.
     pub fn timer(&self) -> BorrowedFd<'_> {
         self.timer.as_fd()
     }
 
-    /// The next command's time is dealt with.
+    /// Advances the schedule to the following command.
     pub fn advance(&mut self, numbers: &mut Numbers) {
         let gaps = if self.random {
             -(1.0 - numbers.fraction()).ln()
@@ -59,8 +61,8 @@ impl Clockwork {
         self.next += self.gap * gaps;
     }
 
-    /// Has the timer ring when the next command is due, if one may then be sent. How long to wait for events:
-    /// not at all if it is due already.
+    /// Arms the timer for the next command, if a client is free to send it. Returns the poll
+    /// timeout: 0 if the command is already due, otherwise `wait`.
     pub fn arm(&mut self, time: u64, wait: u64) -> rustix::io::Result<u64> {
         if self.free.is_empty() {
             return Ok(wait);

@@ -225,10 +225,10 @@ pub(crate) fn normalize(command: &Command, args: Vec<String>) -> Result<Vec<Stri
     let mut args = args.into_iter().peekable();
     while let Some(arg) = args.next() {
         if !arg.starts_with('-') && arg.contains(' ') && words.is_empty() {
-            // A whole line, as one writes it in quotes.
+            // A whole command in one quoted argument.
             words = template::words(&arg)?;
         } else if !arg.starts_with('-') || arg == "-" || arg == "--" {
-            // The command, to the end.
+            // All remaining arguments form the command.
             words.extend((arg != "--").then_some(arg));
             words.extend(args.by_ref());
         } else if arg == "--json" {

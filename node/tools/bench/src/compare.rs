@@ -1,4 +1,5 @@
-//! Two servers under the same load, in turns, so that both see the same machine.
+//! Compares two servers under the same load, in alternating rounds so that both see the same
+//! machine conditions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,32 +10,32 @@ use crate::report;
 use crate::run::{self, Outcome, Tick, Watcher};
 use crate::server::{Cpu, Identity};
 
-/// A server of a comparison.
+/// One of the two servers in a comparison.
 #[derive(Clone, Debug)]
 pub struct Side {
-    /// What is done to it.
+    /// The benchmark to run against the server.
     pub plan: Plan,
-    /// As it is shown.
+    /// The server's description for reports.
     pub identity: Identity,
 }
 
-/// What one round with one server gave.
+/// The results of one round against one server.
 #[derive(Clone, Debug)]
 pub struct Round {
-    /// The load's own figures.
+    /// The client-side measurements.
     pub outcome: Outcome,
-    /// Processor time of the server in it, if its process is known.
+    /// The server's CPU time during the round, if its process is known.
     pub cpu: Option<Cpu>,
 }
 
 impl Round {
-    /// Microseconds of the server's processor time a command.
+    /// Returns the server's CPU time per command, in microseconds.
     pub fn cpu_us(&self) -> Option<f64> {
         let total = self.cpu.as_ref()?.total();
         Some(self.each(total))
     }
 
-    /// The same by the name of the thread.
+    /// Returns the server's CPU time per command by thread name, in microseconds.
     pub fn thread_us(&self) -> BTreeMap<String, f64> {
         let threads = self.cpu.iter().flat_map(|c| &c.threads);
         threads
@@ -46,23 +47,23 @@ impl Round {
         used.as_secs_f64() * 1e6 / self.outcome.tally.done().max(1) as f64
     }
 
-    /// A percentile of all commands' latency in microseconds.
+    /// Returns a latency percentile over all commands, in microseconds.
     pub fn percentile_us(&self, percent: f64) -> f64 {
         self.outcome.tally.total().latency.percentile(percent) as f64 / 1000.0
     }
 }
 
-/// The median of some figures, with the least and the greatest.
+/// The median, minimum and maximum of a sample.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Spread {
-    /// The middle one, or the mean of the two in the middle.
+    /// The middle value, or the mean of the two middle values.
     pub median: f64,
     pub min: f64,
     pub max: f64,
 }
 
 impl Spread {
-    /// Of some figures; zeros if there are none.
+    /// Computes the spread of `values`. All fields are zero if there are no values.
     pub fn of(values: impl IntoIterator<Item = f64>) -> Spread {
         let mut values: Vec<f64> = values.into_iter().collect();
         values.sort_by(f64::total_cmp);
@@ -81,24 +82,24 @@ impl Spread {
     }
 }
 
-/// The rounds of both servers, in their order.
+/// The rounds of both servers, in execution order.
 #[derive(Clone, Debug)]
 pub struct Comparison {
     pub sides: [Identity; 2],
     pub rounds: [Vec<Round>; 2],
 }
 
-/// A figure of both servers and its ratio, the first's to the second's.
+/// One metric for both servers, with the ratio of the first to the second.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Figure {
-    /// Of each server, over its rounds.
+    /// The spread of each server's rounds.
     pub sides: [Spread; 2],
-    /// Of rounds that followed each other.
+    /// The spread of the ratios between paired rounds.
     pub ratio: Spread,
 }
 
 impl Comparison {
-    /// A figure over all rounds; `None` if a round does not have it.
+    /// Summarizes a metric over all rounds. Returns `None` if any round lacks it.
     pub fn figure(&self, of: impl Fn(&Round) -> Option<f64>) -> Option<Figure> {
         let values =
             |side: usize| -> Option<Vec<f64>> { self.rounds[side].iter().map(&of).collect() };
@@ -114,17 +115,18 @@ impl Comparison {
         self.figure(|r| Some(r.outcome.per_second()))
     }
 
-    /// Latency in microseconds.
+    /// Returns a latency percentile, in microseconds.
     pub fn latency_us(&self, percent: f64) -> Option<Figure> {
         self.figure(|r| Some(r.percentile_us(percent)))
     }
 
-    /// The server's processor time a command in microseconds.
+    /// Returns the server CPU time per command, in microseconds.
     pub fn cpu_us(&self) -> Option<Figure> {
         self.figure(Round::cpu_us)
     }
 
-    /// The same of one side by thread, those that did anything worth telling.
+    /// Returns one server's CPU time per command by thread, in microseconds. Omits threads with
+    /// negligible usage.
     pub fn threads_us(&self, side: usize) -> Vec<(String, Spread)> {
         let rounds: Vec<BTreeMap<String, f64>> =
             self.rounds[side].iter().map(Round::thread_us).collect();
@@ -143,7 +145,7 @@ impl Comparison {
         threads
     }
 
-    /// All rounds of one side as one.
+    /// Merges all rounds of one server into a single tally.
     pub fn whole(&self, side: usize) -> crate::tally::Tally {
         let mut tally = crate::tally::Tally::default();
         for round in &self.rounds[side] {
@@ -153,7 +155,7 @@ impl Comparison {
     }
 }
 
-/// Has the server's processor time looked at when measuring begins and ends.
+/// A watcher that samples the server's CPU time at the start and end of the measurement.
 pub struct Metered<'a> {
     inner: &'a mut dyn Watcher,
     pid: Option<u32>,
@@ -162,7 +164,7 @@ pub struct Metered<'a> {
 }
 
 impl<'a> Metered<'a> {
-    /// Tells `inner` everything as well.
+    /// Creates a watcher that forwards all events to `inner`.
     pub fn new(inner: &'a mut dyn Watcher, pid: Option<u32>) -> Metered<'a> {
         Metered {
             inner,
@@ -172,7 +174,7 @@ impl<'a> Metered<'a> {
         }
     }
 
-    /// What the server used.
+    /// Returns the CPU time that the server used during the measurement.
     pub fn used(self) -> Option<Cpu> {
         self.used
     }
@@ -203,10 +205,10 @@ impl Watcher for Metered<'_> {
     }
 }
 
-/// One run with the server's processor time.
+/// Runs one round and measures the server's CPU time.
 ///
 /// # Errors
-/// As [`run::run`].
+/// See [`run::run`].
 pub fn round(plan: &Plan, pid: Option<u32>, watcher: &mut dyn Watcher) -> Result<Round, Failure> {
     let mut metered = Metered::new(watcher, pid);
     let outcome = run::run(plan, &mut metered)?;
@@ -216,10 +218,10 @@ pub fn round(plan: &Plan, pid: Option<u32>, watcher: &mut dyn Watcher) -> Result
     })
 }
 
-/// Runs A, B, A, B … `rounds` times each.
+/// Runs the two servers alternately (A, B, A, B, …), `rounds` times each.
 ///
 /// # Errors
-/// As [`run::run`].
+/// See [`run::run`].
 pub fn compare(
     sides: [&Side; 2],
     rounds: usize,
@@ -231,7 +233,7 @@ pub fn compare(
             let title = report::title(sides[side]);
             watcher.phase(&format!("round {} of {rounds}: {title}", number + 1));
             let mut plan = sides[side].plan.clone();
-            // Other keys each time, the same for both.
+            // Use different keys in each round, but the same keys for both servers.
             plan.load.seed = plan.load.seed.wrapping_add(number as u64);
             let result = round(&plan, sides[side].identity.pid, watcher)?;
             if watcher.is_interrupted() {

@@ -1,39 +1,39 @@
-//! A connection of the load: what is to be sent, and what is awaited.
+//! A load generator connection: its output buffer and its in-flight commands.
 
 use std::collections::VecDeque;
 
 use crate::net::Stream;
 use crate::skim::Skimmer;
 
-/// A command on its way.
+/// A command that is awaiting its reply.
 pub(crate) struct Waiting {
-    /// When it was due, and when it was sent.
+    /// The times at which the command was due and was sent.
     pub due: u64,
     pub sent: u64,
-    /// Where its bytes begin, counted from the connection's first; in a cluster only.
+    /// The command's byte offset in the connection's output stream. Used only in cluster mode.
     pub at: u64,
     pub len: u32,
     pub kind: u16,
     pub redirections: u8,
-    /// The reply is to an `ASKING` of ours, and none to the load.
+    /// Whether this is an injected `ASKING`, whose reply is not counted as part of the workload.
     pub asking: bool,
 }
 
 pub(crate) struct Connection {
-    /// `None` while it is broken: what is to be sent waits.
+    /// `None` while disconnected. Output is buffered in the meantime.
     pub stream: Option<Stream>,
     pub skimmer: Skimmer,
     pub waiting: VecDeque<Waiting>,
     pub out: Vec<u8>,
     pub written: usize,
-    /// Bytes that were in `out` and have been dropped.
+    /// The number of bytes removed from the front of `out` so far.
     pub dropped: u64,
     pub client: u32,
     pub node: u16,
 }
 
 impl Connection {
-    /// Of a client to a node, broken until it is given a stream.
+    /// Creates a connection from `client` to `node`. It is disconnected until `stream` is set.
     pub fn new(client: u32, node: u16) -> Connection {
         Connection {
             stream: None,
@@ -47,20 +47,20 @@ impl Connection {
         }
     }
 
-    /// Without a stream, and with nothing to send; what was on its way.
+    /// Drops the stream and all buffered output. Returns the commands that were in flight.
     pub fn break_off(&mut self) -> VecDeque<Waiting> {
         let broken = Connection::new(self.client, self.node);
         std::mem::replace(self, broken).waiting
     }
 
-    /// Notes where the command lies in the output, so that it can be sent again.
+    /// Queues a command and records its offset in the output, so that it can be resent.
     pub fn push(&mut self, mut waiting: Waiting, bytes: &[u8]) {
         waiting.at = self.dropped + self.out.len() as u64;
         self.out.extend_from_slice(bytes);
         self.waiting.push_back(waiting);
     }
 
-    /// Forgets the output that has been answered, once there is much of it.
+    /// Discards the output of answered commands, once that is the whole buffer or at least 64 KiB.
     pub fn drop_answered(&mut self) {
         const MUCH: usize = 64 * 1024;
         let answered = match self.waiting.front() {

@@ -1,15 +1,16 @@
-//! Latencies in buckets whose width is a small part of their value, in the manner of HdrHistogram.
+//! A latency histogram whose bucket width is proportional to the value, like HdrHistogram.
 //!
 //! ```text
 //! value            0 … 511        512 … 1023      1024 … 2047      …
 //! bucket width     1              2               4                …
 //! ```
 //!
-//! So a value is told to 0.4 %, recording is a shift and an addition, and histograms of threads and intervals can be added up.
+//! Values are accurate to 0.4 %, recording takes a shift and an addition, and histograms from
+//! different threads or intervals can be merged.
 
-/// Each power of two is divided into this many (as a power of two) buckets.
+/// The base-2 logarithm of the number of buckets per power of two.
 const SUB_BITS: u32 = 8;
-/// Longer is counted as this long: 73 minutes in nanoseconds.
+/// The largest recordable value, about 73 minutes in nanoseconds. Larger values are clamped.
 const VALUE_MAX: u64 = (1 << 42) - 1;
 const BUCKETS: usize = index(VALUE_MAX) + 1;
 
@@ -18,17 +19,17 @@ const fn index(value: u64) -> usize {
     ((width_bits as usize) << SUB_BITS) + (value >> width_bits) as usize
 }
 
-/// The largest value that is counted at `index`.
+/// Returns the largest value that falls into bucket `index`.
 const fn highest(index: usize) -> u64 {
     let width_bits = (index >> SUB_BITS).saturating_sub(1);
     let mantissa = (index - (width_bits << SUB_BITS)) as u64;
     ((mantissa + 1) << width_bits) - 1
 }
 
-/// How often which latency was seen, in nanoseconds.
+/// A histogram of latencies in nanoseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Histogram {
-    /// Empty until the first value comes.
+    /// Allocated when the first value is recorded.
     counts: Vec<u64>,
     total: u64,
     sum: u128,
@@ -41,7 +42,7 @@ impl Histogram {
         self.record_many(nanos, 1);
     }
 
-    /// Counts a value `count` times.
+    /// Records a value `count` times.
     pub fn record_many(&mut self, nanos: u64, count: u64) {
         if count == 0 {
             return;
@@ -61,7 +62,7 @@ impl Histogram {
         self.sum += u128::from(nanos) * u128::from(count);
     }
 
-    /// Adds what another has counted.
+    /// Merges `other` into this histogram.
     pub fn add(&mut self, other: &Histogram) {
         if other.total == 0 {
             return;
@@ -79,7 +80,7 @@ impl Histogram {
         self.sum += other.sum;
     }
 
-    /// Forgets everything, and keeps the memory.
+    /// Resets all counts but keeps the allocation.
     pub fn clear(&mut self) {
         if self.total > 0 {
             self.counts.fill(0);
@@ -87,22 +88,22 @@ impl Histogram {
         (self.total, self.sum, self.min, self.max) = (0, 0, 0, 0);
     }
 
-    /// How many values were counted.
+    /// Returns the number of recorded values.
     pub fn count(&self) -> u64 {
         self.total
     }
 
-    /// The largest; 0 when there is none.
+    /// Returns the largest value, or 0 if the histogram is empty.
     pub fn max(&self) -> u64 {
         self.max
     }
 
-    /// The smallest; 0 when there is none.
+    /// Returns the smallest value, or 0 if the histogram is empty.
     pub fn min(&self) -> u64 {
         self.min
     }
 
-    /// The mean; 0 when there is none.
+    /// Returns the mean, or 0 if the histogram is empty.
     pub fn mean(&self) -> f64 {
         if self.total == 0 {
             return 0.0;
@@ -110,7 +111,7 @@ impl Histogram {
         self.sum as f64 / self.total as f64
     }
 
-    /// The value that `percent` of all are not above, told to 0.4 %; 0 when there is none.
+    /// Returns the given percentile, accurate to 0.4 %, or 0 if the histogram is empty.
     pub fn percentile(&self, percent: f64) -> u64 {
         let wanted = (self.total as f64 * percent / 100.0).ceil().max(1.0) as u64;
         let mut seen = 0;
@@ -123,8 +124,8 @@ impl Histogram {
         0
     }
 
-    /// The curve of latency by percentile: pairs of percent and value, ten for each halving of what lies above, as long as
-    /// there are values above.
+    /// Returns the latency curve as `(percentile, value)` pairs, with ten points for each halving
+    /// of the remaining tail, up to the maximum value.
     pub fn curve(&self) -> Vec<(f64, u64)> {
         let mut points = Vec::new();
         if self.total == 0 {

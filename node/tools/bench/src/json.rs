@@ -1,23 +1,21 @@
-//! JSON, written: all that a report needs of it.
+//! A minimal JSON writer for reports.
 
 use std::fmt::Write;
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Json {
-    /// `null`
     Null,
-    /// `true` or `false`
     Bool(bool),
     Int(u64),
-    /// Any other; `null` if it is none.
+    /// A floating-point number. NaN and infinities are written as `null`.
     Number(f64),
     Text(String),
     List(Vec<Json>),
-    /// An object, in this order.
+    /// An object whose members are written in this order.
     Object(Vec<(String, Json)>),
 }
 
-/// An object of pairs of name and value.
+/// Builds an object from name-value pairs.
 pub fn object<const N: usize>(pairs: [(&str, Json); N]) -> Json {
     Json::Object(pairs.map(|(n, v)| (n.to_owned(), v)).into())
 }
@@ -47,7 +45,7 @@ impl<T: Into<Json>> From<Option<T>> for Json {
 }
 
 impl Json {
-    /// As text, two blanks deeper each level; lists of simple values stay on a line.
+    /// Serializes the value with two-space indentation. Small flat objects are written on one line.
     pub fn to_text(&self) -> String {
         let mut out = String::new();
         self.write(&mut out, 0);

@@ -1,10 +1,12 @@
-//! `holdfast bench`: a load generator for servers that speak RESP.
+//! `holdfast bench`: a load generator for RESP servers.
 //!
-//! [`plan::Plan`] says what to do, [`run::run`] does it, [`compare::compare`] does it to two servers in turns. Each thread ([`worker`]) owns
-//! its clients and one epoll; commands are made from templates ([`template`]), and of replies only their ends are
-//! looked for ([`skim`]), so that a generator costs less a command than any server that it measures.
+//! A [`plan::Plan`] describes a benchmark, [`run::run`] executes it, and [`compare::compare`]
+//! executes it against two servers alternately. Each [`worker`] thread owns its clients and one
+//! epoll instance. Commands are generated from templates ([`template`]) and replies are only
+//! scanned for their boundaries ([`skim`]), so that the generator uses less CPU time per command
+//! than the server it measures.
 //!
-//! The crate knows nothing of Holdfast's inside: it is a client.
+//! The crate is an ordinary client and does not depend on Holdfast's internals.
 
 #![forbid(unsafe_code)]
 
@@ -33,7 +35,7 @@ mod worker;
 
 pub use holdfast_client::tls;
 
-/// Why a run came to nothing, for the user.
+/// A failed run, with a message for the user.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Failure(String);

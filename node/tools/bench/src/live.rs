@@ -1,4 +1,4 @@
-//! What one sees while a load runs: a view that is drawn again and again in a terminal, lines elsewhere.
+//! Progress display: a continuously redrawn view on a terminal, or plain lines otherwise.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -11,11 +11,11 @@ use crate::report::{grouped, latency};
 use crate::run::{Tick, Watcher};
 use crate::tally::Tally;
 
-/// How often the view is drawn, and the time of one mark of a sparkline.
+/// The redraw interval of the terminal view, which is also the time covered by one sparkline bar.
 const FRAME: Duration = Duration::from_millis(250);
-/// How often a line is printed.
+/// The interval between progress lines.
 const LINE: Duration = Duration::from_secs(1);
-/// Marks of a sparkline.
+/// The number of bars in a sparkline.
 const MARKS: usize = 48;
 const BAR: usize = 32;
 
@@ -23,13 +23,13 @@ const BAR: usize = 32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Style {
     Quiet,
-    /// A line a second.
+    /// One line per second.
     Lines,
     Terminal,
 }
 
 impl Style {
-    /// What suits the standard error, where progress goes.
+    /// Picks the style for stderr, where progress is written.
     pub fn suitable() -> Style {
         match std::io::stderr().is_terminal() {
             true => Style::Terminal,
@@ -38,13 +38,13 @@ impl Style {
     }
 }
 
-/// Shows progress, and knows when the user wants to stop.
+/// A watcher that displays progress and reports user interrupts.
 #[derive(Debug)]
 pub struct Live {
     style: Style,
     title: String,
     interrupted: Arc<AtomicBool>,
-    /// Since the last frame.
+    /// The statistics since the last frame.
     window: Tally,
     window_took: Duration,
     drawn_lines: usize,
@@ -57,7 +57,7 @@ pub struct Live {
 }
 
 impl Live {
-    /// In a style; the flag is set when the user interrupts.
+    /// Creates a progress display. The caller sets `interrupted` when the user interrupts the run.
     pub fn new(style: Style, interrupted: Arc<AtomicBool>) -> Live {
         Live {
             style,
@@ -153,7 +153,7 @@ impl Live {
             lines += 1;
         }
         self.clear();
-        // What is wider than the terminal is cut off: a line that took two would not be taken back.
+        // Disable line wrapping, since `clear` would not erase the extra rows of a wrapped line.
         eprint!("\x1b[?7l{view}\x1b[?7h");
         let _ = std::io::stderr().flush();
         self.drawn_lines = lines;
@@ -207,7 +207,7 @@ impl Watcher for Live {
     }
 }
 
-/// One mark for each value, its height in proportion to the largest.
+/// Renders one bar per value, scaled to the largest value.
 pub fn sparkline(values: &VecDeque<f64>) -> String {
     const HEIGHTS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let max = values.iter().copied().fold(0.0, f64::max);

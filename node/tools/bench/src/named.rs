@@ -1,27 +1,27 @@
-//! The commands that can be asked for by name, and what has to be there before they are.
+//! The built-in benchmark commands, selected by name, and the data that must be preloaded for them.
 
-/// A command that has a name.
+/// A built-in benchmark command.
 #[derive(Clone, Copy, Debug)]
 pub struct Named {
-    /// As it is given on the command line.
+    /// The name used on the command line.
     pub name: &'static str,
-    /// `{p}` is the prefix of all keys.
+    /// The command template. `{p}` stands for the key prefix.
     pub line: &'static str,
-    /// The same where all keys of a command must be of one slot, if that is another.
+    /// An alternative template for cluster mode, where all keys of a command must hash to one slot.
     pub in_one_slot: Option<&'static str>,
-    /// What makes what the command finds, for one key.
+    /// The command that preloads the data this command operates on.
     pub prepare: Option<Preparation>,
-    /// In a few words.
+    /// A short description.
     pub about: &'static str,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Preparation {
-    /// Is run once for each number of a key.
+    /// The command template, executed once per key number.
     pub line: &'static str,
-    /// There are so many fewer of them than keys.
+    /// The number of keys to fill is the key count divided by this.
     pub divisor: u64,
-    /// How often `{n}` in the part of the line in brackets is repeated, counting from 0.
+    /// How many times the bracketed part of `line` is repeated, with `{n}` counting up from 0.
     pub repeat: u64,
 }
 
@@ -160,12 +160,12 @@ impl Named {
         self
     }
 
-    /// The one with this name, in upper or lower case.
+    /// Looks up a built-in command by name, ignoring case.
     pub fn find(name: &str) -> Option<&'static Named> {
         NAMED.iter().find(|n| n.name.eq_ignore_ascii_case(name))
     }
 
-    /// The line with the prefix put in, for a cluster or one node.
+    /// Returns the template for cluster or standalone mode, with the key prefix substituted.
     pub fn line(&self, prefix: &str, cluster: bool) -> String {
         let line = match self.in_one_slot {
             Some(line) if cluster => line,
@@ -174,7 +174,7 @@ impl Named {
         line.replace("{p}", prefix)
     }
 
-    /// What fills its keys, for a cluster or one node.
+    /// Returns the preload command for cluster or standalone mode.
     pub fn preparation(&self, cluster: bool) -> Option<Preparation> {
         match self.in_one_slot {
             Some(_) if cluster => MULTI,
@@ -184,7 +184,7 @@ impl Named {
 }
 
 impl Preparation {
-    /// The line with the prefix put in and the repetition written out.
+    /// Returns the template with the key prefix substituted and the repetition expanded.
     pub fn line(&self, prefix: &str) -> String {
         let mut out = String::new();
         match self.line.split_once('[') {
@@ -194,7 +194,7 @@ impl Preparation {
                 let repeated = repeated.trim_end_matches(']');
                 for n in 0..self.repeat {
                     let one = repeated.replace("{n}", &n.to_string());
-                    // A number is drawn for the first only.
+                    // Only the first repetition draws a key number. The others reuse it.
                     let one = match n {
                         0 => one,
                         _ => one.replace("__key__", "__again__"),

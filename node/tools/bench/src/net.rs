@@ -1,13 +1,13 @@
-//! Where the server is, and connections to it.
+//! Server addresses and connections.
 
 use crate::Failure;
 
 pub use holdfast_client::{Address, Connection as Link, Stream, Target};
 
-/// Lets this process have at least this many descriptors open, if the system does.
+/// Raises the process's open file limit to at least `wanted`.
 ///
 /// # Errors
-/// It does not; the text says how many can be had.
+/// Fails if the limit cannot be raised. The message states the hard limit.
 pub fn allow_descriptors(wanted: u64) -> Result<(), Failure> {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
@@ -19,7 +19,7 @@ pub fn allow_descriptors(wanted: u64) -> Result<(), Failure> {
     if maximum.is_none_or(|most| most >= wanted) && raised(Some(wanted), maximum).is_ok() {
         return Ok(());
     }
-    // The superuser may go beyond.
+    // A privileged process may also raise the hard limit.
     if raised(Some(wanted), Some(wanted)).is_ok() {
         return Ok(());
     }

@@ -20,21 +20,21 @@ pub enum Sink {
 
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// One for each test, one after the other; a mix is one.
+    /// The plans to run in sequence: one per test, or a single one for a mix.
     pub plans: Vec<Plan>,
     pub compare: Option<Target>,
     pub rounds: usize,
-    /// Given by the user.
+    /// The server process ids from `--pid`.
     pub pids: Vec<u32>,
-    /// Whether to fill keys first.
+    /// Whether to preload keys before the run.
     pub preload: bool,
-    /// What with, if not with what the named commands need.
+    /// A custom preload command, which replaces those of the built-in commands.
     pub preload_with: Option<Vec<String>>,
-    /// `--json`
+    /// The destination of `--json`.
     pub json: Option<Sink>,
-    /// `--svg`
+    /// The destination of `--svg`.
     pub svg: Option<PathBuf>,
-    /// `--quiet`
+    /// Whether progress output is suppressed (`--quiet`).
     pub quiet: bool,
 }
 

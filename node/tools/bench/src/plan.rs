@@ -1,4 +1,4 @@
-//! What a run does: where to, with how many connections, which commands, for how long.
+//! The description of a run: its target, connections, commands and duration.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,47 +10,47 @@ use crate::random::Distribution;
 use crate::sizes::Sizes;
 use crate::template::{self, Meaning, Template};
 
-/// When commands are sent.
+/// How commands are paced.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Pace {
-    /// Each client sends its next commands when the last ones are answered.
+    /// Closed loop: each client sends its next batch once the previous one has been answered.
     Closed,
-    /// By the clock, whether or not the server keeps up. Latencies count from the time a command was due.
+    /// Open loop: commands are due at a set rate whether or not the server keeps up. Latency is
+    /// measured from the time a command was due.
     Open {
-        /// Commands a second, of all clients together.
+        /// Commands per second, across all clients.
         rate: f64,
-        /// Whether they are due at random moments, as independent users' are, or at even distances.
+        /// Whether arrivals follow a Poisson process instead of being evenly spaced.
         random: bool,
     },
 }
 
-/// When a run ends.
+/// The condition that ends a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Until {
-    /// After so long (and the warm-up).
+    /// After this duration, not counting the warm-up.
     Time(Duration),
-    /// After exactly so many commands.
+    /// After exactly this many commands.
     Requests(u64),
 }
 
 #[derive(Clone, Debug)]
 pub struct Load {
-    /// Clients with commands to send. In a cluster each has a connection to every primary.
+    /// The number of active clients. In a cluster, each has a connection to every primary.
     pub clients: usize,
-    /// Threads that the clients are shared out to.
+    /// The number of threads over which the clients are distributed.
     pub threads: usize,
-    /// Commands that a client has on their way at once.
+    /// The number of commands that each client keeps in flight.
     pub pipeline: usize,
-    /// When commands are sent.
     pub pace: Pace,
     pub until: Until,
-    /// Load before that, which is not counted.
+    /// The duration of unmeasured load before the measurement starts.
     pub warm_up: Duration,
-    /// Connections beside the clients that send nothing.
+    /// The number of additional connections that send nothing.
     pub idle: usize,
-    /// Whether a connection that breaks is opened again; otherwise it ends the run.
+    /// Whether to reopen broken connections. If not, a broken connection fails the run.
     pub reconnect: bool,
-    /// Everything random follows from it.
+    /// The seed for all random choices.
     pub seed: u64,
 }
 
@@ -73,31 +73,31 @@ impl Default for Load {
 /// One command of a mix.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Command {
-    /// As it is shown.
+    /// The name shown in reports.
     pub name: String,
-    /// Its words, with placeholders.
+    /// The command's arguments, which may contain placeholders.
     pub words: Vec<String>,
-    /// How many of them, in proportion to the others.
+    /// The command's frequency relative to the others in the mix.
     pub weight: u64,
-    /// The word that its slot goes by.
+    /// The index of the argument that determines the command's slot.
     pub key: Option<usize>,
-    /// What makes what it finds.
+    /// The command that preloads the data this command operates on.
     pub prepare: Option<Preparation>,
 }
 
-/// The commands, and what their placeholders mean.
+/// The workload: a mix of commands and the parameters for their placeholders.
 #[derive(Clone, Debug)]
 pub struct Work {
     pub commands: Vec<Command>,
-    /// What stands before the numbers of the named commands' keys.
+    /// The key prefix for built-in commands.
     pub prefix: String,
-    /// How many keys there are.
+    /// The number of distinct keys.
     pub keys: u64,
-    /// Which of them are asked for how often.
+    /// The distribution from which keys are drawn.
     pub distribution: Distribution,
-    /// How long values are.
+    /// The distribution of value sizes.
     pub data: Sizes,
-    /// Seconds for `__ttl__`; named commands that write a string set it, too, if it is given.
+    /// The TTL in seconds for `__ttl__`. If set, the built-in `SET` commands also use it.
     pub ttl: Option<Sizes>,
 }
 
@@ -115,10 +115,10 @@ impl Default for Work {
 }
 
 impl Work {
-    /// Adds a command by its name.
+    /// Adds a built-in command.
     ///
     /// # Errors
-    /// There is none of that name.
+    /// Fails if there is no built-in command with this name.
     pub fn add_named(&mut self, name: &str, weight: u64, cluster: bool) -> Result<(), String> {
         let named = Named::find(name).ok_or_else(|| {
             let names: Vec<&str> = crate::named::NAMED.iter().map(|n| n.name).collect();
@@ -142,16 +142,17 @@ impl Work {
         Ok(())
     }
 
-    /// Adds a command by its words.
+    /// Adds a custom command given as a list of arguments.
     ///
     /// # Errors
-    /// There are none.
+    /// Fails if `words` is empty.
     pub fn add_words(&mut self, words: Vec<String>, weight: u64) -> Result<(), String> {
         let name = words
             .first()
             .ok_or("a command without words")?
             .to_uppercase();
-        // The first word with a key's number, or else the first that could be a key.
+        // The key is the first argument with a key placeholder, or else the argument after the
+        // command name.
         let numbered = words
             .iter()
             .position(|w| w.contains("__key") || w.contains("__rand_int__"));
@@ -173,7 +174,7 @@ impl Work {
         }
     }
 
-    /// What has to be filled before the commands find something, each with how many keys.
+    /// Returns the workloads that preload the data for the mix, each with its number of keys.
     pub fn preparations(&self) -> Vec<(Work, u64)> {
         let mut seen: Vec<Preparation> = Vec::new();
         for command in &self.commands {
@@ -197,7 +198,7 @@ impl Work {
             .collect()
     }
 
-    /// Work that runs one command for each key, and how many there are.
+    /// Returns a workload that runs `words` once per key, and the number of keys.
     pub fn filling(&self, words: Vec<String>, divisor: u64) -> (Work, u64) {
         let count = self.keys.div_ceil(divisor).max(1);
         let command = Command {
@@ -220,19 +221,19 @@ impl Work {
 /// One run against one server.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The server; in a cluster, any of its nodes.
+    /// The server, or any node of the cluster.
     pub target: Target,
-    /// Whether the server is a node of a cluster, whose nodes are each sent what is theirs.
+    /// Whether to use cluster mode, which routes each command to the node that owns its slot.
     pub cluster: bool,
     pub load: Load,
     pub work: Work,
 }
 
-/// What all threads make commands with.
+/// The compiled workload, from which all threads generate commands.
 #[derive(Debug)]
 pub(crate) struct Ready {
     pub templates: Vec<Template>,
-    /// The sums of the weights up to each.
+    /// The cumulative weights of the templates.
     pub weights: Vec<u64>,
     pub meaning: Meaning,
     pub pool: Arc<[u8]>,

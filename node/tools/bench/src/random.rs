@@ -1,16 +1,15 @@
-//! Numbers as good as random, the same for the same seed, and the distributions that keys are drawn from.
+//! A seeded pseudorandom number generator and the key distributions.
 
-/// SplitMix64: one addition and a mix a number.
+/// The SplitMix64 generator, which needs one addition and one mixing step per number.
 #[derive(Clone, Debug)]
 pub struct Numbers(u64);
 
 impl Numbers {
-    /// The sequence of a seed.
     pub fn new(seed: u64) -> Numbers {
         Numbers(seed)
     }
 
-    /// The next 64 bits.
+    /// Returns the next 64 random bits.
     pub fn bits(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -19,38 +18,38 @@ impl Numbers {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound` (0 when that is 0).
+    /// Returns a number in `0..bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.bits()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// A number from 0 to below 1.
+    /// Returns a number in `[0, 1)`.
     pub fn fraction(&mut self) -> f64 {
         (self.bits() >> 11) as f64 / (1_u64 << 53) as f64
     }
 }
 
-/// Which keys are asked for how often.
+/// The distribution from which keys are drawn.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Distribution {
     Uniform,
-    /// The n-th key in proportion to 1/n^theta; key 0 is the one asked for most.
+    /// The probability of the n-th key is proportional to 1/n^theta. Key 0 is the most frequent.
     Zipf {
-        /// 0 is uniform; caches see some 0.7 to 1.1.
+        /// The skew. 0 is uniform; cache workloads typically have 0.7 to 1.1.
         theta: f64,
     },
-    /// One after the other, then from the start again.
+    /// Keys in ascending order, wrapping around at the end.
     Sequential,
-    /// The first keys get most of the commands.
+    /// A hot set at the start of the key range receives a fixed share of the commands.
     Hot {
-        /// Part of the keys, in percent.
+        /// The size of the hot set, as a percentage of all keys.
         keys: f64,
-        /// Part of the commands, in percent.
+        /// The percentage of commands that go to the hot set.
         commands: f64,
     },
 }
 
-/// Draws the numbers of keys, from 0 to below their count.
+/// Draws key numbers in `0..count`.
 #[derive(Clone, Debug)]
 pub struct KeyNumbers {
     count: u64,
@@ -66,7 +65,8 @@ enum Kind {
 }
 
 impl KeyNumbers {
-    /// For one of `threads` threads, which share out a sequence between them.
+    /// Creates the generator for one of `threads` threads. A sequential distribution is interleaved
+    /// across the threads.
     pub fn new(distribution: Distribution, count: u64, thread: u64, threads: u64) -> KeyNumbers {
         let count = count.max(1);
         let kind = match distribution {
@@ -105,8 +105,9 @@ impl KeyNumbers {
     }
 }
 
-/// Zipf's distribution by rejection-inversion (Hörmann and Derflinger, "Rejection-inversion to generate variates from
-/// monotone discrete distributions", 1996): no table, whatever the number of keys, and any exponent.
+/// A Zipf sampler using rejection-inversion (Hörmann and Derflinger, "Rejection-inversion to
+/// generate variates from monotone discrete distributions", 1996). It needs no table and supports
+/// any number of keys and any exponent.
 #[derive(Clone, Debug)]
 struct Zipf {
     count: f64,
@@ -132,7 +133,7 @@ impl Zipf {
         zipf
     }
 
-    /// From 1 to the count.
+    /// Draws a rank in `1..=count`.
     fn draw(&self, numbers: &mut Numbers) -> u64 {
         loop {
             let area = self.area_last + numbers.fraction() * (self.area_first - self.area_last);
@@ -148,7 +149,7 @@ impl Zipf {
         (-self.theta * x.ln()).exp()
     }
 
-    /// Its integral, up to a constant; right for a theta of 1 as well.
+    /// The antiderivative of `height`, in a form that is also valid for `theta == 1`.
     fn area(&self, x: f64) -> f64 {
         let log = x.ln();
         expm1_over((1.0 - self.theta) * log) * log

@@ -1,4 +1,4 @@
-//! Figures as tables, as JSON and as charts.
+//! Formats results as tables, JSON and charts.
 
 use std::fmt::Write;
 
@@ -8,7 +8,7 @@ use crate::json::{Json, object};
 use crate::plan::{Load, Pace, Plan, Until};
 use crate::tally::{Kind, Tally};
 
-/// The percentiles of tables.
+/// The percentiles shown in tables.
 const PERCENTILES: [(f64, &str); 5] = [
     (50.0, "p50"),
     (90.0, "p90"),
@@ -17,7 +17,7 @@ const PERCENTILES: [(f64, &str); 5] = [
     (99.99, "p99.99"),
 ];
 
-/// A number with commas.
+/// Formats a number with thousands separators.
 pub fn grouped(value: f64) -> String {
     let digits = format!("{:.0}", value.max(0.0));
     let mut out = String::new();
@@ -30,7 +30,7 @@ pub fn grouped(value: f64) -> String {
     out
 }
 
-/// Nanoseconds in the unit that suits them.
+/// Formats nanoseconds as us, ms or s depending on magnitude.
 pub fn latency(nanos: f64) -> String {
     match nanos {
         n if n < 99_950.0 => format!("{:.1} us", n / 1e3),
@@ -41,7 +41,7 @@ pub fn latency(nanos: f64) -> String {
     }
 }
 
-/// The commands of a plan and their parts.
+/// Describes the plan's commands and their shares of the mix.
 pub fn mix(plan: &Plan) -> String {
     let commands = &plan.work.commands;
     let sum: u64 = commands.iter().map(|c| c.weight).sum();
@@ -61,7 +61,7 @@ pub fn mix(plan: &Plan) -> String {
     }
 }
 
-/// The load in a few words.
+/// Returns a short description of the load.
 pub fn load(load: &Load) -> String {
     let mut text = format!("{} clients", grouped(load.clients as f64));
     if load.pipeline > 1 {
@@ -80,7 +80,7 @@ pub fn load(load: &Load) -> String {
     text
 }
 
-/// What is done to which server.
+/// Returns a title that names the mix, the server and the load.
 pub fn title(side: &Side) -> String {
     format!(
         "{} to {} on {}, {}",
@@ -105,7 +105,7 @@ fn row(out: &mut String, name: &str, kind: &Kind, seconds: f64) {
     let _ = writeln!(out, "{:>10}", latency(kind.latency.max() as f64));
 }
 
-/// The final table of one run.
+/// Formats the result table of one run.
 pub fn table(side: &Side, round: &Round) -> String {
     let plan = &side.plan;
     let outcome = &round.outcome;
@@ -258,7 +258,7 @@ fn kind_json(name: &str, kind: &Kind, seconds: f64) -> Json {
     Json::Object(pairs)
 }
 
-/// The figures of one run.
+/// Returns the results of one run as JSON.
 pub fn json(side: &Side, round: &Round) -> Json {
     let Round { outcome, .. } = round;
     let plan = &side.plan;
@@ -328,7 +328,8 @@ fn load_json(load: &Load) -> Json {
     ])
 }
 
-/// Latency by percentile and throughput and latency over time.
+/// Returns the charts of one run: latency by percentile, throughput over time and latency over
+/// time.
 pub fn panels(side: &Side, round: &Round) -> Vec<Panel> {
     let kinds = &round.outcome.tally.kinds;
     let mut lines: Vec<Series> = Vec::new();
@@ -381,7 +382,7 @@ fn curve(name: &str, kind: &Kind) -> Series {
     }
 }
 
-/// Names for the two sides that differ.
+/// Returns distinct display names for the two servers.
 pub fn names(sides: [&Side; 2]) -> [String; 2] {
     let [a, b] = sides.map(|s| s.identity.name.clone());
     if a == b {
@@ -390,10 +391,10 @@ pub fn names(sides: [&Side; 2]) -> [String; 2] {
     [a, b]
 }
 
-/// A figure's name, how a value is shown, and the figure.
+/// A table row: the metric's name, its formatter and its values.
 type Row = (String, fn(f64) -> String, Figure);
 
-/// All figures of a comparison.
+/// Returns all metrics of a comparison.
 fn rows(comparison: &Comparison, commands: &[String]) -> Vec<Row> {
     let micros: fn(f64) -> String = |us| latency(us * 1e3);
     let mut rows: Vec<Row> = Vec::new();
@@ -423,7 +424,7 @@ fn rows(comparison: &Comparison, commands: &[String]) -> Vec<Row> {
     rows
 }
 
-/// The final table of a comparison.
+/// Formats the result table of a comparison.
 pub fn comparison_table(sides: [&Side; 2], comparison: &Comparison) -> String {
     let plan = &sides[0].plan;
     let names = names(sides);
@@ -504,7 +505,7 @@ fn commands(plan: &Plan) -> Vec<String> {
     plan.work.commands.iter().map(|c| c.name.clone()).collect()
 }
 
-/// The figures of a comparison.
+/// Returns the results of a comparison as JSON.
 pub fn comparison_json(sides: [&Side; 2], comparison: &Comparison) -> Json {
     let spread = |s: &Spread| {
         object([
@@ -548,7 +549,7 @@ pub fn comparison_json(sides: [&Side; 2], comparison: &Comparison) -> Json {
     ])
 }
 
-/// Latency by percentile of both, and the throughput of the rounds.
+/// Returns the charts of a comparison: latency by percentile and throughput per round.
 pub fn comparison_panels(sides: [&Side; 2], comparison: &Comparison) -> Vec<Panel> {
     let names = names(sides);
     let tallies: [Tally; 2] = [comparison.whole(0), comparison.whole(1)];

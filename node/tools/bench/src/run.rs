@@ -1,4 +1,4 @@
-//! Runs a plan: starts the threads, and gathers what they count.
+//! Runs a plan: starts the worker threads and aggregates their statistics.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError, mpsc};
@@ -12,36 +12,37 @@ use crate::tally::Tally;
 use crate::worker::{PUBLISH_NANOS, Shared, Worker};
 use holdfast_client::cluster::Topology;
 
-/// How often whoever watches is told.
+/// The interval between notifications to the watcher.
 const TICK: Duration = Duration::from_nanos(PUBLISH_NANOS);
-/// So long after the threads' moment of handing over what they counted is looked for.
+/// The delay between the time at which workers publish their statistics and the time they are
+/// collected.
 const LATER: Duration = Duration::from_millis(40);
 
-/// A look at a run that is under way.
+/// A progress report of a running benchmark.
 #[derive(Debug)]
 pub struct Tick<'a> {
-    /// Since the first command was sent.
+    /// The time since the first command was sent.
     pub elapsed: Duration,
-    /// Since the last tick.
+    /// The time since the previous tick.
     pub interval: Duration,
-    /// Whether this still is the warm-up.
+    /// Whether the run is still warming up.
     pub warming_up: bool,
-    /// From 0 to 1, if that can be told.
+    /// The completed fraction from 0 to 1, or 0 if unknown.
     pub progress: f64,
-    /// Of the interval. Of the warm-up nothing is counted.
+    /// The statistics of this interval. Nothing is counted during the warm-up.
     pub tally: &'a Tally,
 }
 
-/// What happens while a plan runs.
+/// Callbacks for observing a run.
 pub trait Watcher {
-    /// What begins, in a few words.
+    /// Called when a new phase starts, with a short description.
     fn phase(&mut self, _title: &str) {}
-    /// The measured time begins.
+    /// Called when the measurement starts.
     fn on_begin(&mut self) {}
     fn on_tick(&mut self, _tick: &Tick) {}
-    /// The measured time is over; replies may still be waited for.
+    /// Called when the measurement ends. Replies may still be outstanding.
     fn on_end(&mut self) {}
-    /// Whether the run is to end early.
+    /// Returns `true` if the run should stop early.
     fn is_interrupted(&self) -> bool {
         false
     }
@@ -52,28 +53,29 @@ pub struct Unwatched;
 
 impl Watcher for Unwatched {}
 
-/// Throughput and latency of a piece of time.
+/// The throughput and latency of one interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Point {
-    /// When it ended, in seconds since the measuring began.
+    /// The end of the interval, in seconds since the measurement started.
     pub at: f64,
     pub rate: f64,
-    /// In nanoseconds.
+    /// The median latency in nanoseconds.
     pub p50: u64,
-    /// In nanoseconds.
+    /// The 99th percentile latency in nanoseconds.
     pub p99: u64,
-    /// In nanoseconds.
+    /// The 99.9th percentile latency in nanoseconds.
     pub p999: u64,
 }
 
-/// What came of a run.
+/// The results of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     pub elapsed: Duration,
-    /// All that was counted in it.
+    /// The statistics of the whole run.
     pub tally: Tally,
     pub series: Vec<Point>,
-    /// The part of its threads' time that the generator was busy; near 1, it may have been what limited the load.
+    /// The CPU utilization of the generator's threads. Near 1, the generator may have been the
+    /// bottleneck.
     pub generator_busy: f64,
 }
 
@@ -83,10 +85,10 @@ impl Outcome {
     }
 }
 
-/// Runs a plan to its end.
+/// Runs a plan to completion.
 ///
 /// # Errors
-/// The plan cannot be carried out, or the server closes a connection or stops answering.
+/// Fails if the plan is invalid, or if the server closes a connection or stops responding.
 pub fn run(plan: &Plan, watcher: &mut dyn Watcher) -> Result<Outcome, Failure> {
     let plan = &with_sane_threads(plan);
     let load = &plan.load;
@@ -133,7 +135,8 @@ pub fn run(plan: &Plan, watcher: &mut dyn Watcher) -> Result<Outcome, Failure> {
                 Err(error) => fail(shared, Failure::new(format!("a thread: {error}"))),
             }
         }
-        // Nobody sends anything; it ends when the last thread has its connections.
+        // The channel is only a barrier: `recv` returns once every worker has connected and dropped
+        // its sender.
         drop(connected);
         let _ = all_connected.recv();
         let start = *shared.start.get_or_init(Instant::now);
@@ -161,7 +164,7 @@ fn fail(shared: &Shared, failure: Failure) {
         .get_or_insert(failure);
 }
 
-/// A thread without a client would have nothing to do.
+/// Clamps the thread count so that every thread has at least one client.
 fn with_sane_threads(plan: &Plan) -> Plan {
     let clients = plan.load.clients.max(1);
     let load = Load {
@@ -191,8 +194,9 @@ fn gather(
     };
     let mut total = Tally::default();
     let mut series: Vec<Point> = Vec::new();
-    // The threads hand over what they counted at moments that lie `TICK` from each other and from the beginning. A little
-    // later it is here: then all of it is of the time up to that moment.
+    // Workers publish their statistics at multiples of `TICK` after `begin`. After a further
+    // `LATER`, all of them have done so, and the collected data covers the time up to that
+    // multiple.
     let handed_over = |now: Instant| match now.checked_duration_since(begin + LATER) {
         Some(since) => begin + TICK * (since.as_millis() / TICK.as_millis()) as u32,
         None => start,
@@ -226,7 +230,7 @@ fn gather(
                 tally.clear();
             }
             let latency = interval.total().latency;
-            // The rest of a run that ends between two moments may be too short to tell anything.
+            // Skip a final partial interval that is too short to be meaningful.
             if !warming_up && until > begin && (took >= TICK / 2 || series.is_empty()) {
                 series.push(Point {
                     at: (until - begin).as_secs_f64(),
@@ -265,7 +269,7 @@ fn gather(
         if watcher.is_interrupted() {
             shared.stop.store(true, Ordering::Relaxed);
         }
-        // Not past the moments at which measuring begins and ends.
+        // Do not sleep past the start or the end of the measurement.
         let mut next = now + TICK;
         let handing_over = handed_over(now).max(begin) + TICK + LATER;
         for moment in [Some(begin), end, Some(handing_over)].into_iter().flatten() {
@@ -293,10 +297,10 @@ fn gather(
     }
 }
 
-/// Fills what the commands of a plan look for.
+/// Preloads the data that the plan's commands operate on.
 ///
 /// # Errors
-/// As [`run`], and if the server refuses a command.
+/// Fails like [`run`], and also if the server rejects a command.
 pub fn preload(plan: &Plan, watcher: &mut dyn Watcher) -> Result<u64, Failure> {
     let mut all = 0;
     for (work, count) in plan.work.preparations() {
@@ -305,10 +309,10 @@ pub fn preload(plan: &Plan, watcher: &mut dyn Watcher) -> Result<u64, Failure> {
     Ok(all)
 }
 
-/// Runs a filling ([`crate::plan::Work::filling`]) against a plan's server.
+/// Runs a preload workload ([`crate::plan::Work::filling`]) against the plan's server.
 ///
 /// # Errors
-/// As [`run`], and if the server refuses a command.
+/// Fails like [`run`], and also if the server rejects a command.
 pub fn fill(
     plan: &Plan,
     work: crate::plan::Work,

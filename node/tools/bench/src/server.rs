@@ -1,4 +1,5 @@
-//! What can be told of a server: its name and version, and what the kernel knows of its process, if it runs here.
+//! Information about the server under test: its name and version and, if it runs locally, its CPU
+//! and memory usage from `/proc`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,20 +10,20 @@ use holdfast_client::{Info, Reply};
 use crate::Failure;
 use crate::net::Target;
 
-/// Who a server is.
+/// Identifies a server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
-    /// `holdfast 0.1.0`, `valkey 9.1.2` …
+    /// The product name and version, such as `holdfast 0.1.0` or `valkey 9.1.2`.
     pub name: String,
-    /// Its process, if that runs on this machine.
+    /// The process id, if the server runs on this machine.
     pub pid: Option<u32>,
 }
 
 impl Identity {
-    /// Asks the server.
+    /// Queries the server with `INFO server`.
     ///
     /// # Errors
-    /// It cannot be asked.
+    /// Fails if the server is unreachable or requires a password.
     pub fn ask(target: &Target) -> Result<Identity, Failure> {
         let reply = target.connect()?.call(&["INFO", "server"])?;
         if let Reply::Error(text) = &reply
@@ -38,7 +39,8 @@ impl Identity {
         if !target.address.is_local() {
             identity.pid = None;
         }
-        // In a container a server sees another id of itself than we do.
+        // A server in a container reports a pid from its own namespace, which may not exist in
+        // ours.
         let ours = |pid: &u32| fs::metadata(format!("/proc/{pid}/stat")).is_ok();
         identity.pid = identity.pid.filter(ours);
         Ok(identity)
@@ -60,24 +62,24 @@ impl Identity {
     }
 }
 
-/// Processor time, user and system, of a process or of what it did for a while.
+/// The CPU time (user and system) of a process, in total or over an interval.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cpu {
-    /// Of threads, by their names; threads of one name are added up.
+    /// CPU time by thread name. Threads with the same name are summed.
     pub threads: BTreeMap<String, Duration>,
 }
 
 impl Cpu {
-    /// Up to now. Of threads that have ended nothing is known.
+    /// Reads the CPU time used so far. Threads that have exited are not included.
     ///
     /// # Errors
-    /// There is no such process, or it may not be looked at.
+    /// Fails if the process does not exist or cannot be inspected.
     pub fn of(pid: u32) -> Result<Cpu, Failure> {
         let failed = |e| Failure::new(format!("looking at process {pid}: {e}"));
         let mut cpu = Cpu::default();
         for task in fs::read_dir(format!("/proc/{pid}/task")).map_err(failed)? {
             let task = task.map_err(failed)?.path();
-            // It may just have ended.
+            // The thread may have just exited.
             let read = |file: &str| fs::read_to_string(task.join(file)).unwrap_or_default();
             let name = read("comm").trim_end().to_owned();
             let precise = schedstat(&read("schedstat"));
@@ -87,7 +89,7 @@ impl Cpu {
         Ok(cpu)
     }
 
-    /// What was used since `before`.
+    /// Returns the CPU time used since `before`.
     pub fn since(&self, before: &Cpu) -> Cpu {
         let used = |(name, now): (&String, &Duration)| {
             let then = before.threads.get(name).copied().unwrap_or_default();
@@ -103,27 +105,28 @@ impl Cpu {
     }
 }
 
-/// Nanoseconds on a processor, where the kernel counts them.
+/// Parses the CPU time in nanoseconds from `schedstat`, which not all kernels provide.
 fn schedstat(text: &str) -> Option<Duration> {
     let nanos: u64 = text.split_ascii_whitespace().next()?.parse().ok()?;
     Some(Duration::from_nanos(nanos))
 }
 
-/// From `stat`, in ticks of 10 ms.
+/// Parses the CPU time from `stat`, which has a resolution of 10 ms.
 fn stat(text: &str) -> Option<Duration> {
-    // The name, in parentheses, may hold blanks; utime and stime are the 12th and 13th field behind it.
+    // The parenthesized name may contain spaces. `utime` and `stime` are the 12th and 13th fields
+    // after it.
     let (_, rest) = text.rsplit_once(')')?;
     let mut fields = rest.split_ascii_whitespace().skip(11);
     let user: u64 = fields.next()?.parse().ok()?;
     let system: u64 = fields.next()?.parse().ok()?;
-    // USER_HZ is 100 on every Linux that Rust runs on.
+    // `USER_HZ` is 100 on every Linux target that Rust supports.
     Some(Duration::from_millis((user + system) * 10))
 }
 
-/// Resident memory of a process in bytes.
+/// Returns the resident memory of a process in bytes.
 ///
 /// # Errors
-/// There is no such process, or it may not be looked at.
+/// Fails if the process does not exist or cannot be inspected.
 pub fn resident_bytes(pid: u32) -> Result<u64, Failure> {
     let failed = |e: &dyn std::fmt::Display| Failure::new(format!("looking at process {pid}: {e}"));
     let status = fs::read_to_string(format!("/proc/{pid}/status")).map_err(|e| failed(&e))?;

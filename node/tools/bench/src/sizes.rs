@@ -1,16 +1,16 @@
-//! Sizes, times and rates as they are given on the command line.
+//! Parsers for the sizes, counts and durations given on the command line.
 
 use std::time::Duration;
 
 use crate::random::Numbers;
 
-/// The largest value that is made: what a server takes by default.
+/// The maximum value size, which is the largest that a server accepts by default.
 pub const SIZE_MAX: u64 = 512 << 20;
 
-/// How long values are: one length, a range, or several of either with weights.
+/// A distribution of value sizes: a fixed size, a range, or a weighted list of either.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sizes {
-    /// First and last of each, with the sum of the weights so far.
+    /// `(min, max, cumulative weight)` for each range.
     ranges: Vec<(u64, u64, u64)>,
 }
 
@@ -21,10 +21,10 @@ impl Sizes {
         }
     }
 
-    /// `64`, `16..1KiB` or `32:80,512..4k:19,1m:1` (sizes with weights).
+    /// Parses `64`, `16..1KiB`, or a weighted list such as `32:80,512..4k:19,1m:1`.
     ///
     /// # Errors
-    /// What is wrong, for the user.
+    /// Returns a message for the user if the text is invalid.
     pub fn parse(text: &str) -> Result<Sizes, String> {
         let mut ranges = Vec::new();
         let mut sum = 0_u64;
@@ -57,7 +57,7 @@ impl Sizes {
         Ok(Sizes { ranges })
     }
 
-    /// The length, if there is only one.
+    /// Returns the size if it is fixed.
     pub fn only(&self) -> Option<u64> {
         let (first, last, _) = *self.ranges.first()?;
         let all_alike = self.ranges.iter().all(|r| (r.0, r.1) == (first, first));
@@ -78,10 +78,10 @@ impl Sizes {
     }
 }
 
-/// A number with an optional suffix: `64`, `10k`, `1.5M`; thousands.
+/// Parses a number with an optional decimal suffix, such as `64`, `10k` or `1.5M`.
 ///
 /// # Errors
-/// What is wrong, for the user.
+/// Returns a message for the user if the text is invalid.
 pub fn count(text: &str) -> Result<u64, String> {
     let plain: String = text.chars().filter(|c| *c != '_').collect();
     let (digits, unit) = split_unit(&plain);
@@ -95,10 +95,10 @@ pub fn count(text: &str) -> Result<u64, String> {
     scaled(digits, factor).ok_or_else(|| format!("`{text}` is no number"))
 }
 
-/// A number of bytes: `64`, `4k`, `1MiB`; powers of 1024.
+/// Parses a byte count such as `64`, `4k` or `1MiB`. All suffixes are powers of 1024.
 ///
 /// # Errors
-/// What is wrong, for the user.
+/// Returns a message for the user if the text is invalid.
 pub fn bytes(text: &str) -> Result<u64, String> {
     let (digits, unit) = split_unit(text);
     let factor = match unit.to_ascii_lowercase().as_str() {
@@ -111,10 +111,10 @@ pub fn bytes(text: &str) -> Result<u64, String> {
     scaled(digits, factor).ok_or_else(|| format!("`{text}` is no size"))
 }
 
-/// A time: `10`, `10s`, `500ms`, `2m`, `1h`.
+/// Parses a duration such as `10`, `10s`, `500ms`, `2m` or `1h`. The default unit is seconds.
 ///
 /// # Errors
-/// What is wrong, for the user.
+/// Returns a message for the user if the text is invalid.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let (digits, unit) = split_unit(text);
     let millis = match unit {

@@ -1,50 +1,52 @@
-//! Finds the ends of replies without making anything of them.
+//! Finds reply boundaries in a RESP stream without decoding the replies.
 //!
-//! A reply may come in any number of pieces; nothing of it is kept but where in it we are, and the text of an error.
-//! Nesting needs no stack: of an aggregate only the number of values that are still to come counts.
+//! A reply may be split across any number of reads. The scanner keeps only its position within the
+//! reply and the text of an error. Nested aggregates need no stack, because a count of the
+//! remaining values is enough.
 
-/// What kind of reply has ended.
+/// The kind of a completed reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Value,
     /// A null of any kind.
     Nil,
-    /// An error; its text is [`Skimmer::error_text`].
+    /// An error reply, whose text is available from [`Skimmer::error_text`].
     Error,
-    /// Not a reply, but a push message.
+    /// An out-of-band push message, which does not answer a command.
     Push,
 }
 
-/// So much of an error is kept.
+/// The maximum number of bytes retained from an error message.
 const ERROR_TEXT_MAX: usize = 256;
 
-/// The bytes are not RESP.
+/// The input is not valid RESP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the server's reply is not RESP")]
 pub struct NotResp;
 
 #[derive(Clone, Copy, Debug)]
 enum At {
-    /// A type byte comes next.
+    /// Expecting a type byte.
     Type,
-    /// In the number that follows a type with one.
+    /// Reading the length that follows a type byte.
     Number { kind: u8, negative: bool },
-    /// In the text of a line, until it ends.
+    /// Reading up to the end of a line.
     Line { keep: bool },
-    /// In the content of a string; with its line end, so many bytes are left.
+    /// Reading a bulk payload. `left` counts the remaining bytes, including the trailing CRLF.
     Bulk { left: u64, keep: bool },
 }
 
-/// The state of one connection's replies.
+/// The reply scanner for one connection.
 #[derive(Debug)]
 pub struct Skimmer {
     at: At,
     number: u64,
-    /// Values to come until the reply ends.
+    /// The number of values remaining in the current reply.
     pending: u64,
-    /// Nothing has gone before but attributes that have ended: what comes is the reply itself.
+    /// Whether the next value is the top-level reply, that is, at most complete attributes precede
+    /// it.
     top: bool,
-    /// In the attribute of a reply that is still to come.
+    /// Whether the scanner is inside an attribute that precedes the top-level reply.
     attribute: bool,
     outcome: Outcome,
     error: Vec<u8>,
@@ -65,15 +67,16 @@ impl Default for Skimmer {
 }
 
 impl Skimmer {
-    /// The text of the error that ended last, at most its first 256 bytes, without the `-`.
+    /// Returns the first 256 bytes of the most recent error reply, without the leading `-`.
     pub fn error_text(&self) -> &[u8] {
         &self.error
     }
 
-    /// Goes on from `bytes[*at]` until a reply ends (`Some`) or the bytes do (`None`).
+    /// Scans from `bytes[*at]` and advances `at`. Returns `Some` at the end of a reply, or `None`
+    /// if the input runs out first.
     ///
     /// # Errors
-    /// [`NotResp`]; nothing further can be had from the connection.
+    /// Returns [`NotResp`] on invalid input, after which the connection is unusable.
     pub fn next(&mut self, bytes: &[u8], at: &mut usize) -> Result<Option<Outcome>, NotResp> {
         while let Some(&byte) = bytes.get(*at) {
             match self.at {
@@ -151,7 +154,7 @@ impl Skimmer {
         Ok(None)
     }
 
-    /// Whether the bytes end between two replies.
+    /// Returns `true` if the scanner is at a reply boundary.
     pub fn between_replies(&self) -> bool {
         matches!(self.at, At::Type) && self.pending == 1
     }
@@ -184,7 +187,7 @@ impl Skimmer {
         Ok(())
     }
 
-    /// The number behind a type has been read.
+    /// Handles the completed length that follows a type byte.
     fn numbered(&mut self, kind: u8, negative: bool) -> Result<Option<Outcome>, NotResp> {
         if negative {
             if self.number != 1 || !matches!(kind, b'$' | b'*') {
@@ -208,7 +211,7 @@ impl Skimmer {
         };
         self.pending = self.pending.checked_add(more).ok_or(NotResp)?;
         if kind == b'|' {
-            // What it is about comes behind it.
+            // The value that the attribute describes is still to come.
             if self.top {
                 (self.attribute, self.top) = (true, false);
             }
@@ -237,7 +240,7 @@ mod tests {
     use holdfast_resp::{Proto, write};
     use proptest::prelude::*;
 
-    /// Replies as the server's own encoder writes them, with what they are.
+    /// A generated reply, to be serialized with the server's own encoder.
     #[derive(Clone, Debug)]
     enum Made {
         Simple(String),
@@ -322,7 +325,7 @@ mod tests {
         })
     }
 
-    /// What the parser that makes values of the same bytes says: where each reply ends, and what it was.
+    /// Returns the end offset and kind of each reply according to the full parser, as a reference.
     fn parsed(bytes: &[u8]) -> Vec<(usize, Outcome)> {
         let (mut at, mut ends) = (0, Vec::new());
         while let Some((reply, taken)) = reply::parse(&bytes[at..]).expect("our own encoding") {

@@ -1,44 +1,45 @@
-//! What is counted.
+//! Benchmark statistics.
 
 use crate::histogram::Histogram;
 
-/// Different errors that are told apart; all others are one.
+/// The maximum number of distinct errors tracked. Further errors are added to the last entry.
 const ERRORS_MAX: usize = 8;
 
-/// Of one command of the mix.
+/// The statistics of one command in the mix.
 #[derive(Clone, Debug, Default)]
 pub struct Kind {
-    /// Answered within the measured time.
+    /// The number of commands answered during the measurement.
     pub done: u64,
     pub errors: u64,
     pub nils: u64,
-    /// From the time a command was due (in a closed loop: sent) to its reply, in nanoseconds.
+    /// The time from when a command was due (in a closed loop, sent) to its reply, in nanoseconds.
     pub latency: Histogram,
-    /// From the time it was really sent; open loop only.
+    /// The time from when a command was actually sent to its reply. Recorded only in an open loop.
     pub service: Histogram,
 }
 
-/// Of one thread in one interval, or of all in a whole run.
+/// The statistics of one thread over one interval, or an aggregate of several.
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
-    /// By the number of the command.
+    /// Indexed by the command's position in the mix.
     pub kinds: Vec<Kind>,
-    /// Bytes received in the measured time.
+    /// Bytes received during the measurement.
     pub bytes_in: u64,
-    /// Bytes sent in the measured time.
+    /// Bytes sent during the measurement.
     pub bytes_out: u64,
-    /// Replies that sent a command elsewhere.
+    /// The number of `MOVED` and `ASK` redirections.
     pub redirected: u64,
-    /// Commands that an open loop was due to send, and could not until its end. Their latency is what they had waited by then.
+    /// Open-loop commands that were due but still unsent when the run ended. Their latency is
+    /// recorded as the time they had waited.
     pub unsent: u64,
-    /// Commands without a reply when the run was over.
+    /// Commands still unanswered when the run ended.
     pub unanswered: u64,
-    /// Texts of errors, with how often their first word came.
+    /// Errors grouped by error code (the first word), each with a sample message and a count.
     pub errors: Vec<(String, u64)>,
 }
 
 impl Tally {
-    /// For so many commands.
+    /// Creates an empty tally for a mix of `kinds` commands.
     pub fn new(kinds: usize) -> Tally {
         Tally {
             kinds: vec![Kind::default(); kinds],
@@ -46,7 +47,7 @@ impl Tally {
         }
     }
 
-    /// All commands as one.
+    /// Returns the statistics summed over all commands.
     pub fn total(&self) -> Kind {
         let mut total = Kind::default();
         for kind in &self.kinds {
@@ -55,12 +56,12 @@ impl Tally {
         total
     }
 
-    /// Answered within the measured time.
+    /// Returns the number of commands answered during the measurement.
     pub fn done(&self) -> u64 {
         self.kinds.iter().map(|k| k.done).sum()
     }
 
-    /// Adds what another has counted.
+    /// Merges `other` into this tally.
     pub fn add(&mut self, other: &Tally) {
         self.kinds
             .resize_with(self.kinds.len().max(other.kinds.len()), Kind::default);
@@ -77,7 +78,7 @@ impl Tally {
         }
     }
 
-    /// Forgets everything, and keeps the memory.
+    /// Resets all statistics but keeps the histograms' allocations.
     pub fn clear(&mut self) {
         for kind in &mut self.kinds {
             (kind.done, kind.errors, kind.nils) = (0, 0, 0);
@@ -91,7 +92,7 @@ impl Tally {
         };
     }
 
-    /// Counts an error by its first word.
+    /// Counts an error under its error code (the first word).
     pub fn add_error(&mut self, text: &str, count: u64) {
         let word = |t: &str| t.split(' ').next().unwrap_or_default().to_owned();
         let found = self.errors.iter().position(|(t, _)| word(t) == word(text));

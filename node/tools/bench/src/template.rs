@@ -1,16 +1,17 @@
-//! Commands with placeholders, made ready so that a command is some copying and a few digits.
+//! Command templates with placeholders, precompiled so that generating a command only copies bytes
+//! and formats a few digits.
 //!
-//! | placeholder | is replaced by |
+//! | placeholder | replacement |
 //! |---|---|
-//! | `__key__` | the number of a key, drawn from the key distribution; 12 digits |
-//! | `__key/N__` | the same with the number divided by N: for things that there are fewer of |
-//! | `__again__` | the number that was drawn last |
-//! | `__data__` | a value of the size that was asked for |
-//! | `__data:SIZE__` | a value of this size (`100`, `1..4k`) |
-//! | `__rand:N__` | a number from 0 to below N |
-//! | `__rand_int__` | a number from 0 to below the number of keys, all alike; 12 digits |
-//! | `__seq__` | a number that never comes twice; 12 digits |
-//! | `__ttl__` | seconds, as `--ttl` says |
+//! | `__key__` | a key number drawn from the key distribution; 12 digits |
+//! | `__key/N__` | a key number divided by N, for a smaller set of keys |
+//! | `__again__` | the most recently drawn key number |
+//! | `__data__` | a value of the configured size |
+//! | `__data:SIZE__` | a value of the given size (`100`, `1..4k`) |
+//! | `__rand:N__` | a number in `0..N` |
+//! | `__rand_int__` | a uniformly distributed key number; 12 digits |
+//! | `__seq__` | a unique number; 12 digits |
+//! | `__ttl__` | a TTL in seconds, as set by `--ttl` |
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,17 +20,18 @@ use crate::random::{KeyNumbers, Numbers};
 use crate::sizes::{self, Sizes};
 
 const DIGITS: usize = 12;
-/// Values are pieces of one text of this length (and that of the longest value), so that they differ.
+/// The range of random offsets into the value pool. Values are sliced at different offsets so that
+/// they differ.
 const POOL: usize = 64 * 1024;
 
-/// What placeholders mean in one run.
+/// The parameters for placeholders in one run.
 #[derive(Clone, Debug)]
 pub struct Meaning {
-    /// `__data__`
+    /// The sizes for `__data__`.
     pub data: Sizes,
-    /// `__ttl__`
+    /// The TTLs for `__ttl__`, in seconds.
     pub ttl: Sizes,
-    /// How many keys there are.
+    /// The number of distinct keys.
     pub keys: u64,
 }
 
@@ -46,7 +48,7 @@ enum Piece {
 }
 
 impl Piece {
-    /// How many bytes it becomes, if that is always the same.
+    /// Returns the expanded length in bytes, if it is constant.
     fn width(&self) -> Option<usize> {
         match self {
             Piece::Text(text) => Some(text.len()),
@@ -59,24 +61,24 @@ impl Piece {
 
 #[derive(Clone, Debug, PartialEq)]
 enum Step {
-    /// What needs no length: text, or a placeholder of fixed width.
+    /// Literal text or a fixed-width placeholder, which needs no computed length prefix.
     Put(Piece),
-    /// An argument whose length is known only when it is made.
+    /// An argument whose length is known only after expansion.
     Argument(Vec<Piece>),
     KeyBegins,
     KeyEnds,
 }
 
-/// A command, ready to be made many times.
+/// A compiled command template.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Template {
     steps: Vec<Step>,
 }
 
-/// Splits a command line into words, as a shell does with blanks and quotes.
+/// Splits a command line into arguments, handling whitespace and quotes like a shell.
 ///
 /// # Errors
-/// A quote without its end.
+/// Fails on an unterminated quote.
 pub fn words(line: &str) -> Result<Vec<String>, String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
@@ -104,10 +106,11 @@ pub fn words(line: &str) -> Result<Vec<String>, String> {
 }
 
 impl Template {
-    /// Of a command's words. `key` is the number of the word that the command's slot goes by, in a cluster.
+    /// Compiles a command's arguments. In cluster mode, `key` is the index of the argument that
+    /// determines the slot.
     ///
     /// # Errors
-    /// A placeholder with something wrong in it.
+    /// Fails if a placeholder has an invalid parameter.
     pub fn new(
         words: &[String],
         key: Option<usize>,
@@ -136,7 +139,7 @@ impl Template {
                 }
             }
         }
-        // Neighbouring texts become one.
+        // Merge adjacent literals.
         let mut joined: Vec<Step> = Vec::new();
         for step in steps {
             if let Step::Put(Piece::Text(text)) = &step
@@ -150,7 +153,7 @@ impl Template {
         Ok(Template { steps: joined })
     }
 
-    /// The longest value in it.
+    /// Returns the maximum size of any value placeholder in the template.
     pub fn longest_data(&self) -> u64 {
         let longest = |piece: &Piece| match piece {
             Piece::Data(sizes) => sizes.max(),
@@ -164,7 +167,7 @@ impl Template {
         self.steps.iter().map(of_step).max().unwrap_or(0)
     }
 
-    /// Appends a command to `out`. Returns where its key lies, if the template knows of one.
+    /// Appends one command to `out`. Returns the byte range of its key, if the template has one.
     pub fn make(&self, maker: &mut Maker, out: &mut Vec<u8>) -> Option<Range<usize>> {
         let mut key = None;
         let mut argument = None;
@@ -182,7 +185,7 @@ impl Template {
                 Step::KeyEnds => {
                     if let Some(key) = &mut key {
                         match argument {
-                            // Without its length and its line end.
+                            // Exclude the length prefix and the trailing CRLF.
                             Some(begin) => *key = begin..out.len() - 2,
                             None => key.end = out.len(),
                         }
@@ -194,7 +197,7 @@ impl Template {
     }
 }
 
-/// What a word consists of.
+/// Splits an argument into literals and placeholders.
 fn pieces(word: &str, meaning: &Meaning) -> Result<Vec<Piece>, String> {
     let mut pieces = Vec::new();
     let mut text = Vec::new();
@@ -225,7 +228,8 @@ fn pieces(word: &str, meaning: &Meaning) -> Result<Vec<Piece>, String> {
     Ok(pieces)
 }
 
-/// `None` if the name is no placeholder's: then it stays as it is.
+/// Parses a placeholder name. Returns `None` for an unknown name, which is then kept as literal
+/// text.
 fn placeholder(name: &str, meaning: &Meaning) -> Option<Result<Piece, String>> {
     if let Some(divisor) = name.strip_prefix("key/") {
         return Some(positive(divisor).map(|divisor| Piece::Key { divisor }));
@@ -254,7 +258,7 @@ fn positive(text: &str) -> Result<u64, String> {
     }
 }
 
-/// The text that values are cut from.
+/// Generates the pool of random text from which values are sliced.
 pub fn pool(longest: u64, seed: u64) -> Arc<[u8]> {
     const LETTERS: &[u8; 64] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_";
     let mut numbers = Numbers::new(seed ^ 0x706f_6f6c);
@@ -267,10 +271,10 @@ pub fn pool(longest: u64, seed: u64) -> Arc<[u8]> {
     text.into()
 }
 
-/// What one thread makes commands with.
+/// Per-thread state for generating commands.
 #[derive(Debug)]
 pub struct Maker {
-    /// Where what is random comes from.
+    /// The thread's random number generator.
     pub numbers: Numbers,
     keys: KeyNumbers,
     key_count: u64,
@@ -283,7 +287,7 @@ pub struct Maker {
 }
 
 impl Maker {
-    /// For one of `threads` threads.
+    /// Creates the state for thread number `thread` of `threads`.
     pub fn new(
         numbers: Numbers,
         keys: KeyNumbers,
@@ -340,9 +344,9 @@ impl Maker {
         out.extend_from_slice(&self.pool[at..at + len as usize]);
     }
 
-    /// Appends an argument with its length in front; where its content begins.
+    /// Appends an argument with its length prefix. Returns the offset of its content in `out`.
     fn argument(&mut self, pieces: &[Piece], out: &mut Vec<u8>) -> usize {
-        // A value alone, which may be long, is not copied twice.
+        // A lone value may be large, so write it directly instead of through the scratch buffer.
         if let [Piece::Data(sizes)] = pieces {
             let len = sizes.draw(&mut self.numbers);
             header(len, out);
@@ -417,7 +421,7 @@ mod tests {
         Maker::new(Numbers::new(5), keys, meaning, pool, 3, 4)
     }
 
-    /// The arguments of what a line makes, and its key.
+    /// Expands `line` once and returns the resulting arguments and key.
     fn made(line: &str, data: &str, key: Option<usize>) -> (Vec<String>, Option<String>) {
         let meaning = meaning(data);
         let words = words(line).expect("words");

@@ -1,8 +1,10 @@
-//! One thread of the generator: its clients, their connections, one epoll.
+//! A worker thread of the load generator, with its clients, their connections and one epoll
+//! instance.
 //!
-//! A client of a closed loop has a batch of commands on their way, and sends the next when all are answered. In an open loop
-//! commands become due by the clock and go to whichever client is free; what finds none free waits, and its waiting
-//! counts. In a cluster a client has a connection to each primary, and a command goes where its slot is served.
+//! In a closed loop, a client has one batch of commands in flight and sends the next once all are
+//! answered. In an open loop, commands become due on a schedule and go to any free client. If no
+//! client is free, the command waits, and the wait counts towards its latency. In a cluster, each
+//! client has a connection to every primary, and commands are routed by slot.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::mem::MaybeUninit;
@@ -25,17 +27,17 @@ use crate::tally::Tally;
 use crate::template::Maker;
 use holdfast_client::cluster::{self, Redirection, Topology};
 
-/// How often what was counted is handed over.
+/// The interval at which a worker publishes its statistics.
 pub(crate) const PUBLISH_NANOS: u64 = 100_000_000;
-/// How long replies are waited for after the end.
+/// How long to wait for outstanding replies after the run ends.
 const DRAIN_NANOS: u64 = 5_000_000_000;
-/// Without a reply for so long, the run has failed.
+/// The run fails if no reply arrives for this long.
 const SILENCE_NANOS: u64 = 60_000_000_000;
-/// So often is one command sent elsewhere.
+/// The maximum number of redirections followed for one command.
 const REDIRECTIONS_MAX: u8 = 64;
-/// Due commands sent before replies are looked for again.
+/// The maximum number of due commands sent before polling for replies again.
 const DUE_AT_ONCE: usize = 256;
-/// How often a broken connection is tried again, and for how long.
+/// The interval between reconnection attempts.
 const RETRY_NANOS: u64 = 100_000_000;
 const RETRIES_MAX: u32 = 300;
 const EVENTS: usize = 512;
@@ -43,27 +45,28 @@ const READ_BYTES: usize = 256 * 1024;
 const TIMER: u64 = u64::MAX;
 const NOWHERE: u32 = u32::MAX;
 
-/// What the threads of a run and whoever started them share.
+/// State shared between the worker threads and the coordinating thread.
 pub(crate) struct Shared {
-    /// Set when all connections stand: the clock runs from here.
+    /// The start of the run, set once all connections are established.
     pub start: OnceLock<Instant>,
     pub stop: AtomicBool,
     pub tallies: Vec<Mutex<Tally>>,
     pub failure: Mutex<Option<Failure>>,
-    /// Time of the last reply, since the start.
+    /// The time of the last reply, in nanoseconds since the start.
     pub last_reply: AtomicU64,
-    /// Processor time of the generator's threads while measuring.
+    /// The CPU time used by the worker threads during the measurement.
     pub busy_nanos: AtomicU64,
 }
 
 struct Client {
-    /// By the number of the node; [`NOWHERE`] where there is none yet.
+    /// Connection indices by node index, or [`NOWHERE`] if the client has no connection to that
+    /// node yet.
     connections: Vec<u32>,
-    /// Commands on their way.
+    /// The number of commands in flight.
     due: u32,
 }
 
-/// A connection that is to come back.
+/// A broken connection that is waiting to be reopened.
 struct Broken {
     number: usize,
     retry_at: u64,
@@ -85,24 +88,24 @@ pub(crate) struct Worker<'a> {
     broken: Vec<Broken>,
     maker: Maker,
     tally: Tally,
-    /// Commands that may still be sent, of those that are counted.
+    /// The number of measured commands that remain to be sent.
     left: u64,
     on_their_way: u64,
     begin: u64,
     end: u64,
-    /// Whether the measured time has begun, and not ended, when it was last looked at.
+    /// Whether the measurement was in progress at the last check.
     measuring: bool,
     scratch: Vec<u8>,
 }
 
-/// How many of `all` fall to one of `threads`.
+/// Returns the share of `all` assigned to thread number `thread` of `threads`.
 pub(crate) fn share(all: u64, thread: usize, threads: usize) -> u64 {
     let (thread, threads) = (thread as u64, threads as u64);
     all / threads + u64::from(thread < all % threads)
 }
 
 impl<'a> Worker<'a> {
-    /// With all connections made.
+    /// Creates a worker and establishes all of its connections.
     pub fn new(
         plan: &'a Plan,
         ready: &'a Ready,
@@ -189,7 +192,7 @@ impl<'a> Worker<'a> {
         of_client[usize::from(node)] = number as u32;
         match self.open(number) {
             Ok(()) => {}
-            // Before the load begins, a server that cannot be reached is a mistake in any case.
+            // Before the run starts, an unreachable server is an error even with `--reconnect`.
             Err(failure) if !self.plan.load.reconnect || self.shared.start.get().is_none() => {
                 return Err(failure);
             }
@@ -222,7 +225,8 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// The connection has ended. What was on its way is lost, whether or not the server has done it.
+    /// Handles a closed connection. Its in-flight commands count as lost, whether or not the server
+    /// executed them.
     fn lose(&mut self, number: usize, why: &str) -> Result<(), Failure> {
         let connection = &mut self.connections[number];
         let node = &self.nodes[usize::from(connection.node)];
@@ -247,8 +251,8 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// Opens what was broken again. In a cluster, what waits for a node that stays away goes to another one, which
-    /// says who has its slots now.
+    /// Tries to reopen broken connections. In a cluster, commands queued for a node that is still
+    /// unreachable are sent to another node, which redirects them to the slots' current owner.
     fn mend(&mut self, time: u64) -> Result<(), Failure> {
         let due: Vec<Broken> = self.broken.extract_if(.., |b| b.retry_at <= time).collect();
         if due.is_empty() {
@@ -266,7 +270,7 @@ impl<'a> Worker<'a> {
                 }
             }
         }
-        // Clients that lost all they had on their way begin anew.
+        // Restart clients that lost all of their in-flight commands.
         if self.clockwork.is_none() {
             for client in 0..self.clients.len() {
                 if self.clients[client].due == 0 {
@@ -313,13 +317,13 @@ impl<'a> Worker<'a> {
         self.flush(other)
     }
 
-    /// Drives the load to its end.
+    /// Runs the worker's event loop until the run ends.
     pub fn run(mut self) -> Result<(), Failure> {
         let start = *self.shared.start.wait();
         let now = |start: Instant| start.elapsed().as_nanos() as u64;
         let mut events = vec![MaybeUninit::<epoll::Event>::uninit(); EVENTS];
         let mut buffer = vec![0; READ_BYTES];
-        // At even distances from the beginning of the measured time.
+        // Align publication times to the start of the measurement.
         let mut publish_at = match self.begin % PUBLISH_NANOS {
             0 => PUBLISH_NANOS,
             rest => rest,
@@ -424,8 +428,8 @@ impl<'a> Worker<'a> {
         self.tally.clear();
     }
 
-    /// What was due and never sent counts with the time that it had waited: leaving it out would make an
-    /// overloaded server look fast.
+    /// Records commands that were due but never sent, using their waiting time as latency. Omitting
+    /// them would make an overloaded server look fast.
     fn give_up_unsent(&mut self, time: u64) {
         let Some(clockwork) = &mut self.clockwork else {
             return;
@@ -444,7 +448,8 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// A command more that counts, if there is one.
+    /// Returns whether another command may be sent, and deducts it from the request budget. Warm-up
+    /// commands are not deducted.
     fn may_send(&mut self, time: u64) -> bool {
         if time < self.begin {
             return true;
@@ -502,7 +507,7 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// Makes a command and puts it into the output of the connection that it belongs to.
+    /// Generates a command and queues it on the connection to the responsible node.
     fn put(&mut self, client: usize, due: u64, sent: u64) -> Result<(), Failure> {
         let kind = choose(self.ready, &mut self.maker.numbers);
         let template = &self.ready.templates[usize::from(kind)];
@@ -531,7 +536,7 @@ impl<'a> Worker<'a> {
             Some(key) => self.slots[usize::from(cluster::slot_of(&scratch[key]))],
             None => self.maker.numbers.below(self.nodes.len() as u64) as u16,
         };
-        // A slot that nobody serves: any node says so.
+        // Send commands for an unassigned slot to any node, which replies with an error.
         let node = if node == u16::MAX { 0 } else { node };
         waiting.len = scratch.len() as u32;
         let number = self.connection_to(client, node)?;
@@ -579,7 +584,7 @@ impl<'a> Worker<'a> {
             }
             _ => {}
         }
-        // In a cluster a command may have to be sent again.
+        // In a cluster, keep the output, because a redirected command has to be resent.
         if self.slots.is_empty() {
             connection.out.clear();
             connection.written = 0;
@@ -587,7 +592,8 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// Reads what is there; when that was, if anything was.
+    /// Reads and processes all available input. Returns the time of the last read, if any data
+    /// arrived.
     fn receive(
         &mut self,
         number: usize,
@@ -596,7 +602,7 @@ impl<'a> Worker<'a> {
     ) -> Result<Option<u64>, Failure> {
         let mut last = None;
         loop {
-            // A reply may have led to a write that found the connection broken.
+            // Handling a reply may have triggered a write that found the connection broken.
             let Some(stream) = &mut self.connections[number].stream else {
                 return Ok(last);
             };
@@ -606,7 +612,7 @@ impl<'a> Worker<'a> {
                 Ok(n) => {
                     last = Some(self.skim(number, &buffer[..n], start)?);
                     if n < buffer.len() && !more {
-                        // The system had no more; what comes later is another event.
+                        // The socket is drained. Further data triggers a new event.
                         return Ok(last);
                     }
                     continue;
@@ -620,7 +626,7 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Looks for the replies in what has come. When that was.
+    /// Processes the replies in `bytes`. Returns the time of receipt.
     fn skim(&mut self, number: usize, bytes: &[u8], start: Instant) -> Result<u64, Failure> {
         let time = start.elapsed().as_nanos() as u64;
         self.tally.bytes_in += if self.measuring {
@@ -699,12 +705,12 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// One command of a client is no longer on its way.
+    /// Marks one of the client's commands as no longer in flight.
     fn settle(&mut self, client: usize) {
         self.on_their_way -= 1;
         let due = &mut self.clients[client].due;
         *due -= 1;
-        // A client with room left is among the free ones already.
+        // A client whose pipeline was not full is already in the free list.
         if *due + 1 == self.plan.load.pipeline as u32
             && let Some(clockwork) = &mut self.clockwork
         {
@@ -730,7 +736,8 @@ impl<'a> Worker<'a> {
                 let slot = usize::from(slot);
                 let node = cluster::number(&mut self.nodes, address.clone());
                 let before = std::mem::replace(&mut self.slots[slot], node);
-                // Whoever stands in for a node that has gone has all that was its.
+                // Assume that the replacement for an unreachable node has taken over all of its
+                // slots.
                 let connections = &self.connections;
                 let gone = |b: &Broken| connections[b.number].node == before;
                 if before != node && self.broken.iter().any(gone) {
@@ -766,7 +773,7 @@ fn choose(ready: &Ready, numbers: &mut Numbers) -> u16 {
     ready.weights.partition_point(|upto| *upto <= at) as u16
 }
 
-/// Processor time of this thread.
+/// Returns the CPU time used by the calling thread.
 fn thread_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)

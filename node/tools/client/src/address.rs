@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-/// Where a server listens.
+/// The address of a server.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Address {
     Tcp(String, u16),
@@ -13,10 +13,11 @@ pub enum Address {
 }
 
 impl Address {
-    /// `host:port`, `[::1]:port`, `:port`, a port alone (of this machine), or a path with a `/`.
+    /// Parses `host:port`, `[::1]:port`, `:port`, a bare port (on localhost), or a socket path
+    /// containing `/`.
     ///
     /// # Errors
-    /// What is wrong, for the user.
+    /// Returns a message for the user if the address is invalid.
     pub fn parse(text: &str) -> Result<Address, String> {
         if text.contains('/') {
             return Ok(Address::Unix(text.into()));
@@ -30,7 +31,7 @@ impl Address {
         Ok(Address::Tcp(host.to_owned(), port))
     }
 
-    /// Whether the server must be on this machine.
+    /// Returns `true` if the address is known to refer to this machine.
     pub fn is_local(&self) -> bool {
         match self {
             Address::Unix(_) => true,

@@ -1,4 +1,4 @@
-//! Which node serves which slot.
+//! Cluster support: the mapping of slots to nodes, and redirections.
 
 use std::sync::Arc;
 
@@ -6,12 +6,12 @@ use holdfast_resp::reply::Reply;
 
 use crate::{Address, ClientError, Target};
 
-/// Slots of a cluster.
+/// The number of hash slots in a cluster.
 pub const SLOTS: usize = 16384;
 
 const CRC: crc::Crc<u16> = crc::Crc::<u16>::new(&crc::CRC_16_XMODEM);
 
-/// The slot of a key: of the part in braces, if there is one.
+/// Returns the hash slot of `key`, using its hash tag if it has one.
 pub fn slot_of(key: &[u8]) -> u16 {
     let tag = key
         .iter()
@@ -28,19 +28,19 @@ pub fn slot_of(key: &[u8]) -> u16 {
 /// The primaries and their slots.
 #[derive(Clone, Debug)]
 pub struct Topology {
-    /// Nodes, by the numbers that [`Topology::slots`] has.
+    /// The primaries, indexed by the values in [`Topology::slots`].
     pub nodes: Vec<Address>,
-    /// For each slot the number of its node; `u16::MAX` if nobody serves it.
+    /// The node index for each slot, or `u16::MAX` if the slot is unassigned.
     pub slots: Arc<[u16]>,
-    /// Other members, whom to ask when a primary has gone.
+    /// The replicas, which are queried for the topology when a primary is unreachable.
     pub replicas: Vec<Address>,
 }
 
 impl Topology {
-    /// Asks a node.
+    /// Fetches the topology from `target`.
     ///
     /// # Errors
-    /// It cannot be asked, or is in no cluster.
+    /// Fails if the node is unreachable or not part of a cluster.
     pub fn ask(target: &Target) -> Result<Topology, ClientError> {
         let reply = target.connect()?.call(&["CLUSTER", "SLOTS"])?;
         let topology = Topology::read(&reply, &target.address)?;
@@ -53,7 +53,7 @@ impl Topology {
         Ok(topology)
     }
 
-    /// From what `CLUSTER SLOTS` answered at `asked`.
+    /// Parses a `CLUSTER SLOTS` reply received from `asked`.
     fn read(reply: &Reply, asked: &Address) -> Result<Topology, ClientError> {
         let wrong = || ClientError::Garbled("CLUSTER SLOTS".to_owned());
         let ranges = match reply {
@@ -108,7 +108,7 @@ impl Topology {
     }
 }
 
-/// A node that does not know its own address means the one that it was asked at.
+/// Builds a node's address. If the host is empty or unknown, uses the host of the queried node.
 fn address_of(host: &[u8], port: u16, asked: &Address) -> Address {
     let host = match std::str::from_utf8(host) {
         Ok(host) if !host.is_empty() && host != "?" => host.to_owned(),
@@ -120,7 +120,7 @@ fn address_of(host: &[u8], port: u16, asked: &Address) -> Address {
     Address::Tcp(host, port)
 }
 
-/// The number of a node, which is added if it is not known.
+/// Returns the index of `node` in `nodes`, appending it if it is missing.
 pub fn number(nodes: &mut Vec<Address>, node: Address) -> u16 {
     let known = nodes.iter().position(|n| *n == node);
     known.unwrap_or_else(|| {
@@ -129,17 +129,18 @@ pub fn number(nodes: &mut Vec<Address>, node: Address) -> u16 {
     }) as u16
 }
 
-/// A node's word that a command is to go elsewhere.
+/// A `MOVED` or `ASK` redirection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Redirection {
-    /// This and all further commands of the slot.
+    /// Redirects this command and all later commands for the slot.
     Moved(u16, Address),
-    /// This command only, with `ASKING` before it.
+    /// Redirects only this command, which must be preceded by `ASKING`.
     Ask(Address),
 }
 
 impl Redirection {
-    /// Reads the text of an error; `None` if it is another. An address without a host is that of `asked`.
+    /// Parses an error message. Returns `None` if it is not a redirection. A missing host defaults
+    /// to that of `asked`.
     pub fn parse(text: &[u8], asked: &Address) -> Option<Redirection> {
         let text = std::str::from_utf8(text).ok()?;
         let mut words = text.split(' ');
@@ -166,7 +167,7 @@ mod tests {
 
     #[test]
     fn slots_of_keys() {
-        // From the cluster specification, and hash tags by its rules.
+        // The test vector and the hash tag rules come from the cluster specification.
         assert_eq!(slot_of(b"123456789"), 0x31c3);
         assert_eq!(slot_of(b"foo"), 12182);
         assert_eq!(slot_of(b"a{foo}b"), 12182);

@@ -10,16 +10,15 @@ use std::time::Duration;
 #[derive(Debug)]
 pub enum Stream {
     Tcp(TcpStream),
-    /// A Unix socket.
     Unix(UnixStream),
     Tls(Box<TlsStream>),
 }
 
 impl Stream {
-    /// How long reading and writing wait for the other side.
+    /// Sets the read and write timeouts.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns any error from the operating system.
     pub(crate) fn set_patience(&self, patience: Duration) -> io::Result<()> {
         let tcp = match self {
             Stream::Tcp(stream) => stream,
@@ -33,10 +32,10 @@ impl Stream {
         tcp.set_write_timeout(Some(patience))
     }
 
-    /// Makes reading and writing return instead of waiting.
+    /// Puts the stream into non-blocking mode.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns any error from the operating system.
     pub fn set_nonblocking(&mut self) -> io::Result<()> {
         match self {
             Stream::Tcp(stream) => stream.set_nonblocking(true),
@@ -45,17 +44,18 @@ impl Stream {
         }
     }
 
-    /// Whether bytes have been taken that are not yet the system's.
+    /// Returns `true` if buffered TLS data has not been written to the socket yet.
     pub fn wants_write(&self) -> bool {
         matches!(self, Stream::Tls(stream) if stream.wants_write())
     }
 
-    /// Whether to read again after less came than there was room for.
+    /// Returns `true` if more data may be available after a short read.
     pub fn may_have_more(&self) -> bool {
         matches!(self, Stream::Tls(_))
     }
 
-    /// Has the system forget the connection when it is closed, so that thousands of them do not keep their ports.
+    /// Makes closing reset the connection, so that thousands of closed connections do not hold
+    /// their ports in `TIME_WAIT`.
     pub fn forget_on_close(&self) {
         let stream = match self {
             Stream::Tcp(stream) => stream,

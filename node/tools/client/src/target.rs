@@ -12,24 +12,24 @@ use std::time::Duration;
 /// Default timeout for connecting, and for each reply.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A server, and how one introduces oneself to it.
+/// A server address and the settings for connecting to it.
 #[derive(Clone, Debug)]
 pub struct Target {
     pub address: Address,
-    /// For `AUTH`.
+    /// The user name for `AUTH`.
     pub user: Option<String>,
-    /// For `AUTH`.
+    /// The password for `AUTH`.
     pub password: Option<String>,
-    /// For `SELECT`, if it is not 0.
+    /// The database number. `SELECT` is sent unless it is 0.
     pub database: u32,
-    /// Whether to speak RESP3.
+    /// Whether to use RESP3.
     pub resp3: bool,
-    /// How to secure it, if at all.
+    /// The TLS configuration, or `None` for plaintext.
     pub tls: Option<Tls>,
 }
 
 impl Target {
-    /// Without a password, database 0, RESP2.
+    /// Creates a target with no password, no TLS, database 0 and RESP2.
     pub fn plain(address: Address) -> Target {
         Target {
             address,
@@ -48,10 +48,10 @@ impl Target {
         }
     }
 
-    /// A connection that has introduced itself.
+    /// Connects and sends `HELLO`, `AUTH` and `SELECT` as needed.
     ///
     /// # Errors
-    /// It does not come about, or the server refuses what it is told.
+    /// Fails if the connection cannot be established or the server rejects a setup command.
     pub fn connect(&self) -> Result<Connection, ClientError> {
         self.connect_within(TIMEOUT)
     }
@@ -119,7 +119,8 @@ impl Target {
     }
 }
 
-/// Which of this machine's own addresses to connect from, once the ports of one are used up.
+/// Selects the loopback source address. Incremented when the current address runs out of ephemeral
+/// ports.
 static SOURCE: AtomicU8 = AtomicU8::new(0);
 
 fn tcp(address: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
@@ -137,7 +138,7 @@ fn tcp(address: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
                     && source < 100 =>
             {
                 let next = source + 1;
-                // Another thread may have been here already.
+                // Another thread may have advanced it already.
                 let _ = SOURCE.compare_exchange(source, next, Ordering::Relaxed, Ordering::Relaxed);
             }
             other => {

@@ -1,4 +1,4 @@
-//! TLS as a client, on sockets that do not block.
+//! A TLS client for non-blocking sockets.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -13,20 +13,21 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, SignatureScheme};
 
-/// What the command line says of it.
+/// The TLS options from the command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsOptions {
-    /// Certificates of the authorities that are believed.
+    /// The file of trusted CA certificates.
     pub ca: Option<std::path::PathBuf>,
-    /// Our own certificate and its key, if the server wants one.
+    /// The client certificate and private key, for servers that require one.
     pub own: Option<(std::path::PathBuf, std::path::PathBuf)>,
-    /// The name that the server's certificate must have; otherwise that of the host, if it has any.
+    /// The name that the server's certificate must contain. If unset, the host name is checked, but
+    /// only against a certificate that contains names.
     pub name: Option<String>,
-    /// Whether any certificate will do.
+    /// Whether to skip certificate verification.
     pub insecure: bool,
 }
 
-/// How connections are secured.
+/// The TLS client configuration.
 #[derive(Clone, Debug)]
 pub struct Tls {
     config: Arc<ClientConfig>,
@@ -34,10 +35,10 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Reads the files.
+    /// Builds the configuration, loading the certificate and key files.
     ///
     /// # Errors
-    /// What is wrong with them, for the user.
+    /// Returns a message for the user if a file is missing or invalid.
     pub fn new(options: &TlsOptions) -> Result<Tls, String> {
         let provider = Arc::new(holdfast_certificates::provider());
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
@@ -82,7 +83,7 @@ impl Tls {
         })
     }
 
-    /// Shakes hands on a connection that still blocks.
+    /// Performs the handshake on a socket that is still in blocking mode.
     pub(crate) fn connect(&self, host: &str, stream: TcpStream) -> io::Result<TlsStream> {
         let name = self.name.as_deref().unwrap_or(host).to_owned();
         let name = ServerName::try_from(name).map_err(io::Error::other)?;
@@ -115,14 +116,15 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     }
 }
 
-/// A connection whose bytes are secret.
+/// A TLS client connection.
 #[derive(Debug)]
 pub struct TlsStream {
     connection: ClientConnection,
     socket: Socket,
 }
 
-/// Notes whether the system had less than was asked for: then there is nothing more until it says so.
+/// A socket that records short reads. After one, no more data is available until the next readiness
+/// event.
 #[derive(Debug)]
 struct Socket {
     stream: TcpStream,
@@ -149,21 +151,21 @@ impl Write for Socket {
 }
 
 impl TlsStream {
-    /// What it goes through.
+    /// Returns the underlying socket.
     pub fn socket(&self) -> &TcpStream {
         &self.socket.stream
     }
 
-    /// Makes reading and writing return instead of waiting.
+    /// Puts the stream into non-blocking mode.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns any error from the operating system.
     pub fn set_nonblocking(&mut self) -> io::Result<()> {
         self.socket.blocks = false;
         self.socket.stream.set_nonblocking(true)
     }
 
-    /// Whether something was accepted that the system has not taken yet.
+    /// Returns `true` if buffered TLS data has not been written to the socket yet.
     pub fn wants_write(&self) -> bool {
         self.connection.wants_write()
     }
@@ -203,7 +205,8 @@ impl Read for TlsStream {
             self.connection
                 .process_new_packets()
                 .map_err(io::Error::other)?;
-            // A new key, say; if it cannot leave now it leaves with the next command.
+            // Flush any TLS response, such as a key update. If that would block, it is sent with
+            // the next command.
             match self.push() {
                 Err(e) if e.kind() != ErrorKind::WouldBlock => return Err(e),
                 _ => {}
@@ -214,7 +217,7 @@ impl Read for TlsStream {
 
 impl Write for TlsStream {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
-        // Nothing new before the old has gone, so that memory stays bounded.
+        // Flush pending records before accepting more data, so that memory stays bounded.
         self.push()?;
         let taken = self.connection.writer().write(buf)?;
         match self.push() {
@@ -228,7 +231,7 @@ impl Write for TlsStream {
     }
 }
 
-/// Believes everybody: for measuring only.
+/// A verifier that accepts any certificate. For benchmarking only.
 #[derive(Debug)]
 struct AnyCertificate(Arc<CryptoProvider>);
 

@@ -1,11 +1,11 @@
-//! How users log in, where they come from, and what becomes of those who are logged in when users change.
+//! Tests of authentication, of loading users, and of how changes to users affect connected clients.
 
 use crate::common::{Table, set, shown};
 use holdfast_acl::{
     Context, Denied, Event, Log, PasswordHash, RuleError, UserId, Users, Why, is_name,
 };
 
-/// Which of the passwords `a`, `b` and the empty one let the user in.
+/// Returns which of the passwords `a`, `b` and the empty string authenticate user `u`.
 fn accepted(users: &Users) -> String {
     let accepts = |password: &&str| users.authenticate(b"u", password.as_bytes()).is_some();
     let known = ["a", "b", ""].into_iter().filter(accepts);
@@ -45,7 +45,7 @@ fn each_rule_of_passwords_lets_in_and_keeps_out() {
         let (_, user) = users.find(b"u").expect("the user");
         let is_open = user.is_enabled() && user.needs_no_password();
         assert_eq!(is_open, expect == "<a><b><>", "{rules}");
-        // The same in steps, and from a file.
+        // The result is the same if the rules are applied one at a time or loaded from a file.
         let mut steps = Users::new(&table, false);
         for rule in rules.split(' ') {
             set(&mut steps, &table, rule).expect(rule);
@@ -77,7 +77,7 @@ fn the_password_of_the_configuration_is_the_default_users_only_one() {
     assert!(users.default_user().is_unrestricted());
 }
 
-/// A file has spaces between its rules: what contains one would be read as something else.
+/// ACL files separate rules with spaces, so a name or pattern containing one would not round-trip.
 #[test]
 fn nothing_with_a_space_is_taken() {
     let table = Table::new();
@@ -122,12 +122,12 @@ fn a_configured_user_is_judged_word_by_word() {
     assert_eq!(configure(&mut users, "v on (+get"), wrong(open, "(+get"));
     assert!(users.find(b"v").is_none());
     assert!(users.configure(&table, &[]).is_err());
-    // The default user is there already, and may be described all the same.
+    // The default user already exists, but configuring it is not a duplicate definition.
     assert_eq!(configure(&mut users, "default on >a ~* +@all"), Ok(()));
     assert_eq!(users.authenticate(b"default", b"b"), None);
 }
 
-/// `acl-pubsub-default` is for users and selectors that are made from then on, and for `reset`.
+/// `acl-pubsub-default` applies only to users and selectors created afterwards, and to `reset`.
 #[test]
 fn new_users_have_the_channels_that_the_configuration_says() {
     let table = Table::new();
@@ -169,12 +169,12 @@ fn a_file_ends_the_connections_of_those_who_are_not_in_it() {
     );
     assert_eq!(id(&users, b"b"), Some(before[1]));
     assert_eq!(id(&users, b"c"), None);
-    // The default user is not in the file: it is as in the beginning.
+    // The file does not define the default user, so it gets its initial settings.
     assert!(users.default_user().is_unrestricted());
     assert_eq!(users.authenticate(b"default", b""), Some(UserId::DEFAULT));
 }
 
-/// While nobody is restricted nothing is checked.
+/// Permission checks are skipped only while all users are unrestricted.
 #[test]
 fn one_restricted_user_is_enough_to_check_everybody() {
     let table = Table::new();
@@ -188,7 +188,7 @@ fn one_restricted_user_is_enough_to_check_everybody() {
     };
     for rule in ["-get", "-ping", "resetkeys", "resetchannels", "resetdbs"] {
         let Ok(_) = set(&mut users, &table, rule) else {
-            // The engine does not know all commands.
+            // The test's command table lacks some server commands.
             continue;
         };
         assert!(!users.is_plain(), "{rule}");
@@ -231,7 +231,7 @@ fn the_log_has_what_is_alike_together_and_the_latest_first() {
     log.add(event("a"), 61_000, 5);
     let (a, b) = (entry("a", 2, 0, 1000, 61_000), entry("b", 1, 1, 2000, 2000));
     assert_eq!(shown(&log), [a.clone(), b.clone()]);
-    // More than a minute later it is another one.
+    // The same event more than a minute later creates a new entry.
     log.add(event("b"), 62_001, 5);
     assert_eq!(shown(&log), [entry("b", 1, 2, 62_001, 62_001), a, b]);
     let mut others = [event("b"), event("b"), event("b"), event("b")];

@@ -1,11 +1,12 @@
-//! What rules permit, and what they refuse: a table that Valkey 9.1 has filled in, and the same of every category.
+//! Tests of what rules allow and deny, using a table of results from Valkey 9.1 and a check of
+//! every category.
 
 use crate::common::{Table, set, shown};
 use holdfast_acl::{Denied, Request, Users};
 use holdfast_engine::{Acl, Flags, Key};
 use holdfast_testkit::valkey::Valkey;
 
-/// The columns of [`TABLE`]. A number in front is the database that the client is in.
+/// The columns of [`TABLE`]. A leading number is the client's selected database.
 const COMMANDS: &[&str] = &[
     "GET a",
     "GET b",
@@ -39,8 +40,8 @@ const COMMANDS: &[&str] = &[
     "AUTH x",
 ];
 
-/// Rules, and what comes of each command: `.` it is permitted, or what it is refused for: `c` the command, `k` a key,
-/// `h` a channel, `d` a database.
+/// Each row has a list of rules and one result per command: `.` if allowed, otherwise the reason
+/// for the denial (`c` command, `k` key, `h` channel, `d` database).
 const TABLE: &str = "
 reset                                | ccccccccccccccccccccccccccccc.
 +@all                                | kkkkkkkkkkkkk..kkhhhhhhk...kk.
@@ -140,7 +141,7 @@ db=1 +@all ~* (+get ~* db=0)         | ..ccccccccccccccchhhhhhddcd.d.
 +get ~a (+@all ~* &* -get -@write)   | .kccccc...ccc..........cccc.c.
 ";
 
-/// The cell of a refusal.
+/// Returns the table character for a denial.
 fn letter(denied: Denied) -> char {
     match denied {
         Denied::Command => 'c',
@@ -150,7 +151,7 @@ fn letter(denied: Denied) -> char {
     }
 }
 
-/// The rows of the table.
+/// Returns the rows of [`TABLE`] as `(rules, results)`.
 fn rows() -> impl Iterator<Item = (&'static str, &'static str)> {
     let rows = TABLE.lines().filter(|line| !line.is_empty());
     rows.map(|line| {
@@ -159,7 +160,7 @@ fn rows() -> impl Iterator<Item = (&'static str, &'static str)> {
     })
 }
 
-/// A column's database and command.
+/// Splits an entry of [`COMMANDS`] into database and command.
 fn column(text: &'static str) -> (u16, &'static str) {
     let apart = text
         .split_once(' ')
@@ -185,7 +186,7 @@ fn rules_permit_what_valkey_permits() {
     }
 }
 
-/// The table, and how users are shown, are no inventions of ours.
+/// Verifies the table and the `ACL LIST` format against a real Valkey server.
 #[test]
 fn the_table_is_that_of_valkey() {
     let Some(mut valkey) = Valkey::start(&[]) else {
@@ -222,7 +223,7 @@ fn the_table_is_that_of_valkey() {
             .enumerate()
             .filter(|it| it.1.contains("COPY"))
         {
-            // 9.1.0 does not see the database that it copies to.
+            // Valkey 9.1.0 does not check the destination database of `COPY`.
             if has_faults {
                 cells.replace_range(at..=at, &expect[at..=at]);
             }
@@ -249,7 +250,8 @@ fn the_table_is_that_of_valkey() {
     }
 }
 
-/// A category is its commands, those of a container that is in it, and nothing else; with every name in any case.
+/// A category covers exactly its own commands and their subcommands. Category names are
+/// case-insensitive.
 #[test]
 fn a_category_permits_and_takes_away_its_commands_only() {
     let table = Table::new();
@@ -286,7 +288,8 @@ fn a_category_permits_and_takes_away_its_commands_only() {
     }
 }
 
-/// Commands look at keys that no argument names: `SORT … BY`, and scripts' patterns.
+/// `SORT … BY` and patterns in scripts access keys that no argument names, so they need access to
+/// all keys.
 #[test]
 fn all_keys_are_for_who_may_use_them_in_one_selector() {
     let table = Table::new();

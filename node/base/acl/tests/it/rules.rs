@@ -1,4 +1,4 @@
-//! Rules and what comes of them, in the words that Valkey's users know.
+//! Tests of ACL rule parsing, formatting and error messages, which match Valkey's.
 
 use crate::common::{Table, set, shown};
 use holdfast_acl::{Denied, Refusal, UserId, Users};
@@ -19,12 +19,12 @@ fn rules_are_shown_as_valkey_shows_them() {
             "+@all -@write +SET -set +object|encoding +get|this",
             "off resetchannels +@all -@write -set +object|encoding +get|this",
         ),
-        // A command's rule makes those of its subcommands void.
+        // A rule for a command overrides earlier rules for its subcommands.
         (
             "+object|encoding +object",
             "off resetchannels -@all +object",
         ),
-        // A rule for a command with a longer name is another one.
+        // A rule does not override one for a command whose name merely has the same prefix.
         ("+@all -getex -get", "off resetchannels +@all -getex -get"),
         ("%W~x %R~x", "off ~x resetchannels -@all"),
         ("resetdbs db=3,1 allchannels", "off &* db=1,3 -@all"),
@@ -119,7 +119,7 @@ fn a_command_must_satisfy_one_selector_in_full() {
         ("+@all %W~a", 0, "getdel a", denied(Denied::Key, 1)),
         ("+@all %R~a %W~b", 0, "copy a b", Ok(())),
         ("+@all %R~a %W~b", 0, "copy b a", denied(Denied::Key, 1)),
-        // That a key is there, or how long its value is, anybody may know who may do anything with it.
+        // Any access to a key is enough to query its existence or length.
         ("+@all %W~a", 0, "exists a", Ok(())),
         ("+@all %W~a", 0, "strlen a", Ok(())),
         ("+@all %W~a", 0, "strlen b", denied(Denied::Key, 1)),
@@ -238,7 +238,7 @@ fn a_file_is_taken_whole_or_not_at_all() {
     assert_eq!(users.describe(), saved);
 }
 
-/// Its users would have half of their rules, or be gone.
+/// Loading a file with errors would leave users partially configured or missing.
 #[test]
 fn no_file_with_a_mistake_is_taken() {
     let table = Table::new();
@@ -255,7 +255,7 @@ fn no_file_with_a_mistake_is_taken() {
         assert!(users.load(&table, "f", text.as_bytes()).is_err(), "{line}");
         assert!(users.find(b"a").is_none(), "{line}");
     }
-    // Nobody could log in without the default user.
+    // The default user is added if the file omits it, because logins depend on it.
     let mut users = Users::new(&table, false);
     assert!(users.load(&table, "f", b"user a on\n").is_ok());
     assert!(users.find(b"default").is_some());
@@ -296,7 +296,7 @@ fn rule() -> impl Strategy<Value = String> {
     ]
 }
 
-/// Asserts that what is shown of a user of these rules makes the same user again.
+/// Asserts that a user built from `rules` round-trips through `describe` and `load`.
 fn assert_shown_as_meant(rules: &[impl AsRef<[u8]>]) {
     let table = Table::new();
     let mut users = Users::new(&table, false);

@@ -1,4 +1,5 @@
-//! Which certificates are trusted. Most are of a form that rcgen does not make.
+//! Tests of which certificates are trusted. Most are built directly because rcgen cannot create
+//! them.
 
 use holdfast_certificates::{Authorities, HostNames, Peers, Usage, identity};
 use rcgen::{KeyPair, PublicKeyData, SigningKey};
@@ -26,21 +27,21 @@ use x509_cert::{Certificate, TbsCertificate, Version};
 const DAY: u64 = 24 * 3600;
 const NOW: u64 = 20_000 * DAY;
 
-/// A certificate with its key.
+/// A generated certificate and its key.
 struct Made {
     der: CertificateDer<'static>,
     name: String,
     key: KeyPair,
 }
 
-/// How a certificate is to be, beside its name and signer.
+/// The properties of a test certificate, other than its name and signer.
 struct Form {
     version: Version,
     days: std::ops::Range<u64>,
     extensions: Vec<Extension>,
 }
 
-/// Of version 1, and valid.
+/// A currently valid version 1 certificate.
 fn v1() -> Form {
     Form {
         version: Version::V1,
@@ -49,7 +50,7 @@ fn v1() -> Form {
     }
 }
 
-/// Of version 3, and valid.
+/// A currently valid version 3 certificate.
 fn v3(extensions: Vec<Extension>) -> Form {
     Form {
         version: Version::V3,
@@ -84,7 +85,7 @@ fn no_ca() -> Extension {
     })
 }
 
-/// `signer`: `None` if it signs itself.
+/// Creates a certificate, which is self-signed if `signer` is `None`.
 fn make(name: &str, form: Form, signer: Option<&Made>) -> Made {
     let key = KeyPair::generate().expect("a key");
     let (issuer, signing) = signer.map_or((name, &key), |by| (&by.name, &by.key));
@@ -132,7 +133,7 @@ fn trusting(authorities: &[&Made]) -> Authorities {
     trusted
 }
 
-/// What a client thinks of a server with this certificate.
+/// Verifies `chain` as a server's certificate chain.
 fn verify(trusted: &Authorities, chain: &[&Made]) -> Result<(), Error> {
     verify_as(Usage::Server, trusted, chain)
 }
@@ -170,7 +171,7 @@ fn a_certificate_of_version_1_is_trusted_while_its_authority_vouches_for_it() {
     refused("UnknownIssuer", verify(&trusted, &[&foreign, &stranger]));
     let own = make("node", v1(), None);
     refused("UnknownIssuer", verify(&trusted, &[&own]));
-    // Its extensions would say what it is for. In this version there are none.
+    // A version 1 certificate must not have extensions.
     let extended = Form {
         version: Version::V1,
         ..v3(vec![no_ca()])
@@ -187,10 +188,10 @@ fn a_certificate_of_version_1_signs_no_others() {
     for form in [v1(), v3(vec![no_ca()]), v3(vec![ca(None)])] {
         let forged = make("forged", form, Some(&node));
         refused("", verify(&trusted, &[&forged, &node]));
-        // Nor if it was taken for an authority by mistake.
+        // Not even if it is mistakenly configured as a CA.
         refused("", verify(&trusting(&[&authority, &node]), &[&forged]));
     }
-    // One that has signed itself is an authority, as for OpenSSL.
+    // As in OpenSSL, a self-signed version 1 certificate can be a CA.
     let old = make("old authority", v1(), None);
     for form in [v1(), v3(vec![no_ca()])] {
         let node = make("node", form, Some(&old));
@@ -223,7 +224,7 @@ fn certificates_between_it_and_the_authority_are_checked() {
     let first = make("first", v3(vec![ca(None)]), Some(&without_limit));
     let second = make("second", v3(vec![ca(None)]), Some(&first));
     let deep = make("node", v1(), Some(&second));
-    // In whatever order they are sent.
+    // The order of the intermediates does not matter.
     for chain in [[&deep, &second, &first], [&deep, &first, &second]] {
         assert_eq!(verify(&trusting(&[&without_limit]), &chain), Ok(()));
     }
@@ -242,7 +243,7 @@ fn a_configured_certificate_that_signed_itself_may_be_shown() {
     }
     let old = make("site", on(19_000..19_999, v3(vec![ca(None)])), None);
     refused("Expired", verify(&trusting(&[&old]), &[&old]));
-    // Who says what it is for is taken by its word.
+    // Declared key usages are enforced even for a configured certificate.
     let signs = extension(&KeyUsage(KeyUsages::KeyCertSign.into()));
     let authority = make("authority", v3(vec![ca(None), signs]), None);
     refused("", verify(&trusting(&[&authority]), &[&authority]));
@@ -254,7 +255,7 @@ fn a_configured_certificate_that_signed_itself_may_be_shown() {
     refused("RequiredEkuNotFound", verify(&trusted, &[&client]));
 }
 
-/// `openssl req -x509 -CA …` makes such.
+/// `openssl req -x509 -CA …` creates such certificates.
 #[test]
 fn a_leaf_that_calls_itself_an_authority_is_trusted_by_its_signature() {
     let authority = make("authority", v3(vec![ca(None)]), None);
@@ -270,7 +271,8 @@ fn only_authorities_that_are_valid_vouch_for_others() {
         let old = make("authority", on(19_000..19_999, v3(vec![ca(None)])), None);
         let node = make("node", leaf(), Some(&old));
         refused("Expired", verify(&trusting(&[&old]), &[&node]));
-        // Each node has its own, and all are configured everywhere.
+        // A node's self-signed non-CA certificate may be trusted on every node, but must not sign
+        // others.
         let other = make("other", v3(vec![no_ca()]), None);
         let forged = make("node", leaf(), Some(&other));
         refused(
@@ -282,7 +284,7 @@ fn only_authorities_that_are_valid_vouch_for_others() {
 
 type Side = (Arc<SingleCertAndKey>, Arc<Authorities>);
 
-/// Shakes hands in memory, with certificates on both sides.
+/// Performs an in-memory handshake with mutual authentication.
 fn shake_hands(
     version: &'static SupportedProtocolVersion,
     (client_shows, client_trusts): Side,
@@ -318,7 +320,7 @@ fn shake_hands(
     Ok(())
 }
 
-/// A certificate is public: what counts is the key.
+/// A certificate is public, so presenting it without the private key must fail.
 #[test]
 fn both_sides_must_have_the_keys_of_their_certificates() {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);

@@ -1,11 +1,12 @@
-//! Every order in which two threads can meet, within loom's bounds.
+//! Loom models that explore all thread interleavings, within loom's bounds.
 #![cfg(loom)]
 
 use holdfast_queue::{Bell, ring};
 use loom::sync::atomic::{AtomicBool, Ordering};
 use loom::sync::{Arc, Condvar, Mutex};
 
-/// What `epoll` and an eventfd do: a wake-up that comes before the sleep ends it at once.
+/// Models `epoll` on an eventfd: a wake-up sent before the sleep makes the sleep return
+/// immediately.
 #[derive(Default)]
 struct Eventfd {
     rung: Mutex<bool>,
@@ -53,7 +54,8 @@ fn all_arrive_in_order() {
     });
 }
 
-/// A consumer that sleeps whenever it finds nothing gets everything: no wake-up is lost (loom would report a deadlock).
+/// A consumer that sleeps whenever the queue is empty still receives every value. Loom would report
+/// a lost wake-up as a deadlock.
 #[test]
 fn nobody_sleeps_through_what_was_pushed() {
     loom::model(|| {
@@ -86,8 +88,8 @@ fn nobody_sleeps_through_what_was_pushed() {
     });
 }
 
-/// The control thread's queue to the executor: that looks there only when it was woken. So it lies
-/// down first, and gets up for nothing else.
+/// Models the queue from the control thread to the executor, which polls it only after a wake-up.
+/// The executor therefore sets the flag before it drains the queue and never clears it itself.
 #[test]
 fn who_looks_only_when_woken_gets_everything() {
     loom::model(|| {
@@ -116,8 +118,8 @@ fn who_looks_only_when_woken_gets_everything() {
     });
 }
 
-/// Two producers, each with its own queue, and one consumer with one bell. Three threads have too many orders for all to be tried:
-/// those in which a thread is interrupted thrice at most.
+/// Two producers with separate queues share one consumer and one wake flag. Three threads have too
+/// many interleavings to explore, so preemptions are limited to three.
 #[test]
 fn two_queues_one_bell() {
     let mut model = loom::model::Builder::new();
@@ -153,8 +155,8 @@ fn two_queues_one_bell() {
     });
 }
 
-/// How a full output tells that it has room again: one side writes what it has done and then looks whether that is waited for,
-/// the other says that it waits and then looks what has been done.
+/// Models how a full output buffer signals free space. The writer publishes its progress and then
+/// checks for a waiter, while the waiter announces itself and then checks the progress.
 #[test]
 fn one_of_both_sees_the_other() {
     loom::model(|| {

@@ -1,8 +1,10 @@
-//! The request parser: whatever way the bytes arrive, the commands are the same; and no bytes make it panic.
+//! Tests that the request parser yields the same commands however the input is split, and that it
+//! never panics.
 
 use holdfast_resp::{INLINE_MAX_BYTES, Limits, Parse, RequestParser, reply, write};
 
-/// All commands in the input, or the error that ends it. `pieces` says how many bytes arrive at a time.
+/// Parses `input` and returns its commands and the error, if any. `pieces` supplies the size of
+/// each read.
 fn commands(
     input: &[u8],
     limits: &Limits,
@@ -12,7 +14,7 @@ fn commands(
     let mut found = Vec::new();
     let (mut start, mut arrived) = (0, 0);
     loop {
-        // A copy, so that looking beyond what has arrived would be noticed.
+        // Pass a copy, so that reading beyond the received bytes is detected.
         let buffer = input[start..arrived].to_vec();
         match parser.parse(&buffer, limits) {
             Ok(Parse::Command { consumed }) => {
@@ -41,7 +43,8 @@ fn commands(
     }
 }
 
-/// The same where some arguments are gathered apart from the other bytes, whenever the parser awaits one of them and `apart` says so.
+/// Like `commands`, but reads a pending bulk argument into a separate buffer whenever `apart`
+/// returns `true`.
 fn commands_apart(
     input: &[u8],
     limits: &Limits,
@@ -261,7 +264,7 @@ fn a_large_argument_is_announced() {
     assert_eq!(parser.awaited_bulk(), Some((head.len(), 1000)));
 }
 
-/// xorshift: enough to make bytes.
+/// A xorshift generator for test input.
 #[derive(Clone)]
 struct Noise(u64);
 
@@ -314,7 +317,7 @@ fn noise_never_panics_and_splitting_changes_nothing() {
         let size = || 1 + sizes.next(5) as usize;
         let apart = commands_apart(&input, &limits, size, || noise.next(2) == 0);
         assert_eq!(whole, apart, "{}", input.escape_ascii());
-        // The same bytes as a reply: any outcome but a panic.
+        // The reply parser must not panic on the same input either.
         let _ = reply::parse(&input);
     }
 }

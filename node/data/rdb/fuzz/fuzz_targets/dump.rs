@@ -1,4 +1,5 @@
-//! `DUMP` payloads: a type, a value, and any footer.
+//! Fuzzes `DUMP` payloads. The input is the type and value, followed by a fixed footer whose
+//! checksum is ignored.
 #![no_main]
 
 use holdfast_engine::Value;

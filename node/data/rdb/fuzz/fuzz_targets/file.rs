@@ -1,4 +1,4 @@
-//! RDB files, fed in chunks whose size is the first byte.
+//! Fuzzes the RDB reader. The first input byte sets the chunk size in which the file is fed.
 #![no_main]
 
 use holdfast_rdb::{Event, RdbReader, ReadOptions};
@@ -30,6 +30,6 @@ fuzz_target!(|data: &[u8]| {
             }
         }
     }
-    // Short files are errors, and no more.
+    // A truncated file may return an error but must not panic.
     let _ = reader.end_of_input();
 });

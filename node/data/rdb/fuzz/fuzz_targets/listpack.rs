@@ -1,4 +1,5 @@
-//! Listpacks: what is accepted can be walked both ways and is counted right.
+//! Fuzzes listpacks: any accepted listpack must iterate in both directions and report the correct
+//! length.
 #![no_main]
 
 use holdfast_engine::types::listpack::Listpack;

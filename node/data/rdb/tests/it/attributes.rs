@@ -1,5 +1,5 @@
-//! What a file says of a key, its expiry and how it was used, belongs to that key alone, wherever the file's bytes are cut
-//! into chunks, and whichever way it is read.
+//! Tests that a key's attributes (expiry, LRU and LFU data) apply to that key only, regardless of
+//! chunk boundaries and of which reader API is used.
 
 use crate::common::{execute, text};
 use holdfast_engine::{
@@ -9,7 +9,7 @@ use holdfast_rdb::{BatchSize, DumpCodec, Event, RdbError, RdbReader, ReadOptions
 
 const NOW_MS: u64 = 1_700_000_000_000;
 
-/// What a file can say in front of a key, as it says it.
+/// The attributes that can precede a key, in their on-disk representation.
 #[derive(Clone, Copy, Default)]
 struct Said {
     expire_s: Option<u32>,
@@ -19,20 +19,21 @@ struct Said {
 }
 
 impl Said {
-    /// One of all combinations. `number` is unlike that of every other key.
+    /// Returns the combination of attributes selected by the bits of `number`, with values derived
+    /// from `number`.
     fn nth(number: u8) -> Said {
         let far = NOW_MS + u64::from(number) * 1000;
         Said {
             expire_s: (number & 1 != 0).then_some((far / 1000) as u32),
             expire_ms: (number & 2 != 0).then_some(far + 7),
             idle_s: (number & 4 != 0).then_some(number),
-            // No server writes both.
+            // No server writes both an idle time and a frequency.
             frequency: (number & 12 == 8).then_some(number),
         }
     }
 
     fn write(self, file: &mut Vec<u8>) {
-        // In the order in which servers write it, the later of two expiries last.
+        // Use the order in which servers write attributes. Of two expiries, the last one wins.
         if let Some(at) = self.expire_s {
             file.push(253);
             file.extend_from_slice(&at.to_le_bytes());
@@ -55,7 +56,8 @@ impl Said {
     }
 }
 
-/// A string in each encoding: plain, 8, 16 and 32 bits, compressed (an `a`, then the byte before it nine times), and empty.
+/// One string per encoding: plain, 8-, 16- and 32-bit integers, LZF (`a` and a back reference of
+/// length nine), and empty.
 const VALUES: &[&[u8]] = &[
     b"\x05plain",
     b"\xc0\xfb",
@@ -71,19 +73,19 @@ struct Written {
     said: Said,
 }
 
-/// Each value with all that can be said of it, and between the keys whatever else a file has.
+/// Builds a file with every combination of attributes and with other record types between the keys.
 fn file() -> (Vec<u8>, Vec<Written>) {
     let mut file = b"REDIS0011\xfa\x04name\x05value".to_vec();
     let mut keys = Vec::new();
     let mut number = 0;
     for db in [0u8, 3] {
-        // The database, and how many keys it has.
+        // `SELECTDB` and `RESIZEDB`.
         file.extend_from_slice(&[254, db, 251, 20, 7]);
         for round in 0..16 {
             let said = Said::nth(round);
             said.write(&mut file);
             let key = match round % 3 {
-                // Keys can be numbers, too.
+                // Keys can be integer-encoded too.
                 0 => {
                     number += 1;
                     let key = 100 * i16::from(db) + number;
@@ -94,7 +96,7 @@ fn file() -> (Vec<u8>, Vec<Written>) {
                 }
                 of => {
                     let key = format!("k{round:02}");
-                    // A list now and then, which is read in another way.
+                    // Some keys are lists, which bypass the string fast path.
                     file.push(if of == 2 { 1 } else { 0 });
                     file.push(3);
                     file.extend_from_slice(key.as_bytes());
@@ -112,12 +114,12 @@ fn file() -> (Vec<u8>, Vec<Written>) {
                 said,
             });
             match round {
-                // A collection without elements, of which much is said: it is left out with all that.
+                // An empty collection, which must be skipped together with its attributes.
                 3 => {
                     Said::nth(15).write(&mut file);
                     file.extend_from_slice(b"\x02\x05empty\x00");
                 }
-                // A module's value, which is passed over.
+                // A value of an unknown module, which is skipped.
                 7 => {
                     Said::nth(15).write(&mut file);
                     file.extend_from_slice(
@@ -142,7 +144,7 @@ fn reader() -> RdbReader {
     })
 }
 
-/// Reads chunks key by key.
+/// Reads the chunks with `poll` and returns a description of each key.
 fn one_by_one<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> Vec<String> {
     let (mut reader, mut found) = (reader(), Vec::new());
     for chunk in chunks {
@@ -169,7 +171,7 @@ fn one_by_one<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> Vec<String> {
     found
 }
 
-/// Reads chunks in batches, into an engine with this policy.
+/// Reads the chunks with `poll_batch` into an engine with the given eviction policy.
 fn batches<'a>(chunks: impl Iterator<Item = &'a [u8]>, policy: &str, size: BatchSize) -> Engine {
     let config = EngineConfig {
         eviction: Eviction::named(policy).expect("a policy"),
@@ -198,14 +200,14 @@ fn batches<'a>(chunks: impl Iterator<Item = &'a [u8]>, policy: &str, size: Batch
     engine
 }
 
-/// Asserts that each key has what was said of it.
+/// Asserts that each key has the attributes that were written for it.
 fn check(engine: &mut Engine, keys: &[Written], counts: bool, how: &str) {
     let (mut rng, mut fx) = (Rng::new(1), Effects::new());
     for Written { db, key, said } in keys {
         let note = engine.access_note(*db as u16, key.as_bytes(), NOW_MS);
         let expect = match (counts, said.idle_s, said.frequency) {
             (true, _, Some(frequency)) => AccessNote::Frequency(frequency),
-            // As for a new key.
+            // The initial LFU counter of a new key.
             (true, ..) => AccessNote::Frequency(5),
             (false, Some(idle), None) => AccessNote::IdleSeconds(u64::from(idle)),
             (false, ..) => AccessNote::IdleSeconds(0),
@@ -277,7 +279,7 @@ fn a_file_may_be_cut_anywhere() {
     }
 }
 
-/// A Redis Stack says in every file how many dictionaries its search has.
+/// Redis Stack writes its number of search dictionaries to every file, even if that number is zero.
 #[test]
 fn a_module_that_has_written_nothing_beside_the_keys_is_not_missed() {
     let read = |dictionaries: u8, skip_modules: bool| {

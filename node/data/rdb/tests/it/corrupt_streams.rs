@@ -1,5 +1,5 @@
-//! Streams whose payloads have been damaged: an error with a reason, or a stream that all commands can work on. Never a panic, never
-//! memory out of proportion.
+//! Tests that a corrupt stream payload yields either an error with a reason or a stream on which
+//! all commands work. It must never cause a panic or a disproportionate allocation.
 
 use holdfast_engine::{BadPayload, Call, Effects, Engine, EngineConfig, Mode, Rng};
 use holdfast_rdb::{DumpCodec, crc64};
@@ -50,13 +50,14 @@ impl Node {
         self.call(&argv)
     }
 
-    /// Puts a payload in the place of `s`. Whether it was accepted.
+    /// Restores `payload` as key `s`. Returns `true` if it was accepted.
     fn restore(&mut self, payload: &[u8]) -> bool {
         self.call(&[b"RESTORE", b"s", b"0", payload, b"REPLACE"]) == b"+OK\r\n"
     }
 }
 
-/// A stream with several nodes, deleted entries, and groups with pending entries.
+/// Returns the payload of a stream with several nodes, deleted entries, and groups with pending
+/// entries.
 fn sample(rng: &mut Rng) -> Vec<u8> {
     let mut node = Node::new();
     node.engine.config_mut().limits.stream_node_entries = 6;
@@ -79,7 +80,7 @@ fn sample(rng: &mut Rng) -> Vec<u8> {
     reply[start..reply.len() - 2].to_vec()
 }
 
-/// Makes version and checksum right again.
+/// Appends a valid version and checksum to `body`.
 fn sealed(body: &[u8]) -> Vec<u8> {
     let mut payload = body.to_vec();
     payload.extend_from_slice(&11u16.to_le_bytes());
@@ -88,7 +89,7 @@ fn sealed(body: &[u8]) -> Vec<u8> {
     payload
 }
 
-/// Every command on whatever `s` is now.
+/// Runs every stream command against the key `s`.
 fn use_it(node: &mut Node, rng: &mut Rng) {
     let id = format!("{}-{}", rng.below(32), rng.below(3));
     for line in [
@@ -120,7 +121,7 @@ fn use_it(node: &mut Node, rng: &mut Rng) {
     ] {
         node.run(&line);
     }
-    // What is left is a stream again.
+    // The resulting stream must still round-trip through `DUMP` and `RESTORE`.
     let dump = node.run("DUMP s");
     if dump.starts_with(b"$") && !dump.starts_with(b"$-1") {
         let start = dump.iter().position(|b| *b == b'\n').unwrap() + 1;
@@ -165,7 +166,7 @@ fn damaged_payloads_are_errors_or_streams() {
                 false => refused += 1,
             }
         }
-        // Cut off anywhere it is an error.
+        // Truncation at any point is an error.
         for _ in 0..20 {
             let len = 1 + rng.index(body.len() - 1);
             assert!(!node.restore(&sealed(&body[..len])), "round {round}, {len}");
@@ -174,8 +175,8 @@ fn damaged_payloads_are_errors_or_streams() {
     assert!(refused > 1000 && accepted > 150, "{refused} {accepted}");
 }
 
-/// `XSETID` can bring a stream back before entries that were deleted. What comes next must not lie
-/// behind them: no member of a shard could read its snapshot again.
+/// `XSETID` can move the last id below deleted entries. A later entry must not be stored after
+/// those, or no shard member could load the snapshot.
 #[test]
 fn a_stream_that_was_set_back_can_be_read() {
     let mut node = Node::new();
@@ -198,7 +199,7 @@ fn a_stream_that_was_set_back_can_be_read() {
     assert_eq!(node.run("XDEL s 2-0"), b":1\r\n");
 }
 
-/// What is wrong is said, for each check that is there.
+/// Each validation check reports its own reason.
 #[test]
 fn errors_have_reasons() {
     let mut rng = Rng::new(3);
@@ -216,7 +217,8 @@ fn errors_have_reasons() {
         let reason = reason(change);
         assert!(reason.contains(want), "{reason} / {want}");
     };
-    // | type | nodes | 16 | id | length, of two bytes | listpack: 6 bytes, live, deleted, fields …
+    // Layout: | type | node count | 16 | id | 2-byte length | listpack: 6-byte header, live,
+    // deleted, fields …
     let lp = 1 + 1 + 1 + 16 + 2;
     check("size of an id", &|b| b[2] = 15);
     check("listpack", &|b| b[lp] ^= 1);
@@ -225,7 +227,7 @@ fn errors_have_reasons() {
     check("impossible number of fields", &|b| b[lp + 10] = 0x7e);
     check("out of order", &|b| b[1 + 1 + 1 + 7] = 9);
     check("size of an id", &|b| b[1] = 0x3f);
-    // Numbers of things that are not there take neither time nor memory.
+    // A huge count without matching data must not cost time or memory.
     check("short", &|b| {
         b.truncate(1);
         b.extend_from_slice(&[0x81, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff]);
@@ -253,7 +255,8 @@ fn errors_have_reasons() {
     assert!(decode(with(&foreign)).contains("does not have"));
 }
 
-/// Other servers write them by name. A client that makes a payload need not.
+/// Servers write groups and consumers sorted by name, but a payload built by a client may use any
+/// order.
 #[test]
 fn groups_and_consumers_come_in_any_order() {
     let group = |name: u8, consumers: &[u8]| {

@@ -1,5 +1,5 @@
-//! Random commands on hashes whose fields expire, against a simple model; with a copy that applies the effects, snapshots
-//! that are loaded again, and `DUMP` and `RESTORE` in between.
+//! Checks random commands on hashes with field expiry against a simple model. The commands are
+//! interleaved with replication, snapshot reloads, `DUMP` and `RESTORE`.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use crate::common::{Pair, execute, text};
 use holdfast_engine::{Effects, Engine, Mode, Rng, TypeLimits, ValueCodec};
 use holdfast_rdb::DumpCodec;
 
-/// Field → value and expiry.
+/// Maps a field to its value and expiry.
 type Fields = BTreeMap<String, (String, Option<u64>)>;
 
 struct World {
@@ -22,7 +22,7 @@ impl World {
         fields
     }
 
-    /// The model and the engine agree on a key, but for what nobody can see of it.
+    /// Asserts that the model and the engine agree on the observable state of a key.
     fn check(&mut self, key: &str) {
         let live = self.live(key);
         let reply = self.pair.run(&format!("HGETALL {key}"));
@@ -62,7 +62,7 @@ impl World {
         assert!(seen.iter().eq(live.keys()), "{key}");
     }
 
-    /// The copy has the very same content, expired fields included.
+    /// Asserts that the replica has identical content, including expired fields.
     fn check_copy(&mut self) {
         self.pair.check_copy();
         for key in (0..4).map(|n| format!("k{n}")) {
@@ -89,7 +89,8 @@ impl World {
         }
     }
 
-    /// Loads a file from a snapshot during which the original goes on.
+    /// Takes a snapshot while commands keep running, and checks that it loads as the state at its
+    /// start.
     fn reload(&mut self) {
         let id = self.pair.begin();
         let before = self.pair.engine.digest();
@@ -136,7 +137,8 @@ impl World {
     fn expire_fields(&mut self) {
         let budget = self.pair.rng.index(6);
         let more = self.pair.expire(budget);
-        // What the engine has deleted must have expired; without an end to the budget nothing that has is left.
+        // The engine may delete only expired fields. If the budget was not exhausted, no overdue
+        // field may remain.
         let len = |world: &mut World, key: &str| -> usize {
             world.pair.run(&format!("HLEN {key}")).parse().unwrap()
         };
@@ -182,7 +184,7 @@ impl World {
         let there = |f: &str| live.contains_key(f);
         match self.pair.rng.below(16) {
             0 => {
-                // Fields of both forms, more than a listpack takes.
+                // Sometimes use a value too long for a listpack, to cover both encodings.
                 let long = "x".repeat(if n < 20 { 70 } else { 3 });
                 self.pair.run(&format!("HSET {key} {f} {n} {g} {long}"));
                 set.push((f, n.to_string(), None));
@@ -354,7 +356,7 @@ fn hashes_with_expiring_fields_behave_as_the_model() {
                 world.reload();
             }
         }
-        // Everything that expires is gone in the end, on both.
+        // Eventually all expiring fields are gone, on both the engine and the replica.
         world.pair.now_ms += 10_000;
         while world.pair.expire(10) {}
         assert_eq!(world.pair.engine.expiring_hashes_len(0), 0);

@@ -1,17 +1,19 @@
-//! Random commands on strings, lists, sets and sorted sets with expiry, against simple models; with a copy that applies the
-//! effects, snapshots in steps between the commands, restarts from their files, and `DUMP` and `RESTORE` in between.
+//! Checks random commands on strings, lists, sets and sorted sets with expiry against simple
+//! models. The commands are interleaved with replication, incremental snapshots, restarts, `DUMP`
+//! and `RESTORE`.
 
 use crate::common::model::{Held, Model};
 use crate::common::{Pair, execute, text};
 use holdfast_engine::{Effects, Engine, Mode, Rng, SnapshotId, TypeLimits};
 
-/// How many elements there are to draw from, by round: few for the small encodings, many for the large ones.
+/// The number of distinct elements, chosen by seed: few for the compact encodings, many for the
+/// large ones.
 const ELEMENTS: [u64; 3] = [8, 60, 600];
 
 struct World {
     pair: Pair,
     model: Model,
-    /// A snapshot under way, with what was there when it began and when that was.
+    /// The snapshot in progress, with the digest, model and time at its start.
     snapshot: Option<(SnapshotId, [u8; 20], Model, u64)>,
     elements: u64,
 }
@@ -50,7 +52,7 @@ impl World {
         words[self.pair.rng.index(words.len())].to_string()
     }
 
-    /// Each type has its keys, now and then a command meets one of another.
+    /// Picks a key of the given type, or occasionally one of a random type.
     fn key(&mut self, kind: &str) -> String {
         let kind = if self.below(40) == 0 {
             self.pick(&["s", "l", "m", "z"])
@@ -196,7 +198,7 @@ impl World {
         }
     }
 
-    /// A command that draws: what it says it drew must have been there.
+    /// Runs `SPOP` or `SRANDMEMBER` and checks that the returned members were in the set.
     fn draw(&mut self) {
         let k = self.key("m");
         self.model.expire(self.pair.now_ms);
@@ -221,7 +223,7 @@ impl World {
         }
     }
 
-    /// Takes a key out as a payload and puts it back.
+    /// Copies a key with `DUMP` and `RESTORE`.
     fn restore(&mut self) {
         let kind = self.pick(&["s", "l", "m", "z"]);
         let (from, to) = (self.key(&kind), self.key(&kind));
@@ -245,7 +247,8 @@ impl World {
         self.model.keys.insert(to, key);
     }
 
-    /// Goes on with the snapshot, or begins one. Its file has what was there when it began.
+    /// Starts or advances a snapshot. The finished file must hold the state at the snapshot's
+    /// start.
     fn save(&mut self) {
         let Some((id, digest, model, began_ms)) = self.snapshot.take() else {
             let digest = self.pair.engine.digest();
@@ -263,7 +266,7 @@ impl World {
         check(&mut loaded, model, began_ms);
     }
 
-    /// Ends the process and starts it again, with what a snapshot of now has.
+    /// Simulates a restart from a fresh snapshot.
     fn restart(&mut self) {
         if let Some((id, ..)) = self.snapshot.take() {
             self.pair.engine.snapshot_abort(id);
@@ -300,12 +303,12 @@ impl World {
     }
 }
 
-/// The engine has what the model has, no more and no less.
+/// Asserts that the engine's content equals the model's.
 fn check(engine: &mut Engine, mut model: Model, now_ms: u64) {
     model.expire(now_ms);
     let mut run = |line: &str| {
         let argv: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        // Looking changes nothing, not even by deleting what has expired.
+        // Use replica mode so that reads do not delete expired keys.
         let (rng, fx) = (&mut Rng::new(1), &mut Effects::new());
         text(&execute(engine, &argv, now_ms, Mode::Replica, rng, fx))
     };
@@ -352,7 +355,7 @@ fn values_behave_as_their_models() {
                 world.restart();
             }
         }
-        // Everything that expires is gone in the end, on both.
+        // Eventually all expiring keys are gone, on both the engine and the replica.
         world.pair.now_ms += 10_000;
         while world.pair.expire(10) {}
         world.model.expire(world.pair.now_ms);

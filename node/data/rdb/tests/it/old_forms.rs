@@ -1,11 +1,11 @@
-//! Values in the forms of old servers, which nothing writes any more, with lengths and numbers at the edges of each
-//! encoding; and payloads that other nodes have taken.
+//! Tests decoding of legacy encodings at their boundary lengths and values, and lenient decoding of
+//! payloads that another node has accepted.
 
 use holdfast_engine::types::TypeLimits;
 use holdfast_engine::{BadPayload, StrValue, Value, ValueCodec};
 use holdfast_rdb::{DumpCodec, crc64};
 
-/// A payload of this type.
+/// Builds a `DUMP` payload of the given type and version.
 fn payload(kind: u8, value: &[u8], version: u16) -> Vec<u8> {
     let mut payload = [&[kind], value, &version.to_le_bytes()].concat();
     let sum = crc64(&payload);
@@ -13,12 +13,12 @@ fn payload(kind: u8, value: &[u8], version: u16) -> Vec<u8> {
     payload
 }
 
-/// A string with its length in front, as a file has it.
+/// Encodes a length-prefixed RDB string.
 fn framed(bytes: &[u8]) -> Vec<u8> {
     [&[0x80], &(bytes.len() as u32).to_be_bytes()[..], bytes].concat()
 }
 
-/// An entry of a ziplist, without the length of the one before it.
+/// Encodes a ziplist entry, without the previous entry's length.
 fn entry(text: &[u8]) -> Vec<u8> {
     let number = std::str::from_utf8(text).ok().and_then(|t| t.parse().ok());
     let number = number.filter(|n: &i64| n.to_string().as_bytes() == text);
@@ -78,7 +78,7 @@ fn zipmap(texts: &[Vec<u8>]) -> Vec<u8> {
         map.extend_from_slice(&length(pair[0].len()));
         map.extend_from_slice(&pair[0]);
         map.extend_from_slice(&length(pair[1].len()));
-        // Bytes behind a value may be unused.
+        // A value may be followed by unused bytes.
         let free = n % 3;
         map.push(free as u8);
         map.extend_from_slice(&pair[1]);
@@ -88,7 +88,8 @@ fn zipmap(texts: &[Vec<u8>]) -> Vec<u8> {
     map
 }
 
-/// Texts of all lengths and numbers at which the encoding of ziplists changes, each one different.
+/// Returns distinct strings covering every length and integer at which the ziplist encoding
+/// changes.
 fn texts() -> Vec<Vec<u8>> {
     let mut texts: Vec<Vec<u8>> = [
         0, 1, 62, 63, 64, 65, 250, 251, 252, 253, 254, 255, 16_383, 16_384, 70_000,
@@ -112,7 +113,7 @@ fn load(payload: &[u8]) -> Value {
         .expect("a good payload")
 }
 
-/// What a collection has, pairs as one.
+/// Returns the elements of a collection, with pairs flattened.
 fn elements(value: &Value) -> Vec<Vec<u8>> {
     match value {
         Value::List(list) => list.to_vecs().collect(),
@@ -141,7 +142,7 @@ fn ziplists_hold_what_was_put_in() {
     let texts = texts();
     let one = framed(&ziplist(&texts));
     assert_eq!(elements(&load(&payload(10, &one, 6))), texts, "a list");
-    // Each text behind each other one, so that every length stands before every entry.
+    // Combine every previous-entry length with each kind of following entry.
     for first in &texts {
         for second in [&b""[..], b"y", b"5", b"-70000"] {
             let both = [first.clone(), second.to_vec(), b"end".to_vec()];
@@ -187,7 +188,7 @@ fn plain_collections_hold_what_was_put_in() {
     let listed = [&[even.len() as u8 / 2], &all[..]].concat();
     let hash = elements(&load(&payload(4, &listed, 6)));
     assert_eq!(sorted_pairs(hash), sorted_pairs(even.to_vec()));
-    // Scores as text, and the infinite ones.
+    // Scores in text form, including the infinities.
     let zset = load(&payload(
         3,
         b"\x04\x01a\x031.5\x01b\xff\x01c\xfe\x01d\x05-2e10",
@@ -216,7 +217,7 @@ fn sets_of_integers_have_any_width() {
     }
 }
 
-/// Strings of every encoding.
+/// Covers every string encoding.
 #[test]
 fn strings_are_numbers_or_compressed() {
     for (value, expect) in [
@@ -236,8 +237,8 @@ fn strings_are_numbers_or_compressed() {
     }
 }
 
-/// A client's payload is judged strictly. What another node has taken was judged there, by other settings perhaps: it must not be
-/// refused here, or a key would be lost on its way.
+/// A client's payload is validated strictly. A payload that another node has accepted, possibly
+/// under different settings, must not be rejected, or the key would be lost in transit.
 #[test]
 fn payloads_that_others_have_taken_are_not_refused() {
     let value = Value::Str(StrValue::new(b"text"));
@@ -276,7 +277,7 @@ fn payloads_that_others_have_taken_are_not_refused() {
             }
         }
     }
-    // What cannot be read is an error all the same.
+    // A payload that cannot be decoded is still an error.
     for broken in [
         &payload(0, b"\x05text", 11),
         &payload(99, b"\x04text", 11),

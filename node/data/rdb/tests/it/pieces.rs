@@ -1,5 +1,5 @@
-//! Snapshots of huge collections in small pieces, while commands change them: the file is of one instant all the same,
-//! and no step gives much.
+//! Tests chunked snapshots of huge collections under concurrent writes. The file must reflect a
+//! single point in time, and each step must produce a bounded amount of output.
 
 use holdfast_engine::{
     AccessNote, Call, Effects, Engine, EngineConfig, Eviction, Mode, Rng, SlotFilter, SnapshotId,
@@ -128,7 +128,7 @@ fn huge_collections_come_in_pieces_and_as_they_were() {
                 break;
             }
             if steps == 20 && seed > 2 {
-                // Another one, while something is half given.
+                // Start a second snapshot while a key is partially written.
                 second = Some((node.begin(true), node.engine.digest()));
             }
             if chaos.below(3) > 0 {
@@ -170,7 +170,7 @@ fn huge_collections_come_in_pieces_and_as_they_were() {
     }
 }
 
-/// They are copied, while clients wait.
+/// Clients wait while a step copies strings, so its output must be bounded.
 #[test]
 fn no_step_gives_many_long_strings() {
     let mut node = Node {
@@ -193,7 +193,7 @@ fn no_step_gives_many_long_strings() {
     finish(&mut node.engine, id, &mut file);
 }
 
-/// Nor many long elements of a collection.
+/// The same bound applies to long elements of a collection.
 #[test]
 fn no_step_gives_many_long_elements() {
     let mut node = Node {
@@ -225,7 +225,8 @@ fn no_step_gives_many_long_elements() {
     assert_eq!(digest_of(&file), node.engine.digest());
 }
 
-/// It may be much where others write a lot while the snapshot is at a huge key.
+/// The data buffered while a huge key is being written can be large, so it must be moved instead of
+/// copied.
 #[test]
 fn what_was_written_beside_a_huge_key_is_not_copied_behind_it() {
     let value = |bytes| Value::Str(StrValue::new(&vec![b'v'; bytes]));
@@ -254,7 +255,8 @@ fn what_was_written_beside_a_huge_key_is_not_copied_behind_it() {
     assert_eq!(digest_of(&file), engine.digest());
 }
 
-/// Under a policy that goes by accesses the file tells of them, also where one key comes in the midst of another.
+/// Under an LRU or LFU policy the file includes access data, even for a key written in the middle
+/// of another.
 #[test]
 fn what_is_noted_of_accesses_is_written() {
     let (idle, often) = (AccessNote::IdleSeconds(7), AccessNote::Frequency(9));
@@ -301,7 +303,7 @@ fn what_is_noted_of_accesses_is_written() {
             } = event
             {
                 let key = String::from_utf8_lossy(&key);
-                // Writing to it was an access, too.
+                // The write to `smalla` also counted as an access.
                 assert!((idle_s, frequency) == told || key == "smalla", "{key}");
                 seen += 1;
             }

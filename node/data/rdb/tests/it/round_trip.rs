@@ -1,4 +1,5 @@
-//! Files and payloads that we write are read back equal, whatever the chunks; damaged ones never panic.
+//! Tests that files and payloads round-trip at any chunk size, and that corrupt input never causes
+//! a panic.
 
 use holdfast_engine::types::hash_value::{ALL_FIELDS, FieldTtl};
 use holdfast_engine::types::list_value::End;
@@ -10,7 +11,8 @@ use holdfast_engine::{Engine, EngineConfig, LoadBatch, LoadMode, StrValue, Value
 use holdfast_rdb::{BatchSize, DumpCodec, Event, RdbReader, RdbVersion, RdbWriter, ReadOptions};
 use proptest::prelude::*;
 
-/// What a value holds, in a form to compare: sets and hashes sorted. Of streams what this version has.
+/// Returns a value's content in a comparable form. Sets and hashes are sorted, and streams are
+/// reduced to what `version` stores.
 fn content(v: &Value, version: RdbVersion) -> Vec<Vec<u8>> {
     let mut pairs: Vec<Vec<u8>> = match v {
         Value::Str(s) => return vec![s.as_ref().text().to_vec()],
@@ -56,7 +58,7 @@ fn bytes() -> impl Strategy<Value = Vec<u8>> {
         2 => (-200i64..200).prop_map(|n| n.to_string().into_bytes()),
         4 => prop::collection::vec(any::<u8>(), 0..20),
         1 => prop::collection::vec(any::<u8>(), 60..300),
-        // These can be compressed.
+        // Compressible strings.
         1 => prop::collection::vec(b'a'..=b'b', 60..300),
     ]
 }
@@ -197,7 +199,7 @@ proptest! {
 
     #[test]
     fn files_read_back_equal(keys in keys(), chunk in 1usize..5000, version in 0usize..3) {
-        // No older version has fields that expire.
+        // Older versions have no hash field expiry.
         let expires = |v: &Value| matches!(v, Value::Hash(h) if h.expiring_len() > 0);
         let version = match keys.iter().any(|(.., value)| expires(value)) {
             true => RdbVersion::V80,
@@ -241,7 +243,7 @@ proptest! {
         let mode = LoadMode { now_ms: 0, keeps_expired: true, merge: true };
         let size = BatchSize { keys: size, bytes: 1000 };
         let mut load = |batch: &mut LoadBatch| {
-            // Damage may have put a key into a database that is not there.
+            // Corruption may have moved a key to a nonexistent database.
             let _ = many.load(batch, mode);
         };
         let mut error = None;
@@ -291,11 +293,11 @@ proptest! {
         prop_assert!(read(&good[..at], 997).is_err());
         let mut bad = good.clone();
         bad[at] ^= to;
-        // Any change is an error, by the checksum if not before.
+        // Any change is detected, by the checksum at the latest.
         prop_assert_eq!(read(&bad, 997).is_err(), to != 0);
     }
 
-    /// Below the checksum: the value's bytes are damaged and the footer is right.
+    /// Corrupts the value but recomputes the checksum, so that the decoder sees the damage.
     #[test]
     fn damaged_payloads_with_a_right_footer(value in value(), at in any::<prop::sample::Index>(), to in any::<u8>()) {
         let codec = DumpCodec::default();
@@ -310,7 +312,8 @@ proptest! {
         }
     }
 
-    /// Noise as a value of each type, whole or as the bytes of a small encoding.
+    /// Decodes random bytes as each value type, either directly or as the content of a compact
+    /// encoding.
     #[test]
     fn noise_as_values_never_panics(kind in 0u8..25, framed in any::<bool>(), noise in prop::collection::vec(any::<u8>(), 0..60)) {
         let mut payload = vec![kind];
@@ -326,7 +329,7 @@ proptest! {
         }
     }
 
-    /// A listpack from outside that is accepted can be walked both ways, and is counted right.
+    /// Any accepted listpack must iterate in both directions and report the correct length.
     #[test]
     fn damaged_listpacks(
         items in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..70), 0..12),
@@ -406,7 +409,7 @@ fn bytes_behind_the_end_are_kept() {
     assert_eq!(r.into_rest(), b"*1\r\n");
 }
 
-/// `rdbchecksum no` leaves it out, and an operator can have a wrong one ignored.
+/// `rdbchecksum no` stores a zero checksum, and an operator can disable verification.
 #[test]
 fn a_checksum_counts_if_there_is_one_and_it_is_wanted() {
     let whole = file(&Vec::new(), RdbVersion::V11, 0);
@@ -475,7 +478,8 @@ fn a_slot_import_is_read_back_from_files_that_can_have_it() {
     }
 }
 
-/// A shard's slots and a primary's place in its stream stand in such fields, and functions are data.
+/// Auxiliary fields hold a shard's slots and the replication offset, and functions are user data,
+/// so all must round-trip.
 #[test]
 fn what_stands_beside_keys_is_read_back() {
     let job = "0".repeat(40);

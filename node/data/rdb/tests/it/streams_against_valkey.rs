@@ -1,7 +1,8 @@
-//! Streams beside a real `valkey-server`: random commands must give the same replies, the same effects (as a replica of it hears
-//! them) and the same `DUMP` payloads, and each must read the other's.
+//! Compares streams against a real `valkey-server`. Random commands must produce the same replies,
+//! the same effects (as seen by a replica) and the same `DUMP` payloads, and each server must
+//! restore the other's payloads.
 //!
-//! Skipped, with a message, where there is no `valkey-server`.
+//! Skipped with a message if `valkey-server` is not installed.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -15,7 +16,7 @@ use holdfast_testkit::valkey::{Link, Valkey};
 const NODE_BYTES: usize = 300;
 const NODE_ENTRIES: usize = 7;
 
-/// A server, and a replica of it.
+/// A Valkey server and a connection that receives its replication stream.
 struct Watched {
     valkey: Valkey,
     replica: Link,
@@ -36,7 +37,7 @@ impl Watched {
         Some(Watched { valkey, replica })
     }
 
-    /// Executes, where nothing blocks, and gives the reply and the effects.
+    /// Executes a non-blocking command and returns its reply and effects.
     fn call(&mut self, argv: &[Vec<u8>]) -> (Reply, Vec<String>) {
         let reply = self.valkey.call(argv);
         self.valkey.call(&["PUBLISH", "marker", "1"]);
@@ -56,7 +57,7 @@ fn argv_of(line: &str) -> Vec<Vec<u8>> {
     line.split(' ').map(|w| w.as_bytes().to_vec()).collect()
 }
 
-/// An effect as a line, without times.
+/// Formats an effect as one line, with timestamps masked.
 fn shown(effect: &Reply) -> String {
     let Reply::Array(items) = effect else {
         panic!("an effect is an array: {effect:?}")
@@ -133,7 +134,7 @@ impl Ours {
         );
         assert!(!matches!(outcome, Outcome::Block(_)));
         let bytes = self.fx.take_bytes();
-        // By another clock, which must not matter.
+        // Apply with a different clock, which must not affect the result.
         self.copy
             .apply(&bytes, &mut self.state, now_ms - 5000)
             .unwrap();
@@ -151,7 +152,7 @@ impl Ours {
     }
 }
 
-/// Replies without what depends on the moment.
+/// Masks the time-dependent parts of a reply.
 fn timeless(command: &str, reply: &mut Reply) {
     let mask = |item: &mut Reply| {
         if matches!(item, Reply::Int(n) if *n > 0) {
@@ -388,7 +389,7 @@ impl Draw {
     }
 }
 
-/// What only a radix tree has.
+/// Removes the `radix-tree-nodes` field, which is specific to Valkey's implementation.
 fn without_tree(reply: &mut Reply) {
     if let Reply::Array(items) = reply
         && let Some(at) = items
@@ -443,7 +444,8 @@ fn replies_effects_and_payloads_are_valkeys() {
     }
 }
 
-/// Streams without groups have equal payloads; those with groups are read by each other.
+/// Checks that streams without groups have identical payloads, and that each server restores the
+/// other's payloads.
 fn payloads(ours: &mut Ours, valkey: &mut Watched, place: &str) {
     for key in ["s1", "s2", "s3"] {
         let dump = argv_of(&format!("DUMP {key}"));
@@ -452,7 +454,8 @@ fn payloads(ours: &mut Ours, valkey: &mut Watched, place: &str) {
             assert_eq!(own, theirs, "{place}: {key}");
             continue;
         };
-        // Up to the version and checksum; times differ by milliseconds.
+        // Compare without the footer. Streams with groups are skipped because their timestamps
+        // differ by milliseconds.
         let groups = ours.call(&argv_of(&format!("XINFO GROUPS {key}"))).0;
         if groups == Reply::Array(Vec::new()) {
             assert_eq!(

@@ -1,4 +1,5 @@
-//! Files of a real Valkey are read, and files of ours are loaded by a real Valkey: judged by `DEBUG DIGEST`.
+//! Tests that RDB files can be exchanged with a real Valkey in both directions, verified with
+//! `DEBUG DIGEST`.
 
 use holdfast_engine::types::hash_value::ALL_FIELDS;
 use holdfast_engine::types::list_value::End;
@@ -8,9 +9,10 @@ use holdfast_rdb::{DumpCodec, Event, RdbError, RdbReader, RdbSink, RdbVersion, c
 use holdfast_resp::reply::Reply;
 use holdfast_testkit::valkey::Valkey;
 
-/// Written by Debian's valkey-server 8.0.1, with every encoding that it has for our types.
+/// Written by Debian's valkey-server 8.0.1. Contains every encoding that it uses for the supported
+/// types.
 const VALKEY_8: &[u8] = include_bytes!("../data/valkey-8.0.1.rdb");
-/// What `DEBUG DIGEST` said there.
+/// The result of `DEBUG DIGEST` on that server.
 const VALKEY_8_DIGEST: &str = "db878a935cd298859966af42c280111064d028db";
 
 fn engine() -> Engine {
@@ -21,7 +23,7 @@ fn hex(digest: [u8; 20]) -> String {
     digest.iter().map(|b| format!("{b:02x}")).collect()
 }
 
-/// Loads a file that comes in chunks of `chunk` bytes; the auxiliary fields.
+/// Loads a file in chunks of `chunk` bytes and returns its auxiliary fields.
 fn load(engine: &mut Engine, file: &[u8], chunk: usize) -> Result<Vec<(String, String)>, RdbError> {
     let mut reader = RdbReader::default();
     let mut aux = Vec::new();
@@ -79,7 +81,7 @@ fn each_damaged_byte_of_it_is_an_error() {
     }
 }
 
-/// An engine with values of all types and forms.
+/// Returns an engine with values of all types and encodings.
 fn filled() -> Engine {
     let mut engine = engine();
     let limits = TypeLimits::default();
@@ -142,7 +144,7 @@ fn filled() -> Engine {
     engine
 }
 
-/// The engine's snapshot as a file, drained every few keys.
+/// Writes a snapshot of the engine, draining the output every few keys.
 fn snapshot(engine: &mut Engine, version: RdbVersion) -> Vec<u8> {
     let mut sink = RdbSink::new(version);
     sink.writer.aux("valkey-ver", b"8.0.1");
@@ -207,7 +209,8 @@ fn payloads_of_valkey_8_are_restored() {
     };
     assert_eq!(hash.get(b"f2", ALL_FIELDS).unwrap().to_vec(), b"22");
     assert_eq!(hash.len(), 3);
-    // Ours are the same bytes, but name the oldest version that holds them.
+    // Our payload is identical, except that its footer names the oldest version that can represent
+    // the value.
     let mut ours = [&payload[..payload.len() - 10], &[10, 0]].concat();
     let sum = crc64(&ours);
     ours.extend_from_slice(&sum.to_le_bytes());
@@ -217,8 +220,8 @@ fn payloads_of_valkey_8_are_restored() {
     );
 }
 
-/// Clients give payloads to `RESTORE`, and replicas are sent that as it is. An old server takes
-/// none that names a newer version than its own.
+/// `RESTORE` payloads are replicated verbatim, and an older server rejects any whose version is
+/// newer than its own.
 #[test]
 fn payloads_name_the_oldest_version_that_holds_them() {
     let mut pair = crate::common::Pair::new(1, TypeLimits::default());

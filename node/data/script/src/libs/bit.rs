@@ -1,11 +1,11 @@
-//! `bit`: operations on 32 bits.
+//! The `bit` library: 32-bit bitwise operations.
 
 use crate::api::set_function;
 use crate::lua::{Raise, Returned, Stack, function};
 
-/// The lowest 32 bits of a number, rounded to a whole one, halves to the even one.
+/// Returns the low 32 bits of an argument, rounded to the nearest integer with ties to even.
 fn bits(lua: Stack, at: i32) -> Result<u32, Raise> {
-    /// Added to a number, this leaves its lowest bits at the end of the sum.
+    /// 2^52 + 2^51. Adding it moves a number's integer part into the low bits of the mantissa.
     const SHIFT: f64 = 6_755_399_441_055_744.0;
     let number = lua.number_argument(at)?;
     Ok((number + SHIFT).to_bits() as u32)
@@ -45,7 +45,7 @@ fn tohex(lua: Stack) -> Returned {
     Ok(1)
 }
 
-/// Puts the library on top.
+/// Pushes the library table.
 pub(crate) fn push(lua: Stack) {
     lua.push_table(0, 12);
     set_function(lua, "tobit", function!(|lua| give(lua, bits(lua, 1)?)));

@@ -1,4 +1,4 @@
-//! `cjson`, with the settings and texts of lua-cjson 2.1.
+//! The `cjson` library, with the settings and error messages of lua-cjson 2.1.
 
 use crate::interpreter::weigh;
 use crate::lua::{Function, Raise, Returned, Stack, Type, function};
@@ -6,7 +6,7 @@ use crate::shared::Shared;
 use std::ffi::c_int;
 use std::ptr::null_mut;
 
-/// The settings of all instances: that of the library itself, and those that `cjson.new` has made.
+/// The settings of each instance: the default one, followed by those created with `cjson.new`.
 #[derive(Debug)]
 pub(crate) struct Configs(Vec<Config>);
 
@@ -16,7 +16,7 @@ impl Default for Configs {
     }
 }
 
-/// What is done with numbers that JSON does not have.
+/// How NaN and infinities are encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Invalid {
     Refused,
@@ -53,17 +53,17 @@ impl Default for Config {
     }
 }
 
-/// The settings of the instance that a function belongs to.
+/// Returns the settings of the instance that the running function belongs to.
 fn config<'a>(lua: Stack) -> &'a mut Config {
-    // SAFETY: nobody else borrows it now.
+    // SAFETY: no other borrow of the shared state is live.
     let Configs(all) = unsafe { &mut (*Shared::of(lua.0)).json };
     let at = lua.number(Stack::own(1)).unwrap_or_default() as usize;
-    // A function of an earlier script's instance has the library's settings.
+    // An instance created by an earlier script falls back to the default instance's settings.
     let at = if at < all.len() { at } else { 0 };
     &mut all[at]
 }
 
-/// Refuses more than `max` arguments.
+/// Fails if there are more than `max` arguments.
 fn expect(lua: Stack, max: c_int) -> Result<(), Raise> {
     match lua.top() <= max {
         true => Ok(()),
@@ -71,7 +71,7 @@ fn expect(lua: Stack, max: c_int) -> Result<(), Raise> {
     }
 }
 
-/// Reads an option that is a number, and puts what is in force on top.
+/// Sets an integer option if the argument is present, and pushes its current value.
 fn number_option(lua: Stack, at: c_int, value: &mut i32, min: i32, max: i32) -> Result<(), Raise> {
     if !matches!(lua.kind(at), Type::None | Type::Nil) {
         let wanted = lua.int_argument(at)?;
@@ -85,7 +85,8 @@ fn number_option(lua: Stack, at: c_int, value: &mut i32, min: i32, max: i32) -> 
     Ok(())
 }
 
-/// Reads an option that is one of some words, or a truth value for the first two.
+/// Reads an option that is one of `words`, or a boolean that selects one of the first two. Pushes
+/// the current value and returns its index.
 fn word_option(lua: Stack, at: c_int, now: usize, words: &[&str]) -> Result<usize, Raise> {
     let chosen = match lua.kind(at) {
         Type::None | Type::Nil => now,
@@ -111,7 +112,7 @@ const SWITCH: &[&str] = &["off", "on"];
 fn encode_sparse_array(lua: Stack) -> Returned {
     expect(lua, 3)?;
     let config = config(lua);
-    // What is read lies below what is given back.
+    // Pad to three arguments, so that pushed results are not mistaken for arguments.
     lua.set_top(3);
     let convert = usize::from(config.sparse_convert);
     config.sparse_convert = word_option(lua, 1, convert, SWITCH)? == 1;
@@ -165,14 +166,14 @@ fn decode_invalid_numbers(lua: Stack) -> Returned {
 }
 
 fn new(lua: Stack) -> Returned {
-    // SAFETY: nobody else borrows it now.
+    // SAFETY: no other borrow of the shared state is live.
     let Configs(all) = unsafe { &mut (*Shared::of(lua.0)).json };
     all.push(Config::default());
     push(lua, all.len() - 1);
     Ok(1)
 }
 
-/// Puts the library on top, with the settings at this index.
+/// Pushes a library table that uses the settings at index `config`.
 pub(crate) fn push(lua: Stack, config: usize) {
     let functions: [(&str, Function); 10] = [
         ("encode", function!(encode)),
@@ -218,8 +219,8 @@ fn encode(lua: Stack) -> Returned {
     Ok(1)
 }
 
-/// Longer texts are refused: a table may contain another one twice, and so on, and a long string a
-/// million times.
+/// The maximum encoded size. A small input can expand enormously through repeated references to the
+/// same table or long string.
 pub(super) const BYTES_MAX: usize = 512 << 20;
 
 struct Encoder {
@@ -234,7 +235,7 @@ impl Encoder {
         self.lua.error(&format!("Cannot serialise {kind}: {why}"))
     }
 
-    /// The value on top, which stays there.
+    /// Encodes the value on top of the stack without popping it.
     fn value(&mut self, depth: i32) -> Result<(), Raise> {
         let lua = self.lua;
         if self.out.len() > BYTES_MAX {
@@ -267,7 +268,8 @@ impl Encoder {
         Ok(())
     }
 
-    /// The highest index of the table on top, if it has whole numbers from 1 on only.
+    /// Returns the highest index of the table on top of the stack if all its keys are positive
+    /// integers.
     fn array_length(&self) -> Result<Option<c_int>, Raise> {
         let lua = self.lua;
         let (mut max, mut items) = (0_f64, 0_f64);
@@ -384,7 +386,7 @@ impl Encoder {
     }
 }
 
-/// A number with so many significant digits, as C's `%g` writes it.
+/// Formats a number with `precision` significant digits, like C's `%g`.
 pub(crate) fn format_g(number: f64, precision: usize) -> String {
     if number.is_nan() {
         return "nan".into();
@@ -497,7 +499,7 @@ impl Decoder<'_> {
         let at = self.at;
         let rest = self.text.get(at..).unwrap_or_default();
         let kind = match rest.first() {
-            // The text ends at a zero, as for C.
+            // As in C, a NUL byte ends the input.
             None | Some(0) => {
                 return Token {
                     kind: Kind::End,
@@ -598,7 +600,8 @@ impl Decoder<'_> {
         }
     }
 
-    /// The character of `\u` with four digits, or of two of them, and how long that is.
+    /// Decodes a `\uXXXX` escape or surrogate pair. Returns the character and the length of the
+    /// escape.
     fn unicode(&self) -> Option<(char, usize)> {
         let unit = |at: usize| {
             let digits = self.text.get(at..at + 6)?.strip_prefix(b"\\u")?;
@@ -628,7 +631,7 @@ impl Decoder<'_> {
         )))
     }
 
-    /// Puts the value that begins with this token on top.
+    /// Parses the value that starts with `token` and pushes it.
     fn value(&mut self, token: Token) -> Result<(), Raise> {
         let lua = self.lua;
         match token.kind {
@@ -693,7 +696,8 @@ impl Decoder<'_> {
     }
 }
 
-/// Whether a number is one that JSON does not have: with a plus, leading zeros or in hexadecimal, infinite or none.
+/// Returns `true` for number syntax that JSON forbids: a plus sign, leading zeros, hexadecimal,
+/// infinity or NaN.
 fn is_invalid_number(text: &[u8]) -> bool {
     if text.first() == Some(&b'+') {
         return true;
@@ -707,7 +711,7 @@ fn is_invalid_number(text: &[u8]) -> bool {
     }
 }
 
-/// Reads a number as C's `strtod` does, and says how long it is.
+/// Parses a number like C's `strtod`. Returns the value and the number of bytes consumed.
 fn parse_number(text: &[u8]) -> Option<(f64, usize)> {
     let sign = usize::from(matches!(text.first(), Some(b'-' | b'+')));
     let factor = if text.first() == Some(&b'-') {

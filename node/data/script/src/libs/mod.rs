@@ -1,4 +1,4 @@
-//! The libraries that Valkey adds to Lua's own.
+//! The libraries that Valkey provides in addition to Lua's standard ones.
 
 pub(crate) mod bit;
 pub(crate) mod json;
@@ -7,7 +7,7 @@ pub(crate) mod packed;
 
 use crate::lua::Stack;
 
-/// Adds them to the table of globals, which is on top.
+/// Adds the libraries to the globals table, which must be on top of the stack.
 pub(crate) fn add(lua: Stack) {
     bit::push(lua);
     lua.set(-2, "bit");

@@ -1,4 +1,4 @@
-//! `cmsgpack`: MessagePack.
+//! The `cmsgpack` library: MessagePack encoding and decoding.
 
 use super::json::BYTES_MAX;
 use crate::api::set_function;
@@ -6,9 +6,9 @@ use crate::interpreter::weigh;
 use crate::lua::{Raise, Returned, Stack, Type, function};
 use std::ffi::c_int;
 
-/// Tables within tables beyond this depth are written as nil.
+/// Tables nested deeper than this are encoded as nil.
 const DEPTH_MAX: u32 = 16;
-/// What is read may have more levels, up to what fits our own stack.
+/// The maximum nesting depth when decoding, limited by the native stack size.
 const READ_DEPTH_MAX: u32 = 1000;
 
 fn pack(lua: Stack) -> Returned {
@@ -29,7 +29,8 @@ fn pack(lua: Stack) -> Returned {
     Ok(1)
 }
 
-/// A length, or a number: a byte that says its size, and its bytes.
+/// Writes a length or integer in the smallest width. `kinds` has the type bytes for 8, 16 and 32
+/// bits, with 0 if there is no 8-bit form.
 fn write_sized(out: &mut Vec<u8>, kinds: [u8; 3], len: usize) {
     match len {
         0..=0xFF if kinds[0] != 0 => out.extend_from_slice(&[kinds[0], len as u8]),
@@ -83,7 +84,7 @@ fn write_number(out: &mut Vec<u8>, number: f64) {
     }
 }
 
-/// Writes the value on top, and takes it off.
+/// Encodes the value on top of the stack and pops it.
 fn write(lua: Stack, out: &mut Vec<u8>, depth: u32) -> Result<(), Raise> {
     if out.len() > BYTES_MAX {
         return Err(lua.error("MessagePack pack: too long"));
@@ -145,7 +146,7 @@ fn write_table(lua: Stack, out: &mut Vec<u8>, depth: u32) -> Result<(), Raise> {
     Ok(())
 }
 
-/// What is wrong with an input.
+/// A decoding error.
 enum Bad {
     Short,
     Format,
@@ -204,7 +205,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Puts the next value on top.
+    /// Decodes the next value and pushes it.
     fn value(&mut self, depth: u32) -> Result<(), Bad> {
         let lua = self.lua;
         if depth > READ_DEPTH_MAX || !lua.reserve(8) {
@@ -229,7 +230,7 @@ impl<'a> Reader<'a> {
             0xCC => lua.push_number(self.number(1)? as f64),
             0xCD => lua.push_number(self.number(2)? as f64),
             0xCE => lua.push_number(self.number(4)? as f64),
-            // As a signed number, like Lua's own.
+            // Read `uint64` as signed too, matching Lua's integer type.
             0xCF | 0xD3 => lua.push_number(self.number(8)? as i64 as f64),
             0xD0 => lua.push_number(f64::from(self.number(1)? as i8)),
             0xD1 => lua.push_number(f64::from(self.number(2)? as i16)),
@@ -253,7 +254,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Reads some values, or all. With `limit` or `offset`, where the next one begins comes first, or -1.
+/// Decodes up to `limit` values from `offset`, or all values if both are 0. Otherwise the first
+/// result is the offset of the next value, or -1 at the end of the input.
 fn read(lua: Stack, limit: i64, offset: i64) -> Returned {
     let data = lua.text_argument(1)?;
     let len = data.len();
@@ -307,7 +309,7 @@ fn unpack_limit(lua: Stack) -> Returned {
     read(lua, limit, offset)
 }
 
-/// Puts the library on top.
+/// Pushes the library table.
 pub(crate) fn push(lua: Stack) {
     lua.push_table(0, 8);
     set_function(lua, "pack", function!(pack));

@@ -1,32 +1,32 @@
-//! `struct`: numbers and strings in binary forms.
+//! The `struct` library: packs numbers and strings into binary formats.
 
 use super::json::BYTES_MAX;
 use crate::api::set_function;
 use crate::lua::{Raise, Returned, Stack, function};
 
 const INT_BYTES_MAX: usize = 32;
-/// What `!` alone aligns to.
+/// The alignment selected by `!` without a number.
 const ALIGN_MAX: usize = 8;
 
-/// A format, read letter by letter.
+/// A cursor over a format string.
 struct Format<'a> {
     rest: &'a [u8],
     is_little: bool,
     align: usize,
 }
 
-/// What a letter stands for, and its bytes.
+/// One format item: its option letter and size in bytes.
 struct Item {
     kind: u8,
     size: usize,
-    /// Zeros in front of it.
+    /// The number of zero bytes before the item, for alignment.
     padding: usize,
 }
 
 impl<'a> Format<'a> {
     fn of(lua: Stack) -> Result<Format<'a>, Raise> {
         let text = lua.text_argument(1)?;
-        // As a C string: it ends at a zero.
+        // As in C, a NUL byte ends the format.
         let end = text.iter().position(|c| *c == 0).unwrap_or(text.len());
         Ok(Format {
             rest: &text[..end],
@@ -46,7 +46,8 @@ impl<'a> Format<'a> {
         Ok(number.map_or(otherwise, |n| n as usize))
     }
 
-    /// The next item that stands for something, behind `at` bytes.
+    /// Returns the next data item, processing any byte order and alignment options before it. `at`
+    /// is the current offset in the data.
     fn next(&mut self, lua: Stack, at: usize) -> Result<Option<Item>, Raise> {
         while let Some((kind, rest)) = self.rest.split_first() {
             self.rest = rest;
@@ -99,7 +100,7 @@ impl<'a> Format<'a> {
         Ok(None)
     }
 
-    /// Bytes in the order of the format, from the lowest on, and back.
+    /// Converts between little-endian and the format's byte order.
     fn order(&self, bytes: &mut [u8]) {
         if !self.is_little {
             bytes.reverse();
@@ -153,7 +154,8 @@ fn pack(lua: Stack) -> Returned {
                     true => number as i64 as u64,
                     false => number as u64,
                 };
-                // As when the value is shifted byte by byte: behind its end there are zeros.
+                // Sizes above 8 bytes are zero-extended, as if the value were shifted out byte by
+                // byte.
                 let mut bytes = [0; INT_BYTES_MAX];
                 bytes[..8].copy_from_slice(&value.to_le_bytes());
                 let bytes = &mut bytes[..item.size];
@@ -218,7 +220,7 @@ fn unpack(lua: Stack) -> Returned {
                 let size = size.ok_or_else(|| lua.error("format 'c0' needs a previous size"))?;
                 lua.pop(1);
                 results -= 1;
-                // A negative size is a huge one.
+                // Treat a negative size as huge, so that it fails the bounds check.
                 let size = if size < 0.0 {
                     usize::MAX
                 } else {
@@ -262,7 +264,7 @@ fn size(lua: Stack) -> Returned {
     Ok(1)
 }
 
-/// Puts the library on top.
+/// Pushes the library table.
 pub(crate) fn push(lua: Stack) {
     lua.push_table(0, 3);
     set_function(lua, "pack", function!(pack));

@@ -1,10 +1,10 @@
-//! Whatever a script is made of, the process lives, and the next script finds everything as it was.
+//! Tests that no script can crash the process or change the environment of the next script.
 
 use holdfast_resp::Proto;
 use holdfast_script::{Call, Called, Interpreter, Interrupt, LogLevel, Options, Progress, Server};
 use proptest::prelude::*;
 
-/// Answers everything with what it was asked, and ends what takes long.
+/// A server that echoes every command and kills long-running scripts.
 struct Echo(u32);
 
 impl Server for Echo {
@@ -35,7 +35,7 @@ impl Server for Echo {
     }
 }
 
-/// Parts that get somewhere more often than random letters.
+/// Generates Lua tokens, which form valid scripts more often than random characters do.
 fn part() -> impl Strategy<Value = String> {
     const WORDS: &[&str] = &[
         "local a",
@@ -133,7 +133,7 @@ fn run(lua: &mut Interpreter, code: &[u8]) -> Vec<u8> {
     out
 }
 
-/// What the next script finds: each name that there is, and which function or value has it.
+/// A script that lists every name in the shared environment with its value.
 const CHECK: &[u8] = b"
     local names = {}
     local strings = getmetatable('')
@@ -165,7 +165,7 @@ fn interpreter() -> Interpreter {
     })
 }
 
-/// What [`CHECK`] says, in parts; it must have run to its end.
+/// Runs [`CHECK`], asserts that it completed, and returns its output split at commas.
 fn found(lua: &mut Interpreter) -> Vec<String> {
     let found = String::from_utf8(run(lua, CHECK)).expect("text");
     let end = r#",[1,1,"k","a","x"],1.23456789]X"#;
@@ -174,7 +174,7 @@ fn found(lua: &mut Interpreter) -> Vec<String> {
     found.split(',').map(String::from).collect()
 }
 
-/// What is there now and was not before, or the other way round.
+/// Returns the entries that were added or removed since `before`.
 fn changed(lua: &mut Interpreter, before: &[String]) -> Vec<String> {
     let now = found(lua);
     if now == before {
@@ -203,7 +203,7 @@ proptest! {
     }
 }
 
-/// Random words seldom make a script that gets as far as this: every way to write, to every table that scripts share.
+/// Random scripts rarely get this far, so try every kind of write on every shared table explicitly.
 #[test]
 fn whatever_a_script_tries_to_leave_behind_is_gone() {
     const TABLES: &[&str] = &[
@@ -258,7 +258,8 @@ fn whatever_a_script_tries_to_leave_behind_is_gone() {
     let before = found(&mut lua);
     for table in TABLES {
         for attempt in ATTEMPTS {
-            // What refuses one attempt must not keep the others from being made.
+            // Run each attempt as its own script, so that a rejected one does not prevent the
+            // others.
             let code = attempt.replace('T', "t");
             let code = format!("local t = {table} pcall(function() {code} end) return 'done'");
             let reply = run(&mut lua, code.as_bytes());

@@ -1,4 +1,4 @@
-//! Scripts as they are run, with a server that answers a few commands.
+//! Tests that run scripts against a fake server with a few commands.
 
 use holdfast_resp::{Proto, write};
 use holdfast_script::{Call, Called, Interpreter, Interrupt, LogLevel, Options, Progress, Server};
@@ -7,10 +7,10 @@ use holdfast_script::{Call, Called, Interpreter, Interrupt, LogLevel, Options, P
 struct Fake {
     called: Vec<String>,
     logged: Vec<String>,
-    /// What is said to each question whether to go on.
+    /// The responses to interrupt checks, used from last to first.
     interrupts: Vec<Interrupt>,
     asked: usize,
-    /// What who debugs says, the last one first.
+    /// The debugger commands, used from last to first.
     commands: Vec<&'static str>,
 }
 
@@ -97,7 +97,7 @@ impl Test {
         }
     }
 
-    /// Runs a script to its end, with keys and arguments `k1`, `k2`, `a1`.
+    /// Runs a script to completion with the keys `k1` and `k2` and the argument `a1`.
     fn raw(&mut self, code: &str) -> String {
         let script = match self.lua.compile(code.as_bytes()) {
             Ok(script) => script,
@@ -114,7 +114,7 @@ impl Test {
         String::from_utf8_lossy(&out).replace("\r\n", "|")
     }
 
-    /// What a script returns as text.
+    /// Runs a script and returns its result as text.
     fn text(&mut self, code: &str) -> String {
         let reply = self.raw(code);
         match reply.split_once('|') {
@@ -300,7 +300,7 @@ fn nothing_can_be_changed_for_other_scripts() {
 #[test]
 fn known_holes_are_closed() {
     let mut t = Test::new();
-    // CVE-2025-49844: a name that only the parser knows, and a collector that is busy.
+    // CVE-2025-49844: collect garbage while only the parser references the chunk name.
     let code = "
         local made = {}
         for i = 1, 200 do
@@ -322,7 +322,8 @@ fn known_holes_are_closed() {
         assert!(t.raw(code).contains("too many results to unpack"), "{code}");
     }
     assert_eq!(t.raw("return {unpack({1, 2, 3}, 2)}"), "*2|:2|:3|");
-    // CVE-2025-46818 is among what cannot be changed. Bytecode is text like any other.
+    // CVE-2025-46818 is covered by the test of read-only tables. Bytecode must be parsed as source
+    // text.
     assert_eq!(
         t.text("local f, e = loadstring(string.dump(function() end)) return tostring(f)"),
         "nil"
@@ -356,7 +357,8 @@ fn known_holes_are_closed() {
     );
 }
 
-/// Strings of one length that differ in few places: their number must not be squared.
+/// Interning many equal-length strings that differ in only a few bytes must not take quadratic
+/// time.
 #[test]
 fn alike_strings_are_told_apart_at_once() {
     let mut t = Test::new();
@@ -367,7 +369,7 @@ fn alike_strings_are_told_apart_at_once() {
     assert_eq!(t.raw(code), ":50000|");
 }
 
-/// What a script leaves behind is no reason for the next one to fail.
+/// Garbage left by one script must not make the next one run out of memory.
 #[test]
 fn garbage_of_others_is_collected_in_time() {
     let mut t = Test::new();
@@ -382,7 +384,8 @@ fn garbage_of_others_is_collected_in_time() {
     }
 }
 
-/// With `lua-enable-insecure-api` the collector calls functions of scripts, also while none runs.
+/// With `lua-enable-insecure-api`, the collector can call script finalizers even while no script is
+/// running.
 #[test]
 fn finalisers_that_fail_harm_nobody() {
     let mut t = Test::new();
@@ -401,7 +404,7 @@ fn finalisers_that_fail_harm_nobody() {
     assert_eq!(t.raw("return {1, 2}"), "*2|:1|:2|");
 }
 
-/// Few instructions that take long must not keep a script from being suspended, or killed.
+/// A script made of few but expensive instructions must still be suspendable and killable.
 #[test]
 fn heavy_functions_are_steps() {
     let mut t = Test::new();
@@ -436,7 +439,7 @@ fn long_scripts_are_suspended_and_killed() {
     assert!(t.raw(resumes).contains("Script killed by user"));
     assert_eq!(t.text("return 'next'"), "next");
 
-    // One that never goes on.
+    // Drop the interpreter while a script is still suspended.
     t.server.interrupts = vec![Interrupt::Suspend];
     let script = t.lua.compile(b"while true do end").expect("good code");
     let progress = t.lua.start(&script, &[], &[], &mut t.server);
@@ -499,7 +502,7 @@ fn libraries_register_functions_and_no_more() {
             .expect_err(code);
         assert!(found.contains(error), "{code}: {found}");
     }
-    // Few instructions, and each of them copies much.
+    // Few instructions, each of which copies a large string.
     let code = b"local s, t = ('x'):rep(1e6) for i = 1, 1e8 do t = s .. i end";
     let mut asked = 0;
     let mut is_late = || {
@@ -510,7 +513,7 @@ fn libraries_register_functions_and_no_more() {
     assert!(found.contains("FUNCTION LOAD timeout"), "{found}");
 }
 
-/// Each of them takes minutes or years, and is a single instruction.
+/// Each of these searches is a single Lua instruction that could take minutes or years.
 #[test]
 fn a_search_can_be_interrupted() {
     let mut t = Test::new();
@@ -531,7 +534,7 @@ fn a_search_can_be_interrupted() {
     assert!(found.contains("FUNCTION LOAD timeout"), "{found}");
 }
 
-/// A long string may be there a million times, and the process would end for want of memory.
+/// Many references to one long string could otherwise exhaust the process's memory.
 #[test]
 fn what_has_no_room_is_not_packed() {
     let mut t = Test::new();
@@ -542,7 +545,7 @@ fn what_has_no_room_is_not_packed() {
     }
 }
 
-/// A client may send many commands, and be slow to read.
+/// Unsent replies of a slow, pipelining client must not count towards the reply size limit.
 #[test]
 fn what_a_client_has_yet_to_read_leaves_room_for_a_reply() {
     let mut t = Test::new();
@@ -557,7 +560,7 @@ fn what_a_client_has_yet_to_read_leaves_room_for_a_reply() {
     assert_eq!(&out[before..], b"*2\r\n:1\r\n*1\r\n:2\r\n");
 }
 
-/// The strings are long and alike. It is a single instruction, too.
+/// Sorting long, equal strings is slow and is a single Lua instruction.
 #[test]
 fn sorting_can_be_interrupted() {
     let mut t = Test::new();
@@ -569,7 +572,7 @@ fn sorting_can_be_interrupted() {
     assert_eq!(t.raw(code), "*2|:-5000|:-1|");
 }
 
-/// Each of them takes long in one call, is suspended, goes on, and ends as if nothing had been.
+/// Each of these long native calls must give the same result after being suspended and resumed.
 #[test]
 fn what_takes_long_goes_on_where_it_was() {
     let mut t = Test::new();
@@ -602,7 +605,7 @@ fn what_takes_long_goes_on_where_it_was() {
     }
 }
 
-/// Its memory is Lua's, so that nothing is lost or freed twice.
+/// A suspended call keeps its memory in Lua, so abandoning it causes no leak or double free.
 #[test]
 fn what_is_suspended_for_ever_leaves_nothing() {
     for code in [
@@ -623,7 +626,7 @@ fn what_is_suspended_for_ever_leaves_nothing() {
     }
 }
 
-/// Libraries are loaded on the stack of the thread that loads them.
+/// Libraries are loaded on the calling thread's stack, not on the larger script stack.
 #[test]
 fn a_pattern_may_be_deep_where_the_stack_is_small() {
     let mut lua = Interpreter::new(&options(true));
@@ -637,7 +640,7 @@ fn a_pattern_may_be_deep_where_the_stack_is_small() {
     assert!(found.contains("pattern too complex"), "{found}");
 }
 
-/// The hook that watches lines calls the debugger, and Lua calls no hook within another one.
+/// The debugger runs inside the line hook, where Lua does not call other hooks.
 #[test]
 fn what_a_debugger_runs_can_be_interrupted() {
     const SEARCH: &str = "return (('a'):rep(200)):find(('a-'):rep(20) .. 'b')";
@@ -662,7 +665,7 @@ fn what_a_debugger_runs_can_be_interrupted() {
     }
 }
 
-/// It is called when the state is closed, too. Nobody is there any more who could be asked.
+/// Finalizers also run when the state is closed, at which point they must not call the server.
 #[test]
 fn a_search_of_a_finaliser_asks_nobody() {
     let mut lua = Interpreter::new(&Options {

@@ -1,12 +1,12 @@
-//! The commands that tests name in rules: the engine's, and those of pub/sub.
+//! The command table for ACL tests: the engine's commands plus the pub/sub commands.
 
 use holdfast_acl::{Commands, Consequences, Refusal, Request, Row, User, Users};
 use holdfast_engine::spec::Channels;
 use holdfast_engine::{CommandSpec, Engine, Flags, Key, KeySpec};
-// It brings a category.
+// Linked because it adds an ACL category.
 use holdfast_example_type as _;
 
-/// How many databases there are.
+/// The number of databases.
 pub const DATABASES: u16 = 16;
 
 pub struct Table(pub Vec<Known>);
@@ -33,7 +33,7 @@ const fn channels(name: &'static str, channels: Channels, keys: &'static [KeySpe
     }
 }
 
-/// Rows as the server has them, as far as rules look at them.
+/// Copies of the server's command specs, reduced to the fields that ACL checks use.
 static PUBSUB: [CommandSpec; 5] = [
     channels("publish", Channels::Published, &[]),
     channels("subscribe", Channels::Subscribed, &[]),
@@ -80,7 +80,7 @@ impl Table {
         Table(all)
     }
 
-    /// What a command asks of a user who is in this database.
+    /// Builds the request for `command` issued in database `db` and passes it to `ask`.
     pub fn with_request<T>(
         &self,
         db: u16,
@@ -130,14 +130,14 @@ impl Commands for Table {
     }
 }
 
-/// `ACL SETUSER u` with these rules.
+/// Runs `ACL SETUSER u` with `rules`.
 pub fn set(users: &mut Users, table: &Table, rules: &str) -> Result<Consequences, String> {
     let words: Vec<&[u8]> = rules.split(' ').map(str::as_bytes).collect();
     let set = users.set(table, b"u", &words);
     set.map_err(|error| String::from_utf8(error).expect("text"))
 }
 
-/// The user `u` as rules.
+/// Returns the rules of user `u`.
 pub fn shown(users: &Users) -> String {
     let (_, user) = users.find(b"u").expect("the user");
     String::from_utf8(user.describe()).expect("text")

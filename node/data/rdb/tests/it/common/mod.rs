@@ -1,4 +1,5 @@
-//! What model tests share: an engine, a copy that is led by its effects, and files made of snapshots in steps.
+//! Shared helpers for the model tests: an engine, a replica that applies its effects, and
+//! incremental snapshots.
 
 pub mod model;
 
@@ -10,7 +11,7 @@ use holdfast_rdb::{DumpCodec, Event, RdbReader, RdbSink, RdbVersion};
 use holdfast_resp::Proto;
 use holdfast_resp::reply::{self, Reply};
 
-/// A reply on one line; the elements of arrays stand side by side.
+/// Formats a reply on one line, with array elements separated by spaces.
 pub fn text(reply: &Reply) -> String {
     match reply {
         Reply::Bulk(b) | Reply::Simple(b) => String::from_utf8_lossy(b).into_owned(),
@@ -22,7 +23,7 @@ pub fn text(reply: &Reply) -> String {
     }
 }
 
-/// An engine and its copy.
+/// An engine and its replica.
 pub struct Pair {
     pub engine: Engine,
     pub copy: Engine,
@@ -48,7 +49,7 @@ impl Pair {
         }
     }
 
-    /// Executes a command, and has the copy follow.
+    /// Executes a command and applies its effects to the replica.
     pub fn run_argv(&mut self, argv: &[&[u8]]) -> Reply {
         let reply = execute(
             &mut self.engine,
@@ -62,13 +63,13 @@ impl Pair {
         reply
     }
 
-    /// As above; words separated by spaces.
+    /// Like `run_argv`, but takes space-separated arguments and returns the reply as text.
     pub fn run(&mut self, line: &str) -> String {
         let argv: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         text(&self.run_argv(&argv))
     }
 
-    /// Deletes what has expired, up to a number of keys and fields. Whether there may be more.
+    /// Deletes up to `budget` expired keys and fields. Returns `true` if more may remain.
     pub fn expire(&mut self, budget: usize) -> bool {
         let more = self
             .engine
@@ -77,17 +78,17 @@ impl Pair {
         more
     }
 
-    /// Gives the copy the effects so far.
+    /// Applies the accumulated effects to the replica.
     fn pass_on(&mut self) {
         let effects = self.fx.take_bytes();
-        // The copy's clock is far off: it must not look at it.
+        // Skew the replica's clock to verify that applying effects does not depend on it.
         let now_ms = self.now_ms * 2;
         if let Err(error) = self.copy.apply(&effects, &mut self.apply, now_ms) {
             panic!("{error}: {}", String::from_utf8_lossy(&effects));
         }
     }
 
-    /// The copy has the very same content, what has expired included.
+    /// Asserts that the replica has identical content, including expired entries.
     pub fn check_copy(&self) {
         assert_eq!(self.engine.digest(), self.copy.digest());
         assert_eq!(
@@ -97,18 +98,18 @@ impl Pair {
         assert_eq!(self.engine.expiries_len(0), self.copy.expiries_len(0));
     }
 
-    /// Begins a snapshot for a file.
+    /// Starts an RDB snapshot.
     pub fn begin(&mut self) -> SnapshotId {
         let sink = Box::new(RdbSink::new(RdbVersion::V80));
         self.engine.snapshot_begin(SlotFilter::All, sink)
     }
 
-    /// Makes a step of the snapshot. Whether there is more to do.
+    /// Advances the snapshot by one step. Returns `true` if work remains.
     pub fn step(&mut self, id: SnapshotId) -> bool {
         self.engine.snapshot_step(id, 1) == SnapshotProgress::More
     }
 
-    /// The file of a snapshot that is done.
+    /// Returns the RDB file of a completed snapshot.
     pub fn finish(&mut self, id: SnapshotId) -> Vec<u8> {
         let sink = self.engine.snapshot_finish(id).unwrap();
         let mut sink = sink.into_any().downcast::<RdbSink>().unwrap();
@@ -116,7 +117,7 @@ impl Pair {
         sink.writer.take()
     }
 
-    /// An engine with the content of a file.
+    /// Loads an RDB file into a new engine.
     pub fn load(&self, file: &[u8], seed: u64) -> Engine {
         let mut reader = RdbReader::default();
         reader.feed(file);
@@ -136,7 +137,7 @@ impl Pair {
         loaded
     }
 
-    /// Goes on with the content of a file, as after a restart; the copy, too.
+    /// Simulates a restart by reloading both the engine and the replica from `file`.
     pub fn restart_from(&mut self, file: &[u8]) {
         let seed = self.rng.below(1000);
         self.engine = self.load(file, seed);

@@ -1,8 +1,10 @@
-//! Strings, lists, sets and sorted sets as simply as they can be written: what the engine is compared with.
+//! A minimal reference model of strings, lists, sets and sorted sets, against which the engine is
+//! compared.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A value. Scores are counted in halves, so that they compare and add up exactly.
+/// A value in the model. Scores are stored in units of 0.5 so that comparison and addition are
+/// exact.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Held {
     Str(String),
@@ -11,7 +13,7 @@ pub enum Held {
     Zset(BTreeMap<String, i64>),
 }
 
-/// A key's value, and when it expires.
+/// A key's value and expiry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Key {
     pub held: Held,
@@ -23,13 +25,13 @@ pub struct Model {
     pub keys: BTreeMap<String, Key>,
 }
 
-/// The reply to a command on a key of another type.
+/// The reply to a command on a key of the wrong type.
 const WRONG: &str = "error: WRONGTYPE Operation against a key holding the wrong kind of value";
 
 type Answer = Result<String, &'static str>;
 type Zset = BTreeMap<String, i64>;
 
-/// What a type needs so that commands find or create it.
+/// Lets commands look up or create a value of a specific type.
 trait Kind: Sized {
     fn empty() -> Held;
     fn of(held: &mut Held) -> Option<&mut Self>;
@@ -74,7 +76,7 @@ fn flag(on: bool) -> String {
     u8::from(on).to_string()
 }
 
-/// A range of indices as clients write it, negative ones from the end.
+/// Resolves an inclusive index range in which negative indices count from the end.
 fn range(len: usize, from: &str, to: &str) -> std::ops::Range<usize> {
     let at = |text: &str| {
         let n: i64 = text.parse().unwrap();
@@ -96,7 +98,7 @@ fn with_scores(all: &[(String, i64)]) -> String {
 }
 
 impl Model {
-    /// Forgets what has expired.
+    /// Removes expired keys.
     pub fn expire(&mut self, now_ms: u64) {
         self.keys
             .retain(|_, key| key.expires_ms.is_none_or(|at| at >= now_ms));
@@ -122,7 +124,7 @@ impl Model {
         Ok(self.get::<T>(key)?.cloned().unwrap_or_default())
     }
 
-    /// A sorted set, or a set as one whose scores are 1.
+    /// Returns a sorted set, or a plain set with all scores set to 1.
     fn scored(&mut self, key: &str) -> Result<BTreeMap<String, i64>, &'static str> {
         if let Some(Held::Set(set)) = self.keys.get(key).map(|key| &key.held) {
             return Ok(set.iter().map(|m| (m.clone(), 2)).collect());
@@ -130,7 +132,7 @@ impl Model {
         self.copy_of(key)
     }
 
-    /// Puts a value in, without expiry; an empty one is none.
+    /// Stores a value without an expiry. An empty collection deletes the key.
     fn put(&mut self, key: &str, held: Held) {
         let expires_ms = None;
         self.keys.insert(key.into(), Key { held, expires_ms });
@@ -149,7 +151,7 @@ impl Model {
         }
     }
 
-    /// Executes a command that draws nothing, and gives the reply as the engine should.
+    /// Executes a deterministic command and returns the expected reply.
     pub fn run(&mut self, line: &str, now_ms: u64) -> String {
         self.expire(now_ms);
         let words: Vec<&str> = line.split(' ').collect();
@@ -199,7 +201,7 @@ impl Model {
                 None => String::new(),
                 Some(_) if int(1) < 0 && int(2) < 0 && int(1) > int(2) => String::new(),
                 Some(text) => {
-                    // An end before the first byte is the first byte.
+                    // An end offset before the start of the string is clamped to the first byte.
                     let end = int(2).max(-(text.len() as i64)).to_string();
                     text[range(text.len(), args[1], &end)].to_string()
                 }
