@@ -1,11 +1,11 @@
-//! What `INFO` says of the documents of this process, by the names that valkey-json has for it.
+//! Process-wide JSON document metrics for `INFO`, using valkey-json's field names.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 static DOCUMENTS: AtomicUsize = AtomicUsize::new(0);
 static BYTES: AtomicUsize = AtomicUsize::new(0);
 
-/// A document of so many bytes, counted as long as this exists.
+/// A guard that counts one document of the given size in the metrics until it is dropped.
 #[derive(Debug)]
 pub struct Counted(usize);
 
@@ -30,7 +30,7 @@ impl Drop for Counted {
     }
 }
 
-/// The section's title.
+/// The title of the `INFO` section.
 pub const TITLE: &str = "json_core_metrics";
 
 pub fn text() -> String {

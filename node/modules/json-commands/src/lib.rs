@@ -1,4 +1,5 @@
-//! `JSON.*`: documents as values of keys. What the commands do with a document is in `holdfast-json`.
+//! The `JSON.*` commands and the JSON value type. Operations on the documents themselves are in
+//! `holdfast-json`.
 
 #![forbid(unsafe_code)]
 
@@ -21,14 +22,14 @@ use holdfast_resp::{Proto, write};
 
 use figures::Counted;
 
-/// The document of a key. It is taken out while a command changes it.
+/// The value of a JSON key. `document` is `None` only while a command is modifying it.
 #[derive(Clone, Debug)]
 struct Json {
     document: Option<Document>,
     _counted: Counted,
 }
 
-/// Text that one part of a document's form in files has.
+/// Number of bytes of JSON text to serialize per step when saving a document.
 const PART: usize = 32 * 1024;
 
 impl Json {
@@ -46,7 +47,7 @@ impl Json {
     }
 }
 
-/// The document in a value, if it is one.
+/// Returns the JSON document in `value`, or `None` if the value has another type.
 pub fn document_of(value: ValueRef<'_>) -> Option<&Document> {
     Json::from_ref(value).map(Json::document)
 }
@@ -120,7 +121,7 @@ impl BoxedType for Json {
     }
 }
 
-/// What the answer depends on.
+/// Collects the settings and call properties that affect a command's behaviour.
 fn context(engine: &Engine, call: &Call<'_>) -> Context {
     let config = engine.config();
     Context {
@@ -137,7 +138,7 @@ fn context(engine: &Engine, call: &Call<'_>) -> Context {
     }
 }
 
-/// Tells of other types in the module's words.
+/// Replaces a `WRONGTYPE` error with the wording of the emulated module.
 fn wrong_type(context: &Context, error: CmdError) -> CmdError {
     if error != CmdError::WRONG_TYPE {
         return error;
@@ -185,7 +186,7 @@ fn answer(call: &mut Call<'_>, reply: &Reply) {
     }
 }
 
-/// Executes a command that only reads its key.
+/// Executes a read-only command.
 fn read(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -207,13 +208,14 @@ fn read(
     DONE
 }
 
-/// Whether another node has noted this command for its copies.
+/// Returns whether this call applies an effect, i.e. a change that another Holdfast node recorded
+/// for replication.
 fn applies_effect(call: &Call<'_>) -> bool {
     let args = call.argv.get(2..).unwrap_or_default();
     call.mode == Mode::Apply && is_effect(call.arg(0), args)
 }
 
-/// Executes a command that may change its key, and returns its answer.
+/// Executes a write command and returns its reply.
 fn change(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -238,7 +240,8 @@ fn change(
     result
 }
 
-/// Has something done to the document of a key, and tells everybody.
+/// Runs `act` on a key's document, then stores the result, propagates the effects and emits the
+/// keyspace notification.
 fn change_by<'a>(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -256,7 +259,7 @@ fn change_by<'a>(
                     change: Change::Replaced(_, old),
                     ..
                 }) => new = std::mem::replace(&mut json.document, old.take()),
-                // It counts with its new size.
+                // Rewrap the document to update its size in the metrics.
                 _ => *json = Json::new(json.document.take()),
             }
             result
@@ -289,7 +292,8 @@ fn change_by<'a>(
         call.rewrite(&words);
     }
     if let Some(new) = new {
-        // For valkey-json it is another key then. Copies are told.
+        // valkey-json treats a replaced document as a new key and clears its TTL. Propagate that as
+        // `PERSIST`.
         let is_another = is_valkey && !applies_effect(call);
         let ttl = match is_another && engine.expiry(call, key).is_some() {
             true => Ttl::Clear,
@@ -306,7 +310,8 @@ fn change_by<'a>(
         && effects.iter().any(sets_all)
         && let Some(at_ms) = engine.expiry(call, key)
     {
-        // It is another key for a copy with valkey-json, whatever the command was here.
+        // A replica running valkey-json clears the TTL on a root `JSON.SET`, whatever the original
+        // command was, so restore it.
         call.rewrite(&[b"PEXPIREAT", key, at_ms.to_string().as_bytes()]);
     }
     call.notify(class, event, key);
@@ -346,7 +351,7 @@ fn mset(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         all.push((set[0], to_set.map_err(|fault| failed(call, &fault))?));
     }
     for (key, to_set) in all {
-        // What an earlier one has made impossible is left out.
+        // Skip an update that an earlier one in this command has made invalid.
         let _ = change_by(engine, call, "json.mset", key, |context, document| {
             to_set.set(context, document)
         });

@@ -1,4 +1,5 @@
-//! BSON, in which RedisJSON takes values, too: that of the first element of a BSON document.
+//! BSON input, which RedisJSON accepts as an alternative to JSON. The value is the first element of
+//! a BSON document.
 
 use crate::builder::Builder;
 use crate::number::shortest;
@@ -9,7 +10,8 @@ struct Reader<'a> {
     depth: usize,
 }
 
-/// Reads the first value of a BSON document; null if it has none.
+/// Parses the first element of a BSON document. An empty document yields JSON null, and invalid
+/// input yields `None`.
 pub fn first_value(bytes: &[u8], depth: usize) -> Option<Document> {
     let mut reader = Reader { bytes, depth };
     let mut builder = Builder::new();
@@ -36,7 +38,7 @@ impl<'a> Reader<'a> {
         Some(i64::from_le_bytes(self.take(8)?.try_into().ok()?))
     }
 
-    /// The elements of a document that stands here.
+    /// Consumes a BSON document and returns a reader over its elements.
     fn document(&mut self) -> Option<Reader<'a>> {
         let len = usize::try_from(self.int32()?).ok()?.checked_sub(5)?;
         let bytes = self.take(len)?;
@@ -44,7 +46,8 @@ impl<'a> Reader<'a> {
         (self.take(1)? == [0]).then_some(Reader { bytes, depth })
     }
 
-    /// The kind and the name of the next element, if there is one.
+    /// Reads the type and name of the next element. Returns `Some(None)` at the end, and `None` on
+    /// invalid input.
     fn element(&mut self) -> Option<Option<(u8, &'a [u8])>> {
         let Some((&kind, rest)) = self.bytes.split_first() else {
             return Some(None);

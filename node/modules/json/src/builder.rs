@@ -1,4 +1,4 @@
-//! Makes documents of values that come one after the other.
+//! Builds documents from a stream of values.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,34 +6,36 @@ use std::sync::Arc;
 use crate::packed::{self, HEADER};
 use crate::tree::{Document, Large, Node, PIECE, Part, Piece, Value, mark, short_mark};
 
-/// Takes values in the order of the text. In an object each has its [`name`](Builder::name) first.
+/// Accepts values in document order. Inside an object, each value must be preceded by its
+/// [`name`](Builder::name).
 #[derive(Debug, Default)]
 pub struct Builder {
-    /// The packed items that are in no part yet, of all open containers.
+    /// The packed items of all open containers that have not been moved into a [`Part`] yet.
     buf: Vec<u8>,
     open: Vec<Open>,
-    /// The marks of all names in open objects.
+    /// The hashes of all member names in the open objects.
     marks: Vec<u32>,
     root: Option<Piece>,
     depth: usize,
 }
 
-/// A container whose end has not come.
+/// A container that has not been closed yet.
 #[derive(Debug)]
 struct Open {
     object: bool,
-    /// Its header's place.
+    /// The offset of the container's header in `buf`.
     start: usize,
-    /// The newest item's place.
+    /// The offset of the newest item in `buf`.
     item: usize,
-    /// Its items in `buf`.
+    /// The number of the container's items that are in `buf`.
     count: usize,
     first_mark: usize,
     parts: Vec<Part>,
 }
 
 impl Open {
-    /// Makes a part of the items before a place, and returns how many bytes it took from the buffer.
+    /// Moves the `count` items before offset `end` into a new part. Returns the number of bytes
+    /// removed from the buffer.
     #[cold]
     fn flush(&mut self, buf: &mut Vec<u8>, end: usize, count: usize) -> usize {
         let start = self.start + HEADER;
@@ -52,12 +54,12 @@ impl Builder {
         Builder::default()
     }
 
-    /// How deep containers have been nested.
+    /// Returns the maximum nesting depth so far.
     pub fn depth(&self) -> usize {
         self.depth
     }
 
-    /// Containers that are open now.
+    /// Returns the number of currently open containers.
     pub fn level(&self) -> usize {
         self.open.len()
     }
@@ -66,7 +68,8 @@ impl Builder {
         self.open.last().is_some_and(|open| open.object)
     }
 
-    /// A builder with room for a text of so many bytes, or for its first piece.
+    /// Creates a builder with capacity for a text of `len` bytes, or for the first chunk of a large
+    /// one.
     pub(crate) fn for_text(len: usize) -> Builder {
         Builder {
             buf: Vec::with_capacity(len.min(2 * PIECE) + 8),
@@ -79,7 +82,7 @@ impl Builder {
         self.known_name(name, packed::is_verbatim(name));
     }
 
-    /// A name of which the caller knows whether it needs no escapes.
+    /// Adds a member name. `verbatim` indicates that it needs no escaping.
     #[inline]
     pub(crate) fn known_name(&mut self, name: &[u8], verbatim: bool) {
         if let Some(open) = self.open.last_mut() {
@@ -89,7 +92,8 @@ impl Builder {
         self.marks.push(mark(name));
     }
 
-    /// An item's place is that of its name, or else that of the value.
+    /// Records the offset of a new array element. For an object member, the name has already set
+    /// it.
     #[inline(always)]
     fn begin_value(&mut self) {
         if let Some(open) = self.open.last_mut()
@@ -130,17 +134,17 @@ impl Builder {
         self.push(|out| packed::push_int(out, value));
     }
 
-    /// A number that is no 64-bit integer, as its text.
+    /// Adds a number that is not a 64-bit integer, given as text.
     pub fn number(&mut self, text: &[u8]) {
         self.push(|out| packed::push_number(out, text));
     }
 
-    /// UTF-8, without escapes.
+    /// Adds a string, given as unescaped UTF-8.
     pub fn string(&mut self, text: &[u8]) {
         self.known_string(text, packed::is_verbatim(text));
     }
 
-    /// A string of which the caller knows whether it needs no escapes.
+    /// Adds a string. `verbatim` indicates that it needs no escaping.
     #[inline]
     pub(crate) fn known_string(&mut self, text: &[u8], verbatim: bool) {
         self.push(|out| packed::push_string(out, text, verbatim));
@@ -200,7 +204,7 @@ impl Builder {
         self.finish(&unique.flatten().unwrap_or(Piece::Large(large)));
     }
 
-    /// Takes a finished value whose name, if any, has come.
+    /// Adds a complete value. Its name, if any, must already have been added.
     fn finish(&mut self, piece: &Piece) {
         let large = match piece {
             Piece::Packed(bytes) => {
@@ -222,7 +226,7 @@ impl Builder {
         open.parts.push(Part::Child { name, large });
     }
 
-    /// Copies a value.
+    /// Adds a copy of a value.
     pub fn copy(&mut self, node: Node<'_>) {
         self.begin_value();
         match node {
@@ -234,13 +238,13 @@ impl Builder {
         }
     }
 
-    /// Adds a whole document. It shares its memory.
+    /// Adds an entire document as a value, sharing its memory.
     pub fn document(&mut self, document: &Document) {
         self.begin_value();
         self.finish(&document.root);
     }
 
-    /// The document, after its only value.
+    /// Returns the finished document. Exactly one top-level value must have been added.
     pub fn build(self) -> Document {
         assert!(self.open.is_empty(), "a container is open");
         let root = self.root.unwrap_or_else(|| Piece::Packed(self.buf.into()));
@@ -248,10 +252,10 @@ impl Builder {
     }
 }
 
-/// Whether a name may have come twice.
+/// Returns whether the name hashes contain a duplicate, which means that a name may be repeated.
 fn may_repeat(marks: &[u32]) -> bool {
     if marks.len() <= 32 {
-        // Only a mark whose bit is set already is looked for.
+        // Use a small bit filter, and search for a hash only if its bit is already set.
         let mut seen = [0_u64; 4];
         return marks.iter().enumerate().any(|(at, mark)| {
             let (word, bit) = (&mut seen[(mark >> 6 & 3) as usize], 1 << (mark & 63));
@@ -264,7 +268,8 @@ fn may_repeat(marks: &[u32]) -> bool {
     sorted.windows(2).any(|pair| pair[0] == pair[1])
 }
 
-/// An object where each name stands once, in its first place and with its last value; `None` if that is so already.
+/// Removes duplicate names from an object, keeping each name's first position and last value.
+/// Returns `None` if there are no duplicates.
 fn without_repeated(object: Node<'_>) -> Option<Piece> {
     let Value::Object(members) = object.value() else {
         unreachable!("only objects have names");
@@ -305,7 +310,7 @@ impl Document {
         Document::scalar(|bytes| packed::push_int(bytes, value))
     }
 
-    /// A number with this text, which is a number's.
+    /// Creates a number from `text`, which must be a valid JSON number.
     pub fn number(text: &str) -> Document {
         match text.parse() {
             Ok(value) => Document::int(value),
@@ -317,7 +322,7 @@ impl Document {
         Document::scalar(|bytes| packed::push_string(bytes, text, packed::is_verbatim(text)))
     }
 
-    /// An array or object without items.
+    /// Creates an empty array or object.
     pub fn empty(object: bool) -> Document {
         Document::packed(&[
             if object {

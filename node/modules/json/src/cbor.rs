@@ -1,11 +1,12 @@
-//! CBOR (RFC 8949), in which Redis 8.8 saves documents. Arrays of numbers of one kind are bytes with a tag (RFC 8746).
+//! CBOR (RFC 8949), the format in which Redis 8.8 saves documents. Homogeneous numeric arrays are
+//! tagged byte strings (RFC 8746).
 
 use crate::builder::Builder;
 use crate::number::{shortest, shortest_of};
 use crate::parse::MAX_DEPTH;
 use crate::tree::Document;
 
-/// Reads a document; `None` if these bytes are none.
+/// Parses a document. Returns `None` if the input is invalid.
 pub fn parse(bytes: &[u8]) -> Option<Document> {
     let mut reader = Reader { bytes };
     let mut builder = Builder::new();
@@ -17,7 +18,8 @@ struct Reader<'a> {
     bytes: &'a [u8],
 }
 
-/// The numbers of a typed array: how many bytes one takes, and what adds it.
+/// The element type of a typed array: its size in bytes, and a function that adds one element to
+/// the builder.
 type Typed = (usize, fn(&mut Builder, &[u8]));
 
 fn typed(tag: u64) -> Option<Typed> {
@@ -47,7 +49,7 @@ fn typed(tag: u64) -> Option<Typed> {
             let value = f64::from_le_bytes(bytes.try_into().expect("eight bytes"));
             double(builder, value, || shortest(value));
         }),
-        // Of Redis alone: the upper half of a `float`.
+        // A Redis-specific tag for bfloat16, the upper half of an `f32`.
         0x10000 => (2, |builder, bytes| half(builder, bytes, from_bf16)),
         _ => return None,
     })
@@ -63,7 +65,7 @@ fn int(builder: &mut Builder, value: i128) {
 fn double(builder: &mut Builder, value: f64, text: impl FnOnce() -> String) {
     match value.is_finite() {
         true => builder.number(text().as_bytes()),
-        // As Redis has it.
+        // Like Redis, map non-finite numbers to null.
         false => builder.null(),
     }
 }
@@ -101,7 +103,8 @@ impl<'a> Reader<'a> {
         Some(taken)
     }
 
-    /// The kind of the next item, how its number is written, and that number. Lengths that come later are not used.
+    /// Reads an item head: the major type, the additional information and the argument. Indefinite
+    /// lengths are not supported.
     fn head(&mut self) -> Option<(u8, u8, u64)> {
         let first = self.take(1)?[0];
         let short = first & 0x1f;
@@ -190,7 +193,7 @@ mod tests {
         Some(String::from_utf8(text).expect("these are UTF-8"))
     }
 
-    /// An array of numbers in so many others.
+    /// Returns a typed array nested inside `arrays` ordinary arrays.
     fn typed_inside(arrays: usize) -> Vec<u8> {
         [&vec![0x81; arrays][..], b"\xd8\x40\x41\x01"].concat()
     }

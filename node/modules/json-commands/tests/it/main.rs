@@ -1,4 +1,4 @@
-//! Documents as the values of keys.
+//! Tests of JSON documents as key values.
 
 use holdfast_engine::Mode;
 use holdfast_fixtures::Node;
@@ -40,7 +40,7 @@ fn commands_on_keys() {
     );
 }
 
-/// Copies get the results, at places that need no search.
+/// Replicas receive the computed results, addressed by concrete paths that need no search.
 #[test]
 fn effects_are_results() {
     let mut node = node();
@@ -59,7 +59,7 @@ fn effects_are_results() {
     assert_eq!(node.effects(), effects);
 }
 
-/// A client of another server may write names as effects have them.
+/// A client of another server may happen to capitalize command names the way effects do.
 #[test]
 fn commands_of_others_are_no_effects() {
     let mut node = node();
@@ -75,7 +75,7 @@ fn commands_of_others_are_no_effects() {
     );
 }
 
-/// A new document is a new key for valkey-json. RedisJSON keeps the time to live.
+/// valkey-json treats a replaced document as a new key, whereas RedisJSON keeps the TTL.
 #[test]
 fn a_new_document_has_no_time_to_live() {
     let mut node = node();
@@ -106,7 +106,7 @@ fn a_new_document_has_no_time_to_live() {
     );
 }
 
-/// Arguments matter more than the key's type.
+/// Argument errors take precedence over a wrong key type.
 #[test]
 fn arguments_are_read_before_the_key() {
     node().script(
@@ -119,7 +119,7 @@ fn arguments_are_read_before_the_key() {
     );
 }
 
-/// What another node has taken is not asked again.
+/// Limits are not enforced on commands that another node has already accepted.
 #[test]
 fn the_configuration_has_limits_and_the_choice_between_the_modules() {
     let mut node = node();

@@ -1,4 +1,5 @@
-//! Commands on one document, in both dialects. A copy that follows by the effects has the same text.
+//! Fuzzes command sequences on one document in both dialects, and checks that a replica applying
+//! the effects ends up with the same text.
 #![no_main]
 
 use holdfast_json::{Change, Command, Context, Dialect, Document, apply, run};
@@ -41,7 +42,7 @@ fuzz_target!(|data: &[u8]| {
             max_answer: 1 << 20,
         };
         let (mut document, mut copy) = (None, None);
-        // A line is a command, and its arguments are between tabs.
+        // Each line is a command with tab-separated arguments.
         for line in data.split(|byte| *byte == b'\n') {
             let Some((first, rest)) = line.split_first() else {
                 continue;

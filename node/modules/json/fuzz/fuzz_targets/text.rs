@@ -1,4 +1,5 @@
-//! Texts from clients, files and other servers, and the older forms of files.
+//! Fuzzes the parser for JSON text from clients, files and other servers, and the loader for older
+//! RDB formats.
 #![no_main]
 
 use std::borrow::Cow;
@@ -7,7 +8,7 @@ use holdfast_json::rdb::{self, FileItem, FileItems};
 use holdfast_json::{MAX_DEPTH, Parser, Rules, Source, parse};
 use libfuzzer_sys::fuzz_target;
 
-/// Items that the bytes tell.
+/// Decodes the fuzz input into a stream of RDB items.
 struct Items<'a>(&'a [u8]);
 
 impl FileItems for Items<'_> {

@@ -1,4 +1,5 @@
-//! Changes of values that a path has found, one by one or all at once, and the notes for copies.
+//! Applies edits to the values that a path selected, individually or in bulk, and records the
+//! effects for replicas.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -10,11 +11,11 @@ use crate::builder::Builder;
 use crate::edit::NewItem;
 use crate::tree::{Document, Node, PIECE, Value};
 
-/// A value to put into a document.
+/// A value to insert into a document.
 #[derive(Clone, Debug)]
 pub struct Given<'a> {
     pub value: Document,
-    /// What a client has sent, if copies read the same in it.
+    /// The client's original text, if replicas would parse it to the same value.
     text: Option<&'a [u8]>,
 }
 
@@ -38,22 +39,23 @@ impl From<Document> for Given<'_> {
     }
 }
 
-/// What becomes of a value.
+/// An edit of a single value.
 #[derive(Clone, Debug)]
 pub enum Edit<'a> {
     Set(Given<'a>),
     Remove,
-    /// The last member of the object takes its place, as in RedisJSON. An array closes the gap.
+    /// Removes the value as RedisJSON does: in an object, the last member moves into its position;
+    /// in an array, later elements shift down.
     Swap,
-    /// An object gets a member that it lacks.
+    /// Adds a new member to an object.
     Add(Vec<u8>, Given<'a>),
-    /// An array gets elements before that of a number.
+    /// Inserts elements into an array before the given index.
     Insert(usize, Rc<[Given<'a>]>),
-    /// An array loses an element.
+    /// Removes the array element at the given index.
     Cut(usize),
-    /// An array keeps these elements only.
+    /// Trims an array to the given range.
     Keep(Range<usize>),
-    /// A string gets longer.
+    /// Appends to a string.
     Extend(Given<'a>),
 }
 
@@ -65,11 +67,11 @@ fn len(node: Option<Node<'_>>) -> usize {
 }
 
 impl Edit<'_> {
-    /// Whether it can be made at a place.
+    /// Returns whether the edit can be applied to the value at `place`.
     pub fn fits(&self, document: &Document, place: &[u32]) -> bool {
         match (self, document.at(place).map(Node::value)) {
             (Edit::Set(_), Some(_)) => true,
-            // The document itself stays: its key would have to go.
+            // The root cannot be removed here, because that would require deleting the key.
             (Edit::Remove | Edit::Swap, Some(_)) => !place.is_empty(),
             (Edit::Add(name, _), Some(Value::Object(members))) => members.member(name).is_none(),
             (Edit::Insert(at, _), Some(Value::Array(elements))) => *at <= elements.len(),
@@ -81,7 +83,7 @@ impl Edit<'_> {
         }
     }
 
-    /// Makes it at a place where it [`fits`](Self::fits).
+    /// Applies the edit at `place`, where it must [`fit`](Self::fits).
     pub fn run(&self, document: &mut Document, place: &[u32]) {
         match self {
             Edit::Set(given) => document.set(place, &given.value),
@@ -128,7 +130,7 @@ impl Edit<'_> {
     }
 }
 
-/// Edits a document, and notes for its copies what has become of it.
+/// Edits a document and records the corresponding effects for replicas.
 pub struct Editor<'d, 'a> {
     context: &'d Context,
     document: &'d mut Document,
@@ -150,7 +152,7 @@ impl<'d, 'a> Editor<'d, 'a> {
         self.document
     }
 
-    /// What the command did to its key.
+    /// Returns the resulting change to the key.
     pub fn change(self) -> Change<'a> {
         match self.changed {
             true => Change::Changed(self.effects),
@@ -158,7 +160,8 @@ impl<'d, 'a> Editor<'d, 'a> {
         }
     }
 
-    /// Returns the length of the value that copies get in place of the edit: 0 if they get the edit.
+    /// Applies an edit and records its effect. Returns the size of the value that is replicated in
+    /// full instead of the edit, or 0 if the edit itself is replicated.
     fn edit(&mut self, place: &[u32], edit: &Edit<'a>) -> usize {
         self.changed = true;
         if !self.context.has_copies {
@@ -179,17 +182,18 @@ impl<'d, 'a> Editor<'d, 'a> {
         len
     }
 
-    /// Edits the values at many places. `plan` is given the number of a place and the value there, and returns what becomes of it,
-    /// and a result. Returns the results in the order of the places.
+    /// Edits the values at several locations. `plan` receives an index into `places` and the value
+    /// there, and returns an optional edit and a result. The results are returned in the order of
+    /// `places`.
     ///
-    /// What lies in another of the values has its turn before that, and what lies behind before what is in front. So the places of
-    /// all others stay. A place that comes twice has two turns.
+    /// Nested values are edited before their ancestors, and later values before earlier ones, so
+    /// that the remaining locations stay valid. A location that occurs twice is edited twice.
     pub fn each<T>(
         &mut self,
         places: &[Vec<u32>],
         mut plan: impl FnMut(usize, Node<'_>) -> (Option<Edit<'a>>, T),
     ) -> Vec<T> {
-        /// Places that are edited one by one in any case.
+        /// Up to this many locations are edited individually, regardless of the document's size.
         const FEW: usize = 100;
         if let [place] = places {
             let value = self.document.at(place).expect("a place leads to a value");
@@ -216,7 +220,8 @@ impl<'d, 'a> Editor<'d, 'a> {
             let (edit, result) = plan(at, value);
             results.push((at, result));
             let noted = edit.map_or(0, |edit| self.edit(place, &edit));
-            // Copies would get the same large value again and again.
+            // Switch to a bulk edit if replicas would otherwise receive the same large value
+            // repeatedly.
             if rest.len() > 1 && noted * rest.len() > self.document.text_len() {
                 results.extend(self.all(places, rest.to_vec(), plan));
                 break;
@@ -225,7 +230,7 @@ impl<'d, 'a> Editor<'d, 'a> {
         in_order(results)
     }
 
-    /// Edits the places of these numbers by making the value anew that has them all in it.
+    /// Edits the locations selected by `order` in bulk, by rebuilding their common ancestor.
     fn all<T>(
         &mut self,
         places: &[Vec<u32>],
@@ -235,7 +240,7 @@ impl<'d, 'a> Editor<'d, 'a> {
         order.sort_by(|a, b| places[*a].cmp(&places[*b]));
         let (first, last) = (&places[order[0]], &places[order[order.len() - 1]]);
         let mut above = (first.iter().zip(last)).take_while(|(a, b)| a == b).count();
-        // One of them may be removed. So what is around it is made anew.
+        // An edited value may be removed, so the rebuilt value must be a proper ancestor.
         above = above.min(first.len().saturating_sub(1));
         let above = &first[..above];
         let mut making = Making {
@@ -259,7 +264,7 @@ fn in_order<T>(mut results: Vec<(usize, T)>) -> Vec<T> {
     results.into_iter().map(|(_, result)| result).collect()
 }
 
-/// Makes a value with edits at many places.
+/// Rebuilds a value while applying edits at many locations.
 struct Making<'p, F, T> {
     places: &'p [Vec<u32>],
     plan: F,
@@ -271,7 +276,8 @@ impl<'a, F, T> Making<'_, F, T>
 where
     F: FnMut(usize, Node<'_>) -> (Option<Edit<'a>>, T),
 {
-    /// The new value, if it stays. `order` has the sorted places in it, which are equal for so many steps.
+    /// Returns the rebuilt value, or `None` if it is removed. `order` lists the sorted locations
+    /// within it, which share their first `steps` path steps.
     fn value(&mut self, old: Node<'_>, steps: usize, order: &[usize]) -> Option<Document> {
         let own = order
             .iter()

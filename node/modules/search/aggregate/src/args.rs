@@ -1,4 +1,4 @@
-//! Reads a command's arguments, with RediSearch's error texts.
+//! Command argument parser whose error messages match RediSearch's.
 
 use std::borrow::Cow;
 
@@ -21,18 +21,18 @@ impl ArgError {
         }
     }
 
-    /// The error reply for an argument of this option.
+    /// Formats the error reply for a bad argument of `option`.
     pub fn of(self, option: &str) -> String {
         format!("Bad arguments for {option}: {}", self.text())
     }
 }
 
-/// A client's bytes for an error text, shortened if they are long.
+/// Converts client-supplied bytes for use in an error message, truncating them to 256 bytes.
 pub fn shown(bytes: &[u8]) -> Cow<'_, str> {
     String::from_utf8_lossy(&bytes[..bytes.len().min(256)])
 }
 
-/// Arguments and a position in them. A read that fails does not advance.
+/// A cursor over a command's arguments. A failed read does not advance the cursor.
 #[derive(Clone, Copy, Debug)]
 pub struct Args<'a> {
     all: &'a [&'a [u8]],
@@ -44,7 +44,7 @@ impl<'a> Args<'a> {
         Args { all, at: 0 }
     }
 
-    /// The arguments that have not been read.
+    /// Returns the arguments that have not been read yet.
     pub fn rest(&self) -> &'a [&'a [u8]] {
         &self.all[self.at..]
     }
@@ -53,7 +53,7 @@ impl<'a> Args<'a> {
         self.at == self.all.len()
     }
 
-    /// Reads the next argument if it is this keyword, in any case.
+    /// Consumes the next argument and returns `true` if it equals `keyword`, ignoring case.
     pub fn take(&mut self, keyword: &str) -> bool {
         let next = self.all.get(self.at);
         let found = next.is_some_and(|it| it.eq_ignore_ascii_case(keyword.as_bytes()));
@@ -69,12 +69,12 @@ impl<'a> Args<'a> {
         self.read(float)
     }
 
-    /// An integer, which may be written as `3.0`.
+    /// Reads an integer. Integral floats such as `3.0` are accepted.
     pub fn integer(&mut self) -> Result<i64, ArgError> {
         self.read(integer)
     }
 
-    /// An integer that is not negative.
+    /// Reads a non-negative integer.
     pub fn count(&mut self) -> Result<usize, ArgError> {
         self.read(|it| usize::try_from(integer(it)?).map_err(|_| ArgError::OutOfRange))
     }
@@ -86,7 +86,7 @@ impl<'a> Args<'a> {
         })
     }
 
-    /// A count, and so many arguments.
+    /// Reads a count followed by that many arguments.
     pub fn list(&mut self) -> Result<&'a [&'a [u8]], ArgError> {
         let mut after = *self;
         let len = after.count()?;
@@ -95,7 +95,8 @@ impl<'a> Args<'a> {
         Ok(list)
     }
 
-    /// The error reply if the next argument does not belong to this command or option.
+    /// Formats the error reply for a next argument that the command or option `within` does not
+    /// accept.
     pub fn unknown(&self, within: &str) -> String {
         let word = shown(self.rest().first().copied().unwrap_or_default());
         let at = self.at;

@@ -1,4 +1,4 @@
-//! `GROUPBY`. Groups come out in the order of their first rows.
+//! The `GROUPBY` stage. Groups are emitted in the order in which their first rows arrived.
 
 use std::hash::RandomState;
 
@@ -9,7 +9,8 @@ use crate::reduce::{Reducer, State};
 use crate::run::{Budget, Row};
 use crate::value::Value;
 
-/// A row with lists in its keys belongs to a group for each combination of their items.
+/// Maximum number of groups per row. A row with list-valued keys joins one group for each
+/// combination of the list items.
 const GROUPS_OF_ROW_MAX: usize = 1 << 16;
 
 #[derive(Debug)]
@@ -17,7 +18,7 @@ pub(crate) struct Grouping {
     columns: Vec<usize>,
     reducers: Vec<Reducer>,
     groups: IndexMap<Box<[Value]>, Box<[State]>, RandomState>,
-    /// The key at hand, kept for its memory.
+    /// Scratch buffer for the current key, reused to avoid allocations.
     key: Vec<Value>,
 }
 
@@ -82,7 +83,8 @@ impl Grouping {
     }
 }
 
-/// An absent value and an empty list count as null.
+/// Returns the values that `column` contributes to the group key. A missing value or an empty list
+/// counts as null.
 fn choices(row: &Row, column: usize) -> &[Value] {
     static NULL: [Value; 1] = [Value::Null];
     let items = row.cell(column).map(Value::items);

@@ -1,11 +1,12 @@
-//! The HyperLogLog of the reducers `HLL` and `HLL_SUM`. Its estimates have a standard error of 6.5 %.
+//! HyperLogLog for the `HLL` and `HLL_SUM` reducers. Estimates have a standard error of 6.5 %.
 
 use crate::Result;
 use crate::value::Value;
 
 const BITS: u32 = 8;
 const REGISTERS: usize = 1 << BITS;
-/// Four bytes of flags, and the bits. The first flag sets it apart from RediSearch's, which has another hash.
+/// Serialization header: four flag bytes followed by [`BITS`]. The first flag distinguishes this
+/// format from RediSearch's, which uses a different hash function.
 const HEADER: [u8; 5] = [1, 0, 0, 0, BITS as u8];
 
 #[derive(Debug)]

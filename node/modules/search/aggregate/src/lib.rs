@@ -1,15 +1,16 @@
-//! The pipeline of `FT.AGGREGATE` and its expression language.
+//! The `FT.AGGREGATE` pipeline and its expression language.
 //!
-//! Nothing here knows of keys, indexes or clients. [`Steps`] reads the steps from a command's arguments, [`Plan`] resolves
-//! their names against a [`Schema`], and [`Run`] takes the matching documents, whose values it gets from [`Documents`].
+//! This crate is independent of keys, indexes and clients. [`Steps`] parses the steps from a
+//! command's arguments, [`Plan`] resolves their names against a [`Schema`], and [`Run`] processes
+//! the matching documents, loading their values through [`Documents`].
 //!
-//! | file | |
+//! | file | contents |
 //! |---|---|
-//! | `args.rs` | reading arguments |
-//! | `value.rs`, `number.rs` | values, their order and their text |
+//! | `args.rs` | argument parsing |
+//! | `value.rs`, `number.rs` | values, their ordering and their formatting |
 //! | `expression` | the language of `APPLY` and `FILTER` |
-//! | `steps.rs`, `plan.rs`, `run.rs` | the pipeline as written, resolved and running |
-//! | `group.rs`, `reduce.rs`, `hll.rs`, `sort.rs` | the steps that hold rows back |
+//! | `steps.rs`, `plan.rs`, `run.rs` | parsing, planning and executing the pipeline |
+//! | `group.rs`, `reduce.rs`, `hll.rs`, `sort.rs` | the stages that buffer rows |
 
 #![forbid(unsafe_code)]
 
@@ -35,5 +36,5 @@ pub use sort::{Top, compare_cells};
 pub use steps::{Steps, limit_args};
 pub use value::{Text, Value};
 
-/// The error is the text of an error reply.
+/// A result whose error is the message of an error reply.
 pub type Result<T> = std::result::Result<T, String>;

@@ -1,6 +1,6 @@
-//! Numbers from and to text.
+//! Number parsing and formatting.
 
-/// The number that a whole text stands for. Spaces may come first. An overflow is no number.
+/// Parses the entire input as a number. Leading whitespace is allowed. Returns `None` on overflow.
 pub fn parse_number(text: &[u8]) -> Option<f64> {
     let text = str::from_utf8(text.trim_ascii_start()).ok()?;
     let value: f64 = text.parse().ok()?;
@@ -8,7 +8,8 @@ pub fn parse_number(text: &[u8]) -> Option<f64> {
     (!has_overflowed).then_some(value)
 }
 
-/// As replies show computed numbers: integers in full, others with 12 digits.
+/// Formats a computed number for a reply: integers in full, other values with 12 significant
+/// digits.
 pub fn format_number(value: f64) -> String {
     match value.fract() == 0.0 && value.abs() < i64::MAX as f64 {
         true => (value as i64).to_string(),
@@ -16,7 +17,7 @@ pub fn format_number(value: f64) -> String {
     }
 }
 
-/// With so many significant digits, as C's `%g`.
+/// Formats `value` with `digits` significant digits, like C's `%g`.
 pub fn format_general(value: f64, digits: usize) -> String {
     if !value.is_finite() {
         let sign = if value.is_sign_negative() { "-" } else { "" };

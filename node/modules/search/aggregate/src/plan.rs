@@ -1,4 +1,4 @@
-//! Resolves the names in a pipeline's steps to columns, and adds the loads that the steps imply.
+//! The planner: resolves the names in a pipeline's steps to columns and inserts the implicit loads.
 
 use std::hash::RandomState;
 
@@ -13,9 +13,9 @@ use crate::sort::Sorting;
 use crate::steps::{Arrange, Reduce, Step, Steps};
 use crate::value::Text;
 
-/// The most columns that rows may have.
+/// Maximum number of columns in a row.
 const COLUMNS_MAX: usize = 8192;
-/// The rows that `SORTBY` keeps without `MAX` or `LIMIT`.
+/// Number of rows that `SORTBY` keeps if neither `MAX` nor `LIMIT` is given.
 const SORTED_ROWS: usize = 10;
 
 /// An attribute of the index.
@@ -26,16 +26,16 @@ pub struct Attribute {
     pub sortable: bool,
 }
 
-/// What a plan needs to know of an index.
+/// The planner's view of an index schema.
 pub trait Schema {
     fn attribute(&self, name: &[u8]) -> Option<Attribute>;
 }
 
-/// The name of a value that the query has for each document, such as a distance or the score.
+/// The name of a per-document value computed by the query, such as a distance or the score.
 #[derive(Clone, Copy, Debug)]
 pub enum Computed<'a> {
     Shown(&'a [u8]),
-    /// Steps can use it, but replies have it only after a `LOAD`.
+    /// Available to steps, but included in replies only after an explicit `LOAD`.
     OnDemand(&'a [u8]),
 }
 
@@ -44,23 +44,23 @@ pub enum Computed<'a> {
 pub enum Source {
     /// The document's value for the attribute with this id.
     Attribute(usize),
-    /// The same as it is sorted by, which may be in lower case.
+    /// The attribute's sort key, which may be lowercased.
     Sortable(usize),
     /// A hash field, a JSON path or `__key`.
     Path(Text),
-    /// What the query has computed, by its position in the names given to [`Plan::new`].
+    /// A value computed by the query, identified by its index in the names passed to [`Plan::new`].
     Computed(usize),
-    /// The list of the query's terms that the document has.
+    /// The list of query terms that occur in the document.
     MatchedTerms,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Column {
-    /// Only steps use it: replies leave it out.
+    /// Whether the column is used only by steps and omitted from replies.
     pub hidden: bool,
-    /// A `LOAD` has nothing to add to it.
+    /// Whether the column already has its final value, so that a `LOAD` need not fetch it.
     complete: bool,
-    /// `LOAD *` does not overwrite it.
+    /// Whether the value is computed. `LOAD *` does not overwrite such columns.
     pub computed: bool,
 }
 
@@ -69,9 +69,10 @@ pub(crate) type Columns = IndexMap<Text, Column, RandomState>;
 #[derive(Debug)]
 pub(crate) enum Stage {
     Load(Vec<(usize, Source)>),
-    /// With the columns that take a field of their name, if the document has it.
+    /// `LOAD *`. Maps a field name to the column that receives the field, or to `None` if the field
+    /// is to be skipped.
     LoadAll(IndexMap<Text, Option<usize>, RandomState>),
-    /// With the columns of the expression's properties, and that of its value.
+    /// `APPLY`: the expression, the columns of its properties, and the output column.
     Apply(Expression, Vec<usize>, usize),
     Filter(Expression, Vec<usize>),
     Group(Grouping),
@@ -86,19 +87,20 @@ pub(crate) enum Stage {
 #[derive(Debug, Default)]
 pub struct Plan {
     pub(crate) stages: Vec<Stage>,
-    /// Those behind the last stage.
+    /// The output columns of the last stage.
     pub(crate) columns: Columns,
-    /// Whether only the number of rows is asked for.
+    /// Whether only the row count is requested.
     pub(crate) counts_only: bool,
 }
 
 struct Planner<'a> {
     plan: Plan,
-    /// Until the first grouping. After it, rows are no documents.
+    /// The index schema, or `None` after the first `GROUPBY`, when rows no longer correspond to
+    /// documents.
     schema: Option<&'a dyn Schema>,
-    /// The stage of the last `LOAD *`.
+    /// Index of the stage of the most recent `LOAD *`.
     loaded_all: Option<usize>,
-    /// The number of computed values. They have the first columns.
+    /// The number of values computed by the query. They occupy the first columns.
     computed: usize,
 }
 
@@ -120,7 +122,7 @@ impl Plan {
         Ok(planner.plan)
     }
 
-    /// Whether it loads [`Source::MatchedTerms`].
+    /// Returns whether the plan loads [`Source::MatchedTerms`].
     pub fn needs_terms(&self) -> bool {
         self.stages.iter().any(|stage| match stage {
             Stage::Load(loads) => loads.iter().any(|it| it.1 == Source::MatchedTerms),
@@ -128,7 +130,7 @@ impl Plan {
         })
     }
 
-    /// The most documents that can change the output.
+    /// Returns how many input documents can affect the output, or `usize::MAX` if all can.
     pub fn documents_wanted(&self) -> usize {
         let keeps_all =
             |it: &&Stage| matches!(it, Stage::Load(_) | Stage::LoadAll(_) | Stage::Apply(..));
@@ -170,7 +172,7 @@ impl Planner<'_> {
         Ok((self.schema).ok_or("LOAD cannot be applied after projectors or reducers")?)
     }
 
-    /// Adds a column, or changes the one of this name.
+    /// Adds a column, or replaces the existing column with the same name.
     fn put(&mut self, name: &[u8], column: Column) -> Result<usize> {
         if self.plan.columns.len() == COLUMNS_MAX {
             return Err(format!("Cannot have more than {COLUMNS_MAX} properties"));
@@ -226,7 +228,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// The column that a step reads. Sortable attributes are always at hand, and others with `may_load` or after `LOAD *`.
+    /// Resolves a step's input property to a column, adding a load if needed. Sortable attributes
+    /// are always available; other attributes only if `may_load` is set or after `LOAD *`.
     fn input(&mut self, name: &[u8], may_load: bool, hidden: bool) -> Result<Option<usize>> {
         if let Some(column) = self.plan.columns.get_index_of(name) {
             return Ok(Some(column));
@@ -245,7 +248,8 @@ impl Planner<'_> {
         };
         let column = self.put(name, column)?;
         match self.loaded_all {
-            // The attribute first, so that a field of its name is shown as `LOAD *` gives it.
+            // Load the attribute before `LOAD *`, so that a document field with the same name
+            // overrides it in the reply.
             Some(at) => {
                 if let Stage::LoadAll(targets) = &mut self.plan.stages[at] {
                     targets.insert(name.into(), Some(column));

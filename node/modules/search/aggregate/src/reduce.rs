@@ -1,4 +1,5 @@
-//! The functions of `REDUCE`. All but `HLL_SUM` are exact: `COUNT_DISTINCTISH` and `QUANTILE` too.
+//! The `REDUCE` functions. All except `HLL_SUM` are exact, including `COUNT_DISTINCTISH` and
+//! `QUANTILE`.
 
 use std::hash::RandomState;
 
@@ -17,7 +18,7 @@ const SAMPLE_MAX: usize = 1000;
 #[derive(Debug)]
 pub(crate) struct Reducer {
     function: Function,
-    /// What it reads. `COUNT` reads nothing.
+    /// The input column. Unused for `COUNT`.
     column: usize,
 }
 
@@ -34,21 +35,21 @@ enum Function {
     Sketch,
     SketchSum,
     List,
-    /// With the column to sort by, and whether its order is descending.
+    /// `FIRST_VALUE`, with the optional `BY` column and whether its order is descending.
     First(Option<(usize, bool)>),
     Sample(usize),
 }
 
-/// What a reducer keeps for one group.
+/// A reducer's accumulator for one group.
 #[derive(Debug)]
 pub(crate) enum State {
     Count(usize),
-    /// The sum, the least or the greatest of the numbers so far.
+    /// The running sum, minimum or maximum.
     Folded {
         count: usize,
         value: f64,
     },
-    /// Welford's method: `squares` sums the squared distances from the mean.
+    /// State of Welford's algorithm: `squares` is the sum of squared deviations from the mean.
     Spread {
         count: usize,
         mean: f64,
@@ -57,7 +58,7 @@ pub(crate) enum State {
     Numbers(Vec<f64>),
     Distinct(Box<IndexSet<Value, RandomState>>),
     Sketch(Option<Box<Sketch>>),
-    /// The value, and what it is sorted by.
+    /// The best value so far and its sort key.
     First(Option<Box<(Value, Option<Value>)>>),
     Sample {
         seen: usize,
@@ -66,9 +67,9 @@ pub(crate) enum State {
 }
 
 impl State {
-    /// The bytes of its containers, with their spare room.
+    /// Returns the bytes allocated by the accumulator's containers, including unused capacity.
     pub fn room(&self) -> usize {
-        // A set has a hash beside each value, and a table of their places.
+        // `IndexSet` stores a hash with each value, plus a table of indices.
         const ENTRY_BYTES: usize = size_of::<Value>() + 3 * size_of::<usize>();
         match self {
             State::Numbers(all) => all.capacity() * size_of::<f64>(),
@@ -81,7 +82,7 @@ impl State {
 }
 
 impl Reducer {
-    /// `input` gives the column of a property.
+    /// Parses a `REDUCE` clause. `input` resolves a property name to its column.
     pub fn new(reduce: &Reduce<'_>, input: &mut dyn FnMut(&[u8]) -> Result<usize>) -> Result<Self> {
         let name = shown(reduce.function);
         let mut function = match name.to_ascii_uppercase().as_str() {
@@ -153,7 +154,7 @@ impl Reducer {
         }
     }
 
-    /// `random` gives a number below its argument.
+    /// Accumulates `row` into `state`. `random(n)` must return a number in `0..n`.
     pub fn add(
         &self,
         state: &mut State,
@@ -251,7 +252,7 @@ impl Reducer {
         Ok(())
     }
 
-    /// A statistic of no numbers is zero.
+    /// Returns the reducer's result. Numeric statistics over no values are zero.
     pub fn finish(&self, state: State) -> Value {
         Value::Number(match (state, self.function) {
             (State::Count(count), _) => count as f64,
@@ -279,7 +280,8 @@ impl Reducer {
     }
 }
 
-/// The fraction. A resolution may follow, which an exact quantile does not need.
+/// Parses the arguments of `QUANTILE` and returns the fraction. The optional resolution is
+/// validated but ignored, because the quantile is exact.
 fn quantile_args(args: &mut Args<'_>, name: &str) -> Result<f64> {
     let fraction = args.float().map_err(|it| it.of(name))?;
     if !(0.0..=1.0).contains(&fraction) {

@@ -1,26 +1,26 @@
-//! A running pipeline. Each row goes through the stages until one drops it or holds it back.
+//! Pipeline execution. Each row passes through the stages until one of them drops or buffers it.
 
 use crate::Result;
 use crate::plan::{Columns, Plan, Source, Stage};
 use crate::value::{Text, Value};
 
-/// The documents that a query has found, by the numbers given to [`Run::add`].
+/// Access to the documents that a query matched, identified by the numbers passed to [`Run::add`].
 pub trait Documents {
     fn load(&mut self, document: usize, source: &Source) -> Result<Option<Value>>;
 
-    /// What `LOAD *` gives.
+    /// Returns all fields of the document, for `LOAD *`.
     fn load_all(&mut self, document: usize) -> Vec<(Text, Value)>;
 
-    /// A random number below the bound.
+    /// Returns a random number in `0..bound`.
     fn random(&mut self, bound: usize) -> usize;
 
-    /// Called for each row. An error ends the run.
+    /// Checks for a timeout. Called for each row; an error aborts the run.
     fn check_time(&mut self) -> Result<()> {
         Ok(())
     }
 }
 
-/// The memory that a pipeline may hold.
+/// Tracks a pipeline's memory usage against a limit.
 #[derive(Debug)]
 pub struct Budget {
     bytes_max: usize,
@@ -55,12 +55,12 @@ impl Budget {
 
 #[derive(Debug, Default)]
 pub struct Row {
-    /// It means nothing after a grouping.
+    /// The source document. Meaningless after `GROUPBY`.
     pub document: usize,
-    /// The documents that had been read, or the groups that had been found, when this row was complete.
+    /// The number of documents read (or groups found) at the time this row reached the output.
     pub counted: usize,
     cells: Vec<Option<Value>>,
-    /// The fields from `LOAD *` that had no column then.
+    /// Fields loaded by `LOAD *` that had no column at that stage.
     others: Vec<(Text, Value)>,
 }
 
@@ -91,15 +91,15 @@ impl Row {
     }
 }
 
-/// What a pipeline has produced.
+/// The result of a pipeline.
 #[derive(Debug)]
 pub struct Output {
     pub rows: std::collections::VecDeque<Row>,
-    /// The bytes of the rows.
+    /// Memory used by the rows, in bytes.
     pub memory: usize,
-    /// As [`Row::counted`], at the end.
+    /// The final value of the counter described at [`Row::counted`].
     pub counted: usize,
-    /// The name of each stage, and the rows that it has passed on.
+    /// Each stage's name and the number of rows it emitted.
     pub stages: Vec<(&'static str, usize)>,
     columns: Columns,
 }
@@ -111,7 +111,7 @@ impl Output {
         Some(row)
     }
 
-    /// The names and values that a reply shows of a row.
+    /// Returns the names and values of `row` that appear in a reply.
     pub fn fields<'a>(
         &'a self,
         row: &'a Row,
@@ -128,9 +128,9 @@ impl Output {
 pub struct Run {
     stages: Vec<Stage>,
     counts_only: bool,
-    /// The stages before this one need no more rows.
+    /// The stages before this index need no more rows, because a `LIMIT` has been reached.
     satisfied: usize,
-    /// The first stage that holds rows back.
+    /// Index of the first stage that buffers rows (grouping or sorting).
     first_holding: usize,
     budget: Budget,
     output: Output,
@@ -155,7 +155,7 @@ impl Run {
         }
     }
 
-    /// Whether further documents can change the output.
+    /// Returns whether more documents could change the output.
     pub fn wants_more(&self) -> bool {
         self.satisfied == 0 || self.satisfied > self.first_holding
     }
@@ -169,7 +169,7 @@ impl Run {
         self.pass(row, 0, documents)
     }
 
-    /// Lets the rows go on that stages have held back.
+    /// Flushes buffered rows through the remaining stages and returns the output.
     pub fn finish(mut self, documents: &mut dyn Documents) -> Result<Output> {
         for at in 0..self.stages.len() {
             let rows = match &mut self.stages[at] {
@@ -195,7 +195,8 @@ impl Run {
     fn pass(&mut self, mut row: Row, from: usize, documents: &mut dyn Documents) -> Result<()> {
         documents.check_time()?;
         let budget = &mut self.budget;
-        // What this row has gained here. It is not held yet, but it must fit.
+        // Bytes added to this row so far. They are not charged to the budget yet, but must fit in
+        // it.
         let mut gained = 0;
         for (at, stage) in self.stages.iter_mut().enumerate().skip(from) {
             match stage {
@@ -260,7 +261,7 @@ impl Run {
     }
 }
 
-/// As `FT.PROFILE` calls it.
+/// Returns the stage's name as reported by `FT.PROFILE`.
 fn name(stage: &Stage) -> &'static str {
     match stage {
         Stage::Load(_) | Stage::LoadAll(_) => "Loader",

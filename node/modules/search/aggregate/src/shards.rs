@@ -1,9 +1,9 @@
-//! What a plan needs of documents that lie on other nodes.
+//! Plan introspection for distributed queries, where documents reside on other nodes.
 
 use crate::plan::{Plan, Source, Stage};
 
 impl Plan {
-    /// All that it may load of a document, in order.
+    /// Returns every source that the plan may load for a document, in load order.
     pub fn sources(&self) -> Vec<Source> {
         let loads = self.stages.iter().flat_map(|stage| match stage {
             Stage::Load(loads) => &loads[..],
@@ -12,13 +12,14 @@ impl Plan {
         loads.map(|it| it.1.clone()).collect()
     }
 
-    /// Whether it has a `LOAD *`.
+    /// Returns whether the plan contains a `LOAD *`.
     pub fn loads_all(&self) -> bool {
         (self.stages.iter()).any(|it| matches!(it, Stage::LoadAll(_)))
     }
 
-    /// If it sorts documents: its stages up to there. Of any subset of the documents, only those
-    /// that these let through can change the output.
+    /// Truncates the plan after its first sort, or returns `None` if it does not sort before
+    /// grouping or paging. A shard can run the result on its own documents as a prefilter: only
+    /// those that pass can affect the final output.
     pub fn into_selection(mut self) -> Option<Plan> {
         let ends = |it: &Stage| matches!(it, Stage::Group(_) | Stage::Sort(_) | Stage::Page { .. });
         let at = self.stages.iter().position(ends)?;

@@ -1,4 +1,4 @@
-//! `SORTBY`: keeps the first rows of an order, in memory for twice as many.
+//! The `SORTBY` stage: a top-k selection that buffers at most 2k rows.
 
 use std::cmp::Ordering;
 
@@ -6,12 +6,13 @@ use crate::Result;
 use crate::run::{Budget, Row};
 use crate::value::Value;
 
-/// The least items of all that are offered. Each call gets the same total order.
+/// Keeps the `limit` smallest of the items offered. All calls must use the same total order.
 #[derive(Debug)]
 pub struct Top<T> {
     items: Vec<T>,
     limit: usize,
-    /// Whether the item at `limit - 1` is the greatest of the first `limit`.
+    /// Whether the item at `limit - 1` is the largest of the first `limit`, and so can serve as a
+    /// cutoff.
     has_bound: bool,
 }
 
@@ -24,7 +25,7 @@ impl<T> Top<T> {
         }
     }
 
-    /// `dropped` gets each item that turns out not to be among the least.
+    /// Offers an item. `dropped` is called for each item that is rejected or evicted.
     #[inline]
     pub fn offer(
         &mut self,
@@ -46,7 +47,7 @@ impl<T> Top<T> {
         }
     }
 
-    /// Takes the items out, in order.
+    /// Removes the retained items and returns them in sorted order.
     pub fn take(&mut self, order: impl Fn(&T, &T) -> Ordering, dropped: impl FnMut(T)) -> Vec<T> {
         self.has_bound = false;
         self.items.sort_unstable_by(order);
@@ -56,7 +57,7 @@ impl<T> Top<T> {
     }
 }
 
-/// Absent values come last in both directions.
+/// Compares two cells. Missing values sort last in both directions.
 pub fn compare_cells(a: Option<&Value>, b: Option<&Value>, descending: bool) -> Ordering {
     match (a, b) {
         (Some(a), Some(b)) if descending => b.order(a),
@@ -67,9 +68,9 @@ pub fn compare_cells(a: Option<&Value>, b: Option<&Value>, descending: bool) -> 
 
 #[derive(Debug)]
 pub(crate) struct Sorting {
-    /// Columns, and whether their order is descending.
+    /// The sort columns, each with a flag for descending order.
     keys: Vec<(usize, bool)>,
-    /// Rows, numbered as they arrive.
+    /// The best rows so far, each with its arrival sequence number.
     top: Top<(usize, Row)>,
     arrived: usize,
 }
@@ -103,7 +104,7 @@ impl Sorting {
     }
 }
 
-/// Ties are in the order of arrival, reversed if the last key is descending.
+/// Compares two rows. Ties are broken by arrival order, reversed if the last key is descending.
 fn order(keys: &[(usize, bool)], a: &(usize, Row), b: &(usize, Row)) -> Ordering {
     let by = |(at, descending): &_| compare_cells(a.1.cell(*at), b.1.cell(*at), *descending);
     let differing = keys.iter().map(by).find(|it| it.is_ne());

@@ -1,11 +1,11 @@
-//! The steps of a pipeline as the command spells them.
+//! Parses the steps of a pipeline from the command's arguments, without resolving names.
 
 use crate::Result;
 use crate::args::{Args, shown};
 
-/// With [`NAMES_MAX`] this bounds the width of rows and the nesting of values.
+/// Maximum number of steps. Together with [`NAMES_MAX`], it bounds row width and value nesting.
 const STEPS_MAX: usize = 256;
-/// The most properties or reducers in one step.
+/// Maximum number of properties or reducers in one step.
 const NAMES_MAX: usize = 4096;
 const SORT_KEYS_MAX: usize = 8;
 
@@ -14,10 +14,10 @@ pub struct Steps<'a>(pub(crate) Vec<Step<'a>>);
 
 #[derive(Debug)]
 pub(crate) enum Step<'a> {
-    /// Paths, each with its name.
+    /// `LOAD`: pairs of path and output name.
     Load(Vec<(&'a [u8], &'a [u8])>),
     LoadAll,
-    /// An expression and its name.
+    /// `APPLY`: the expression and its output name.
     Apply(&'a [u8], &'a [u8]),
     Filter(&'a [u8]),
     Group(Vec<&'a [u8]>, Vec<Reduce<'a>>),
@@ -31,17 +31,19 @@ pub(crate) struct Reduce<'a> {
     pub name: Vec<u8>,
 }
 
-/// `SORTBY` and `LIMIT`. Between two groupings they are one step, at the place of the first.
+/// `SORTBY` and `LIMIT`. All such clauses between two `GROUPBY` steps merge into one step, at the
+/// position of the first clause.
 #[derive(Debug, Default)]
 pub(crate) struct Arrange<'a> {
-    /// Properties, and whether their order is descending.
+    /// The sort properties, each with a flag for descending order.
     pub keys: Vec<(&'a [u8], bool)>,
     pub offset: usize,
     pub limit: Option<usize>,
 }
 
 impl Arrange<'_> {
-    /// The last limit counts, unless one has asked for no rows. `None` is the default.
+    /// Sets the limit; `None` selects the default. The last limit wins, except that a limit of zero
+    /// is never overridden.
     fn set_limit(&mut self, limit: Option<usize>) {
         if self.limit != Some(0) {
             self.limit = limit;
@@ -49,7 +51,7 @@ impl Arrange<'_> {
     }
 }
 
-/// The offset and the count behind `LIMIT`.
+/// Parses the offset and count that follow `LIMIT`.
 pub fn limit_args(args: &mut Args<'_>) -> Result<(usize, usize)> {
     if args.rest().len() < 2 {
         return Err("LIMIT requires two arguments".into());
@@ -63,7 +65,7 @@ pub(crate) fn without_at(name: &[u8]) -> &[u8] {
 }
 
 impl<'a> Steps<'a> {
-    /// Reads a step if one comes next, and says whether it did.
+    /// Parses the next step. Returns `false` if the next argument does not start a step.
     pub fn parse(&mut self, args: &mut Args<'a>) -> Result<bool> {
         if args.take("LIMIT") {
             let (offset, limit) = limit_args(args)?;
@@ -95,7 +97,7 @@ impl<'a> Steps<'a> {
         }
     }
 
-    /// The most rows that a `LIMIT` or a `MAX` asks for.
+    /// Returns the largest row count requested by any `LIMIT` or `MAX`.
     pub fn largest_limit(&self) -> usize {
         let limits = self.0.iter().filter_map(|step| match step {
             Step::Arrange(arrange) => arrange.limit,

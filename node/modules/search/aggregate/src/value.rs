@@ -1,4 +1,4 @@
-//! The values in a row: their conversions, their order and their identity in groups.
+//! Row values, with their conversions, ordering, and equality for grouping.
 
 use std::cmp::Ordering;
 use std::hash::{Hash, Hasher};
@@ -16,9 +16,10 @@ pub enum Value {
     Number(f64),
     Text(Text),
     List(Arc<[Value]>),
-    /// A JSON object. Only replies look into it.
+    /// A JSON object. It is opaque to the pipeline and only expanded in replies.
     Map(Arc<[(Text, Value)]>),
-    /// What computations use, and what replies show instead: the first match of a JSON path and all of them, for example.
+    /// A pair of the value used in computations and the value shown in replies, such as the first
+    /// match of a JSON path and all of its matches.
     Dual(Arc<(Value, Value)>),
 }
 
@@ -31,7 +32,7 @@ impl Value {
         Value::Number(f64::from(u8::from(holds)))
     }
 
-    /// The value that computations use.
+    /// Returns the value used in computations, unwrapping a [`Value::Dual`].
     pub fn first(&self) -> &Value {
         match self {
             Value::Dual(both) => &both.0,
@@ -39,7 +40,7 @@ impl Value {
         }
     }
 
-    /// The items of a list, or else the value itself.
+    /// Returns the items of a list, or any other value as a one-element slice.
     pub(crate) fn items(&self) -> &[Value] {
         match self {
             Value::List(items) => items,
@@ -58,7 +59,7 @@ impl Value {
         }
     }
 
-    /// Texts are converted. An empty one is zero.
+    /// Converts to a number. Strings are parsed, and the empty string is zero.
     pub fn to_number(&self) -> Option<f64> {
         match self.first() {
             Value::Number(number) => Some(*number),
@@ -68,7 +69,7 @@ impl Value {
         }
     }
 
-    /// Numbers are converted. All else is empty.
+    /// Converts to a string. Numbers are formatted; other non-string values yield the empty string.
     pub(crate) fn to_text(&self) -> Text {
         match self.first() {
             Value::Text(text) => text.clone(),
@@ -86,7 +87,7 @@ impl Value {
         }
     }
 
-    /// The bytes that the value takes, counted as if it shared none.
+    /// Returns the value's size in bytes, counting shared allocations in full.
     pub fn memory(&self) -> usize {
         const COUNTERS: usize = 2 * size_of::<usize>();
         let pair = |(name, value): &(Text, Value)| 2 * COUNTERS + name.len() + value.memory();
@@ -100,7 +101,8 @@ impl Value {
         size_of::<Value>() + COUNTERS + held
     }
 
-    /// The order of `<` and its kin. A text beside a number must be a number, too.
+    /// Compares values for `<`, `==` and the other comparison operators. Fails if a number is
+    /// compared with a non-numeric string.
     pub(crate) fn compare(&self, other: &Value) -> Result<Ordering> {
         let number = |value: &Value| {
             value.to_number().ok_or_else(|| {
@@ -118,7 +120,8 @@ impl Value {
         })
     }
 
-    /// The total order of sorting: null, numbers, texts, lists, objects. NaN is the largest number.
+    /// The total order used for sorting: null, numbers, strings, lists, objects. NaN is the largest
+    /// number.
     pub fn order(&self, other: &Value) -> Ordering {
         match (self.first(), other.first()) {
             (Value::Number(a), Value::Number(b)) => a
@@ -145,7 +148,7 @@ impl Value {
     }
 }
 
-/// Equal values fall into the same group.
+/// Equality as used by `GROUPBY`.
 impl PartialEq for Value {
     fn eq(&self, other: &Value) -> bool {
         self.order(other).is_eq()

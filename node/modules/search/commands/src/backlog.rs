@@ -1,14 +1,14 @@
-//! The keys that an index has yet to read: changed ones, and those with fields that will expire.
+//! Tracks the keys that an index must reindex: changed keys, and hashes with expiring fields.
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 pub(crate) type Key = Arc<[u8]>;
 
-/// An empty queue keeps room for so many keys.
+/// Capacity that the queue retains when it becomes empty.
 const KEPT_CAPACITY: usize = 2048;
 
-/// Changed keys, each once, in the order of their first change.
+/// A deduplicated queue of changed keys, in order of first change.
 #[derive(Default)]
 pub(crate) struct Pending {
     queue: VecDeque<Key>,
@@ -17,7 +17,7 @@ pub(crate) struct Pending {
 }
 
 impl Pending {
-    /// Returns whether the key is new here.
+    /// Enqueues a key. Returns `false` if it was already queued.
     pub fn push(&mut self, key: &[u8]) -> bool {
         if self.queued.contains(key) {
             return false;
@@ -44,14 +44,14 @@ impl Pending {
         self.queue.len()
     }
 
-    /// Of all keys.
+    /// Returns the total length of the queued keys in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 }
 
-/// Hashes with an indexed field that expires. A replica hides such a field before it gets the
-/// deletion, so the hash must be read again although it has not changed.
+/// Hashes that have an indexed field with an expiry time. A replica hides an expired field before
+/// it receives the deletion, so the hash must be reindexed even though it has not changed.
 #[derive(Default)]
 pub(crate) struct Expiring {
     by_time: BTreeSet<(u64, Key)>,
@@ -59,7 +59,8 @@ pub(crate) struct Expiring {
 }
 
 impl Expiring {
-    /// Sets the last millisecond in which the key's document is valid. `None`: it has no end.
+    /// Sets the last millisecond at which the key's indexed document is valid, or clears it with
+    /// `None`.
     pub fn set(&mut self, key: &Key, at_ms: Option<u64>) {
         if !self.by_key.is_empty()
             && let Some(old_ms) = self.by_key.remove(key)
@@ -72,7 +73,7 @@ impl Expiring {
         }
     }
 
-    /// The keys with a field that has expired.
+    /// Iterates over the keys with an expired field.
     pub fn due(&self, now_ms: u64) -> impl Iterator<Item = &Key> {
         let due = self.by_time.iter().take_while(move |it| it.0 < now_ms);
         due.map(|(_, key)| key)

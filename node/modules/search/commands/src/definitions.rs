@@ -1,15 +1,17 @@
-//! Indexes, aliases, synonyms and dictionaries in the engine's catalog, and the effects that change them.
+//! Storage of indexes, aliases, synonyms and dictionaries in the engine's catalog, and the effects
+//! (replicated commands) that change them.
 //!
-//! A definition's name is a letter and its parts. All parts but the last follow their length, so
-//! that the words of one dictionary, for example, lie together. Files and logs hold these bytes.
+//! A definition's name is a type letter followed by its parts. Every part except the last is
+//! length-prefixed, so related entries, such as the words of one dictionary, share a prefix and
+//! sort together. This encoding is persisted in files and logs.
 //!
 //! | letter | parts | body |
 //! |---|---|---|
-//! | `i` | index | a list of arguments for each field, the first with the index's options. Lists and arguments follow their lengths |
-//! | `a` | alias | the index |
+//! | `i` | index | one argument list per field; the first also holds the index options. Lists and arguments are length-prefixed |
+//! | `a` | alias | the index name |
 //! | `s` | index, group, word | |
 //! | `w` | dictionary, word | |
-//! | `v` | | in a cluster: the [version](crate::shards::version) of the others |
+//! | `v` | | in a cluster: the [version](crate::shards::version) of the other definitions |
 
 use holdfast_engine::catalog::{Catalog, Kind, Scoped};
 use holdfast_engine::{Call, Engine};
@@ -21,7 +23,7 @@ const SYNONYM: u8 = b's';
 const WORD: u8 = b'w';
 const VERSION: u8 = b'v';
 
-/// The name of a definition within its database, or the start of several names.
+/// The name of a definition within its database, or a prefix of such names.
 #[derive(Clone, Debug)]
 pub(crate) struct Name(Vec<u8>);
 
@@ -54,12 +56,13 @@ impl Name {
         Name::new(SYNONYM, &[index, group], word)
     }
 
-    /// What follows it in a name is read by [`split_part`]: the group, and the word.
+    /// Returns the name prefix of an index's synonyms. [`split_part`] splits the rest of each name
+    /// into group and word.
     pub fn synonyms(index: &[u8]) -> Name {
         Name::new(SYNONYM, &[index], b"")
     }
 
-    /// The index in the name of a synonym, and what follows it.
+    /// Splits a synonym's name into the index name and the remainder.
     pub fn split_synonym(name: &[u8]) -> Option<(&[u8], &[u8])> {
         split_part(name.strip_prefix(&[SYNONYM])?)
     }
@@ -80,23 +83,24 @@ impl Name {
         name == [VERSION]
     }
 
-    /// The start of all names.
+    /// Returns the empty prefix, which matches all names.
     pub fn all() -> Name {
         Name(Vec::new())
     }
 
-    /// The name of the index, if that is what it stands for.
+    /// Returns the index name if this names an index definition.
     pub fn of_index(&self) -> Option<&[u8]> {
         self.0.strip_prefix(&[INDEX])
     }
 
-    /// The text of a definition with this name.
+    /// Encodes the catalog entry with this name and the given body.
     pub fn text(&self, db: u16, body: &[u8]) -> Vec<u8> {
         let name = &self.0[..];
         Scoped { db, name, body }.to_text()
     }
 
-    /// The whole name of something that [`Definitions::list`] has found.
+    /// Appends `rest` to this prefix, to recover the full name of an entry from
+    /// [`Definitions::list`].
     pub fn with(&self, rest: &[u8]) -> Name {
         Name([&self.0, rest].concat())
     }
@@ -126,25 +130,26 @@ fn unpack(mut bytes: &[u8]) -> Option<Vec<&[u8]>> {
     Some(parts)
 }
 
-/// The first part, and the bytes after it.
+/// Splits off the first length-prefixed part, and returns it with the remaining bytes.
 pub(crate) fn split_part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (len, rest) = bytes.split_first_chunk()?;
     rest.split_at_checked(u32::from_be_bytes(*len) as usize)
 }
 
-/// The body of an index's definition.
+/// Encodes a schema as the body of an index definition.
 pub(crate) fn body_of(schema: &Schema) -> Vec<u8> {
     let lists: Vec<_> = schema.to_lists().iter().map(|list| pack(list)).collect();
     pack(&lists)
 }
 
-/// The schema in such a body, unless it is damaged or of a newer version.
+/// Decodes the body of an index definition. Returns `None` if it is corrupt or was written by a
+/// newer version.
 pub(crate) fn schema_in(body: &[u8]) -> Option<Schema> {
     let lists: Option<Vec<_>> = unpack(body)?.into_iter().map(unpack).collect();
     Schema::from_lists(&lists?).ok()
 }
 
-/// The name of the index, if that is what the text defines.
+/// Returns the index name if the catalog entry defines an index.
 pub(crate) fn index_in<'a>(text: &Scoped<'a>) -> Option<&'a [u8]> {
     text.name.strip_prefix(&[INDEX])
 }
@@ -162,7 +167,7 @@ impl<'a> Definitions<'a> {
         Definitions { catalog, db }
     }
 
-    /// The body of a definition.
+    /// Returns the body of a definition.
     pub fn get(self, name: &Name) -> Option<&'a [u8]> {
         let name = Scoped::full_name(self.db, &name.0);
         let text = self.catalog.of(Kind::Search).get(&name)?;
@@ -173,7 +178,8 @@ impl<'a> Definitions<'a> {
         self.get(name).is_some()
     }
 
-    /// All whose names start so, in order: the rest of each name, and the body.
+    /// Iterates in order over the definitions whose names start with `start`, yielding the rest of
+    /// each name and the body.
     pub fn list(self, start: &Name) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a> {
         let (len, prefix) = (start.0.len(), Scoped::full_name(self.db, &start.0));
         let found = self.catalog.of(Kind::Search).with_prefix(prefix);
@@ -181,7 +187,7 @@ impl<'a> Definitions<'a> {
         found.map(move |it| (&it.name[len..], it.body))
     }
 
-    /// The index that has this name or, failing that, this alias.
+    /// Resolves an index name or alias to an index name. An index takes precedence over an alias.
     pub fn resolve(self, name: &[u8]) -> Option<Vec<u8>> {
         let index = match self.has(&Name::index(name)) {
             true => Some(name),
@@ -191,14 +197,14 @@ impl<'a> Definitions<'a> {
     }
 }
 
-/// Changes the catalog by an effect, and propagates it. Returns false if it is malformed.
+/// Applies an effect to the catalog and propagates it. Returns `false` if the effect is malformed.
 pub(crate) fn apply(engine: &mut Engine, call: &mut Call<'_>, effect: &[&[u8]]) -> bool {
     if engine.catalog.apply(effect).is_none() {
         return false;
     }
     call.rewrite(effect);
     call.fx.add_dirty(1);
-    // Replies that depend on definitions wait until this is committed.
+    // Hold replies that depend on definitions until this change is committed.
     call.fx.note_flush_all();
     true
 }

@@ -1,4 +1,4 @@
-//! The sections of `INFO` about all indexes of a node, by RediSearch's names.
+//! The `INFO` sections that summarize all indexes of a node, using RediSearch's field names.
 
 use std::fmt::Write;
 
@@ -8,7 +8,7 @@ use crate::live::Live;
 
 type Counted = (&'static str, fn(&Field) -> bool);
 
-/// Types of fields, as `FT.CREATE` and as `INFO` spell them.
+/// Field type names as `INFO` spells them. They match the `FT.CREATE` keywords except for case.
 const TYPES: [&str; 6] = ["Text", "Numeric", "Tag", "Geo", "Vector", "Geoshape"];
 
 const OPTIONS: [Counted; 5] = [
@@ -60,7 +60,7 @@ fn fields(all: &[&Live]) -> String {
     lines
 }
 
-/// Titles and lines.
+/// Returns the title and body of each non-empty section.
 pub(crate) fn sections(all: &[&Live]) -> Vec<(&'static str, String)> {
     let memory: usize = all.iter().map(|live| live.index.memory()).sum();
     let dialects = (1..=4).map(|dialect| {

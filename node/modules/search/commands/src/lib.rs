@@ -1,19 +1,21 @@
-//! `FT.*`: search indexes over hashes and JSON documents. The indexes themselves are in `holdfast-index`.
+//! The `FT.*` commands: search over hashes and JSON documents. The index data structures are in
+//! `holdfast-index`.
 //!
-//! Definitions are data: they are in the engine's catalog, and reach files, replicas and a shard's
-//! log. Indexes are [derived state](holdfast_engine::derived): each node builds its own. A write only
-//! marks its key. Steps between commands index the marked keys, and a query indexes the rest first.
+//! Definitions are treated as data: they live in the engine's catalog and are propagated to files,
+//! replicas and a shard's log. Indexes are [derived state](holdfast_engine::derived) that each node
+//! builds for itself. A write only marks its key as pending. Background steps between commands
+//! index the pending keys, and a query first indexes any that remain.
 //!
-//! | file | |
+//! | file | contents |
 //! |---|---|
 //! | `definitions.rs` | indexes, aliases, synonyms and dictionaries in the catalog |
-//! | `state.rs` | all indexes of an engine, kept in line with the catalog |
-//! | `live.rs`, `backlog.rs` | one index, and the keys that it has yet to read |
-//! | `lifetime.rs`, `figures.rs` | temporary indexes; the sections of `INFO` |
-//! | `source.rs`, `reader.rs` | hashes and JSON documents, and what an index takes from them |
+//! | `state.rs` | all indexes of an engine, kept in sync with the catalog |
+//! | `live.rs`, `backlog.rs` | one index and its pending keys |
+//! | `lifetime.rs`, `figures.rs` | temporary indexes; the `INFO` sections |
+//! | `source.rs`, `reader.rs` | access to hashes and JSON documents, and extraction of indexed values |
 //! | `view.rs` | an up-to-date index for a query |
 //! | `commands`, `query`, `aggregate` | the commands |
-//! | `shards` | the commands in a cluster of several shards |
+//! | `shards` | distributed execution in a cluster with several shards |
 
 #![forbid(unsafe_code)]
 

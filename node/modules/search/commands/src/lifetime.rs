@@ -1,19 +1,21 @@
-//! `TEMPORARY`: an index that is not used for some time is dropped, and its documents are deleted.
+//! `TEMPORARY` indexes: an index that stays unused for its timeout is dropped, and its documents
+//! are deleted.
 //!
-//! Each node has its own timer, and only that of a primary runs. Copies get the deletions.
+//! Each node has its own timer, but only the primary's runs. Replicas receive the resulting
+//! deletions.
 
-/// After a longer pause between two checks the timer starts anew: the node may have been a replica, which has not seen
-/// the queries.
+/// A longer gap between two checks restarts the timer: the node may have been a replica in the
+/// meantime, and so missed the queries.
 const PAUSE_MAX_MS: u64 = 5000;
 
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Lifetime {
     span_ms: u64,
-    /// When it ends, unless it has been used since the last check.
+    /// The expiry time, or `None` if the index has been used since the last check.
     end_ms: Option<u64>,
     checked_ms: u64,
     pub is_paused: bool,
-    /// Its documents are being deleted.
+    /// Whether the index has expired and its documents are being deleted.
     pub is_over: bool,
 }
 
@@ -34,7 +36,7 @@ impl Lifetime {
             .map_or(self.span_ms, |it| it.saturating_sub(now_ms))
     }
 
-    /// Lets the timer run. Returns whether it has ended.
+    /// Advances the timer. Returns whether the index has expired.
     pub fn check(&mut self, now_ms: u64) -> bool {
         let pause_ms = now_ms.abs_diff(std::mem::replace(&mut self.checked_ms, now_ms));
         if self.is_paused || pause_ms > PAUSE_MAX_MS {

@@ -1,6 +1,7 @@
-//! One index as it follows the keyspace: what it has yet to read, and the work of reading it.
+//! Keeps one index in sync with the keyspace: tracks its pending keys and indexes them
+//! incrementally.
 //!
-//! Work is counted in estimated microseconds, because the engine has no clock.
+//! Work is measured in estimated microseconds, because the engine has no clock.
 
 use std::cell::Cell;
 
@@ -13,12 +14,14 @@ use crate::lifetime::Lifetime;
 use crate::reader::Reader;
 use crate::source::Source;
 
-/// With more changed keys, writes index at once. So this limits what a query has to read first.
+/// With more pending keys than this, writes are indexed synchronously. This bounds the catch-up
+/// work before a query.
 const PENDING_MAX: usize = 1024;
-/// The same for an index with a graph of vectors.
+/// Replaces [`PENDING_MAX`] for an index with an HNSW graph.
 const PENDING_GRAPH_MAX: usize = 64;
 const PENDING_BYTES_MAX: usize = 16 << 20;
-/// Keys that are loaded or expire can exceed those limits. Beyond these, the index is built anew.
+/// Loading or expiring keys can exceed the pending limits. Beyond these hard limits, the index is
+/// rebuilt from scratch.
 const OVERFLOW_KEYS: usize = 1 << 20;
 const OVERFLOW_BYTES: usize = 256 << 20;
 
@@ -27,11 +30,11 @@ const VALUE_BYTES_PER_US: usize = 16;
 const GRAPH_US: usize = 300;
 const WALKED_KEYS_PER_US: usize = 8;
 
-/// Documents that could not be indexed.
+/// Statistics on documents that could not be indexed.
 #[derive(Clone, Default)]
 pub(crate) struct Failures {
     pub count: u64,
-    /// The reason and the key.
+    /// The error message and key of the latest failure.
     pub last: Option<(String, Key)>,
 }
 
@@ -42,42 +45,42 @@ impl Failures {
     }
 }
 
-/// A walk through the keys that were there before the index.
+/// A scan over the keys that existed before the index was created or altered.
 #[derive(Default)]
 struct Backfill {
-    /// `None` when all are pending or read.
+    /// The scan cursor. `None` once every key has been queued or indexed.
     next: Option<WalkCursor>,
     walked: usize,
-    /// Only documents with a score or a language of their own have to be read again.
+    /// Whether only documents with their own score or language need reindexing.
     is_for_options: bool,
 }
 
-/// What is known of an index that lacks documents because of its `MAXMEMORY`.
+/// The state of an index that is missing documents because it reached its `MAXMEMORY`.
 #[derive(Clone, Copy)]
 struct Overflow {
-    /// Keys have changed since, so all of them may fit now.
+    /// Whether keys have changed since the limit was reached, so that all documents may fit now.
     may_fit: bool,
 }
 
-/// See the module's description.
+/// An index together with the state that keeps it in sync with the keyspace.
 pub(crate) struct Live {
     db: u16,
     pub index: Index,
     reader: Reader,
     pending: Pending,
     pending_max: usize,
-    /// Keys that have become pending since the last command or step.
+    /// The number of keys that became pending since the last command or step.
     added: usize,
     expiring: Expiring,
     backfill: Option<Backfill>,
-    /// Changes were not noted: nothing in the index can be trusted.
+    /// Whether changes were missed, which invalidates the entire index.
     is_lost: bool,
     overflow: Option<Overflow>,
     pub failures: Failures,
     pub field_failures: Vec<Failures>,
-    /// Commands that have used it.
+    /// The number of commands that have used the index.
     pub uses: u64,
-    /// A bit for each dialect of a query.
+    /// A bit set of the query dialects that have been used.
     pub dialects: Cell<u8>,
     pub lifetime: Option<Lifetime>,
 }
@@ -102,7 +105,8 @@ fn work_of(kind: &Kind, value: &Value<'_>) -> usize {
 }
 
 impl Live {
-    /// `None` if the schema has a malformed path or filter.
+    /// Creates an index and schedules its backfill. Returns `None` if the schema has a malformed
+    /// path or filter.
     pub fn new(db: u16, schema: Schema, seed: u64) -> Option<Live> {
         let mut live = Live {
             db,
@@ -140,12 +144,14 @@ impl Live {
         });
     }
 
-    /// Leaves out the keys that exist now.
+    /// Cancels the backfill, so that existing keys are not indexed.
     pub fn skip_backfill(&mut self) {
         self.backfill = None;
     }
 
-    /// Changes to a schema that only has more fields or other options. Returns false if it differs otherwise.
+    /// Switches in place to a schema that only adds fields or changes options. Returns `false` if
+    /// the index must be rebuilt instead, because the schema differs otherwise or the index exceeds
+    /// the new memory limit.
     pub fn extend(&mut self, schema: &Schema) -> bool {
         let mut before = schema.clone();
         let known = self.index.schema().fields.len();
@@ -176,19 +182,20 @@ impl Live {
         limit.is_some_and(|bytes| self.index.memory() as u64 > bytes)
     }
 
-    /// Whether it lacks documents because of its `MAXMEMORY`.
+    /// Returns whether documents are missing because the index reached its `MAXMEMORY`.
     pub fn is_over_limit(&self) -> bool {
         self.overflow.is_some()
     }
 
-    /// Fills it again if the documents may now fit within its limit.
+    /// Restarts the backfill if the missing documents may now fit within the limit.
     pub fn retry(&mut self) {
         if self.overflow.is_some_and(|it| it.may_fit) {
             self.begin_backfill();
         }
     }
 
-    /// Whether it holds nothing, and will walk through all keys anyway.
+    /// Returns whether the index is empty and about to scan all keys, so that changes need not be
+    /// tracked.
     fn is_fresh(&self) -> bool {
         let start = Some(WalkCursor::default());
         let reads_all = |it: &Backfill| it.next == start && !it.is_for_options;
@@ -211,9 +218,10 @@ impl Live {
         self.dialects.get() >> dialect & 1 == 1
     }
 
-    /// Once a temporary index has ended: the command that deletes its next document, or else the index.
+    /// If a temporary index has expired, returns the command that deletes its next document or,
+    /// when none is left, drops the index.
     pub fn expired(&mut self, name: &[u8], engine: &Engine, now_ms: u64) -> Option<Vec<Vec<u8>>> {
-        // One shard of a cluster cannot decide this.
+        // In a cluster, a single shard cannot decide that the index has expired.
         if !self.lifetime.as_mut()?.check(now_ms) || engine.config().cluster {
             return None;
         }
@@ -223,7 +231,8 @@ impl Live {
         if !self.advance(engine, now_ms, &mut { GRAPH_US }) {
             return None;
         }
-        // Since it was last built, it may have the older keys that were to stay out of it.
+        // After a rebuild, the index may contain pre-existing keys that `SKIPINITIALSCAN` was meant
+        // to exclude, so keep all keys.
         let keeps_keys = self.index.schema().skip_initial_scan;
         Some(
             match self.index.docs(DocId(0)).next().filter(|_| !keeps_keys) {
@@ -233,12 +242,12 @@ impl Live {
         )
     }
 
-    /// Any key may have changed.
+    /// Invalidates the index because any key may have changed.
     pub fn lose(&mut self) {
         self.is_lost = true;
     }
 
-    /// Whether it must be replaced by a new one.
+    /// Returns whether the index is invalid and must be rebuilt.
     pub fn is_lost(&self) -> bool {
         self.is_lost
     }
@@ -247,17 +256,18 @@ impl Live {
         self.pending.len() > self.pending_max || self.pending.bytes() > PENDING_BYTES_MAX
     }
 
-    /// Whether more is left to read than a query reads without asking.
+    /// Returns whether the backlog is larger than what a query would index inline.
     pub fn is_behind(&self, now_ms: u64) -> bool {
         self.backfill.is_some() || self.is_full() || self.due(now_ms).count() > self.pending_max
     }
 
-    /// Some of the hashes whose documents have a field that has expired: all, unless it is behind.
+    /// Iterates over the hashes with an expired indexed field. The list is complete unless the
+    /// index is behind.
     pub fn due(&self, now_ms: u64) -> impl Iterator<Item = &Key> {
         self.expiring.due(now_ms).take(self.pending_max + 1)
     }
 
-    /// About which part of the keys it has read, from 0 to 1. Only a complete index has 1.
+    /// Estimates the fraction of keys indexed, from 0 to 1. Only a complete index reports 1.
     pub fn progress(&self, engine: &Engine, now_ms: u64) -> f64 {
         let all = engine.dbsize(self.db).max(1);
         if self.is_over_limit() {
@@ -269,7 +279,8 @@ impl Live {
         (walked.saturating_sub(self.pending.len()) as f64 / all as f64).min(0.99)
     }
 
-    /// After a write: reads as many keys as it has added beyond the limit.
+    /// Applies backpressure after a write: while the queue is over its limit, indexes up to as many
+    /// keys as the write added.
     pub fn relieve(&mut self, engine: &Engine, now_ms: u64) {
         for _ in 0..std::mem::take(&mut self.added) {
             if self.is_full()
@@ -281,7 +292,7 @@ impl Live {
         }
     }
 
-    /// Works until the budget is spent. Returns whether the index is up to date.
+    /// Indexes keys until the budget is spent. Returns whether the index is up to date.
     pub fn advance(&mut self, engine: &Engine, now_ms: u64, budget_us: &mut usize) -> bool {
         self.added = 0;
         loop {
@@ -303,7 +314,7 @@ impl Live {
         }
     }
 
-    /// Makes the next few keys of the back-fill pending. Returns the work.
+    /// Queues the next batch of backfill keys. Returns the estimated work in microseconds.
     fn walk(&mut self, engine: &Engine) -> usize {
         let Some(Backfill {
             next,
@@ -330,7 +341,7 @@ impl Live {
         1 + (*walked - before) / WALKED_KEYS_PER_US
     }
 
-    /// Brings one key's document up to date. Returns the work.
+    /// Reindexes one key. Returns the estimated work in microseconds.
     fn read(&mut self, engine: &Engine, key: &Key, now_ms: u64) -> usize {
         let stored = engine.stored(self.db, key);
         let source = stored.and_then(|(value, _)| Source::of(value, now_ms));
@@ -369,7 +380,7 @@ impl Live {
             self.index.remove(key);
             self.failures
                 .add("The index has reached its MAXMEMORY", key);
-            // Changes that are still pending may make room.
+            // Pending changes may still free enough memory.
             let may_fit = self.backfill.take().is_none() && self.pending.len() > 0;
             self.overflow.get_or_insert(Overflow { may_fit });
         }

@@ -1,4 +1,4 @@
-//! Reads from a hash or a JSON document what a schema asks for.
+//! Extracts the values that a schema indexes from a hash or a JSON document.
 
 use std::borrow::Cow;
 
@@ -32,7 +32,7 @@ impl Place {
         }
     }
 
-    /// The first value, as text.
+    /// Returns the first matching value as text.
     fn text<'a>(&self, source: Source<'a>) -> Option<Cow<'a, [u8]>> {
         if let Source::Hash(fields) = source {
             return fields.get(&self.text);
@@ -51,7 +51,7 @@ impl Place {
     }
 }
 
-/// What a property of `FILTER` stands for.
+/// The source of a property in the `FILTER` expression.
 enum Property {
     Key,
     Text(Place),
@@ -68,8 +68,11 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
+    /// Compiles a schema's paths and filter.
+    ///
     /// # Errors
-    /// The reply to a schema with a malformed path or filter.
+    ///
+    /// Returns the message of an error reply if a path or the filter is malformed.
     pub fn new(schema: &Schema) -> Result<Reader, String> {
         let place = |text: &[u8]| Place::new(schema.on, text);
         let property = |name: &Vec<u8>| match schema.field(name).map(|at| &schema.fields[at]) {
@@ -94,7 +97,7 @@ impl Reader {
         })
     }
 
-    /// Whether the key has the schema's type and passes its filter.
+    /// Returns whether the key has the schema's key type and passes its filter.
     pub fn accepts(&self, key: &[u8], source: Source<'_>) -> bool {
         if matches!(source, Source::Json(_)) != (self.on == On::Json) {
             return false;
@@ -109,10 +112,12 @@ impl Reader {
         })
     }
 
-    /// The values of all fields of the schema.
+    /// Extracts the values of all schema fields.
     ///
     /// # Errors
-    /// A JSON value does not suit its field.
+    ///
+    /// Fails if a JSON value has the wrong type for its field, or the matches of a path are too
+    /// large.
     pub fn values<'a>(
         &self,
         schema: &Schema,
@@ -144,12 +149,13 @@ impl Reader {
         Language::parse(&self.language.as_ref()?.text(source)?)
     }
 
-    /// Whether a document has a score or a language of its own.
+    /// Returns whether a document specifies its own score or language.
     pub fn finds_options(&self, source: Source<'_>) -> bool {
         self.score(source).is_some() || self.language(source).is_some()
     }
 
-    /// When a hash has to be read again, because a field expires.
+    /// Returns the earliest expiry time of the hash fields that the index uses. The hash must be
+    /// reindexed then.
     pub fn first_expiry(&self, source: Source<'_>) -> Option<u64> {
         let Source::Hash(hash) = source else {
             return None;
@@ -164,7 +170,7 @@ impl Reader {
     }
 }
 
-/// The items of an array, or the value itself; without `null`.
+/// Iterates over the items of an array, or over a non-array value itself, skipping nulls.
 fn items(node: Node<'_>) -> impl Iterator<Item = Node<'_>> {
     let (list, single) = match node.value() {
         Json::Array(list) => (Some(list), None),
@@ -193,7 +199,8 @@ fn vector(node: Node<'_>) -> Option<Vec<f64>> {
     }
 }
 
-/// What a field gets of the values that its path names. `None` if one has the wrong type.
+/// Converts the matches of a field's path into an index value. Returns `None` if a match has the
+/// wrong type.
 fn json_value<'a>(kind: &Kind, nodes: &[Node<'a>]) -> Option<Value<'a>> {
     let is_tag = matches!(kind, Kind::Tag { .. });
     let text = |node: Node<'a>| match node.value() {

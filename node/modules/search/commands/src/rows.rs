@@ -1,35 +1,36 @@
-//! What the rows of all commands have in common.
+//! Helpers for declaring the command table entries of the search commands.
 
 use holdfast_engine::spec::{Begin, Find};
 use holdfast_engine::{Command, CommandFn, CommandSpec, Flags, Group, Key, KeySpec};
 
-/// The ACL category.
+/// The ACL category of all search commands.
 pub(crate) const CATEGORY: &str = "search";
 
-/// A command's flags, and where its keys are.
+/// A command's flags and key specifications.
 pub(crate) type Access = (Flags, &'static [KeySpec]);
 
-/// Keys that an index leads to. For such commands the engine knows the user's rights to keys.
+/// A key specification for keys that are found through an index. For such commands, the engine is
+/// given the user's key permissions.
 const fn found(flags: Key) -> KeySpec {
     KeySpec::new(flags, Begin::Unknown, Find::Unknown)
 }
 
-/// Shows what is in documents. It deletes those that it finds expired.
+/// Commands that return document contents. They may delete documents that they find expired.
 pub(crate) const QUERY: Access = (
     Flags::READONLY.and(Flags::TOUCHES_ARBITRARY_KEYS),
     &[found(Key::RO.and(Key::ACCESS))],
 );
-/// Has an index read documents.
+/// Commands that cause an index to read documents.
 pub(crate) const CREATE: Access = (GROW.0, QUERY.1);
-/// Takes back what needed the right to read documents.
+/// Commands that remove a definition whose creation required read access to the documents.
 pub(crate) const UNDO: Access = (SHRINK.0, QUERY.1);
-/// Removes an index, and may delete its documents.
+/// Commands that drop an index and may delete its documents.
 pub(crate) const DROP: Access = (Flags::WRITE, &[found(Key::RM.and(Key::DELETE))]);
-/// Shows definitions.
+/// Commands that only read definitions.
 pub(crate) const READ: Access = (Flags::READONLY, &[]);
-/// Adds definitions.
+/// Commands that add definitions.
 pub(crate) const GROW: Access = (Flags::WRITE.and(Flags::DENYOOM), &[]);
-/// Removes definitions.
+/// Commands that remove definitions.
 pub(crate) const SHRINK: Access = (Flags::WRITE, &[]);
 
 pub(crate) const fn row(

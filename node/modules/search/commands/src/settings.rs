@@ -1,4 +1,5 @@
-//! `FT.CONFIG`: settings for queries. They belong to one node, and last until it stops or their directive changes.
+//! `FT.CONFIG`: query settings. They are local to one node, and last until it restarts or the
+//! corresponding configuration directive changes.
 
 use holdfast_engine::{
     Call, CmdError, CmdResult, Command, DONE, Engine, EngineConfig, Flags, SEARCH_DIRECTIVES,
@@ -10,23 +11,23 @@ use crate::state::State;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
-    /// 0 until it is set: that is dialect 1, but a query with `PARAMS` may be one of dialect 2.
+    /// 0 if unset, which means dialect 1 with a fallback to dialect 2 for queries with `PARAMS`.
     pub default_dialect: u64,
     pub max_search_results: u64,
     pub max_aggregate_results: u64,
     pub max_expansions: u64,
     pub min_prefix: u64,
     pub cursor_max_idle_ms: u64,
-    /// For queries without `TIMEOUT`; 0 for none.
+    /// The timeout for queries without `TIMEOUT`; 0 disables it.
     pub timeout_ms: u64,
-    /// Whether the iterators of `FT.PROFILE` show their times.
+    /// Whether `FT.PROFILE` reports the time of each iterator.
     pub profiles_times: bool,
-    /// The values of the directives when they were last taken over.
+    /// The directive values that were last applied.
     configured: [Option<i64>; SEARCH_DIRECTIVES.len()],
 }
 
 impl Settings {
-    /// Takes over the directives that have changed.
+    /// Applies the configuration directives that have changed since the last call.
     pub fn follow(&mut self, config: &EngineConfig) {
         for (at, number) in config.search.into_iter().flatten().enumerate() {
             if self.configured[at].replace(number) != Some(number)
@@ -40,7 +41,7 @@ impl Settings {
     }
 }
 
-/// Set as -1.
+/// No limit. Users set this as -1.
 const UNLIMITED: u64 = u64::MAX;
 
 impl Default for Settings {
@@ -117,7 +118,8 @@ const SETTINGS: &[Setting] = &[
     },
 ];
 
-/// Numbers that tune RediSearch's garbage collector and iterators. They are accepted, and change no answer there or here.
+/// RediSearch options that tune its garbage collector and iterators. They do not affect query
+/// results, so they are accepted and ignored.
 const WITHOUT_EFFECT: [&str; 6] = [
     "FORKGC_SLEEP_BEFORE_EXIT",
     "FORK_GC_CLEAN_THRESHOLD",

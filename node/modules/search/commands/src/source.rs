@@ -1,4 +1,4 @@
-//! The values that documents are made of: hashes and JSON.
+//! Uniform access to the indexable value types: hashes and JSON documents.
 
 use std::borrow::Cow;
 
@@ -8,7 +8,7 @@ use holdfast_engine::types::hash_value::NO_EXPIRY;
 use holdfast_engine::types::listpack::Elem;
 use holdfast_json::{Dialect, Document, Fault, Node, Path, Purpose};
 
-/// The value of a key that an index can hold.
+/// The value of an indexable key.
 #[derive(Clone, Copy)]
 pub(crate) enum Source<'a> {
     Hash(Fields<'a>),
@@ -24,7 +24,7 @@ impl<'a> Source<'a> {
     }
 }
 
-/// The fields of a hash that have not expired.
+/// A view of the unexpired fields of a hash.
 #[derive(Clone, Copy)]
 pub(crate) struct Fields<'a> {
     hash: &'a HashValue,
@@ -43,13 +43,14 @@ impl<'a> Fields<'a> {
         self.hash.get(name, self.now_ms).map(bytes)
     }
 
-    /// Names and values.
+    /// Iterates over the field names and values.
     pub fn iter(self) -> impl Iterator<Item = (Cow<'a, [u8]>, Cow<'a, [u8]>)> {
         let live = self.hash.live(self.now_ms);
         live.map(|(name, value)| (bytes(name), bytes(value)))
     }
 
-    /// When the first of these fields expires, or a time up to which the hash still has any field.
+    /// Returns the earliest expiry time among the named fields and one arbitrary field. The extra
+    /// field ensures that the hash is revisited before it can become empty.
     pub fn first_expiry<'n>(self, names: impl Iterator<Item = &'n [u8]>) -> Option<u64> {
         if self.hash.expiring_len() == 0 {
             return None;
@@ -61,7 +62,8 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Paths mean the same on all nodes, whichever dialect their `JSON.` commands speak.
+/// Parses a JSON path. Always uses the Redis dialect, so that paths mean the same on all nodes
+/// regardless of the dialect of their `JSON.` commands.
 pub(crate) fn parse_path(text: &[u8]) -> Result<Path, Fault> {
     match text {
         // RediSearch reads `$name` as `$.name`.
@@ -72,8 +74,8 @@ pub(crate) fn parse_path(text: &[u8]) -> Result<Path, Fault> {
     }
 }
 
-/// The values that a path names. `None` if they are too many, or far larger than the document: a
-/// path can name the same value many times.
+/// Returns the values that a path selects, or `None` if there are too many or they are much larger
+/// than the document. A path can select the same value many times.
 pub(crate) fn follow<'a>(document: &'a Document, path: &Path) -> Option<Vec<Node<'a>>> {
     const REPEATED_BYTES_MAX: usize = 1 << 20;
     let (selection, result) = holdfast_json::select(document.root(), path, Purpose::Read);

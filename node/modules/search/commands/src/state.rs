@@ -1,4 +1,4 @@
-//! All indexes of an engine. They follow the catalog and the keyspace.
+//! The search state of an engine: all its indexes, kept in sync with the catalog and the keyspace.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,10 +14,10 @@ use crate::live::Live;
 use crate::settings::Settings;
 use crate::shards::version::Versions;
 
-/// The work of one step between commands.
+/// Work budget of one background step between commands.
 const STEP_US: usize = 100;
 
-/// An index, and what it was made from.
+/// An index and the definitions it was built from.
 struct Built {
     live: Live,
     body: Vec<u8>,
@@ -25,7 +25,8 @@ struct Built {
 }
 
 impl Built {
-    /// Takes over what has been added to the definitions. Returns false after any other change.
+    /// Applies additive definition changes in place. Returns `false` if the index must be rebuilt
+    /// instead.
     fn follow(&mut self, definitions: Definitions<'_>, name: &[u8], body: &[u8]) -> bool {
         if self.body != body {
             if !schema_in(body).is_some_and(|schema| self.live.extend(&schema)) {
@@ -60,7 +61,8 @@ impl Indexes {
         Some(&mut self.0.get_mut(&db)?.get_mut(name)?.live)
     }
 
-    /// Follows one definition that has been put in. Returns false if it is that of an index.
+    /// Handles one added or replaced definition. Returns `false` if it defines an index, which
+    /// requires a full sync.
     fn note_put(&mut self, full_name: &[u8]) -> bool {
         let Some((db, name)) = Scoped::split_name(full_name) else {
             return false;
@@ -73,7 +75,7 @@ impl Indexes {
         !Name::is_index(name)
     }
 
-    /// Those of one database, or of all.
+    /// Iterates over the indexes of one database, or of all databases if `db` is `None`.
     fn of(&mut self, db: Option<u16>) -> impl Iterator<Item = &mut Live> {
         let dbs = self.0.range_mut(db.unwrap_or(0)..=db.unwrap_or(u16::MAX));
         dbs.flat_map(|(_, named)| named.values_mut().map(|it| &mut it.live))
@@ -88,16 +90,17 @@ pub(crate) struct State {
     pub cursors: Cursors,
     pub scratch: Scratch,
     pub versions: Versions,
-    /// The count of the catalog's changes that the indexes agree with. `None` if one is lost.
+    /// The catalog change count that the indexes reflect. `None` forces a sync, for example after
+    /// an index is invalidated.
     synced: Option<u64>,
-    /// Indexes that are yet to be freed.
+    /// Dropped or replaced indexes that are waiting to be freed.
     retired: Vec<Built>,
-    /// The index with which the next step begins, so that all get their share.
+    /// The index at which the next step starts, for round-robin fairness.
     next: usize,
 }
 
 impl State {
-    /// Lends a command the state, in line with the catalog.
+    /// Syncs the state with the catalog and the configuration, then calls `f` with it.
     pub fn with<R>(engine: &mut Engine, f: impl FnOnce(&mut State, &mut Engine) -> R) -> R {
         engine.with_derived(|state: &mut State, engine| {
             state.sync(engine);
@@ -106,7 +109,7 @@ impl State {
         })
     }
 
-    /// Creates, changes and drops indexes as the catalog says.
+    /// Creates, updates and drops indexes to match the catalog.
     fn sync(&mut self, engine: &Engine) {
         let catalog = engine.catalog.of(Kind::Search);
         let before = self.synced.replace(catalog.changes());
@@ -140,7 +143,8 @@ impl State {
     }
 }
 
-/// An empty index that is about to be filled. `None` if the definition cannot be read.
+/// Creates an empty index with a pending backfill. Returns `None` if the definition cannot be
+/// decoded.
 fn build(engine: &Engine, db: u16, name: &[u8], body: &[u8]) -> Option<Built> {
     let [seed, _] = engine.config().hash_seed;
     let mut built = Built {
@@ -184,7 +188,8 @@ impl Derived for State {
         }
         let (first, mut budget_us) = (self.next, STEP_US);
         let mut advance = |(_, live): &mut (usize, &mut Live)| {
-            // A few expired fields stay due, so that a query deletes them before it leaves them out.
+            // Unless the index is behind, leave expired fields to the next query, which deletes
+            // them before excluding them from its results.
             let at_ms = if live.is_behind(now_ms) { now_ms } else { 0 };
             !live.advance(engine, at_ms, &mut budget_us)
         };

@@ -1,4 +1,4 @@
-//! What a query works with: an index that has seen all earlier writes, and the keys behind it.
+//! A query's view of the data: an index that reflects all earlier writes, and the keys it covers.
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
@@ -14,9 +14,10 @@ use crate::settings::Settings;
 use crate::source::Source;
 use crate::state::{Indexes, State};
 
-/// A query that cannot wait for an index works on it this long before it gives up.
+/// Work budget for a query that cannot wait for an index to catch up. If the budget runs out, the
+/// query fails.
 const CATCH_UP_US: usize = 20_000;
-/// A query deletes at most so many expired keys, and so many fields of a hash.
+/// Maximum number of expired keys that one query deletes, and of expired fields per hash.
 const EXPIRED_MAX: usize = 1000;
 
 const OVER_LIMIT: CmdError = CmdError::Static(
@@ -25,23 +26,23 @@ const OVER_LIMIT: CmdError = CmdError::Static(
 const UNREADABLE: CmdError =
     CmdError::Static("ERR This version cannot read the definition of the index");
 
-/// The keys of the selected database, as the caller may see them.
+/// The keys of the selected database that are visible to the caller.
 pub(crate) struct Keys<'a> {
     engine: &'a Engine,
     db: u16,
     now_ms: u64,
     may_have_expired: bool,
-    /// Keys that were left out because they have expired.
+    /// Keys that were excluded because they have expired.
     expired: RefCell<Vec<Vec<u8>>>,
 }
 
 impl<'a> Keys<'a> {
-    /// Whether [`shows`](Self::shows) can refuse a key of the index.
+    /// Returns whether [`shows`](Self::shows) might reject any indexed key.
     pub fn hides_any(&self) -> bool {
         self.may_have_expired || self.engine.restricts_keys()
     }
 
-    /// Whether a key of the index may be counted and returned.
+    /// Returns whether an indexed key may be counted and returned.
     pub fn shows(&self, key: &[u8]) -> bool {
         let expiry = || self.engine.stored(self.db, key)?.1;
         if self.may_have_expired && expiry().is_some_and(|at_ms| at_ms < self.now_ms) {
@@ -54,7 +55,7 @@ impl<'a> Keys<'a> {
         self.engine.may_show(key)
     }
 
-    /// The value of a key that [`shows`](Self::shows) has accepted.
+    /// Returns the value of a key that [`shows`](Self::shows) has accepted.
     pub fn document(&self, key: &[u8]) -> Option<Source<'a>> {
         Source::of(self.engine.stored(self.db, key)?.0, self.now_ms)
     }
@@ -69,14 +70,14 @@ impl Hashes for Keys<'_> {
     }
 }
 
-/// See the module's description.
+/// An up-to-date index and the context needed to run a query on it.
 pub(crate) struct View<'a> {
     pub index: &'a Index,
-    /// Of the index, also if it was called by an alias.
+    /// The index's own name, even if the command used an alias.
     pub name: &'a [u8],
-    /// The name of the caller's user.
+    /// The name of the calling user.
     pub user: &'a [u8],
-    /// Those that its queries have used.
+    /// A bit set of the dialects used by queries on this index.
     pub dialects: &'a Cell<u8>,
     pub settings: &'a Settings,
     pub cursors: &'a mut Cursors,
@@ -86,16 +87,18 @@ pub(crate) struct View<'a> {
 }
 
 impl<'a> View<'a> {
-    /// The words of a dictionary, if it has any.
+    /// Returns the words of a dictionary, or `None` if it is empty or does not exist.
     pub fn dictionary(&self, name: &[u8]) -> Option<Vec<&'a [u8]>> {
         let words = Definitions::of(self.engine, self.keys.db).list(&Name::words(name));
         Some(words.map(|(word, _)| word).collect::<Vec<_>>()).filter(|words| !words.is_empty())
     }
 
-    /// For a command that concerns all documents, such as one that shows the index's words.
+    /// Requires access to every indexed key. Used by commands that involve all documents, such as
+    /// those that reveal the index's terms.
     ///
     /// # Errors
-    /// The user lacks the right to one of them.
+    ///
+    /// Returns `NOPERM` if the user may not access one of the keys.
     pub fn require_all_keys(&self) -> Result<(), CmdError> {
         let mut keys = self.index.docs(DocId(0)).map(|doc| self.index.key(doc));
         let is_refused = |key| self.engine.serves(key) && !self.engine.user_may_use(key);
@@ -108,7 +111,7 @@ impl<'a> View<'a> {
     }
 }
 
-/// The index with a name that [`Definitions::resolve`] has given.
+/// Looks up an index by a name returned from [`Definitions::resolve`].
 pub(crate) fn live<'a>(
     indexes: &'a mut Indexes,
     db: u16,
@@ -117,10 +120,11 @@ pub(crate) fn live<'a>(
     indexes.get(db, name).ok_or(UNREADABLE)
 }
 
-/// Reads what is left, unless that is much. Returns whether the index is up to date.
+/// Indexes the pending keys, with a work limit if the index is far behind. Returns whether the
+/// index is up to date.
 fn catch_up(live: &mut Live, engine: &Engine, call: &Call<'_>) -> bool {
     live.retry();
-    // A copy must not refuse what its primary has done.
+    // A replica must not fail a command that its primary executed, so it has no work limit.
     let mut budget_us = match live.is_behind(call.now_ms) && call.mode != Mode::Apply {
         true => CATCH_UP_US,
         false => usize::MAX,
@@ -131,7 +135,8 @@ fn catch_up(live: &mut Live, engine: &Engine, call: &Call<'_>) -> bool {
 /// Runs a query on the index with this name or alias.
 ///
 /// # Errors
-/// There is no such index, it is incomplete, or the query has failed.
+///
+/// Fails if the index does not exist or is incomplete, or if the query fails.
 pub(crate) fn with_index<R>(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -145,7 +150,8 @@ pub(crate) fn with_index<R>(
     State::with(engine, |state, engine| {
         let live = live(&mut state.indexes, db, &name)?;
         live.lifetime.iter_mut().for_each(Lifetime::renew);
-        // What a primary no longer shows, it deletes. The next primary's clock may be behind.
+        // A primary deletes expired data that it hides from a query. Otherwise the data could
+        // reappear on a later primary whose clock is behind.
         let deletes = call.mode == Mode::Primary;
         for key in live.due(now_ms).filter(|_| deletes) {
             engine.expire_fields_of(db, key, None, (now_ms, EXPIRED_MAX), call.fx);
@@ -185,7 +191,8 @@ pub(crate) fn with_index<R>(
     })
 }
 
-/// Lends a command with the access of a query the cursors, and the name of its user.
+/// Calls `f` with the cursor table and the calling user's name. For commands declared with `QUERY`
+/// access.
 pub(crate) fn with_cursors<R>(engine: &mut Engine, f: impl FnOnce(&mut Cursors, &[u8]) -> R) -> R {
     State::with(engine, |state, engine| {
         f(&mut state.cursors, &engine.finding.user)

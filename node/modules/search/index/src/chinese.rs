@@ -1,4 +1,5 @@
-//! Chinese has no spaces between words. So each character is indexed as a word, and a query's word becomes a phrase.
+//! Chinese tokenization. Chinese has no spaces between words, so each ideograph is indexed as a
+//! word, and a query word becomes a phrase.
 
 use std::ops::Range;
 
@@ -12,7 +13,7 @@ enum Class {
     Other,
 }
 
-/// The class and the length of the first character.
+/// Returns the class and byte length of the first character.
 fn first(text: &[u8]) -> (Class, usize) {
     let chunk = text[..text.len().min(4)].utf8_chunks().next();
     let Some(letter) = chunk.and_then(|chunk| chunk.valid().chars().next()) else {
@@ -28,12 +29,13 @@ fn first(text: &[u8]) -> (Class, usize) {
     (class, letter.len_utf8())
 }
 
-/// Whether a text begins with an ideograph, which is a word by itself.
+/// Returns whether `text` starts with an ideograph, which is a word on its own.
 pub(crate) fn begins_word(text: &[u8]) -> bool {
     first(text).0 == Class::Ideograph
 }
 
-/// Takes the next ideograph, or run of other letters, from a part of a text.
+/// Consumes the next token (an ideograph, or a run of other letters) from the range `rest` of
+/// `text`.
 fn next_piece(text: &[u8], rest: &mut Range<usize>) -> Option<Range<usize>> {
     let mut start = rest.start;
     while rest.start < rest.end {
@@ -51,7 +53,7 @@ fn next_piece(text: &[u8], rest: &mut Range<usize>) -> Option<Range<usize>> {
     (start < rest.start).then_some(start..rest.start)
 }
 
-/// The pieces of a query's word.
+/// Splits a query word into ideographs and runs of other letters.
 pub(crate) fn pieces(word: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = 0..word.len();
     std::iter::from_fn(move || Some(&word[next_piece(word, &mut rest)?]))
@@ -62,7 +64,7 @@ impl Language {
         self.name() == "chinese"
     }
 
-    /// Where the words of a text are.
+    /// Tokenizes `text` and returns the byte range of each word.
     #[inline]
     pub(crate) fn split(self, text: &[u8]) -> impl Iterator<Item = Range<usize>> {
         let (is_chinese, mut words, mut rest) = (self.is_chinese(), split(text), 0..0);

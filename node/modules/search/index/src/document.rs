@@ -1,21 +1,22 @@
-//! What the caller gives to an index, and what it learns about its documents.
+//! Input and output types of an index: documents, field values, errors and statistics.
 
 use std::borrow::Cow;
 
 use crate::Language;
 
-/// What a key has for one field of the schema.
+/// A document's value for one schema field.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum Value<'a> {
     #[default]
     Missing,
-    /// A field of a hash, for any type; or one JSON string, for text, a tag or a place.
+    /// A hash field of any type, or a single JSON string for a text, tag or geo field.
     Bytes(Cow<'a, [u8]>),
-    /// Any number of JSON strings. Without any, the field is present but has no value, as for `null`.
+    /// Zero or more JSON strings. An empty list means that the field is present but has no value,
+    /// as with `null`.
     Strings(Vec<Cow<'a, [u8]>>),
-    /// Any number of JSON numbers, for a numeric field.
+    /// Zero or more JSON numbers, for a numeric field.
     Numbers(Vec<f64>),
-    /// Any number of JSON arrays, for a vector field.
+    /// Zero or more JSON arrays, for a vector field.
     Vectors(Vec<Vec<f64>>),
 }
 
@@ -31,14 +32,14 @@ impl<'a> From<&'a str> for Value<'a> {
     }
 }
 
-/// What is indexed of a key.
+/// The indexable content of a key.
 #[derive(Clone, Copy, Debug)]
 pub struct Document<'a> {
-    /// In the order of the schema's fields. Those beyond its end are missing.
+    /// Field values in schema order. Fields past the end of the slice are treated as missing.
     pub values: &'a [Value<'a>],
-    /// From `SCORE_FIELD`.
+    /// The value of the `SCORE_FIELD`, if any.
     pub score: Option<f64>,
-    /// From `LANGUAGE_FIELD`.
+    /// The value of the `LANGUAGE_FIELD`, if any.
     pub language: Option<Language>,
 }
 
@@ -52,35 +53,35 @@ impl<'a> Document<'a> {
     }
 }
 
-/// Why a document is not indexed.
+/// The reason why a document could not be indexed.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Rejected {
     pub field: usize,
     pub message: String,
 }
 
-/// A document of an index. The number is valid until the index changes.
+/// Identifies a document in an index. Valid only until the index is modified.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct DocId(pub u32);
 
-/// The value by which a document is sorted.
+/// A document's sort key.
 #[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
 pub enum Sortable<'a> {
     Number(f64),
     Text(&'a [u8]),
 }
 
-/// Figures for `FT.INFO`. Sizes are in bytes.
+/// Index statistics for `FT.INFO`. Sizes are in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Stats {
     pub docs: usize,
-    /// Documents that were ever put, which `FT.INFO` calls `max_doc_id`.
+    /// Total number of documents ever added or replaced. `FT.INFO` reports it as `max_doc_id`.
     pub puts: u64,
-    /// Different words and stems.
+    /// Number of distinct words and stems.
     pub terms: usize,
-    /// Pairs of a document and a term, tag, number or place.
+    /// Number of index entries, each pairing a document with a term, tag, number or location.
     pub records: usize,
-    /// Words of all documents.
+    /// Total number of word occurrences in all documents.
     pub positions: usize,
     pub inverted_size: usize,
     pub positions_size: usize,
@@ -92,7 +93,7 @@ pub struct Stats {
 }
 
 impl Value<'_> {
-    /// Its strings, of which a field of a hash is the only one.
+    /// Returns the value's strings. A hash field yields exactly one.
     pub(crate) fn strings(&self) -> &[Cow<'_, [u8]>] {
         match self {
             Value::Bytes(bytes) => std::slice::from_ref(bytes),

@@ -1,4 +1,4 @@
-//! The text of `FT.EXPLAIN`.
+//! Renders a query tree for `FT.EXPLAIN`.
 
 use crate::pattern::Shape;
 use crate::phonetic::sound;
@@ -7,11 +7,11 @@ use crate::schema::Mask;
 use crate::words::shown;
 use crate::{Error, Index, Language, Query, Search};
 
-/// Bytes of the text at most.
+/// Maximum size of the output, in bytes.
 const LONGEST: usize = 16 << 20;
 
 impl Index {
-    /// The text of `FT.EXPLAIN`. Each line ends with a line feed.
+    /// Returns the output of `FT.EXPLAIN`. Each line ends with a line feed.
     pub fn explain(&self, query: &Query, search: &Search<'_>) -> Result<Vec<u8>, Error> {
         let language = search.language.unwrap_or(self.schema.language);
         let mut writer = Writer {
@@ -61,7 +61,7 @@ impl Writer<'_> {
         }
     }
 
-    /// Begins a line.
+    /// Starts a line with the indentation and, if `fields` is restricted, the field prefix.
     fn begin(&mut self, fields: Mask) {
         self.put(&[&b"  ".repeat(self.depth)]);
         if fields == 0 {
@@ -82,7 +82,7 @@ impl Writer<'_> {
         }
     }
 
-    /// Writes lines between a head and a closing brace.
+    /// Writes `head`, an indented body, and a closing brace.
     fn block(&mut self, head: &[u8], lines: impl FnOnce(&mut Self)) {
         self.put(&[head, b"\n"]);
         self.depth += 1;
@@ -163,7 +163,7 @@ impl Writer<'_> {
         self.attributes(expr);
     }
 
-    /// Ends a line.
+    /// Writes the expression's non-default attributes and ends the line.
     fn attributes(&mut self, expr: &Expr) {
         let weight = (expr.weight != 1.0).then(|| format!(" $weight: {};", expr.weight));
         let slop = expr.slop.map(|slop| format!(" $slop: {slop};"));

@@ -1,4 +1,5 @@
-//! `HIGHLIGHT` and `SUMMARIZE`: finds the words of a query in a text, marks them, and cuts out what surrounds them.
+//! `HIGHLIGHT` and `SUMMARIZE`: finds a query's terms in a text, wraps them in tags, and extracts
+//! the surrounding fragments.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,46 +10,46 @@ use crate::run::Run;
 use crate::words::{is_separator, is_space, normalize};
 use crate::{Error, Index, Kind, Language, Query, Schema, Scratch, Search};
 
-/// The bytes that a word is taken to have, where a length is given in words.
+/// Assumed word length in bytes, for converting lengths that are given in words.
 const WORD: usize = 6;
 
-/// Matches that are more words apart belong to different fragments.
+/// Maximum distance in words between consecutive matches of one fragment.
 const FARTHEST: usize = 8;
 
 /// The options of `SUMMARIZE`.
 #[derive(Clone, Copy, Debug)]
 pub struct Summary<'a> {
-    /// `FRAGS`, by default 3.
+    /// `FRAGS`: the number of fragments. Defaults to 3.
     pub fragments: usize,
-    /// `LEN`, in words, by default 20.
+    /// `LEN`: the fragment length in words. Defaults to 20.
     pub len: usize,
-    /// By default `... `.
+    /// `SEPARATOR`: appended to each fragment. Defaults to `... `.
     pub separator: &'a [u8],
 }
 
 /// An opening and a closing tag.
 type Tags<'a> = (&'a [u8], &'a [u8]);
 
-/// The words that a query matches.
+/// Finds and marks the terms of one query in document text.
 pub struct Highlighter {
     schema: Schema,
     language: Language,
-    /// Each with how rare it is.
+    /// The matching words, each with a rarity score that is higher for rarer words.
     words: BTreeMap<Vec<u8>, u32>,
     stems: BTreeMap<Vec<u8>, u32>,
 }
 
-/// A word of a text that the query matches.
+/// An occurrence of a query term in a text.
 struct Match<'a> {
     bytes: Range<usize>,
-    /// Counts the words that are not stop words.
+    /// The word position, not counting stop words.
     position: usize,
     term: &'a [u8],
     rarity: u32,
 }
 
 impl Index {
-    /// Finds the words of a query in the texts of its hits.
+    /// Builds a highlighter for the terms that `query` matches.
     pub fn highlighter(&self, query: &Query, search: &Search<'_>) -> Result<Highlighter, Error> {
         let (mut words, mut stems) = (BTreeMap::new(), BTreeMap::new());
         if let Some(filter) = &query.filter {
@@ -77,7 +78,7 @@ impl Index {
 }
 
 impl Highlighter {
-    /// Where they are in the text of a field.
+    /// Returns the byte ranges of the query's terms in the text of a field.
     pub fn matches(&self, field: usize, text: &[u8]) -> Vec<Range<usize>> {
         self.find(field, text)
             .into_iter()
@@ -122,7 +123,8 @@ impl Highlighter {
         matches
     }
 
-    /// A field's text after `HIGHLIGHT` with an opening and a closing tag, `SUMMARIZE`, or both.
+    /// Renders a field's text, applying `HIGHLIGHT` if `tags` is given and `SUMMARIZE` if `summary`
+    /// is given.
     pub fn render(
         &self,
         field: usize,
@@ -141,7 +143,7 @@ impl Highlighter {
     }
 }
 
-/// A part of a text, with tags around the matches in it.
+/// Returns the range `part` of `text` with each match wrapped in the tags.
 fn mark(
     text: &[u8],
     mut part: Range<usize>,
@@ -164,7 +166,7 @@ fn mark(
     marked
 }
 
-/// Makes one space of each run of white space.
+/// Collapses each run of whitespace into a single space.
 fn squeeze(mut text: Vec<u8>) -> Vec<u8> {
     text.iter_mut()
         .filter(|byte| is_space(**byte))
@@ -173,7 +175,7 @@ fn squeeze(mut text: Vec<u8>) -> Vec<u8> {
     text
 }
 
-/// The summary of a text without matches.
+/// Returns the start of the text, which serves as the summary if there are no matches.
 fn beginning(text: &[u8], summary: &Summary<'_>) -> Vec<u8> {
     let len = summary
         .len
@@ -188,7 +190,7 @@ fn beginning(text: &[u8], summary: &Summary<'_>) -> Vec<u8> {
     squeeze(text[..end].to_vec()).trim_ascii_end().to_vec()
 }
 
-/// The fragments with the most and the rarest terms, in the order of the text.
+/// Selects the fragments with the most and rarest terms, and joins them in text order.
 fn summarize(text: &[u8], matches: &[Match<'_>], tags: Tags<'_>, summary: &Summary<'_>) -> Vec<u8> {
     let mut fragments: Vec<_> = matches
         .chunk_by(|a, b| b.position - a.position <= FARTHEST)
@@ -228,8 +230,8 @@ fn summarize(text: &[u8], matches: &[Match<'_>], tags: Tags<'_>, summary: &Summa
     summarized
 }
 
-/// A part with words added on each side, of up to `context` bytes. As in RediSearch, a word that touches the bounds is
-/// left out, and the separator behind the part stays if no word follows it.
+/// Extends `part` by whole words, up to `context` bytes on each side. As in RediSearch, a word that
+/// touches the bounds is omitted, and the separator after `part` is kept if no word follows it.
 fn widen(text: &[u8], part: Range<usize>, context: usize, bounds: Range<usize>) -> Range<usize> {
     let is_word = |at: usize| !is_separator(text[at]);
     let mut starts = part.start.saturating_sub(context).max(bounds.start) + 1..part.start;

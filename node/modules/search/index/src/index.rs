@@ -1,31 +1,32 @@
-//! An index: its documents, and how they join and leave it.
+//! The [`Index`] type: adding, replacing and removing documents.
 //!
-//! A document keeps its number while it is in the index, and the number is used again afterwards. Each field remembers
-//! what it has indexed for a document, so a change removes exactly that and leaves nothing to collect.
+//! A document keeps its id while it is indexed, and the id is reused afterwards. Each field records
+//! what it indexed for a document, so an update removes exactly those entries and no garbage
+//! collection is needed.
 
 use crate::fields::{Parsed, Store, Text};
 use crate::store::Table;
 use crate::synonyms::Synonyms;
 use crate::{DocId, Document, Field, Rejected, Schema, Sortable, Stats, Value};
 
-/// What ranking needs of a document.
+/// Per-document data used for ranking.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Meta {
-    /// Counts the puts. It decides ties.
+    /// Sequence number of the document's latest `put`, used to break ties.
     pub(crate) written: u64,
     pub(crate) score: f32,
-    /// The highest frequency of a term, plus one for each vector field as in RediSearch.
+    /// The highest term frequency, plus one for each vector field, as in RediSearch.
     pub(crate) top_frequency: u32,
-    /// Words, with the weights of their fields.
+    /// The word count, weighted by field.
     pub(crate) len: u32,
 }
 
-/// The documents of one schema.
+/// A search index over the documents of one schema.
 pub struct Index {
     pub(crate) schema: Schema,
     pub(crate) docs: Table<Meta>,
     pub(crate) text: Text,
-    /// One for each field of the schema.
+    /// One store per schema field.
     pub(crate) stores: Vec<Store>,
     pub(crate) synonyms: Synonyms,
     /// The sum of the documents' lengths.
@@ -35,7 +36,8 @@ pub struct Index {
 }
 
 impl Index {
-    /// The seed keys the hashes of keys and words. Only the levels of vectors in a graph depend on it.
+    /// Creates an empty index. `seed` seeds the hashing of keys and words; its only effect on
+    /// results is through the HNSW levels of vectors.
     pub fn new(mut schema: Schema, seed: u64) -> Index {
         let fields = std::mem::take(&mut schema.fields);
         let mut index = Index {
@@ -56,7 +58,8 @@ impl Index {
         &self.schema
     }
 
-    /// Adds fields from [`Schema::parse_fields`]. Documents lack them until they are put again.
+    /// Adds fields parsed by [`Schema::parse_fields`]. Existing documents lack these fields until
+    /// they are put again.
     pub fn add_fields(&mut self, fields: Vec<Field>) {
         for field in fields {
             self.text.add_field(self.stores.len(), &field);
@@ -65,12 +68,14 @@ impl Index {
         }
     }
 
-    /// Takes over the options that only the caller acts on: the limit, and the fields with score, language and payload.
+    /// Copies the options that the index stores but only the caller interprets: the limit, and the
+    /// score, language and payload fields.
     pub fn adopt_options(&mut self, from: &Schema) {
         self.schema.adopt_options(from);
     }
 
-    /// Adds or replaces a document. Fields that have not changed cost little. After an error the key is not in the index.
+    /// Adds or replaces a document. Unchanged fields are cheap to reindex. On error, the key is
+    /// removed from the index.
     pub fn put(&mut self, key: &[u8], document: &Document<'_>) -> Result<(), Rejected> {
         let value = |field: usize| document.values.get(field).unwrap_or(&Value::Missing);
         let parse = |(field, definition)| {
@@ -100,7 +105,7 @@ impl Index {
         Ok(())
     }
 
-    /// Returns whether the key was in the index.
+    /// Removes a document. Returns whether the key was in the index.
     pub fn remove(&mut self, key: &[u8]) -> bool {
         let Some(doc) = self.docs.find(key) else {
             return false;
@@ -124,23 +129,29 @@ impl Index {
         self.docs.find(key).map(DocId)
     }
 
+    /// Returns the key of a document.
+    ///
     /// # Panics
-    /// It may if the document has been removed.
+    ///
+    /// May panic if the document has been removed.
     pub fn key(&self, doc: DocId) -> &[u8] {
         self.docs.name(doc.0)
     }
 
-    /// The documents from a number on, in the order of their numbers. A document keeps its number until it is removed.
+    /// Iterates over the documents in id order, starting at `from`. A document keeps its id until
+    /// it is removed.
     pub fn docs(&self, from: DocId) -> impl Iterator<Item = DocId> {
         self.docs.ids().iter(from.0).map(DocId)
     }
 
-    /// The first value of a `SORTABLE` field, or of any numeric one. Text is in lower case unless the field is `UNF`.
+    /// Returns the first value of a `SORTABLE` or numeric field. Text is lowercased unless the
+    /// field is `UNF`.
     pub fn sortable(&self, doc: DocId, field: usize) -> Option<Sortable<'_>> {
         self.stores.get(field)?.sortable(doc.0)
     }
 
-    /// Takes time in proportion to the number of fields, as does [`memory`](Self::memory).
+    /// Returns the index statistics. Like [`memory`](Self::memory), this takes time linear in the
+    /// number of fields.
     pub fn stats(&self) -> Stats {
         let metas = self.len() * size_of::<Meta>();
         let mut stats = Stats {
@@ -155,7 +166,7 @@ impl Index {
         stats
     }
 
-    /// Bytes that it takes.
+    /// Returns the memory usage in bytes.
     pub fn memory(&self) -> usize {
         let stats = self.stats();
         let fixed =
@@ -170,7 +181,7 @@ impl Index {
             + self.synonyms.memory()
     }
 
-    /// The tags of a field, sorted. Other types of field have none.
+    /// Iterates over a field's tags in sorted order. Empty for fields of other types.
     pub fn tag_values(&self, field: usize) -> impl Iterator<Item = &[u8]> {
         let tags = self.stores.get(field).and_then(Store::tags);
         tags.into_iter()
@@ -178,19 +189,19 @@ impl Index {
             .map(|(_, tag)| tag)
     }
 
-    /// Adds words to a group of synonyms. It applies to all documents at once.
+    /// Adds words to a synonym group. The change applies immediately to all documents.
     pub fn add_synonyms(&mut self, group: &[u8], words: &[impl AsRef<[u8]>]) {
         words
             .iter()
             .for_each(|word| self.synonyms.add(group, word.as_ref()));
     }
 
-    /// Each word that has synonyms, with its groups.
+    /// Iterates over the words that have synonyms, each with its groups.
     pub fn synonyms(&self) -> impl Iterator<Item = (&[u8], &[Vec<u8>])> {
         self.synonyms.iter()
     }
 
-    /// The store of the field that queries call so.
+    /// Returns the store of the field with the given query name.
     pub(crate) fn store(&self, name: &[u8]) -> Option<&Store> {
         Some(&self.stores[self.schema.field(name)?])
     }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use frostem::{Algorithm, Stemmer};
 
-/// Decides how words are reduced to their stems. The default is English.
+/// A language, which selects the stemmer. The default is English.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Language(u8);
 
@@ -40,23 +40,24 @@ const LANGUAGES: [(&str, Option<Algorithm>); 29] = [
     ("yiddish", Some(Algorithm::Yiddish)),
 ];
 
-/// Longer words, in bytes, are their own stems: some stemmers take quadratic time.
+/// Maximum length of a word to be stemmed, in bytes, because some stemmers take quadratic time. A
+/// longer word is its own stem.
 const LONGEST_STEMMED: usize = 128;
 
 impl Language {
-    /// The language of this name, in any case.
+    /// Looks up a language by name, ignoring case.
     pub fn parse(name: &[u8]) -> Option<Language> {
         let named = |(own, _): &(&str, _)| name.eq_ignore_ascii_case(own.as_bytes());
         let at = LANGUAGES.iter().position(named)?;
         Some(Language(at as u8))
     }
 
-    /// Its name in lower case.
+    /// Returns the language's lowercase name.
     pub fn name(self) -> &'static str {
         LANGUAGES[usize::from(self.0)].0
     }
 
-    /// The stem of a word in lower case.
+    /// Returns the stem of a lowercase word.
     pub fn stem(self, word: &[u8]) -> Cow<'_, [u8]> {
         match (LANGUAGES[usize::from(self.0)].1, str::from_utf8(word)) {
             (Some(algorithm), Ok(text)) if word.len() <= LONGEST_STEMMED => {

@@ -1,6 +1,7 @@
-//! Search indexes: schemas, the query language, and indexes of text, tags, numbers, places and vectors.
+//! Search indexes: schemas, the query language, and text, tag, numeric, geo and vector indexes.
 //!
-//! Nothing here knows the keyspace, a client or a clock. One thread changes an [`Index`]; queries only read it.
+//! This crate has no access to the keyspace, clients or a clock. A single thread modifies an
+//! [`Index`]; queries only read it.
 //!
 //! ```
 //! use holdfast_index::{Document, Index, Query, Schema, Scratch, Search, Syntax, Value};
@@ -50,7 +51,7 @@ pub use run::{Found, Hashes, Hit, Order, Reason, Scorer, Scratch, Search};
 pub use schema::{Algorithm, Coordinates, Element, Field, Kind, Schema, Source, VectorOptions};
 pub use spelling::Misspelled;
 
-/// Why a schema or a query is refused: the text of the error reply, which has no code in front.
+/// An invalid schema or query. Holds the message of the error reply, without an error code prefix.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Error(pub String);
 

@@ -1,4 +1,5 @@
-//! The parts of a query for `FT.PROFILE`. Each is run by itself, which shows how much it matches and costs.
+//! Builds the query profile for `FT.PROFILE`. Each subexpression is executed separately to measure
+//! its match count and cost.
 
 use crate::pattern::Shape;
 use crate::query::{Expr, Form, Tag};
@@ -6,20 +7,20 @@ use crate::run::Run;
 use crate::words::shown;
 use crate::{Error, Index, Query, Scratch, Search};
 
-/// Beyond so many parts, operands are only counted.
+/// Maximum number of nodes in a profile. Further operands are counted but not profiled.
 const MOST_PARTS: usize = 256;
 
-/// An operator or an operand of a query.
+/// A node of the query profile: an operator or an operand.
 #[derive(Clone, Debug, Default)]
 pub struct Part {
-    /// Such as `INTERSECT` or `TEXT`.
+    /// The node type, such as `INTERSECT` or `TEXT`.
     pub kind: &'static str,
-    /// The word or tag; for a union, what it stands for.
+    /// The word or tag, or for a union, a description of what it expands.
     pub text: Option<String>,
     pub matches: usize,
     pub time: f64,
     pub operands: usize,
-    /// Those of the operands, unless they are left out.
+    /// The profiles of the operands. Empty if they were omitted.
     pub parts: Vec<Part>,
 }
 
@@ -34,7 +35,8 @@ struct Profiler<'a> {
 }
 
 impl Index {
-    /// With `is_limited`, the terms of patterns are only counted. Times are differences of `clock`.
+    /// Profiles a query. If `is_limited` is set, the terms that a pattern expands to are counted
+    /// but not profiled. Times are differences between `clock` readings.
     pub fn parts(
         &self,
         query: &Query,
@@ -127,7 +129,8 @@ impl Profiler<'_> {
             Form::Near(_) => ("VECTOR", None),
         };
         let made: Vec<Expr> = match &expr.form {
-            // The terms may be those of documents that the caller must not see.
+            // Do not list the expanded terms: they may come from documents that the caller must not
+            // see.
             Form::Pattern(..) if self.search.accept.is_some() => Vec::new(),
             Form::Pattern(shape, text) => {
                 let (index, mut scratch) = (self.index, Scratch::default());

@@ -1,4 +1,5 @@
-//! Patterns that stand for many terms, and how a dictionary is searched for them.
+//! Term patterns (prefix, suffix, infix, wildcard and fuzzy) and their expansion against a
+//! dictionary.
 
 use std::ops::Range;
 
@@ -7,7 +8,8 @@ use memchr::memmem::Finder;
 use crate::Error;
 use crate::store::Terms;
 
-/// Bytes of a wildcard pattern or a fuzzy word at most: comparing takes their length times that of a term.
+/// Maximum length in bytes of a wildcard pattern or fuzzy word. Matching costs the pattern length
+/// times the term length.
 pub(crate) const LONGEST: usize = 1024;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -15,18 +17,20 @@ pub(crate) enum Shape {
     Prefix,
     Suffix,
     Infix,
-    /// `?` is any letter and `*` any letters, unless a backslash precedes them.
+    /// `?` matches one character and `*` any number of characters, unless escaped with a backslash.
     Wildcard,
-    /// At most so many letters are added, removed or replaced.
+    /// Matches terms within this Levenshtein distance.
     Fuzzy(u8),
 }
 
-/// Gets the steps that comparing a term took, and its number if it matches. An error ends the search.
+/// Callback for each compared term. Receives the cost of the comparison in steps, and the term's id
+/// if it matches. An error aborts the search.
 pub(crate) trait Visit: FnMut(usize, Option<u32>) -> Result<(), Error> {}
 
 impl<F: FnMut(usize, Option<u32>) -> Result<(), Error>> Visit for F {}
 
-/// Compares the terms that can match a pattern.
+/// Compares the pattern with each candidate term in the dictionary and reports the outcome to
+/// `visit`.
 pub(crate) fn search<T: Default>(
     terms: &Terms<T>,
     shape: Shape,
@@ -62,19 +66,20 @@ pub(crate) fn search<T: Default>(
         .try_for_each(compare)
 }
 
-/// The letters of UTF-8 text.
+/// Splits UTF-8 text into the byte sequences of its characters.
 fn letters(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     text.chunk_by(|_, next| next & 0xc0 == 0x80)
 }
 
-/// The bytes of a letter as one number.
+/// Packs the bytes of a character into an integer.
 fn code(letter: &[u8]) -> u32 {
     letter
         .iter()
         .fold(0, |code, byte| code << 8 | u32::from(*byte))
 }
 
-/// Whether a term fits a wildcard pattern. After a mismatch only the last star takes more.
+/// Returns whether `term` matches a wildcard pattern. On a mismatch, backtracks only to the most
+/// recent `*`.
 fn fits(mut pattern: &[u8], mut term: &[u8], steps: &mut usize) -> bool {
     let skip = |term: &'_ [u8]| letters(term).next().map_or(0, <[u8]>::len);
     let mut star: Option<(&[u8], &[u8])> = None;
@@ -98,20 +103,22 @@ fn fits(mut pattern: &[u8], mut term: &[u8], steps: &mut usize) -> bool {
     }
 }
 
-/// Levenshtein distances from one word. It keeps the rows of the last term, of which the next one often shares many.
+/// Computes Levenshtein distances from a fixed word. Keeps the matrix rows of the previous term,
+/// because consecutive terms often share a prefix.
 pub(crate) struct Speller {
     word: Vec<u32>,
     edits: usize,
-    /// The letters of the last term that have rows.
+    /// The characters of the previous term whose rows have been computed.
     known: Vec<u32>,
-    /// The distances of each prefix of the term from each prefix of the word.
+    /// The distance matrix: one row per prefix of the term, one column per prefix of the word.
     rows: Vec<usize>,
 }
 
 pub(crate) enum Likeness {
     Similar,
     Different,
-    /// No term that begins with this one's bytes up to the end of this letter is similar.
+    /// No term that shares this term's prefix, up to and including the character at this byte
+    /// range, is within the edit limit.
     Hopeless(Range<usize>),
 }
 
@@ -159,7 +166,9 @@ impl Speller {
         }
     }
 
-    /// After a hopeless letter all edits are used up. These letters of the word, by their positions, could stand there.
+    /// After [`Likeness::Hopeless`], returns the positions in the word of the characters that could
+    /// replace the offending one. All edits are used up at that point, so only an exact match can
+    /// continue.
     fn hopeful(&self) -> impl Iterator<Item = usize> {
         let width = self.word.len() + 1;
         let above = &self.rows[self.rows.len() - 2 * width..];

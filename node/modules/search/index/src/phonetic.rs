@@ -1,18 +1,21 @@
-//! How a word sounds: the primary code of Lawrence Philips' Double Metaphone.
+//! Phonetic encoding: the primary code of Lawrence Philips' Double Metaphone algorithm.
 
-/// Other words, in bytes, have no code.
+/// The word lengths, in bytes, for which a code is computed.
 const LENGTHS: std::ops::RangeInclusive<usize> = 3..=128;
 
-/// Sounds of a code. Later ones do not count.
+/// Maximum length of a code. Further sounds are dropped.
 const SOUNDS: usize = 4;
 
-/// What comes before some letters, those letters, what follows them, and their sound.
+/// A rewrite rule: `(left context, letters, right context, sound)`.
 ///
-/// `|` separates choices, and `!` in front of them asks for none. `V` is a vowel, `C` another letter, and `.` any.
-/// `^` and `$` are the ends of the word. `sch*` is a word that begins so, and `%` one that looks Slavic or Germanic.
+/// `|` separates alternatives, and a leading `!` requires that none of them match. `V` matches a
+/// vowel, `C` any other letter, and `.` any letter. `^` and `$` match the start and end of the
+/// word. `sch*` matches if the word starts with `sch`, and `%` if the word looks Slavic or
+/// Germanic.
 type Rule = (&'static str, &'static str, &'static str, &'static str);
 
-/// The first rule that fits is used. Letters without one are silent.
+/// Returns the rules for a letter. The first matching rule applies; if none matches, the letter is
+/// silent.
 fn rules(letter: u8) -> &'static [Rule] {
     match letter {
         b'a' | b'e' | b'i' | b'o' | b'u' | b'y' => &[("^", "V", "", "A")],
@@ -149,7 +152,7 @@ fn holds(choices: &str, fits: impl FnMut(&str) -> bool) -> bool {
     }
 }
 
-/// The code of a word in lower case, behind a `<` that tells it from a stem.
+/// Returns the phonetic code of a lowercase word, prefixed with `<` to distinguish it from a stem.
 pub(crate) fn sound(word: &[u8]) -> Option<Vec<u8>> {
     if !LENGTHS.contains(&word.len()) {
         return None;

@@ -1,4 +1,4 @@
-//! Suggestions for the words of a query that no document has.
+//! Spelling suggestions for query words that occur in no document.
 
 use std::collections::BTreeMap;
 
@@ -9,23 +9,24 @@ use crate::store::END;
 use crate::words::lower;
 use crate::{Error, Index, Query};
 
-/// Unknown words of a query at most: each one may be compared with the whole dictionary.
+/// Maximum number of unknown words in a query. Each may be compared with the entire dictionary.
 const MOST_CHECKED: usize = 256;
 
-/// Suggestions for all of them at most.
+/// Maximum total number of suggestions for a query.
 const MOST_SUGGESTED: usize = 100_000;
 
-/// A word of a query that no document has.
+/// A query word that occurs in no document.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Misspelled {
     pub word: Vec<u8>,
-    /// Words with the share of the documents that have them, the most frequent first.
+    /// Suggested words, each with the fraction of documents that contain it, most frequent first.
     pub suggestions: Vec<(f64, Vec<u8>)>,
 }
 
 impl Index {
-    /// The words of a query that no document has, each with words at most `distance` edits away.
-    /// Words of `include` are suggested too, and those of `exclude` count as correct. `timed_out` is asked for each word.
+    /// Returns the query words that occur in no document, each with suggestions within `distance`
+    /// edits. Words in `include` may also be suggested, and words in `exclude` count as correct.
+    /// `timed_out` is polled after each unknown word.
     pub fn spellcheck(
         &self,
         query: &Query,
@@ -73,7 +74,8 @@ impl Index {
         Ok(misspelled)
     }
 
-    /// `include` has each word in lower case and as it was written.
+    /// Returns the suggestions for one word. `include` holds pairs of lowercase and original
+    /// spellings.
     fn suggest(
         &self,
         word: &[u8],

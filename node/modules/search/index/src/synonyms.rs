@@ -1,4 +1,4 @@
-//! Groups of words that mean the same. Queries look them up, so documents need not be indexed again.
+//! Synonym groups. They are expanded at query time, so changing them requires no reindexing.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ impl Synonyms {
         self.groups_of.get(word).map_or(&[], Vec::as_slice)
     }
 
-    /// The words of all groups that a word is in, which includes itself.
+    /// Iterates over the words of every group that contains `word`, including `word` itself.
     pub(crate) fn of(&self, word: &[u8]) -> impl Iterator<Item = &[u8]> {
         self.groups(word)
             .iter()

@@ -1,12 +1,12 @@
-//! Cuts text into words, and brings words and numbers into the form in which they are compared.
+//! Tokenization, and normalization of words and numbers for comparison.
 
 use std::borrow::Cow;
 use std::ops::Range;
 
-/// Bytes of an argument that an error repeats at most.
+/// Maximum number of bytes of an argument to quote in an error message.
 const MOST_SHOWN: usize = 256;
 
-/// Whether a byte ends a word, unless a backslash precedes it.
+/// Returns whether a byte ends a word when it is not escaped with a backslash.
 #[inline]
 pub(crate) fn is_separator(byte: u8) -> bool {
     const SEPARATORS: [bool; 256] = {
@@ -25,12 +25,12 @@ pub(crate) const fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t'..=b'\r')
 }
 
-/// Whether a query can escape this byte with a backslash.
+/// Returns whether a query can escape this byte with a backslash.
 pub(crate) fn is_escapable(byte: u8) -> bool {
     byte.is_ascii_punctuation() || is_space(byte)
 }
 
-/// Where the words of a text are.
+/// Tokenizes `text` and returns the byte range of each word.
 pub(crate) fn split(text: &[u8]) -> impl Iterator<Item = Range<usize>> {
     let mut at = 0;
     std::iter::from_fn(move || {
@@ -44,7 +44,7 @@ pub(crate) fn split(text: &[u8]) -> impl Iterator<Item = Range<usize>> {
     })
 }
 
-/// A word of a document as it is indexed: in lower case, without escapes and control characters.
+/// Returns a document word in its indexed form: lowercased, without escapes and control characters.
 pub(crate) fn normalize<'a>(word: &'a [u8], buffer: &'a mut Vec<u8>) -> &'a [u8] {
     if word
         .iter()
@@ -66,7 +66,7 @@ pub(crate) fn normalize<'a>(word: &'a [u8], buffer: &'a mut Vec<u8>) -> &'a [u8]
     buffer
 }
 
-/// Text in lower case. Bytes that are not UTF-8 stay as they are.
+/// Lowercases text. Bytes that are not valid UTF-8 are left unchanged.
 pub(crate) fn lower(text: &[u8]) -> Vec<u8> {
     if text.is_ascii() {
         return text.to_ascii_lowercase();
@@ -74,7 +74,7 @@ pub(crate) fn lower(text: &[u8]) -> Vec<u8> {
     let mut lowered = Vec::with_capacity(text.len());
     for chunk in text.utf8_chunks() {
         for letter in chunk.valid().chars().flat_map(char::to_lowercase) {
-            // A final sigma has the same capital as any other.
+            // Fold final sigma to the ordinary form, since both have the same uppercase letter.
             let letter = if letter == 'ς' { 'σ' } else { letter };
             lowered.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
         }
@@ -83,7 +83,7 @@ pub(crate) fn lower(text: &[u8]) -> Vec<u8> {
     lowered
 }
 
-/// A part of a query without the backslashes that escape something.
+/// Removes escaping backslashes from query text.
 pub(crate) fn unescape(mut text: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(text.len());
     loop {
@@ -97,13 +97,13 @@ pub(crate) fn unescape(mut text: &[u8]) -> Vec<u8> {
     }
 }
 
-/// A decimal number or an infinity.
+/// Parses a decimal number or an infinity. NaN is rejected.
 pub(crate) fn number(text: &[u8]) -> Option<f64> {
     let number: f64 = str::from_utf8(text).ok()?.parse().ok()?;
     (!number.is_nan()).then_some(number)
 }
 
-/// An argument as an error repeats it.
+/// Formats an argument for an error message: truncated, with line breaks replaced by spaces.
 pub(crate) fn shown(text: &[u8]) -> Cow<'_, str> {
     let shown = String::from_utf8_lossy(&text[..text.len().min(MOST_SHOWN)]);
     if shown.contains(['\r', '\n']) {

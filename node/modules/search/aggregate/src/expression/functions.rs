@@ -1,4 +1,4 @@
-//! The table of functions, and those for numbers and places.
+//! The function table of the expression language, and the math and geo functions.
 
 use chrono::Datelike;
 
@@ -10,21 +10,21 @@ use crate::value::Value;
 #[derive(Debug)]
 pub(super) struct Function {
     pub name: &'static str,
-    /// The fewest and the most arguments.
+    /// The minimum and maximum number of arguments.
     arity: (usize, usize),
     body: Body,
 }
 
 #[derive(Debug)]
 enum Body {
-    /// Gives NaN for what is no number.
+    /// A numeric function. Evaluates to NaN if the argument is not a number.
     Math(fn(f64) -> f64),
-    /// Of a Unix time in seconds. Gives null for what is none.
+    /// A function of a Unix time in seconds. Evaluates to null if the argument is not a valid time.
     Date(fn(time::Time) -> i64),
     Any(fn(&mut Call<'_>) -> Result<Value>),
 }
 
-/// A call of a function. It has as many arguments as the function takes.
+/// A function call whose argument count has already been validated.
 pub(super) struct Call<'a> {
     name: &'static str,
     pub args: &'a [Value],
@@ -53,7 +53,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Types have RediSearch's numbers.
+    /// Formats a type error, using RediSearch's numeric type codes.
     fn wrong_type(&self, at: usize, wanted: &str) -> String {
         let name = self.name;
         let found = match self.args[at].first() {
@@ -142,7 +142,8 @@ static FUNCTIONS: &[Function] = &[
     any("to_str", (1, 1), |it| Ok(Value::Text(it.args[0].to_text()))),
     any("geodistance", (2, 4), geodistance),
     any("matched_terms", (1, 2), matched_terms),
-    // The evaluator takes care of an absent property, and of evaluating one branch only.
+    // The evaluator special-cases these two: `exists` accepts a missing property, and `case`
+    // evaluates only one branch.
     any("exists", (1, 1), |_| Ok(Value::truth(true))),
     any("case", (3, 3), |it| {
         Ok(it.args[if it.args[0].is_true() { 1 } else { 2 }].clone())
@@ -154,7 +155,7 @@ pub(super) fn find(name: &[u8]) -> Option<&'static Function> {
     all.find(|it| name.eq_ignore_ascii_case(it.name.as_bytes()))
 }
 
-/// The parser has put the terms before the optional limit.
+/// Implements `matched_terms([limit])`. The parser inserts the term list as the first argument.
 fn matched_terms(call: &mut Call<'_>) -> Result<Value> {
     const TERMS_MAX: usize = 100;
     let limit = call.args.get(1).and_then(Value::to_number);
@@ -167,7 +168,8 @@ fn matched_terms(call: &mut Call<'_>) -> Result<Value> {
     })
 }
 
-/// In metres, to a centimetre. Each place is two numbers or one text.
+/// Returns the distance between two points in metres, rounded to centimetres. Each point is given
+/// as two numbers or as one string.
 fn geodistance(call: &mut Call<'_>) -> Result<Value> {
     const EARTH_RADIUS_M: f64 = 6_372_797.560_856;
     let mut args = call.args.iter();
@@ -181,7 +183,7 @@ fn geodistance(call: &mut Call<'_>) -> Result<Value> {
     Ok(Value::Number((metres * 100.0).round() / 100.0))
 }
 
-/// Longitude and latitude.
+/// Reads a `(longitude, latitude)` pair from the arguments.
 fn place(args: &mut std::slice::Iter<'_, Value>) -> Option<(f64, f64)> {
     let first = args.next()?;
     if let Some(longitude) = first.to_number() {

@@ -1,4 +1,4 @@
-//! The expression language of `APPLY`, of `FILTER` and of an index's filter, and its evaluation.
+//! Parsing and evaluation of the expression language used by `APPLY`, `FILTER` and index filters.
 
 mod functions;
 mod parse;
@@ -10,10 +10,12 @@ use crate::args::shown;
 use crate::value::Value;
 use functions::Function;
 
-/// The property through which `matched_terms()` gets its terms. No expression can spell it.
+/// The hidden property that supplies the terms to `matched_terms()`. The NUL byte prevents
+/// expressions from naming it.
 pub(crate) const MATCHED_TERMS: &[u8] = b"\0terms";
 
-/// The bytes that the functions of one evaluation may read and write. Nested calls of `format` double a text each time.
+/// Limit on the bytes that functions may read and write in one evaluation. Without it, nested
+/// `format` calls could grow a string exponentially.
 const WORK_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Clone, Debug)]
@@ -25,10 +27,11 @@ pub struct Expression {
 #[derive(Clone, Debug)]
 enum Node {
     Literal(Value),
-    /// A position in [`Expression::properties`].
+    /// An index into [`Expression::properties`].
     Property(usize),
     Not(Box<Node>),
-    /// Operators that apply from left to right. As a list, so that a long sum is no deep tree.
+    /// Operators applied from left to right. Stored as a list so that a long sum does not produce a
+    /// deep tree.
     Chain(Box<Node>, Vec<(Operator, Node)>),
     Call(&'static Function, Vec<Node>),
 }
@@ -56,12 +59,13 @@ impl Expression {
         parse::expression(text)
     }
 
-    /// The names behind `@`, each once.
+    /// Returns the distinct `@name` properties that the expression references.
     pub fn properties(&self) -> &[Vec<u8>] {
         &self.properties
     }
 
-    /// `property` gives the value for a position in [`properties`](Self::properties). Only `exists` takes an absent one.
+    /// Evaluates the expression. `property` maps an index into [`properties`](Self::properties) to
+    /// its value. A missing value is an error, except as the argument of `exists`.
     pub fn evaluate(&self, property: &dyn Fn(usize) -> Option<Value>) -> Result<Value> {
         let mut evaluation = Evaluation {
             names: &self.properties,
@@ -71,13 +75,13 @@ impl Expression {
         evaluation.of(&self.root)
     }
 
-    /// Whether the value is neither null, zero nor empty.
+    /// Evaluates the expression as a condition. Null, zero and empty values are false.
     pub fn holds(&self, property: &dyn Fn(usize) -> Option<Value>) -> Result<bool> {
         Ok(self.evaluate(property)?.is_true())
     }
 }
 
-/// What is left of [`WORK_BYTES_MAX`].
+/// The remaining part of the [`WORK_BYTES_MAX`] budget.
 struct Work(usize);
 
 impl Work {
@@ -159,7 +163,7 @@ impl Operator {
     }
 }
 
-/// Of the integer parts.
+/// Returns the remainder after truncating both operands to integers.
 fn remainder(dividend: f64, divisor: f64) -> f64 {
     match divisor.trunc() {
         0.0 => f64::NAN,

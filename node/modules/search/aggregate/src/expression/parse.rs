@@ -1,4 +1,5 @@
-//! Reads an expression. From loose to tight: `||`, `&&`, `!`, comparisons, `+ -`, `* / %`, `^`.
+//! Expression parser. Operators from lowest to highest precedence: `||`, `&&`, `!`, comparisons,
+//! `+ -`, `* / %`, `^`.
 
 use indexmap::IndexSet;
 use std::hash::RandomState;
@@ -9,11 +10,12 @@ use crate::args::shown;
 use crate::number::parse_number;
 use crate::value::Value;
 
-/// Keeps the parser's and the evaluator's stacks small.
+/// Nesting limit, which bounds stack usage in the parser and the evaluator.
 const DEPTH_MAX: usize = 64;
 const EXPRESSION_BYTES_MAX: usize = 1 << 20;
 
-/// The operators that associate to the left, by level. Longer spellings come first.
+/// Left-associative operators by precedence level. Within a level, longer tokens come first so that
+/// `<=` is not read as `<`.
 const LEVELS: [&[(&str, Operator)]; 5] = [
     &[("||", Operator::Or)],
     &[("&&", Operator::And)],
@@ -57,13 +59,13 @@ struct Parser<'a> {
     text: &'a [u8],
     at: usize,
     depth: usize,
-    /// The last name, number or string, for error texts.
+    /// The most recently parsed name, number or string, for error messages.
     word: std::ops::Range<usize>,
     properties: IndexSet<Vec<u8>, RandomState>,
 }
 
 impl<'a> Parser<'a> {
-    /// The next byte that is no space.
+    /// Skips whitespace and returns the next byte without consuming it.
     fn peek(&mut self) -> Option<u8> {
         self.run(|it| it.is_ascii_whitespace());
         self.text.get(self.at).copied()
@@ -163,7 +165,8 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Reads as long as bytes belong. A backslash makes punctuation and spaces belong.
+    /// Consumes bytes while `belongs` accepts them. Backslash-escaped punctuation and whitespace
+    /// are always accepted, and are returned unescaped.
     fn unescaped(&mut self, belongs: impl Fn(u8) -> bool) -> Vec<u8> {
         let (start, mut out) = (self.at, Vec::new());
         loop {

@@ -1,4 +1,4 @@
-//! Functions of texts. They work on bytes.
+//! String functions. They operate on bytes, not characters.
 
 use memchr::memmem::Finder;
 
@@ -26,7 +26,8 @@ pub(super) fn strlen(call: &mut Call<'_>) -> Result<Value> {
     Ok(Value::Number(call.text(0)?.len() as f64))
 }
 
-/// A negative offset counts from the end. A negative length leaves so many bytes off the end.
+/// Implements `substr`. A negative offset counts from the end; a negative length omits that many
+/// bytes from the end.
 pub(super) fn substr(call: &mut Call<'_>) -> Result<Value> {
     let (offset, len) = (call.number(1)? as isize, call.number(2)? as isize);
     let text = call.text(0)?;
@@ -41,7 +42,7 @@ pub(super) fn startswith(call: &mut Call<'_>) -> Result<Value> {
     Ok(Value::truth(call.text(0)?.starts_with(call.text(1)?)))
 }
 
-/// Counts occurrences, overlapping ones too.
+/// Counts occurrences of a substring, including overlapping ones.
 pub(super) fn contains(call: &mut Call<'_>) -> Result<Value> {
     let (text, wanted) = (call.text(0)?, call.text(1)?);
     let finder = Finder::new(wanted);
@@ -54,7 +55,7 @@ pub(super) fn contains(call: &mut Call<'_>) -> Result<Value> {
     Ok(Value::Number(count))
 }
 
-/// Cuts at any of the separators, strips the pieces, and leaves out empty ones.
+/// Splits at any of the separator bytes, trims each part, and omits empty parts.
 pub(super) fn split(call: &mut Call<'_>) -> Result<Value> {
     let text = call.text(0)?;
     let separators = byte_set(call.text_or(1, ",")?);
@@ -78,7 +79,7 @@ fn byte_set(bytes: &[u8]) -> [bool; 256] {
     set
 }
 
-/// Knows `%s` and `%%`.
+/// Implements `format`. Only `%s` and `%%` are supported.
 pub(super) fn format(call: &mut Call<'_>) -> Result<Value> {
     let mut pattern = call.text(0)?.iter().copied();
     let mut args = call.args[1..].iter();

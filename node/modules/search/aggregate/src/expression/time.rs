@@ -1,4 +1,4 @@
-//! Functions of Unix times in seconds, in UTC. Formats are those of C's `strftime`.
+//! Date and time functions. Times are Unix seconds in UTC, and formats follow C's `strftime`.
 
 use std::fmt::Write;
 
@@ -13,7 +13,7 @@ pub(super) type Time = DateTime<Utc>;
 
 pub(super) const DAY: i64 = 86_400;
 
-/// A longer format gives null.
+/// Maximum length of a format string. Longer formats evaluate to null.
 const FORMAT_BYTES_MAX: usize = 1024;
 
 pub(super) fn from_seconds(seconds: f64) -> Option<Time> {
@@ -49,7 +49,8 @@ fn items(format: &[u8]) -> Option<StrftimeItems<'_>> {
     (format.len() <= FORMAT_BYTES_MAX).then(|| StrftimeItems::new_lenient(format))
 }
 
-/// As with C's `strptime`, text may be left over, and what the format lacks is from midnight of 0 January 1900.
+/// Parses a time like C's `strptime`: trailing text is ignored, and fields missing from the format
+/// default to midnight on 0 January 1900.
 fn parse(text: &[u8], format: &[u8]) -> Option<i64> {
     let mut parsed = Parsed::new();
     parse_and_remainder(&mut parsed, str::from_utf8(text).ok()?, items(format)?).ok()?;

@@ -1,4 +1,4 @@
-//! Expressions and pipelines over a few fixed documents. Rows are compared as text.
+//! Tests of expressions and pipelines over a few fixed documents. Rows are compared as text.
 
 use holdfast_aggregate::{
     Args, Attribute, Budget, Documents, Expression, Plan, Result, Run, Schema, Source, Steps, Text,
@@ -14,7 +14,8 @@ fn show(value: &Value) -> String {
     }
 }
 
-/// `@n` is 7, `@t` is a text, and all else is absent.
+/// Evaluates an expression where `@n` is 7, `@t` and `@a\-b` are "Hello", and other properties are
+/// missing.
 fn evaluate(text: &str) -> String {
     let value = Expression::parse(text.as_bytes()).and_then(|expression| {
         expression.evaluate(&|at| match &expression.properties()[at][..] {
@@ -150,7 +151,7 @@ fn top_keeps_the_least() {
     }
 }
 
-/// Only `brand` is sortable.
+/// Schema and documents of a small product catalog. Only `brand` is sortable.
 struct Shop;
 
 const ATTRIBUTES: [&str; 3] = ["brand", "price", "tags"];
@@ -332,7 +333,7 @@ fn a_pipeline_keeps_to_its_budget() {
         aggregate("SORTBY 1 @price MAX 1", 400),
         Ok("price=5".into())
     );
-    // A set takes far more than its first value.
+    // The budget must cover a set's own allocation, which is much larger than its first value.
     let needed = |reducer: &str| {
         let command = format!("GROUPBY 1 @price REDUCE {reducer} 1 @price AS r");
         let mut budgets = (0..100_000).step_by(50);

@@ -1,4 +1,5 @@
-//! Cursors. Each holds the finished rows of one `FT.AGGREGATE`, so all its pages show the same state of the data.
+//! `FT.AGGREGATE` cursors. A cursor holds the complete result of one aggregation, so all its pages
+//! reflect the same state of the data.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,11 +10,12 @@ use crate::query::reader::Format;
 
 const CURSORS_MAX: usize = 1024;
 pub(crate) const CURSORS_OF_INDEX_MAX: usize = 128;
-/// Of all cursors together.
+/// Memory limit for all cursors combined.
 const BYTES_MAX: usize = 1 << 30;
-/// The rows of ended cursors that one step frees.
+/// Number of rows of closed cursors to free per call of `expire`.
 const FREED_ROWS: usize = 512;
-/// If more ended cursors wait for that, the next is freed at once.
+/// Maximum number of closed cursors waiting to be freed incrementally. Any further cursor is freed
+/// immediately.
 const ENDED_MAX: usize = 8;
 
 pub(super) struct Cursor {
@@ -35,15 +37,15 @@ pub(super) struct Pages {
 
 #[derive(Default)]
 pub(crate) struct Cursors {
-    /// By id, with the time at which each expires.
+    /// The open cursors by id, each with its expiry time.
     open: BTreeMap<u64, (Cursor, u64)>,
-    /// No cursor expires earlier.
+    /// A lower bound on the next expiry time.
     due_ms: u64,
     ended: Vec<VecDeque<Row>>,
 }
 
 impl Cursors {
-    /// An id for a new cursor, if there is room for it.
+    /// Returns an unused id for a new cursor, or an error if the cursor would exceed a limit.
     pub(super) fn reserve(&self, cursor: &Cursor, rng: &mut Rng) -> Result<u64> {
         if self.count(cursor.db, &cursor.index) >= CURSORS_OF_INDEX_MAX {
             return Err("Too many cursors allocated for index".into());
@@ -68,14 +70,15 @@ impl Cursors {
         self.open.insert(id, (cursor, expires_ms));
     }
 
-    /// To other users a cursor does not exist.
+    /// Removes and returns an unexpired cursor. A cursor is visible only to the user who created
+    /// it.
     pub(super) fn take(&mut self, id: u64, user: &[u8], now_ms: u64) -> Option<Cursor> {
         (self.open.get(&id))
             .filter(|(cursor, expires_ms)| cursor.user == user && now_ms < *expires_ms)?;
         Some(self.open.remove(&id)?.0)
     }
 
-    /// Its rows are freed in steps.
+    /// Closes a cursor and queues its rows to be freed incrementally.
     pub(super) fn end(&mut self, cursor: Cursor) {
         if self.ended.len() < ENDED_MAX {
             self.ended.push(cursor.pages.output.rows);
@@ -90,7 +93,8 @@ impl Cursors {
         count
     }
 
-    /// Ends the cursors that have been idle for too long, and returns their number. Takes no time unless one is due.
+    /// Closes the cursors whose idle timeout has passed, and returns their number. Cheap if none is
+    /// due.
     pub fn expire(&mut self, now_ms: u64) -> usize {
         if let Some(rows) = self.ended.last_mut() {
             rows.truncate(rows.len().saturating_sub(FREED_ROWS));

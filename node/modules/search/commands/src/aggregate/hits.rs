@@ -1,4 +1,4 @@
-//! A query's hits as the input of a pipeline.
+//! Adapts a query's hits to serve as the input of an aggregation pipeline.
 
 use std::collections::BTreeMap;
 
@@ -28,9 +28,10 @@ impl Schema for Attributes<'_> {
 pub(super) struct Hits<'a> {
     pub view: &'a View<'a>,
     pub docs: &'a [DocId],
-    /// For a position in `docs`, and one among the plan's computed values.
+    /// Returns a computed value, given an index into `docs` and an index into the plan's computed
+    /// values.
     pub computed: &'a dyn Fn(usize, usize) -> Option<Value>,
-    /// If the plan needs the matched terms.
+    /// Present if the plan needs the matched terms.
     pub highlighter: Option<Highlighter>,
     pub format: Format,
 }
@@ -61,16 +62,16 @@ impl Hits<'_> {
 
 struct Loader<'a> {
     hits: &'a Hits<'a>,
-    /// By name or path, so that JSON paths are parsed once.
+    /// Selectors cached by name or path, so that each JSON path is parsed only once.
     selectors: BTreeMap<Vec<u8>, Selector>,
-    /// The document that was read last, with its position.
+    /// The most recently opened document, with its index in `docs`.
     current: Option<(usize, source::Source<'a>)>,
     deadline: Deadline,
     rng: &'a mut Rng,
 }
 
 impl<'a> Loader<'a> {
-    /// Makes a document the current one, if it is there, and returns its key.
+    /// Loads a document into `current` if its key exists, and returns the key.
     fn open(&mut self, at: usize) -> &'a [u8] {
         let view = self.hits.view;
         let key = view.index.key(self.hits.docs[at]);
@@ -111,7 +112,7 @@ impl<'a> Loader<'a> {
         )
     }
 
-    /// The words of the document that the query matches, in lower case and each once.
+    /// Returns the distinct words of the document that the query matches, lowercased.
     fn matched_terms(&mut self, at: usize) -> Result<Option<Value>> {
         const TERMS_MAX: usize = 100;
         let Some(highlighter) = &self.hits.highlighter else {
@@ -146,7 +147,7 @@ impl Documents for Loader<'_> {
         }
     }
 
-    /// Numeric fields are shown as they are written, and computed with as numbers.
+    /// Numeric fields keep their original text in replies, but act as numbers in expressions.
     fn load_all(&mut self, at: usize) -> Vec<(Text, Value)> {
         self.open(at);
         let Some((_, source)) = self.current else {

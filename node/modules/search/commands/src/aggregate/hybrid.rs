@@ -1,4 +1,5 @@
-//! `FT.HYBRID`: runs a text query and a vector query, fuses their rankings, and passes the result through a pipeline.
+//! `FT.HYBRID`: runs a text query and a vector query, fuses their rankings, and feeds the result
+//! into an aggregation pipeline.
 
 use std::collections::BTreeMap;
 
@@ -18,12 +19,12 @@ use crate::shards::wire::{Reader, Writer};
 use crate::state::State;
 use crate::view::View;
 
-/// Positions of a document's scores.
+/// Indices into [`Scores`].
 const TEXT: usize = 0;
 const VECTOR: usize = 1;
 const FUSED: usize = 2;
 
-/// Without `K`, and without `WINDOW`.
+/// Default for `K`. The next constant is the default for `WINDOW`.
 const NEIGHBOURS: usize = 10;
 const WINDOW: usize = 20;
 
@@ -33,7 +34,7 @@ type Scores = [Option<f64>; 3];
 struct Request<'a> {
     text: &'a [u8],
     field: &'a [u8],
-    /// A parameter's name after `$`, or the vector itself.
+    /// Either `$` followed by a parameter name, or the vector itself.
     vector: &'a [u8],
     filter: Option<&'a [u8]>,
     neighbours: Option<usize>,
@@ -41,9 +42,9 @@ struct Request<'a> {
     radius: Option<f64>,
     epsilon: Option<f64>,
     fusion: Fusion,
-    /// The best hits of each query that take part.
+    /// The number of top hits of each query to include in the fusion.
     window: Option<usize>,
-    /// Those of `YIELD_SCORE_AS`.
+    /// The score names given with `YIELD_SCORE_AS`.
     names: [Option<&'a [u8]>; 3],
     options: Options<'a>,
     steps: Steps<'a>,
@@ -51,7 +52,7 @@ struct Request<'a> {
 
 #[derive(Clone, Copy)]
 enum Fusion {
-    /// The sum of `1 / (constant + rank)`.
+    /// Reciprocal rank fusion: the sum of `1 / (constant + rank)`.
     Ranks { constant: f64 },
     /// A weighted sum of the scores.
     Linear { weights: [f64; 2] },
@@ -190,7 +191,8 @@ impl<'a> Request<'a> {
         Ok(())
     }
 
-    /// The vector's side in the query language. The vector is the parameter [`VECTOR_PARAM`].
+    /// Translates the `VSIM` clause into a query string that takes the vector from the parameter
+    /// [`VECTOR_PARAM`].
     fn vector_query(&self, is_graph: bool) -> Vec<u8> {
         let mut field = vec![b'@'];
         for byte in self.field {
@@ -227,7 +229,7 @@ impl<'a> Request<'a> {
         [&field, range.as_bytes(), &filter.unwrap_or_default()].concat()
     }
 
-    /// The best documents of both queries, with their scores.
+    /// Runs both queries and returns the top documents of each, with their scores.
     fn rankings(&self, view: &mut View<'_>, deadline: Deadline) -> Result<[Vec<(DocId, f64)>; 2]> {
         let schema = view.index.schema();
         let (metric, algorithm) = match schema.field(self.field).map(|it| &schema.fields[it].kind) {
@@ -286,7 +288,7 @@ impl<'a> Request<'a> {
 const VECTOR_PARAM: &str = "hybrid_vector_";
 const DISTANCE: &str = "hybrid_distance_";
 
-/// The best first.
+/// Fuses the two rankings into one, sorted by descending fused score.
 fn fuse<D: Ord>(rankings: [Vec<(D, f64)>; 2], fusion: Fusion) -> Vec<(D, Scores)> {
     let mut all: BTreeMap<D, Scores> = BTreeMap::new();
     for (side, ranking) in rankings.into_iter().enumerate() {
@@ -306,7 +308,8 @@ fn fuse<D: Ord>(rankings: [Vec<(D, f64)>; 2], fusion: Fusion) -> Vec<(D, Scores)
 }
 
 impl Request<'_> {
-    /// The first computed value is the key. With the position of the score of each further one.
+    /// Plans the pipeline. The first computed value is the key; the returned list maps each
+    /// subsequent one to its index in [`Scores`].
     fn plan(&self, schema: &Schema) -> Result<(Plan, Vec<usize>)> {
         let mut names = vec![Computed::OnDemand(b"__key"), Computed::OnDemand(b"__score")];
         let mut scores = vec![FUSED];
@@ -317,7 +320,7 @@ impl Request<'_> {
         Ok((Plan::new(&self.steps, &Attributes(schema), &names)?, scores))
     }
 
-    /// `fused`: the number of documents in the pipeline.
+    /// Writes the reply. `fused` is the number of documents that entered the pipeline.
     fn reply(&self, call: &mut Call<'_>, output: &Output, fused: usize, report: Report) {
         call.reply_map(4);
         call.reply_simple("total_results");
@@ -335,14 +338,15 @@ impl Request<'_> {
     }
 }
 
-/// What a reply says beside the results.
+/// The timing and warning that a reply reports in addition to the results.
 pub(crate) struct Report {
     pub clock: Clock,
     pub began_ns: u64,
     pub warning: Option<String>,
 }
 
-/// A computed value of a plan with these positions of scores.
+/// Returns computed value number `which` of a document. `positions` is the score mapping returned
+/// by `Request::plan`.
 fn computed(key: &[u8], scores: &Scores, positions: &[usize], which: usize) -> Option<Value> {
     match which.checked_sub(1) {
         Some(which) => scores[positions[which]].map(Value::Number),
@@ -379,7 +383,8 @@ pub(crate) fn options<'a>(words: &'a [&'a [u8]]) -> Option<Options<'a>> {
     Request::parse(words).ok().map(|it| it.options)
 }
 
-/// A shard's part: both its rankings, with the key, the score and the row of each document.
+/// Executes `FT.HYBRID` on one shard: serializes both rankings, with the key, score and row of each
+/// document.
 pub(crate) fn write_rankings(
     view: &mut View<'_>,
     call: &mut Call<'_>,
@@ -409,7 +414,8 @@ pub(crate) fn write_rankings(
     Ok(())
 }
 
-/// Makes two rankings of those of all shards, and goes on as a single server does.
+/// Merges the shards' rankings into two global ones, then fuses them and runs the pipeline as on a
+/// single server.
 pub(crate) fn merge_rankings(
     engine: &mut Engine,
     call: &mut Call<'_>,

@@ -21,7 +21,7 @@ pub(crate) use cursors::{CURSORS_OF_INDEX_MAX, Cursors};
 use cursors::{Cursor, Pages};
 use hits::{Attributes, Hits};
 
-/// The rows in a cursor's page without `COUNT`.
+/// Default number of rows per cursor page, used without `COUNT`.
 const PAGE_ROWS: usize = 1000;
 
 #[derive(Default)]
@@ -30,12 +30,12 @@ pub(crate) struct Request<'a> {
     pub options: Options<'a>,
     steps: Steps<'a>,
     adds_scores: bool,
-    /// `COUNT` and `MAXIDLE`.
+    /// The `COUNT` and `MAXIDLE` values of `WITHCURSOR`, if given.
     cursor: Option<(usize, u64)>,
 }
 
 impl<'a> Request<'a> {
-    /// `words` begin with the query.
+    /// Parses the arguments of `FT.AGGREGATE`, starting at the query string.
     pub fn parse(words: &'a [&'a [u8]]) -> Result<Request<'a>> {
         let mut args = Args::new(words);
         let mut request = Request {
@@ -65,7 +65,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Its computed values are the distances, then the score.
+    /// Plans the pipeline. The computed values are the distances, followed by the score.
     fn plan(&self, schema: &Schema, distances: &[Vec<u8>]) -> Result<Plan> {
         let score = self.adds_scores.then_some(&b"__score"[..]);
         let names = distances.iter().map(Vec::as_slice).chain(score);
@@ -114,7 +114,8 @@ pub(crate) fn run(
     keeper.reply(call, request, output, format, profile)
 }
 
-/// Where the rows of an aggregation stay that are not sent at once, and for whom.
+/// The context needed to keep unsent rows in a cursor: the cursor table, and the index and user
+/// that own the cursor.
 struct Keeper<'a> {
     cursors: &'a mut Cursors,
     settings: &'a Settings,
@@ -162,7 +163,7 @@ impl Keeper<'_> {
     }
 }
 
-/// Finds the matches, and plans the pipeline for them.
+/// Plans the pipeline, runs the query, and passes the hits and the plan to `then`.
 fn with_hits<R>(
     view: &mut View<'_>,
     request: &Request<'_>,
@@ -219,10 +220,11 @@ fn reply_row(call: &mut Call<'_>, output: &Output, row: &Row, format: Format) {
     }
 }
 
-/// Returns whether the page was full.
+/// Writes the next page of rows. Returns whether the page was full.
 fn reply_page(call: &mut Call<'_>, pages: &mut Pages, profile: &Profile) -> bool {
     let output = &mut pages.output;
-    // As in RediSearch, the total is what had been counted when the page's first row was complete.
+    // As in RediSearch, the reported total is based on the count at the time the page's first row
+    // was produced.
     let counted = output.rows.front().map_or(output.counted, |it| it.counted);
     let frame = Frame {
         total: counted.saturating_sub(pages.counted),
@@ -243,7 +245,7 @@ fn reply_page(call: &mut Call<'_>, pages: &mut Pages, profile: &Profile) -> bool
     frame.results == pages.page_rows
 }
 
-/// Sends the next page. The cursor stays open unless the page is short.
+/// Writes the next page and the cursor id. The cursor stays open if the page was full.
 fn reply_cursor(
     call: &mut Call<'_>,
     cursors: &mut Cursors,

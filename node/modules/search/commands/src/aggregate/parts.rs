@@ -1,5 +1,6 @@
-//! `FT.AGGREGATE` in a cluster. Each shard sends all that the pipeline loads of its matches, and the
-//! pipeline runs at the asking node. If it sorts documents, a shard sends only its first ones.
+//! `FT.AGGREGATE` in a cluster. Each shard sends the values that the pipeline loads from its
+//! matches, and the pipeline runs on the coordinating node. If the pipeline sorts documents, each
+//! shard sends only its top documents.
 
 use holdfast_aggregate::{Budget, Documents, Output, Plan, Result, Run, Source, Text, Value};
 use holdfast_engine::{Call, Engine, Rng};
@@ -20,7 +21,7 @@ pub(crate) fn options<'a>(words: &'a [&'a [u8]]) -> Option<Options<'a>> {
     Request::parse(words).ok().map(|it| it.options)
 }
 
-/// What a plan loads of a document.
+/// The values that a plan loads from each document.
 pub(super) struct Loads {
     sources: Vec<Source>,
     all: bool,
@@ -34,7 +35,7 @@ impl Loads {
         }
     }
 
-    /// Writes the row of a document, unless `out` then has more than `bytes_max`.
+    /// Serializes a document's row. Fails if `out` would exceed `bytes_max` bytes.
     pub fn write(
         &self,
         documents: &mut dyn Documents,
@@ -62,10 +63,10 @@ impl Loads {
     }
 }
 
-/// Rows of the shards as the input of a pipeline.
+/// Serialized rows from the shards, used as the input of a pipeline.
 pub(super) struct Rows<'a> {
     pub rows: Vec<&'a [u8]>,
-    /// What the asking node has computed, if that is so.
+    /// Values computed on the coordinating node. If `None`, computed values are read from the rows.
     pub computed: Option<&'a dyn Fn(usize, usize) -> Option<Value>>,
     pub deadline: Deadline,
 }
@@ -96,11 +97,11 @@ impl Rows<'_> {
 struct Loader<'a> {
     rows: &'a Rows<'a>,
     loads: Loads,
-    /// The row that was read last, and what it has.
+    /// The most recently decoded row. `values` and `all` hold its contents.
     current: Option<usize>,
     values: Vec<Option<Value>>,
     all: Vec<(Text, Value)>,
-    /// The source that is likely to be loaded next.
+    /// Index of the source that is expected to be loaded next, where the lookup starts.
     next: usize,
     rng: &'a mut Rng,
 }
@@ -157,7 +158,7 @@ pub(super) fn read_schema(body: &[u8]) -> Result<Schema> {
     Ok(schema_in(body).ok_or(UNREADABLE)?)
 }
 
-/// The positions of the hits that can change the output, in order.
+/// Returns the indices of the hits that can affect the output, in ascending order.
 fn select(hits: &Hits<'_>, plan: Plan, deadline: Deadline, rng: &mut Rng) -> Result<Vec<usize>> {
     let Some(selection) = plan.into_selection() else {
         return Ok((0..hits.docs.len()).collect());
@@ -184,7 +185,7 @@ pub(crate) fn write_rows(
         profile,
         |hits, plan, query, deadline| {
             let (loads, all) = (Loads::of(&plan), hits.docs.len());
-            // Only the asking node can tell which are among the nearest of all.
+            // Send all KNN hits: only the coordinating node can tell which are globally nearest.
             let selected = match query.knn() {
                 Some(_) => (0..all).collect(),
                 None => select(hits, plan, deadline, call.rng)?,
@@ -209,16 +210,16 @@ pub(crate) fn write_rows(
     )
 }
 
-/// What a shard has sent.
+/// One shard's decoded response.
 struct Sent<'a> {
     index: &'a [u8],
     schema: &'a [u8],
     distances: Vec<Vec<u8>>,
     format: Format,
     nearest: Option<usize>,
-    /// Matches that cannot change the output, except for its total.
+    /// The number of omitted matches, which affect only the reported total.
     left_out: usize,
-    /// Each with its distance, if only the nearest count.
+    /// The serialized rows, each with its distance (0 unless this is a KNN query).
     rows: Vec<(f64, &'a [u8])>,
 }
 

@@ -1,4 +1,4 @@
-//! `FT.ADD`, the old way to write a document. Its effects are those of `UNLINK` and `HSET`.
+//! `FT.ADD`, the legacy command for writing a document. It is propagated as `UNLINK` and `HSET`.
 
 use std::cell::Cell;
 
@@ -19,7 +19,7 @@ struct Request<'a> {
     replaces: bool,
     is_partial: bool,
     must_exist: bool,
-    /// Unless the document gets the default.
+    /// The document's score, or `None` for the default.
     score: Option<&'a [u8]>,
     language: Option<&'a [u8]>,
     payload: Option<&'a [u8]>,
@@ -28,7 +28,7 @@ struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// `words` begin with the score.
+    /// Parses the arguments of `FT.ADD`, starting at the score.
     fn parse(words: &'a [&'a [u8]]) -> Result<Request<'a>, String> {
         let (mut args, mut request) = (Args::new(words), Request::default());
         let score = args.float().map_err(|_| "Could not parse document score")?;
@@ -64,7 +64,8 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Whether `IF` holds for a hash. It does not if it needs a field of the schema that the hash lacks.
+/// Evaluates the `IF` condition against a hash. The result is false if the condition needs a schema
+/// field that the hash lacks.
 fn holds(condition: &[u8], schema: &Schema, source: Option<Source<'_>>) -> Result<bool, String> {
     let expression = Expression::parse(condition)?;
     let Some(Source::Hash(fields)) = source else {
@@ -92,7 +93,8 @@ fn holds(condition: &[u8], schema: &Schema, source: Option<Source<'_>>) -> Resul
     }
 }
 
-/// Executes `HSET` as a part of another command.
+/// Executes `HSET` on behalf of the current command, propagating its effect and discarding its
+/// reply.
 fn set_fields(engine: &mut Engine, call: &mut Call<'_>, argv: &[&[u8]]) -> CmdResult {
     let hset = Engine::command(argv[0]).expect("hashes are built in");
     let mut inner = Call {
@@ -160,7 +162,7 @@ fn add(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// `IF` reads the hash, and `REPLACE` deletes it.
+/// The key needs both read and write access: `IF` reads the hash, and `REPLACE` deletes it.
 const WRITTEN: &[KeySpec] = &[KeySpec::range(
     Key::RW.and(Key::ACCESS).and(Key::UPDATE),
     2,

@@ -1,4 +1,4 @@
-//! Second names of indexes.
+//! Commands that manage index aliases.
 
 use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine};
 
@@ -6,7 +6,7 @@ use super::indexes::require_index;
 use crate::definitions::{self, Definitions, Name};
 use crate::rows::{CREATE, UNDO, row};
 
-/// What happens if the alias is, or is not, there already.
+/// What to do if an alias to be added already exists, or one to be deleted does not.
 #[derive(Clone, Copy, PartialEq)]
 enum Conflict {
     Fail,

@@ -1,4 +1,4 @@
-//! `FT.DEBUG`: the few subcommands of RediSearch that mean something here.
+//! `FT.DEBUG`: the few RediSearch subcommands that apply to this implementation.
 
 use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine, Flags};
 
@@ -42,7 +42,7 @@ const IDLE: [&str; 3] = [
     "GC_CONTINUE_SCHEDULE",
 ];
 
-/// Writes leave no garbage.
+/// `GC_FORCEINVOKE` is a no-op, because index updates leave no garbage.
 fn collect(_: &mut Live, call: &mut Call<'_>) -> CmdResult {
     call.reply_simple("DONE");
     DONE
@@ -54,7 +54,7 @@ fn debug(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         SUBCOMMANDS.iter().for_each(|it| call.reply_simple(it.0));
         return DONE;
     }
-    // There is no collector to stop, to start or to wait for.
+    // There is no garbage collector to stop, start or wait for.
     if IDLE.iter().any(|name| call.arg_is(1, name)) {
         call.reply_simple(if call.arg_is(1, IDLE[0]) {
             "DONE"

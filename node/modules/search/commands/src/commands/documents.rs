@@ -1,4 +1,4 @@
-//! Old commands for single documents, which clients still have.
+//! Legacy document commands that clients still use: `FT.GET`, `FT.MGET` and `FT.DEL`.
 
 use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine, Flags, Key, KeySpec};
 
@@ -9,7 +9,8 @@ use crate::rows::{QUERY, row};
 use crate::source::Source;
 use crate::view::{View, with_index};
 
-/// Replies with the fields of a hash that is in the index, or with null.
+/// Replies with the fields of an indexed hash, or with null if the key is not a visible indexed
+/// hash.
 fn reply_document(view: &View<'_>, call: &mut Call<'_>, key: &[u8]) {
     let is_shown = view.index.find(key).is_some() && view.keys.shows(key);
     let Some(Source::Hash(fields)) = view.keys.document(key).filter(|_| is_shown) else {
@@ -55,7 +56,7 @@ fn del(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// Deletes a document's key, with its effect. Returns whether it existed.
+/// Deletes a document's key and propagates an `UNLINK`. Returns whether the key existed.
 pub(crate) fn delete(engine: &mut Engine, call: &mut Call<'_>, key: &[u8]) -> bool {
     let existed = engine.delete(call, key);
     if existed {

@@ -1,6 +1,6 @@
-//! Creating, changing and dropping indexes.
+//! Commands that create, alter and drop indexes.
 //!
-//! Commands such as `FT._CREATEIFNX` are what a Redis primary sends to its replicas.
+//! Variants such as `FT._CREATEIFNX` are the forms that a Redis primary sends to its replicas.
 
 use holdfast_engine::catalog::{Kind, Scoped};
 use holdfast_engine::{Acl, Call, CmdError, CmdResult, Command, DONE, Engine, Mode};
@@ -13,9 +13,11 @@ use crate::rows::{CREATE, DROP, UNDO, row};
 use crate::state::State;
 use crate::view::{live, with_index};
 
-/// In one database. Each write of a key looks at the prefixes of all.
+/// Maximum number of indexes per database. Every key write is checked against the prefixes of all
+/// of them.
 const INDEXES_MAX: usize = 1000;
-/// A new index is filled for so long at once. That completes it in a small database.
+/// Work budget for the synchronous first backfill step of a new index. It is enough to finish the
+/// index in a small database.
 const FIRST_STEP_US: usize = 500;
 
 fn ok(call: &mut Call<'_>) -> CmdResult {
@@ -27,13 +29,15 @@ fn refused(error: holdfast_index::Error) -> CmdError {
     CmdError::text(error.0)
 }
 
-/// A pattern that allows the prefix alone, and with all bytes behind it, allows whatever follows.
+/// Returns whether `allows` accepts every key with this prefix. An ACL pattern that matches both
+/// the bare prefix and the prefix followed by all 256 byte values is taken to match any suffix.
 fn allows_prefix(prefix: &[u8], allows: impl Fn(&[u8]) -> bool) -> bool {
     let longer: Vec<u8> = prefix.iter().copied().chain(0..=u8::MAX).collect();
     allows(prefix) && allows(&longer)
 }
 
-/// A temporary index deletes its documents in the end.
+/// Checks that a `TEMPORARY` index may be created. It deletes its documents when it expires, so the
+/// user must be allowed to delete them.
 fn check_temporary(engine: &Engine, schema: &Schema) -> Result<(), CmdError> {
     let deletable = |key: &[u8]| engine.finding.deletable.as_ref().is_none_or(|it| it(key));
     if engine.config().cluster {
@@ -53,7 +57,8 @@ fn check_temporary(engine: &Engine, schema: &Schema) -> Result<(), CmdError> {
     }
 }
 
-/// A client may only have an index read keys that it may read itself: the index's figures tell what is in them.
+/// Requires read access to all keys with `prefix`, because an index's statistics reveal information
+/// about the keys it covers.
 fn require_prefix(engine: &Engine, call: &Call<'_>, prefix: &[u8]) -> Result<(), CmdError> {
     match call.mode == Mode::Apply || allows_prefix(prefix, |key| engine.user_may_use(key)) {
         true => Ok(()),
@@ -63,14 +68,15 @@ fn require_prefix(engine: &Engine, call: &Call<'_>, prefix: &[u8]) -> Result<(),
     }
 }
 
-/// Who changes what an index answers needs the rights to all keys that it can have.
+/// Requires access to all keys that the index can cover. Needed for any change that affects the
+/// index's query results.
 pub(super) fn require_index(engine: &Engine, call: &Call<'_>, name: &[u8]) -> Result<(), CmdError> {
     let body = Definitions::of(engine, call.db).get(&Name::index(name));
     let prefixes = body.and_then(schema_in).map(|it| it.prefixes);
     (prefixes.iter().flatten()).try_for_each(|prefix| require_prefix(engine, call, prefix))
 }
 
-/// Puts a schema into the catalog.
+/// Validates a schema and stores it in the catalog.
 fn store(engine: &mut Engine, call: &mut Call<'_>, name: &[u8], schema: &Schema) -> CmdResult {
     for prefix in &schema.prefixes {
         require_prefix(engine, call, prefix)?;
@@ -80,7 +86,7 @@ fn store(engine: &mut Engine, call: &mut Call<'_>, name: &[u8], schema: &Schema)
     ok(call)
 }
 
-/// Starts to fill an index that has just been defined.
+/// Starts the backfill of a newly defined index.
 pub(crate) fn start(engine: &mut Engine, db: u16, name: &[u8], now_ms: u64) {
     State::with(engine, |state, engine| {
         if let Some(live) = state.indexes.get(db, name) {
@@ -130,7 +136,7 @@ fn alter_with(engine: &mut Engine, call: &mut Call<'_>, if_absent: bool) -> CmdR
         schema.set_max_memory(call.arg(3)).map_err(refused)?;
         return store(engine, call, &name, &schema);
     }
-    // The new fields are filled in any case.
+    // `SKIPINITIALSCAN` is accepted but ignored: new fields are always backfilled.
     let at = 2 + usize::from(call.arg_is(2, "SKIPINITIALSCAN"));
     if !call.arg_is(at, "SCHEMA") {
         return Err(CmdError::Static("ALTER must be followed by SCHEMA"));
@@ -159,11 +165,12 @@ fn remove(engine: &mut Engine, call: &mut Call<'_>, name: &[u8]) {
     for name in &names {
         definitions::remove(engine, call, name);
     }
-    // Its cursors go now, before another index can take the name.
+    // Sync the state now, so that the index's cursors are closed before another index can reuse the
+    // name.
     State::with(engine, |_, _| {});
 }
 
-/// The keys that are deleted with an index.
+/// Returns the keys to delete when an index is dropped together with its documents.
 pub(crate) fn documents_of(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -171,7 +178,8 @@ pub(crate) fn documents_of(
 ) -> Result<Vec<Vec<u8>>, CmdError> {
     require_index(engine, call, name)?;
     with_index(engine, call, name, |view, call| {
-        // Since it was last built, it may have the older keys that were to stay out of it.
+        // After a rebuild, the index may contain pre-existing keys that `SKIPINITIALSCAN` was meant
+        // to exclude.
         if view.index.schema().skip_initial_scan && call.mode != Mode::Apply {
             return Err(CmdError::Static(
                 "ERR The documents of an index with SKIPINITIALSCAN cannot be deleted with it",
@@ -181,7 +189,7 @@ pub(crate) fn documents_of(
         let keys = view.index.docs(DocId(0)).map(|doc| view.index.key(doc));
         let served = keys.filter(|key| view.engine.serves(key));
         let mut keys: Vec<Vec<u8>> = served.map(<[u8]>::to_vec).collect();
-        // Each node numbers documents in its own way.
+        // Document ids differ between nodes, so sort by key for a deterministic order.
         keys.sort_unstable();
         Ok(keys)
     })
@@ -213,7 +221,8 @@ fn drop_index(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
 }
 
-/// The older command deletes documents by default. Clients send an empty word for "no option".
+/// `FT.DROP`, which unlike `FT.DROPINDEX` deletes documents by default. Clients send an empty
+/// argument to mean "no option".
 fn drop_old(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     match call.argv.len() {
         2 | 3 if call.arg(2).is_empty() => drop_with(engine, call, true),
@@ -236,7 +245,7 @@ fn if_present(
     }
 }
 
-/// The effect of all commands that change definitions.
+/// `FT._DEFINE`, the form in which every change to a definition is propagated.
 fn define(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     require_prefix(engine, call, b"")?;
     if call.arg_is(1, "RESTORE") {
@@ -255,7 +264,7 @@ fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let texts = texts.filter(|_| replaces || compares || call.arg_is(2, "KEEP"));
     let parsed = texts.and_then(|all| all.iter().map(|it| Scoped::parse(it)).collect());
     let (parsed, mut kept): (Vec<Scoped<'_>>, _) = (parsed.ok_or(CmdError::SYNTAX)?, 0);
-    // A cluster's version of the definitions stays its own.
+    // Skip version records: a cluster keeps its own definitions version.
     for text in parsed.iter().filter(|it| !Name::is_version(it.name)) {
         let name = Scoped::full_name(text.db, text.name);
         match engine.catalog.of(Kind::Search).get(&name) {
@@ -273,7 +282,7 @@ fn apply_definition(
     call: &mut Call<'_>,
     mut effect: Vec<&[u8]>,
 ) -> Result<(), CmdError> {
-    // The command may have been renamed.
+    // Use the canonical name, because the command may have been renamed.
     effect[0] = Kind::Search.flush()[0];
     let text = effect.get(3).and_then(|text| Scoped::parse(text));
     let new_index = text.and_then(|text| {
@@ -284,7 +293,8 @@ fn apply_definition(
     if !definitions::apply(engine, call, &effect) {
         return Err(CmdError::SYNTAX);
     }
-    // Other indexes are started by the next step, so that replaying a log builds none.
+    // Only `SKIPINITIALSCAN` indexes start here. Others start in the next background step, so that
+    // log replay does not build them.
     if let Some((db, name)) = new_index {
         start(engine, db, name, call.now_ms);
     }

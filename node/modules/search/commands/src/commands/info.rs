@@ -12,14 +12,15 @@ use crate::rows::{QUERY, READ, row};
 use crate::state::State;
 use crate::view::live;
 
-/// A part of a reply.
+/// A node of the `FT.INFO` reply tree.
 enum Part<'a> {
     Text(&'a [u8]),
     Count(u64),
     Real(f64),
     List(Vec<Part<'a>>),
     Map(Pairs<'a>),
-    /// A map with flags. In RESP2 they follow the pairs, in RESP3 they are a list under `flags`.
+    /// A map with flags. In RESP2 the flags follow the pairs; in RESP3 they are a list under the
+    /// key `flags`.
     Flagged(Pairs<'a>, Vec<Part<'a>>),
 }
 
@@ -35,7 +36,7 @@ fn texts(all: &[Vec<u8>]) -> Part<'_> {
     List(all.iter().map(|it| Text(it)).collect())
 }
 
-/// The words of the flags that are set.
+/// Returns the names of the flags that are set.
 fn flags(all: &[(bool, &'static str)]) -> Vec<Part<'static>> {
     all.iter().filter(|it| it.0).map(|it| word(it.1)).collect()
 }
@@ -220,7 +221,7 @@ fn field_errors<'a>(live: &'a Live, engine: &Engine) -> Part<'a> {
     List(each.collect())
 }
 
-/// What valkey-search adds for the options `PRIMARY` and `CLUSTER`.
+/// Returns the extra fields that valkey-search reports for the `PRIMARY` and `CLUSTER` options.
 fn scope(options: &[&[u8]], progress: f64) -> Pairs<'static> {
     let has = |name: &[u8]| options.iter().any(|it| it.eq_ignore_ascii_case(name));
     if has(b"CLUSTER") {
@@ -241,7 +242,8 @@ fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let (db, now_ms) = (call.db, call.now_ms);
     State::with(engine, |state, engine| {
         let live = live(&mut state.indexes, db, &name)?;
-        // Clients poll this while an index is built, so then it does a single step's work.
+        // Clients poll `FT.INFO` while an index is being built, so limit the work to one step in
+        // that case.
         let mut budget_us = if live.is_behind(now_ms) {
             500
         } else {
@@ -271,7 +273,7 @@ fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             ("indexing", Count(is_building.into())),
             ("percent_indexed", Real(progress)),
             ("number_of_uses", Count(live.uses)),
-            // A dropped index is freed elsewhere, and no other has anything to clean.
+            // Always 0: dropped indexes are freed elsewhere, and live indexes have no garbage.
             ("cleaning", Count(0)),
             ("cursor_stats", Map(cursors)),
             ("dialect_stats", dialects(live)),
@@ -284,7 +286,7 @@ fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         );
         pairs.push(errors(&live.failures, engine));
         pairs.push(("field statistics", field_errors(live, engine)));
-        // The same progress in the words of valkey-search.
+        // The same progress under valkey-search's field names.
         let state = if is_building {
             "backfill_in_progress"
         } else if live.is_over_limit() {

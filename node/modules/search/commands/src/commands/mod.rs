@@ -13,16 +13,16 @@ use holdfast_engine::{Call, CmdError, CommandSpec, Engine, Flags};
 use crate::definitions::Definitions;
 use crate::rows::CATEGORY;
 
-/// Clients know both spellings.
+/// Clients depend on both capitalizations of this error.
 const UNKNOWN: CmdError = CmdError::Static("Unknown index name");
 const UNKNOWN_CAPITAL: CmdError = CmdError::Static("Unknown Index name");
 
-/// The index that the first argument names, directly or by an alias.
+/// Resolves the first argument, an index name or alias, to an index name.
 fn named_index(engine: &Engine, call: &Call<'_>) -> Option<Vec<u8>> {
     Definitions::of(engine, call.db).resolve(call.arg(1))
 }
 
-/// Whether a command needs all documents of the index in its first argument.
+/// Returns whether the command requires the index named by its first argument to be fully built.
 pub(crate) fn needs_documents(spec: &CommandSpec, argv: &[&[u8]]) -> bool {
     match spec.name {
         _ if spec.module_category != Some(CATEGORY) => false,

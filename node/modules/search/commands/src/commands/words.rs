@@ -1,4 +1,4 @@
-//! Synonyms, dictionaries, and the tags of an index.
+//! Commands for synonyms and dictionaries, and `FT.TAGVALS`.
 
 use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine};
 use holdfast_index::Kind;
@@ -10,7 +10,7 @@ use crate::rows::{CREATE, GROW, QUERY, READ, SHRINK, row};
 use crate::state::State;
 use crate::view::{live, with_index};
 
-/// Adds definitions without a body. Returns how many are new.
+/// Adds definitions with empty bodies. Returns how many of them are new.
 fn add_all(engine: &mut Engine, call: &mut Call<'_>, names: impl Iterator<Item = Name>) -> usize {
     let mut added = 0;
     for name in names {
@@ -31,7 +31,8 @@ fn reply_words(call: &mut Call<'_>, words: &[&[u8]]) -> CmdResult {
 fn synupdate(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let index = named_index(engine, call).ok_or(UNKNOWN)?;
     require_index(engine, call, &index)?;
-    // Queries expand synonyms, so they apply to old documents without a scan.
+    // `SKIPINITIALSCAN` is ignored: synonyms are expanded at query time, so they apply to existing
+    // documents without a scan.
     let first = 3 + usize::from(call.arg_is(3, "SKIPINITIALSCAN"));
     let (group, words) = (call.arg(2), call.argv[first..].iter());
     let names = words.map(|word| Name::synonym(&index, group, word));
@@ -44,7 +45,7 @@ fn syndump(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let name = named_index(engine, call).ok_or(UNKNOWN)?;
     State::with(engine, |state, _| {
         let index = &live(&mut state.indexes, call.db, &name)?.index;
-        // Sorted, because nodes add them in different orders.
+        // Sort for a deterministic reply, because nodes may add synonyms in different orders.
         let mut all: Vec<_> = index.synonyms().collect();
         all.sort_unstable();
         call.reply_map(all.len());

@@ -1,4 +1,4 @@
-//! `HIGHLIGHT` and `SUMMARIZE`: which text fields they apply to, and with what.
+//! Resolves `HIGHLIGHT` and `SUMMARIZE` to the text fields they apply to, and renders those fields.
 
 use holdfast_aggregate::{Result, shown};
 use holdfast_index::{Highlighter, Kind, Query, Summary};
@@ -12,14 +12,14 @@ pub(super) struct Markup<'a> {
 }
 
 struct Marked<'a> {
-    /// What the reply calls it.
+    /// The field's name in the reply.
     name: &'a [u8],
     field: usize,
     tags: Option<Tags<'a>>,
     summary: Option<Summary<'a>>,
 }
 
-/// The last setting that names the field, or else the last for all fields.
+/// Returns the last setting that names the field, or else the last one that applies to all fields.
 fn setting<T: Copy>(settings: &[(Names<'_>, T)], name: &[u8]) -> Option<T> {
     let own = settings.iter().rfind(|it| it.0.contains(&name));
     let found = own.or_else(|| settings.iter().rfind(|it| it.0.is_empty()));
@@ -27,7 +27,7 @@ fn setting<T: Copy>(settings: &[(Names<'_>, T)], name: &[u8]) -> Option<T> {
 }
 
 impl<'a> Markup<'a> {
-    /// `None` if the request asks for none.
+    /// Returns `None` if the request has neither `HIGHLIGHT` nor `SUMMARIZE`.
     pub fn new(view: &View<'a>, request: &Request<'a>, query: &Query) -> Result<Option<Self>> {
         if request.highlights.is_empty() && request.summaries.is_empty() {
             return Ok(None);
@@ -83,7 +83,8 @@ impl<'a> Markup<'a> {
         }))
     }
 
-    /// The most bytes that tags and separators add to a field, or zero if it cannot be much.
+    /// Returns an upper bound on the bytes that tags and separators add to a field, or zero if the
+    /// amount is certain to be small.
     pub fn added_max(&self, name: &[u8], text: &[u8]) -> usize {
         const LITTLE: usize = 1 << 16;
         let Some(it) = self.fields.iter().find(|it| it.name == name) else {
@@ -97,7 +98,7 @@ impl<'a> Markup<'a> {
         }
     }
 
-    /// `None` if the field stays as it is.
+    /// Renders a field with markup. Returns `None` if no markup applies to it.
     pub fn render(&self, name: &[u8], text: &[u8]) -> Option<Vec<u8>> {
         let it = self.fields.iter().find(|it| it.name == name)?;
         Some((self.highlighter).render(it.field, text, it.tags, it.summary.as_ref()))

@@ -1,4 +1,5 @@
-//! `FT.SEARCH`, `FT.EXPLAIN`, `FT.PROFILE` and `FT.SPELLCHECK`, and what `FT.AGGREGATE` shares with them.
+//! `FT.SEARCH`, `FT.EXPLAIN`, `FT.PROFILE` and `FT.SPELLCHECK`, and the query code shared with
+//! `FT.AGGREGATE`.
 
 mod markup;
 pub(crate) mod options;
@@ -21,14 +22,14 @@ use crate::view::{View, with_index};
 use profile::Profile;
 use request::Request;
 
-/// The most memory that one query takes for its rows, and again for its reply.
+/// Memory limit for one query, applied separately to its rows and to its reply.
 pub(crate) const QUERY_BYTES_MAX: usize = 1 << 30;
 
 pub(crate) fn reply_bytes_max(view: &View<'_>) -> usize {
     view.engine.config().reply_bytes_max.min(QUERY_BYTES_MAX)
 }
 
-/// Runs a command on the index that its first argument names.
+/// Runs a command on the index named by its first argument.
 pub(crate) fn on_index(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -40,7 +41,7 @@ pub(crate) fn on_index(
     })
 }
 
-/// The names of the distances that a query yields. They must not hide attributes.
+/// Returns the names of the distances that a query yields. Fails if one would shadow an attribute.
 pub(crate) fn distance_names<'a>(schema: &Schema, query: &'a Query) -> Result<&'a [Vec<u8>]> {
     let names = query.distance_names();
     match names.iter().find(|it| schema.field(it).is_some()) {
@@ -59,7 +60,8 @@ fn search(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     })
 }
 
-/// Whether `FT.PROFILE` searches or aggregates, and the words from the query on.
+/// Parses the leading arguments of `FT.PROFILE`. Returns `true` for `SEARCH` or `false` for
+/// `AGGREGATE`, and the arguments starting at the query string.
 pub(crate) fn profiled<'a>(
     words: &'a [&'a [u8]],
 ) -> std::result::Result<(bool, &'a [&'a [u8]]), CmdError> {
@@ -88,7 +90,7 @@ fn profile(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     })
 }
 
-/// It takes the arguments of `FT.SEARCH`, or those of `FT.AGGREGATE`.
+/// Explains a query. Accepts the arguments of either `FT.SEARCH` or `FT.AGGREGATE`.
 fn explanation(view: &View<'_>, words: &[&[u8]]) -> Result<Vec<u8>> {
     let (query, options) = match Request::parse(words) {
         Ok(request) => (request.query(view)?, request.options),
@@ -117,7 +119,8 @@ fn explaincli(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     })
 }
 
-/// Suggestions are words of any document.
+/// `FT.SPELLCHECK`. Requires access to all indexed keys, because suggestions can come from any
+/// document.
 fn spellcheck(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     with_index(engine, call, call.arg(1), |view, call| {
         view.require_all_keys()?;

@@ -1,4 +1,4 @@
-//! The options that all queries have, and how a query is parsed and run with them.
+//! Options shared by all query commands, and parsing and running a query with them.
 
 use holdfast_aggregate::{ArgError, Args, Result, shown};
 use holdfast_engine::Engine;
@@ -26,15 +26,15 @@ pub(crate) struct Options<'a> {
     language: Option<Language>,
     in_fields: Option<&'a [&'a [u8]]>,
     in_keys: Option<&'a [&'a [u8]]>,
-    /// Zero stands for none.
+    /// The `TIMEOUT` value. Zero disables the timeout.
     pub timeout_ms: Option<u64>,
-    /// `SOMESHARDS`
+    /// Whether `SOMESHARDS` was given, which allows partial results in a cluster.
     pub some_shards: bool,
-    /// `FORMAT EXPAND`
+    /// Whether `FORMAT EXPAND` was given.
     expands: bool,
 }
 
-/// Which hits are needed.
+/// How many hits to return, in which order, and whether to score them.
 #[derive(Clone, Copy)]
 pub(crate) struct Wanted {
     pub limit: usize,
@@ -56,7 +56,7 @@ pub(crate) fn scorer(args: &mut Args<'_>) -> Result<Scorer> {
 }
 
 impl<'a> Options<'a> {
-    /// Reads an option if one comes next, and says whether it did.
+    /// Parses the next option. Returns `false` if the next argument is not a shared option.
     pub fn parse(&mut self, args: &mut Args<'a>) -> Result<bool> {
         if args.take("DIALECT") {
             self.dialect = Some(dialect(args)?);
@@ -95,7 +95,7 @@ impl<'a> Options<'a> {
         } else if args.take("ALLSHARDS") {
             self.some_shards = false;
         } else if args.take("CONSISTENT") || args.take("INCONSISTENT") {
-            // Shards that differ in their definitions are brought up to date.
+            // Ignored: shards with differing definitions are always synchronized first.
         } else if args.take("FORMAT") {
             self.expands = args.take("EXPAND");
             if !self.expands && !args.take("STRING") {
@@ -107,7 +107,7 @@ impl<'a> Options<'a> {
         } else if args.take("PAYLOAD") {
             self.payload = args.word().map_err(|it| it.of("PAYLOAD"))?;
         } else {
-            // Matches are always counted.
+            // Both are ignored, because matches are always counted.
             return Ok(args.take("WITHCOUNT") || args.take("WITHOUTCOUNT"));
         }
         Ok(true)
@@ -158,7 +158,8 @@ impl<'a> Options<'a> {
             let parsed = Query::parse(view.index.schema(), text, &syntax);
             parsed.inspect(|_| view.dialects.set(view.dialects.get() | 1 << syntax.dialect))
         };
-        // Dialect 1 has no parameters. Clients of valkey-search name no dialect, since its default is 2.
+        // Dialect 1 has no parameters, but valkey-search clients omit `DIALECT` because their
+        // default is 2. If no dialect is configured, retry such a query with dialect 2.
         let is_open = self.dialect.is_none() && view.settings.default_dialect == 0;
         let mut query = match parse(syntax) {
             Err(_) if is_open && !self.params.is_empty() => parse(Syntax {
@@ -174,7 +175,7 @@ impl<'a> Options<'a> {
         Ok(query)
     }
 
-    /// What decides whether a document matches.
+    /// Returns the search options that determine which documents match.
     pub fn matching(&self, view: &View<'_>) -> Search<'a> {
         Search {
             scorer: self.scorer,
@@ -190,19 +191,19 @@ impl<'a> Options<'a> {
         }
     }
 
-    /// Starts the time of `TIMEOUT`.
+    /// Starts the `TIMEOUT` clock and returns the deadline.
     pub fn deadline(&self, view: &View<'_>) -> Deadline {
         self.deadline_by(view.settings, view.engine)
     }
 
-    /// The same without an index.
+    /// Like `deadline`, for callers that have no index view.
     pub fn deadline_by(&self, settings: &Settings, engine: &Engine) -> Deadline {
         let timeout_ms = self.timeout_ms.unwrap_or(settings.timeout_ms);
         let (clock, timeout_ns) = (engine.finding.clock, timeout_ms.saturating_mul(1_000_000));
         Deadline((timeout_ms > 0).then(|| (clock, clock.now_ns().saturating_add(timeout_ns))))
     }
 
-    /// Finds the matches that the caller may see.
+    /// Runs the query and returns the matches that the caller is allowed to see.
     pub fn find(
         &self,
         view: &mut View<'_>,
@@ -211,7 +212,7 @@ impl<'a> Options<'a> {
         deadline: Deadline,
     ) -> Result<Found> {
         let keys = view.keys;
-        // All hits are needed to rank them by what the index does not have.
+        // Payloads are not in the index, so ranking by payload requires fetching all hits.
         let ranks = self.compares_payloads && wanted.order == Order::Score && wanted.limit > 0;
         let shows = |key: &[u8]| keys.shows(key);
         let has_passed = || deadline.check().is_err();
@@ -235,7 +236,8 @@ impl<'a> Options<'a> {
         Ok(found)
     }
 
-    /// A score is 1 / (1 + the bits that differ), or 0 for a payload of another length.
+    /// Scores each hit as `1 / (1 + Hamming distance)` between the payloads, or 0 if their lengths
+    /// differ.
     fn score_payloads(&self, view: &View<'_>, hits: &mut [Hit], deadline: Deadline) -> Result<()> {
         let schema = view.index.schema();
         let field = schema.payload_field.as_ref();
@@ -261,7 +263,7 @@ impl<'a> Options<'a> {
         Ok(())
     }
 
-    /// How each hit has come by its score. There are none without `EXPLAINSCORE`.
+    /// Returns the score explanation of each hit, or an empty list without `EXPLAINSCORE`.
     pub fn reasons(&self, view: &mut View<'_>, query: &Query, hits: &[Hit]) -> Result<Vec<Reason>> {
         if !self.explains_scores {
             return Ok(Vec::new());
@@ -287,7 +289,7 @@ impl<'a> Options<'a> {
     }
 }
 
-/// When a query fails for its `TIMEOUT`. Without one, no clock is read.
+/// The time at which a query times out. Without a timeout, checking it does not read the clock.
 #[derive(Clone, Copy)]
 pub(crate) struct Deadline(Option<(Clock, u64)>);
 

@@ -1,7 +1,7 @@
-//! `FT.SEARCH` and `FT.SPELLCHECK` in a cluster: what each shard sends, and how that is merged.
+//! `FT.SEARCH` and `FT.SPELLCHECK` in a cluster: the per-shard responses and their merge.
 //!
-//! A shard sends its hits up to the end of the page, each as the client is to get it, and with what
-//! decides its rank.
+//! Each shard sends its hits up to the end of the requested page. A hit is sent already encoded for
+//! the client, together with its sort keys.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +38,8 @@ pub(crate) fn write_hits(
     let query = request.query(view)?;
     let format = request.options.format(view, call.proto)?;
     let page = Page::new(view, &request, &query, format)?;
-    // Any of the nearest here may be among the nearest of all, and first in another order.
+    // Send all K local neighbours: any of them may be globally among the nearest and come first in
+    // the requested order.
     let end = match query.knn() {
         Some(nearest) if request.count > 0 && !page.is_nearest_first() => nearest,
         _ => request.end(),
@@ -71,7 +72,8 @@ struct Hit<'a> {
     reply: &'a [u8],
 }
 
-/// Ties are in the order of the shards, so that pages fit together.
+/// Merges the shards' hits and writes the reply. Ties keep shard order, so that pagination is
+/// consistent.
 pub(crate) fn merge_hits(
     call: &mut Call<'_>,
     words: &[&[u8]],
@@ -137,10 +139,11 @@ pub(crate) fn write_misspelled(
     Ok(())
 }
 
-/// Suggested words, each with the number of documents that have it.
+/// Suggested words, each with the number of documents that contain it.
 type Counts<'a> = BTreeMap<&'a [u8], f64>;
 
-/// A word is misspelled if no shard has it.
+/// Merges the shards' suggestions and writes the reply. A word is misspelled only if no shard
+/// contains it.
 pub(crate) fn merge_misspelled(call: &mut Call<'_>, bodies: &[&[u8]]) -> Result<()> {
     let mut all: Option<Vec<(&[u8], Counts<'_>)>> = None;
     let mut documents = 0.0;

@@ -1,4 +1,5 @@
-//! What `FT.PROFILE` measures: the time of a query's phases, and the rows that each step passes on.
+//! `FT.PROFILE` measurements: the duration of each query phase, and the number of rows each step
+//! emits.
 
 use holdfast_aggregate::Result;
 use holdfast_engine::Call;
@@ -11,12 +12,12 @@ use super::reply::label;
 use super::trees::Iterators;
 use crate::view::View;
 
-/// A query that is not profiled has the default, which reads no clock.
+/// The profile of one query. The default value disables profiling and never reads the clock.
 #[derive(Default)]
 pub(crate) struct Profile {
-    /// When the command began, and when the last phase ended.
+    /// The clock, the command's start time, and the end time of the latest phase, in nanoseconds.
     clock: Option<(Clock, u64, u64)>,
-    /// What the results lack. RESP3 shows it, also without a profile.
+    /// A warning about incomplete results. RESP3 replies include it even without profiling.
     pub warning: Option<String>,
     parsing_ms: f64,
     planning_ms: f64,
@@ -53,7 +54,8 @@ impl Profile {
         self.parsing_ms = self.end_phase();
     }
 
-    /// The shards of a cluster have parsed, planned and searched.
+    /// Ends the search phase of a distributed query, which includes parsing and planning on the
+    /// shards.
     pub fn gathered(&mut self, is_knn: bool, matches: usize) {
         self.is_knn = is_knn;
         self.searched(matches);
@@ -68,7 +70,7 @@ impl Profile {
         self.step("Index", matches);
     }
 
-    /// Runs each part of the query by itself. That does not count towards the total time.
+    /// Profiles each subexpression by running it separately. This time is excluded from the total.
     pub fn inspect(
         &mut self,
         view: &mut View<'_>,
@@ -88,7 +90,7 @@ impl Profile {
         }
     }
 
-    /// Follows the results.
+    /// Writes the profile section, which follows the results in the reply.
     pub fn reply(&self, call: &mut Call<'_>) {
         let Some((clock, began_ns, _)) = self.clock else {
             return;
@@ -121,7 +123,7 @@ impl Profile {
     }
 }
 
-/// In RESP2 an entry is an array of its name and so many values.
+/// Starts a named entry. In RESP2, an entry is an array of the name and `values` values.
 fn entry(call: &mut Call<'_>, name: &str, values: usize) {
     if call.proto == Proto::Resp2 {
         call.reply_array(1 + values);

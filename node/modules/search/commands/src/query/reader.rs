@@ -1,4 +1,4 @@
-//! Reads the values that queries show or compute with from hashes and JSON documents.
+//! Reads the values that queries return or compute with from hashes and JSON documents.
 
 use std::borrow::Cow;
 
@@ -8,21 +8,22 @@ use holdfast_json::{Node, Path, Purpose, Value as Json};
 
 use crate::source::{Source, parse_path};
 
-/// The most bytes of several matches of one path. A path can name the same value many times.
+/// Limit on the total size of a path's additional matches. A path can select the same value many
+/// times.
 const MATCHES_BYTES_MAX: usize = 64 << 20;
 
-/// How the matches of a JSON path are shown.
+/// How the matches of a JSON path are rendered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
-    /// The first. Dialects 1 and 2 do so.
+    /// Only the first match, as in dialects 1 and 2.
     First,
-    /// The text of a JSON array.
+    /// All matches, serialized as a JSON array.
     All,
-    /// Arrays and maps of RESP3, with numbers as numbers.
+    /// Native RESP3 arrays, maps and numbers.
     Expanded,
 }
 
-/// A value that may still lie in its document.
+/// A value that may borrow from its document.
 pub(crate) enum Cell<'a> {
     Bytes(Cow<'a, [u8]>),
     Value(Value),
@@ -44,24 +45,26 @@ impl Cell<'_> {
     }
 }
 
-/// A part of the documents of an index.
+/// Selects one value from each document of an index.
 pub(crate) enum Selector {
     Key,
     Field {
         name: Vec<u8>,
         numeric: bool,
     },
-    /// One plain value of a sortable attribute is shown as it is in all formats.
+    /// A JSON path. For a sortable attribute, a single scalar match is returned unwrapped in all
+    /// formats.
     Path {
         path: Path,
         sortable: bool,
     },
-    /// What is no JSON path matches nothing in JSON documents.
+    /// Selects nothing. Used for a name that is not a valid JSON path in a JSON index.
     Nothing,
 }
 
 impl Selector {
-    /// For the name of an attribute, or else a path.
+    /// Builds a selector for `name`, which is resolved as an attribute name first and otherwise as
+    /// a path.
     pub fn new(schema: &Schema, name: &[u8]) -> Selector {
         let field = schema.field(name).map(|it| &schema.fields[it]);
         let path = field.map_or(name, |it| &it.path);
@@ -110,7 +113,7 @@ impl Selector {
     }
 }
 
-/// All of a document, by name. A JSON document is one value, `$`.
+/// Returns all fields of a document with their names. A JSON document is a single value named `$`.
 pub(crate) fn read_all<'a>(source: Source<'a>, format: Format) -> Vec<(Cow<'a, [u8]>, Cell<'a>)> {
     match source {
         Source::Hash(fields) => (fields.iter())
@@ -126,7 +129,7 @@ pub(crate) fn read_all<'a>(source: Source<'a>, format: Format) -> Vec<(Cow<'a, [
     }
 }
 
-/// The value by which the index sorts a document.
+/// Returns a document's sort key from the index.
 pub(crate) fn sortable(index: &Index, doc: DocId, field: usize) -> Option<Value> {
     Some(match index.sortable(doc, field)? {
         Sortable::Number(number) => Value::Number(number),
@@ -134,7 +137,8 @@ pub(crate) fn sortable(index: &Index, doc: DocId, field: usize) -> Option<Value>
     })
 }
 
-/// Whether it is the field with the documents' language, score or payload, which replies leave out.
+/// Returns whether `name` is the schema's language, score or payload field. Replies omit these
+/// fields.
 pub(crate) fn is_reserved(schema: &Schema, name: &[u8]) -> bool {
     let fields = [
         &schema.language_field,
@@ -144,7 +148,7 @@ pub(crate) fn is_reserved(schema: &Schema, name: &[u8]) -> bool {
     fields.iter().any(|it| it.as_deref() == Some(name))
 }
 
-/// There is at least one.
+/// Converts a non-empty list of matches into a [`Value::Dual`] of the first match and all matches.
 fn matches(nodes: &[Node<'_>], format: Format) -> Result<Value> {
     if nodes[1..].iter().map(|it| it.memory()).sum::<usize>() > MATCHES_BYTES_MAX {
         return Err("The matches of a JSON path are too large".into());
@@ -157,7 +161,7 @@ fn matches(nodes: &[Node<'_>], format: Format) -> Result<Value> {
     Ok(Value::Dual((first, several(nodes, format)).into()))
 }
 
-/// Containers become their text, and booleans numbers.
+/// Converts one JSON value. Containers are serialized, and booleans become 0 or 1.
 fn single(node: Node<'_>) -> Cell<'_> {
     Cell::Value(match node.value() {
         Json::String(text) => return Cell::Bytes(text.into()),
@@ -182,7 +186,7 @@ fn several(nodes: &[Node<'_>], format: Format) -> Value {
     Value::text(&text)
 }
 
-/// Documents have a limit on their depth.
+/// Converts a JSON value recursively. The recursion is bounded by the depth limit on documents.
 fn expanded(node: Node<'_>) -> Value {
     match node.value() {
         Json::Array(items) => Value::List(items.iter().map(|(_, it)| expanded(it)).collect()),

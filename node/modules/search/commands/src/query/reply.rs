@@ -1,4 +1,4 @@
-//! The parts that the replies of `FT.SEARCH` and `FT.AGGREGATE` have in common.
+//! Reply formatting shared by `FT.SEARCH` and `FT.AGGREGATE`.
 
 use holdfast_aggregate::{Value, format_number};
 use holdfast_engine::Call;
@@ -7,11 +7,11 @@ use holdfast_resp::Proto;
 use super::profile::Profile;
 use super::reader::Format;
 
-/// What surrounds the results: an array in RESP2, a map in RESP3.
+/// The envelope around the results: an array in RESP2, a map in RESP3.
 pub(crate) struct Frame {
     pub total: usize,
     pub results: usize,
-    /// The elements that each result has in RESP2.
+    /// The number of elements per result in RESP2.
     pub width: usize,
     pub format: Format,
 }
@@ -61,13 +61,13 @@ impl Frame {
     }
 }
 
-/// A list of none or one.
+/// Writes an array with zero or one warnings.
 pub(crate) fn reply_warning(call: &mut Call<'_>, warning: Option<&str>) {
     call.reply_array(warning.iter().len());
     warning.inspect(|it| call.reply_bulk(it.as_bytes()));
 }
 
-/// The name of an element, which only RESP3 has.
+/// Writes a map key in RESP3, and nothing in RESP2.
 pub(crate) fn label(call: &mut Call<'_>, name: &str) {
     if call.proto == Proto::Resp3 {
         call.reply_simple(name);

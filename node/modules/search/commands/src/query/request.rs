@@ -8,7 +8,8 @@ use super::reader::Format;
 use super::reply::Frame;
 use crate::view::View;
 
-/// The most arguments of `RETURN` and of `FIELDS`, and the most filters.
+/// Limit on the number of `RETURN` arguments, and on the combined number of filters, markup options
+/// and their `FIELDS`.
 const NAMES_MAX: usize = 4096;
 
 #[derive(Default)]
@@ -17,17 +18,17 @@ pub(super) struct Request<'a> {
     pub options: Options<'a>,
     pub offset: usize,
     pub count: usize,
-    /// A name, and whether its order is descending.
+    /// The `SORTBY` property, with a flag for descending order.
     pub sort: Option<(&'a [u8], bool)>,
     pub no_content: bool,
     pub scores: bool,
     pub payloads: bool,
     pub sort_keys: bool,
-    /// `LOCALONLY`: no other node may be asked.
+    /// Whether `LOCALONLY` was given, which forbids querying other nodes.
     pub is_local: bool,
-    /// The paths of `RETURN`, each with its name.
+    /// The `RETURN` paths, each with its output name.
     pub returned: Option<Vec<(&'a [u8], &'a [u8])>>,
-    /// Tags, with the fields that they are for. No fields stand for all.
+    /// The `HIGHLIGHT` clauses: field names and tags. An empty field list means all fields.
     pub highlights: Vec<(Names<'a>, Tags<'a>)>,
     pub summaries: Vec<(Names<'a>, Summary<'a>)>,
     ranges: Vec<[&'a [u8]; 3]>,
@@ -35,11 +36,11 @@ pub(super) struct Request<'a> {
 }
 
 pub(super) type Names<'a> = &'a [&'a [u8]];
-/// The opening and the closing one.
+/// An opening and a closing highlight tag.
 pub(super) type Tags<'a> = (&'a [u8], &'a [u8]);
 
 impl<'a> Request<'a> {
-    /// `words` begin with the query.
+    /// Parses the arguments of `FT.SEARCH`, starting at the query string.
     pub fn parse(words: &'a [&'a [u8]]) -> Result<Request<'a>> {
         let mut args = Args::new(words);
         let mut request = Request {
@@ -107,7 +108,7 @@ impl<'a> Request<'a> {
         Ok(true)
     }
 
-    /// The number of hits up to the end of the page.
+    /// Returns the number of hits needed to fill the page, including the offset.
     pub fn end(&self) -> usize {
         match self.count {
             0 => 0,
@@ -125,14 +126,14 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// The fields that `HIGHLIGHT` and `SUMMARIZE` name.
+    /// Returns the fields named by `HIGHLIGHT` and `SUMMARIZE`.
     pub fn marked(&self) -> Vec<&'a [u8]> {
         let lists = self.highlights.iter().map(|it| it.0);
         let lists = lists.chain(self.summaries.iter().map(|it| it.0));
         lists.flatten().copied().collect()
     }
 
-    /// The query with the filters among the arguments.
+    /// Parses the query and applies the `FILTER` and `GEOFILTER` options to it.
     pub fn query(&self, view: &View<'_>) -> Result<Query> {
         let schema = view.index.schema();
         let mut query = self.options.query(view, self.text)?;

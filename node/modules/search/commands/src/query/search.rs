@@ -1,4 +1,5 @@
-//! `FT.SEARCH`. The index finds the best hits, and only the page's documents are read, straight into the reply.
+//! `FT.SEARCH`. The index selects the top hits; only the documents on the requested page are read,
+//! directly into the reply.
 
 use std::borrow::Cow;
 
@@ -17,22 +18,22 @@ use super::{distance_names, reply_bytes_max};
 use crate::source::Source;
 use crate::view::View;
 
-/// A value of each hit.
+/// The source of a per-hit value.
 enum Column {
-    /// By its position among the query's distances.
+    /// A vector distance, identified by its index among the query's distances.
     Distance(usize),
-    /// A field whose value the index has.
+    /// A field whose value is stored in the index.
     Sortable(usize),
     Read(Selector),
 }
 
-/// What is shown of each hit.
+/// Describes how to sort the hits and what to return for each.
 pub(super) struct Page<'a> {
     request: &'a Request<'a>,
     index: &'a Index,
     format: Format,
     sort: Option<Column>,
-    /// They come first. Without `RETURN`, the whole document follows.
+    /// The leading fields of each hit. Without `RETURN`, the whole document follows them.
     columns: Vec<(&'a [u8], Column)>,
     payload: Option<Column>,
     markup: Option<Markup<'a>>,
@@ -134,7 +135,8 @@ impl<'a> Page<'a> {
             }
         }
         columns.retain(|it| !reader::is_reserved(schema, it.0));
-        // RediSearch's order.
+        // Order the fields as RediSearch does: distances, the sort key, then highlighted or
+        // summarized fields.
         let marked = request.marked();
         columns.sort_by_cached_key(|(name, column)| match column {
             Column::Distance(at) => (0, *at),
@@ -159,13 +161,13 @@ impl<'a> Page<'a> {
         })
     }
 
-    /// Whether it is in the order of the nearest neighbours.
+    /// Returns whether the hits are sorted by ascending KNN distance.
     pub fn is_nearest_first(&self) -> bool {
         let is_ascending = self.request.sort.is_some_and(|it| !it.1);
         matches!(self.sort, Some(Column::Distance(0))) && is_ascending
     }
 
-    /// What `SORTBY` compares of a hit.
+    /// Returns a hit's `SORTBY` value.
     pub fn sort_value(&self, view: &View<'_>, found: &Found, hit: &Hit) -> Result<Option<Value>> {
         let key = self.index.key(hit.doc);
         Ok(match &self.sort {
@@ -180,7 +182,7 @@ impl<'a> Page<'a> {
         })
     }
 
-    /// The first `end` hits, in order.
+    /// Runs the query and returns the first `end` hits in order.
     pub fn find(
         &self,
         view: &mut View<'_>,
@@ -192,7 +194,8 @@ impl<'a> Page<'a> {
         let descending = request.sort.is_some_and(|it| it.1);
         let ascending = !descending;
         let (limit, order) = match self.sort {
-            // As in valkey-search, whose clients rely on it.
+            // Sort KNN hits by distance by default, as valkey-search does. Its clients rely on
+            // this.
             None if query.knn().is_some() && !request.scores => {
                 (end, Order::Distance { at: 0, ascending })
             }
@@ -316,7 +319,8 @@ impl<'a> Page<'a> {
         Ok(())
     }
 
-    /// A field of a hash takes the place of the sort key of its name, but not that of a distance.
+    /// Appends the document's fields. A hash field replaces a sort key of the same name, but not a
+    /// distance.
     fn add_document<'s>(&self, fields: &mut Vec<(Cow<'s, [u8]>, Cell<'s>)>, source: Source<'s>) {
         let leading = fields.len();
         let is_distance = |name: &[u8]| {
@@ -340,7 +344,7 @@ fn check_size(end: usize, end_max: usize) -> Result<()> {
     }
 }
 
-/// Numbers follow a `#`, texts a `$`.
+/// Writes a sort key, prefixing a number with `#` and a string with `$`.
 fn reply_sort_key(call: &mut Call<'_>, value: &Value) {
     match value.first() {
         Value::Number(it) => call.reply_bulk(format!("#{}", format_general(*it, 17)).as_bytes()),

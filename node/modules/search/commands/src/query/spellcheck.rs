@@ -1,4 +1,4 @@
-//! `FT.SPELLCHECK`
+//! `FT.SPELLCHECK`: argument parsing and reply formatting.
 
 use holdfast_aggregate::{Args, Result, shown};
 use holdfast_engine::Call;
@@ -42,7 +42,7 @@ pub(super) fn misspelled(view: &View<'_>, call: &Call<'_>) -> Result<Vec<Misspel
     found.map_err(|it| it.0)
 }
 
-/// Those of all these dictionaries.
+/// Returns the words of all the named dictionaries.
 fn words<'a>(view: &View<'a>, mut names: Vec<&[u8]>) -> Result<Vec<&'a [u8]>> {
     names.sort_unstable();
     names.dedup();

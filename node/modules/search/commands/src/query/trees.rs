@@ -1,4 +1,4 @@
-//! The replies that are trees: the reasons of `EXPLAINSCORE`, and the iterators of `FT.PROFILE`.
+//! Tree-shaped replies: `EXPLAINSCORE` explanations and the iterator profile of `FT.PROFILE`.
 
 use holdfast_aggregate::Result;
 use holdfast_engine::Call;
@@ -18,7 +18,7 @@ pub(super) fn reply_reason(call: &mut Call<'_>, reason: &Reason) {
     reason.parts.iter().for_each(|it| reply_reason(call, it));
 }
 
-/// The parts of a query, with their matches and times.
+/// The iterator profile of a query: the match count and time of each subexpression.
 pub(crate) struct Iterators {
     root: Part,
     shows_times: bool,
@@ -63,7 +63,7 @@ impl Iterators {
             part.operands > 0,
         ];
         let pairs = 2 + optional.into_iter().filter(|it| *it).count();
-        // In RESP2 the operands follow their name without an array of their own.
+        // In RESP2 the operands follow their label directly, without a nested array.
         match call.proto {
             Proto::Resp2 => call.reply_array(2 * pairs + part.parts.len().saturating_sub(1)),
             Proto::Resp3 => call.reply_map(pairs),

@@ -1,11 +1,13 @@
-//! A command at the node that its client has sent it to, as a sequence of [rounds](super::round).
+//! Coordinates a distributed command on the node that received it from the client, as a sequence of
+//! [rounds](super::round).
 //!
 //! ```text
-//! a query    Read
-//! a change   Check ─► Delete (only with DD) ─► Change ─► Install
+//! query     Read
+//! change    Check ─► Delete (only with DD) ─► Change ─► Install
 //! ```
-//! If the first round finds that shards differ in their definitions, `Fetch` and `Install` bring all
-//! up to date, and the command begins anew. The shard with slot 0 puts changes in one order.
+//!
+//! If the first round finds that the shards' definitions differ, `Fetch` and `Install` synchronize
+//! them, and the command restarts. The shard that owns slot 0 serializes changes.
 
 use holdfast_aggregate::Result;
 use holdfast_engine::fanout::{FanOut, Next, Progress};
@@ -21,32 +23,32 @@ use crate::query::profile::Profile;
 use crate::state::State;
 use crate::{aggregate, query};
 
-/// A shard lets a query wait so long for its index.
+/// How long a shard lets a query wait for its index to be built.
 const BUILD_MS: u64 = 30_000;
 
-/// A shard has so much more than `TIMEOUT` to report that its time is over.
+/// Extra time beyond `TIMEOUT` for a shard to report its own timeout.
 const GRACE_MS: u64 = 100;
 
 const UNSETTLED: &str = "TRYAGAIN The shards differ in their definitions for search";
 const OVERTAKEN: &str = "TRYAGAIN Another change of definitions has replaced this one";
 
 struct Asker {
-    /// `None` if it only brings the shards up to date.
+    /// The client's command, or `None` if this fan-out only synchronizes the shards' definitions.
     command: Option<(&'static Command, Class)>,
     argv: Vec<Vec<u8>>,
     manner: Manner,
-    /// `None` before it has begun.
+    /// The current round. `None` before the first round starts.
     round: Option<Round>,
     began_ns: u64,
-    /// It has brought the shards up to date.
+    /// Whether the shards' definitions have already been synchronized for this command.
     has_shared: bool,
-    /// The newest version that the first round has found.
+    /// The newest definitions version seen in the first round.
     newest: Version,
-    /// What has kept it from bringing all shards up to date.
+    /// The error that prevented some shards from being synchronized, if any.
     missing: Option<String>,
-    /// Something may have been changed.
+    /// Whether a round that modifies data has been started.
     has_written: bool,
-    /// To a change that has been made.
+    /// The saved reply of an applied change.
     reply: Vec<u8>,
 }
 
@@ -60,8 +62,9 @@ pub(super) fn share(engine: &Engine) -> Vec<(u16, Box<dyn FanOut>)> {
     databases(engine).map(|db| (db, asker())).collect()
 }
 
-/// The answers whose definitions can be the cluster's. A shard without slots may have brought its
-/// own from elsewhere.
+/// Returns the responses whose definitions may be authoritative. A shard without slots may carry
+/// unrelated definitions from elsewhere, so it counts only if it shares the slot owners' lineage or
+/// the owners have no version.
 fn entitled(pieces: &[Piece]) -> impl Iterator<Item = &Piece> {
     let owners = pieces.iter().filter(|it| !it.slots.is_empty());
     let own = owners.map(|it| it.version).max().unwrap_or_default();
@@ -123,7 +126,7 @@ impl Asker {
     fn start(&mut self, engine: &mut Engine, call: &mut Call<'_>, at: &Progress<'_>) {
         let argv = self.words();
         let words = argv.get(2..).unwrap_or_default();
-        // The shards say what is wrong with the arguments.
+        // Ignore parse errors here; the shards report them.
         let options = match self.command.map(|it| it.1) {
             Some(Class::Search) => query::parts::options(words),
             Some(Class::Aggregate) => aggregate::parts::options(words),
@@ -171,7 +174,7 @@ impl Asker {
         });
     }
 
-    /// Begins the next round, or writes the reply.
+    /// Handles a completed round: starts the next one or writes the reply.
     fn go_on(
         &mut self,
         engine: &mut Engine,
@@ -182,7 +185,7 @@ impl Asker {
     ) -> Result<()> {
         let is_first = matches!(task, Task::Read(_) | Task::Check);
         if let Some(missing) = missing.as_ref().filter(|_| self.command.is_none()) {
-            // Only an owner tells which definitions are the cluster's.
+            // Only a shard that owns slots can establish which definitions are authoritative.
             let tells = |it: &Piece| !it.slots.is_empty() && it.version != Version::default();
             if !pieces.iter().any(tells) {
                 return Err(missing.clone());
@@ -193,14 +196,15 @@ impl Asker {
             if at.now_ms >= self.manner.end_ms {
                 return Err(UNSETTLED.into());
             }
-            // A replica may lag, but primaries are up to date once they have been told.
+            // A replica may simply be lagging, so retry on the primaries before synchronizing
+            // definitions.
             match at.reads_replicas && !self.manner.avoids_replicas && self.command.is_some() {
                 true => self.ask_primaries(engine),
                 false => self.ask(Task::Fetch(self.newest)),
             }
             return Ok(());
         }
-        // Definitions may be with a shard that has just given its last slots away.
+        // The definitions may be on a shard that has just handed off its last slots.
         let has_none = self.newest == Version::default() && !self.has_shared;
         if is_first && has_none && at.shards.iter().any(|it| it.slots.is_empty()) {
             self.ask(Task::Fetch(self.newest));
@@ -256,8 +260,9 @@ impl Asker {
         self.ask_first(engine);
     }
 
-    /// Whether the shards have the same definitions. While those keep changing, it is enough that
-    /// they have the same index.
+    /// Records the newest version, and returns whether all shards have it. After one
+    /// synchronization, it suffices that they agree on the named index, so that concurrent changes
+    /// cannot starve the command.
     fn agree(&mut self, pieces: &[Piece]) -> bool {
         self.newest = entitled(pieces)
             .map(|it| it.version)

@@ -1,4 +1,5 @@
-//! What comes with a question to a shard, and what the shard answers.
+//! Messages between the coordinating node and a shard: the note that accompanies a command, and the
+//! shard's response.
 
 use holdfast_aggregate::Result;
 use holdfast_ids::{NodeId, SlotSet};
@@ -6,28 +7,29 @@ use holdfast_ids::{NodeId, SlotSet};
 use super::version::Version;
 use super::wire::{Reader, UNREADABLE, Writer};
 
-/// The first byte of a note. A node refuses those of other formats.
+/// Format version, stored in the first byte of a note. Nodes reject notes in other formats.
 const FORMAT: u8 = 1;
 
-/// What a shard is to do with the command.
+/// What a shard should do with the accompanying command.
 #[derive(Clone, Debug)]
 pub(super) enum Task {
-    /// Its part of a query. With the asking node's default dialect.
+    /// Execute the shard's part of a query, using the coordinating node's default dialect.
     Read(u64),
-    /// Nothing but the checks that come before a change.
+    /// Only run the checks that precede a change.
     Check,
     /// Delete the documents of the index.
     Delete,
-    /// If it has slot 0 and at least this version: execute the change, which has this number.
+    /// Execute the change with this id, if the shard owns slot 0 and has at least this version.
     Change(Version, u64),
-    /// Send its definitions, if they have at least this version. For the least version, shards
-    /// without slots are asked, too.
+    /// Send the shard's definitions if they have at least this version. With the default (lowest)
+    /// version, shards without slots are queried too.
     Fetch(Version),
-    /// Take these definitions, unless it has newer ones. With whether they have just been changed.
+    /// Install these definitions unless the shard has newer ones. The flag is set if they result
+    /// from a change that was just made.
     Install(Vec<u8>, bool),
 }
 
-/// Keys of a slot that is being moved by hand.
+/// A slot that is being migrated manually, and a list of its keys.
 pub(super) type SlotKeys = (u16, Vec<Box<[u8]>>);
 
 fn write_keys(out: &mut Writer, (slot, keys): &SlotKeys) {
@@ -42,8 +44,8 @@ fn read_keys(from: &mut Reader<'_>) -> Result<SlotKeys> {
 pub(super) struct Note {
     pub task: Task,
     pub needs_primary: bool,
-    /// If there are any, the shard answers only for these slots, and not for these keys: the
-    /// slots' owners have.
+    /// If non-empty, the shard responds only for these incoming slots, and excludes the listed
+    /// keys, which the slots' owners have already covered.
     pub arriving: Vec<SlotKeys>,
 }
 
@@ -96,23 +98,23 @@ impl Note {
     }
 }
 
-/// A shard's answer.
+/// A shard's response.
 pub(super) struct Piece {
-    /// Those that it answers for.
+    /// The slots that this response covers.
     pub slots: SlotSet,
-    /// Those among them that are being moved by hand: a node of the shard that gets each, and the
-    /// keys that have not left yet.
+    /// The covered slots that are being migrated manually: a node of the target shard, and the keys
+    /// that have not moved yet.
     pub leaving: Vec<(NodeId, SlotKeys)>,
     pub version: Version,
-    /// A digest of the index that the command names.
+    /// A digest of the definition of the index that the command names.
     pub subject: u64,
-    /// The body is the text of an error.
+    /// Whether `body` is an error message.
     pub has_failed: bool,
     pub body: Vec<u8>,
 }
 
 impl Piece {
-    /// All that comes before the body.
+    /// Encodes everything that precedes the body.
     pub fn head(&self) -> Vec<u8> {
         let mut out = Writer::default();
         out.slots(&self.slots);
@@ -126,7 +128,7 @@ impl Piece {
         out.0
     }
 
-    /// Reads a reply that is a string of head and body.
+    /// Decodes a RESP bulk string that contains the head followed by the body.
     pub fn decode(mut reply: Vec<u8>) -> Result<Piece> {
         let start = reply.iter().position(|it| *it == b'\n').ok_or(UNREADABLE)?;
         let end = reply.len().saturating_sub(2);

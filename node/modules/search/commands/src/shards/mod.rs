@@ -1,17 +1,18 @@
-//! Search in a cluster of several shards. The node that a client asks needs no index of its own:
-//! it has each shard execute a part of the command, and merges their answers.
+//! Distributed search in a cluster with several shards. The node that receives a command
+//! coordinates it: each shard executes its part, and the coordinator merges the responses. The
+//! coordinator needs no index of its own.
 //!
-//! | file | |
+//! | file | contents |
 //! |---|---|
-//! | `asker.rs` | a command from its first question to its reply |
-//! | `round.rs` | asks until each slot has been answered for once |
-//! | `part.rs` | what a shard does with a question |
-//! | `version.rs` | which of two shards has the newer definitions |
-//! | `offer.rs` | definitions that move with slots |
+//! | `asker.rs` | coordinates a command from the first request to the reply |
+//! | `round.rs` | queries the shards until each slot is covered exactly once |
+//! | `part.rs` | executes a request on a shard |
+//! | `version.rs` | decides which of two shards has the newer definitions |
+//! | `offer.rs` | transfers definitions along with migrating slots |
 //! | `replies.rs` | merges the shards' replies to `FT.INFO`, `FT.TAGVALS` and `FT.MGET` |
-//! | `messages.rs`, `wire.rs` | questions and answers, and their bytes |
+//! | `messages.rs`, `wire.rs` | requests, responses and their encoding |
 //!
-//! The hits and rows of queries are merged in `query/parts.rs` and `aggregate/parts.rs`.
+//! Query hits and rows are merged in `query/parts.rs` and `aggregate/parts.rs`.
 
 mod asker;
 mod messages;
@@ -27,7 +28,7 @@ use holdfast_engine::{CommandSpec, Flags, linkme};
 
 use crate::rows::CATEGORY;
 
-/// How a command concerns all shards.
+/// The kind of a distributed command, which determines how it is executed and merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Class {
     Search,
@@ -38,9 +39,9 @@ enum Class {
     Info,
     Tags,
     Documents,
-    /// It shows definitions, so any shard's reply will do that has the newest.
+    /// Reads definitions. The reply of any shard with the newest version is sufficient.
     Definitions,
-    /// It changes definitions.
+    /// Changes definitions.
     Change,
 }
 
@@ -68,13 +69,13 @@ impl Class {
     }
 }
 
-/// Whether `FT.INFO` has this option.
+/// Returns whether the `FT.INFO` arguments include `option`.
 fn info_has(argv: &[&[u8]], option: &str) -> bool {
     let mut options = argv.iter().skip(2);
     options.any(|it| it.eq_ignore_ascii_case(option.as_bytes()))
 }
 
-/// Whether a command drops an index with its documents.
+/// Returns whether a command drops an index together with its documents.
 fn deletes_documents(spec: &CommandSpec, argv: &[&[u8]]) -> bool {
     match (spec.name, argv) {
         ("ft.dropindex" | "ft._dropindexifx", [_, _, word]) => word.eq_ignore_ascii_case(b"DD"),

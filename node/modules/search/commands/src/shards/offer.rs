@@ -1,5 +1,5 @@
-//! Definitions move with slots. So a shard that gets all slots at once has every change that was
-//! acknowledged, before it serves any.
+//! Transfers definitions along with migrating slots. This ensures that a shard that receives all
+//! slots at once has every acknowledged change before it serves any of them.
 
 use holdfast_engine::fanout::Offer;
 use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine};
@@ -18,7 +18,7 @@ pub(super) fn offer(engine: &Engine) -> Vec<Offer> {
     databases(engine).map(offer).collect()
 }
 
-/// No client can call it.
+/// Returns the internal command that installs offered definitions. Clients cannot call it.
 pub(super) fn command_for(has_slots: bool) -> &'static Command {
     if has_slots { &BY_OWNER } else { &BY_OTHER }
 }
@@ -27,7 +27,8 @@ fn offered<'a>(call: &Call<'a>) -> Result<Set<'a>, CmdError> {
     Set::parse(call.arg(1)).map_err(CmdError::text)
 }
 
-/// What a shard without slots has may be from anywhere.
+/// Replaces the definitions unconditionally. Used on a shard without slots, whose own definitions
+/// may come from another cluster.
 fn replace(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     offered(call)?.replace(engine, call, false);
     DONE

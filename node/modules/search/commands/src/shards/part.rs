@@ -1,5 +1,5 @@
-//! What a shard does with a question. It is an ordinary command for the executor: the user's rights
-//! apply, and the answer waits for the commit of all that it shows.
+//! Executes a shard's part of a distributed command. The executor treats it as an ordinary command:
+//! the user's ACL rules apply, and the response is held until all data it reveals is committed.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ use crate::state::State;
 use crate::view::with_index;
 use crate::{aggregate, query};
 
-/// The asking node tries again.
+/// An error that makes the coordinating node retry.
 const NOT_SERVING: CmdError = CmdError::Static("TRYAGAIN does not serve these slots");
 const OTHER_DATABASE: CmdError = CmdError::Static(
     "ERR In a cluster, definitions can only be restored, and only to the selected database",
@@ -31,7 +31,7 @@ const OTHER_DATABASE: CmdError = CmdError::Static(
 static READING: Command = row(("ft._part", -1), QUERY, "", ("", ""), execute);
 static WRITING: Command = row(("ft._part", -1), DROP, "", ("", ""), execute);
 
-/// What is executed in place of a command that is a part. No client can call it.
+/// Returns the internal command that executes a shard's part of `spec`. Clients cannot call it.
 pub(super) fn command_for(spec: &CommandSpec) -> Option<&'static Command> {
     Class::of(spec).map(|_| match spec.flags.has(Flags::WRITE) {
         true => &WRITING,
@@ -61,7 +61,8 @@ fn execute(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         serving.owned = note.arriving.iter().map(|it| it.0).collect();
         serving.leaving.clear();
     }
-    // What has come with slots that are still hidden is this cluster's.
+    // A shard with hidden (incoming) slots is not idle: the definitions that arrived with them
+    // belong to this cluster.
     let is_idle = serving.owned.is_empty() && engine.hidden_slots().is_none_or(SlotSet::is_empty);
     if is_idle && matches!(note.task, Task::Check) {
         version::forget_flush(engine, call);
@@ -90,7 +91,8 @@ fn execute(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// Each database has a version of its own, so a change concerns only the selected one.
+/// Rejects changes that span databases. Each database has its own version, so a change may affect
+/// only the selected one.
 fn require_own_database(spec: &CommandSpec, call: &Call<'_>) -> Result<(), CmdError> {
     let is_own = |text: &&[u8]| text.starts_with(&call.db.to_be_bytes());
     let restores = call.arg_is(1, "RESTORE") && call.argv.iter().skip(3).all(is_own);
@@ -100,7 +102,8 @@ fn require_own_database(spec: &CommandSpec, call: &Call<'_>) -> Result<(), CmdEr
     }
 }
 
-/// A replica may lag behind the keys that are moved by hand.
+/// Returns whether this node can respond to the note. A replica cannot during a manual migration,
+/// because it may lag behind the moving keys.
 fn may_answer(serving: &Serving, note: &Note) -> bool {
     let has =
         |(slot, _): &SlotKeys| serving.coming.contains(*slot) || serving.owned.contains(*slot);
@@ -108,7 +111,8 @@ fn may_answer(serving: &Serving, note: &Note) -> bool {
         && note.arriving.iter().all(has)
 }
 
-/// Has the command find only keys of these slots, and none that has been answered for.
+/// Restricts the command to keys in `slots`, excluding those that another shard has already
+/// covered.
 fn restrict(engine: &mut Engine, db: u16, slots: &SlotSet, answered: Vec<SlotKeys>) {
     let answered: BTreeSet<Box<[u8]>> = answered.into_iter().flat_map(|it| it.1).collect();
     if !answered.is_empty() || engine.has_keys_beside(db, slots) {
@@ -125,7 +129,7 @@ fn subject(engine: &Engine, call: &Call<'_>) -> u64 {
     (name.zip(body)).map_or(0, |(name, body)| digest(&[&name, body].concat()))
 }
 
-/// Returns the body of the answer.
+/// Executes a task and returns the response body.
 fn carry_out(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -178,7 +182,7 @@ fn carry_out(
     }
 }
 
-/// Executes a command as a single server does, and returns its reply.
+/// Executes a command as on a standalone server, and returns its reply.
 fn reply_of(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -203,7 +207,8 @@ fn reply_of(
     Ok(reply)
 }
 
-/// The body has the client's reply, then the definitions.
+/// Executes a definition change. The returned body contains the client's reply, followed by the new
+/// definitions.
 fn change(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -212,7 +217,8 @@ fn change(
 ) -> Result<Vec<u8>, CmdError> {
     require_own_database(&command.spec, call)?;
     let (history, argv) = (History::of(engine, call.db), call.argv);
-    // Its answer may have been lost, or slots have moved meanwhile.
+    // The change may be a retry after a lost response or a slot migration. If so, reuse the
+    // recorded reply.
     let reply = if let Some(reply) = history.reply_to(number) {
         reply.to_vec()
     } else if deletes_documents(&command.spec, argv) {
@@ -268,7 +274,7 @@ fn read(
     Ok(out.0)
 }
 
-/// Those of the named index that this part answers for.
+/// Counts the documents of the named index that this shard's response covers.
 fn count_documents(engine: &mut Engine, call: &Call<'_>) -> usize {
     let name = Definitions::of(engine, call.db).resolve(call.arg(1));
     State::with(engine, |state, engine| {

@@ -1,4 +1,4 @@
-//! Merges replies that each shard has written as a single server does.
+//! Merges shard replies that are in the ordinary client reply format.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use holdfast_resp::skip::Skip;
 
 use super::wire::{Reader, UNREADABLE};
 
-/// The first line of an array, a set or a map, and its elements.
+/// Splits a RESP array, set or map into its header line and its encoded elements.
 fn split(reply: &[u8]) -> Result<(&[u8], Vec<&[u8]>)> {
     let end = reply.iter().position(|it| *it == b'\n').ok_or(UNREADABLE)?;
     let (head, mut rest) = reply.split_at(end + 1);
@@ -34,7 +34,7 @@ fn number(reply: &[u8]) -> f64 {
     }
 }
 
-/// Of sets of strings.
+/// Writes the union of replies that are sets of strings.
 pub(super) fn union(call: &mut Call<'_>, replies: &[&[u8]]) -> Result<()> {
     let mut all = BTreeSet::new();
     for reply in replies {
@@ -46,7 +46,8 @@ pub(super) fn union(call: &mut Call<'_>, replies: &[&[u8]]) -> Result<()> {
     Ok(())
 }
 
-/// Writes the head of replies of one shape. Returns, for each position, all replies' elements.
+/// Transposes replies of the same shape. Writes their common header, and returns the elements of
+/// all replies for each position.
 fn columns<'a>(call: &mut Call<'_>, replies: &[&'a [u8]]) -> Result<Vec<Vec<&'a [u8]>>> {
     let (head, first) = split(replies.first().ok_or(UNREADABLE)?)?;
     let mut columns: Vec<Vec<&[u8]>> = first.into_iter().map(|it| vec![it]).collect();
@@ -58,14 +59,15 @@ fn columns<'a>(call: &mut Call<'_>, replies: &[&'a [u8]]) -> Result<Vec<Vec<&'a 
     Ok(columns)
 }
 
-/// Writes the first reply that says more than the usual, or else the first.
+/// Writes the first reply for which `is_usual` is false, or else the first reply.
 fn unusual(call: &mut Call<'_>, replies: &[&[u8]], is_usual: impl Fn(Reply) -> bool) {
     let found = replies.iter().find(|it| !is_usual(parse(it)));
     let chosen = found.or(replies.first()).copied();
     call.reply.extend_from_slice(chosen.unwrap_or_default());
 }
 
-/// Of `FT.GET`, or with `several` of `FT.MGET`. At most one shard shows each document.
+/// Merges replies to `FT.GET`, or to `FT.MGET` if `several` is set. At most one shard returns each
+/// document.
 pub(super) fn documents(call: &mut Call<'_>, replies: &[&[u8]], several: bool) -> Result<()> {
     let columns = match several {
         true => columns(call, replies)?,
@@ -77,7 +79,7 @@ pub(super) fn documents(call: &mut Call<'_>, replies: &[&[u8]], several: bool) -
     Ok(())
 }
 
-/// Each body has the number of documents that the shard answers for, then its reply.
+/// Merges replies to `FT.INFO`. Each body holds the shard's document count, followed by its reply.
 pub(super) fn info(call: &mut Call<'_>, bodies: &[&[u8]]) -> Result<()> {
     let (mut documents, mut replies) = (0_usize, Vec::new());
     for body in bodies {
@@ -88,7 +90,7 @@ pub(super) fn info(call: &mut Call<'_>, bodies: &[&[u8]]) -> Result<()> {
     figures(call, &replies, documents)
 }
 
-/// Merges maps by what their names mean.
+/// Merges `FT.INFO` maps, aggregating each value according to its field name.
 fn figures(call: &mut Call<'_>, replies: &[&[u8]], documents: usize) -> Result<()> {
     for pair in columns(call, replies)?.chunks(2) {
         let [names, values] = pair else {

@@ -1,9 +1,10 @@
-//! Asks all shards one thing, until each slot has been answered for exactly once.
+//! One round of a distributed command: sends a request to all shards and retries until each slot is
+//! covered exactly once.
 //!
-//! Each answer names the slots that its shard owned at that moment. If slots have moved meanwhile,
-//! some are missing or named twice, and all shards are asked again. A slot that is moved by hand
-//! has keys on two shards, and they only travel from its owner to the other. So the owner lists the
-//! keys that it has answered for, and the other shard is then asked for the rest.
+//! Each response lists the slots that its shard owned at the time. If slots moved during the round,
+//! some are missing or duplicated, and all shards are queried again. A manually migrated slot has
+//! keys on two shards, and keys move only from the owner to the target. The owner therefore lists
+//! the keys that it covered, and the target is then queried for the rest.
 
 use std::collections::BTreeMap;
 
@@ -13,42 +14,42 @@ use holdfast_ids::{NodeId, SlotSet};
 use super::messages::{Note, Piece, SlotKeys, Task};
 use super::version::Version;
 
-/// The pause between two attempts doubles up to this.
+/// Cap on the exponential backoff between attempts.
 const PAUSE_MS_MAX: u64 = 50;
-/// With `SOMESHARDS`, what is missing after so many attempts is left out.
+/// With `SOMESHARDS`, slots that are still missing after this many attempts are omitted.
 const LENIENT_ATTEMPTS: u32 = 5;
-/// An error names so many ranges of slots, and so many nodes.
+/// Maximum number of slot ranges, and of nodes, listed in an error message.
 const NAMED_MAX: usize = 5;
-/// Errors of a shard that no further attempt mends.
+/// Error codes from a shard that are not worth retrying.
 const FINAL: [&str; 5] = ["ERR", "NOPERM", "OOM", "MISCONF", "NOREPLICAS"];
 
-/// How all rounds of a command ask.
+/// Options shared by all rounds of a command.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Manner {
-    /// No answer is awaited beyond this time, by the monotonic clock.
+    /// The deadline for responses, on the monotonic clock.
     pub end_ms: u64,
-    /// Slots may be missing.
+    /// Whether partial results are acceptable.
     pub is_lenient: bool,
-    /// This node is asked even if it has no slots.
+    /// Whether to query this node even if it has no slots.
     pub asks_itself: bool,
-    /// Even a client that has said `READONLY` is served by primaries.
+    /// Whether to query primaries even for a `READONLY` client.
     pub avoids_replicas: bool,
-    /// Chooses among replicas, and is the number of a change.
+    /// A random number that selects among replicas and serves as the id of a change.
     pub random: u64,
 }
 
-/// The answers of a round.
+/// The result of a round.
 pub(super) struct Gathered {
-    /// The owners' by their first slots, then those for keys that have been moved by hand.
+    /// The owners' responses, ordered by first slot, followed by those of manual migration targets.
     pub pieces: Vec<Piece>,
-    /// What a lenient round lacks.
+    /// For a partial result, a description of what is missing.
     pub missing: Option<String>,
 }
 
 pub(super) enum Step {
     Needs(Next),
     Done(Gathered),
-    /// With the text of an error.
+    /// The round failed with this error message.
     Failed(String),
 }
 
@@ -60,12 +61,12 @@ enum Stage {
 
 struct Asked {
     node: NodeId,
-    /// Of its shard's primary.
+    /// The address of the shard's primary.
     address: String,
-    /// It was a primary with slots.
+    /// Whether the node was a primary with slots when it was queried.
     is_owner: bool,
     is_replica: bool,
-    /// It is a replica, or has no slots: the round can do without it.
+    /// Whether the round can complete without this node, because it is a replica or has no slots.
     is_dispensable: bool,
 }
 
@@ -78,18 +79,19 @@ pub(super) struct Round {
     asked: Vec<Asked>,
     asked_ms: u64,
     pieces: Vec<Piece>,
-    /// The slots that this attempt lacks.
+    /// The slots that the current attempt has not covered.
     missing: SlotSet,
-    /// What has gone wrong in this attempt.
+    /// Descriptions of the failures in the current attempt.
     problems: Vec<String>,
-    /// This node has been asked although it has no slots, and has not answered.
+    /// Whether this node was queried because of `asks_itself` and failed to respond.
     lacks_own: bool,
     failures: u32,
     first_failure_ms: Option<u64>,
 }
 
 impl Round {
-    /// Without the client's command, the question is the cluster's own.
+    /// Creates a round. If `argv` is `None`, the request is internal instead of being made on
+    /// behalf of a client.
     pub fn new(task: Task, argv: Option<&[Vec<u8>]>, manner: Manner) -> Round {
         let internal = || vec![b"FT._DEFINE".to_vec(), b"SHARE".to_vec()];
         Round {
@@ -148,7 +150,7 @@ impl Round {
     }
 
     fn ask_owners(&mut self, at: &Progress<'_>) -> Next {
-        // Primaries settle what replicas disagree about.
+        // Use replicas only for the first attempt; retries go to the primaries.
         let reads = matches!(self.task, Task::Read(_));
         let uses_replicas =
             at.reads_replicas && !self.manner.avoids_replicas && reads && self.failures == 0;
@@ -207,7 +209,8 @@ impl Round {
         Next::Ask(questions)
     }
 
-    /// Gives up the answers that are not worth waiting for. Returns until when others are.
+    /// Marks responses as lost if they are overdue or their node no longer owns slots. Returns the
+    /// earliest deadline of those still pending.
     fn awaits(&self, at: &mut Progress<'_>) -> Option<u64> {
         let mut until_ms: Option<u64> = None;
         for (asked, answer) in self.asked.iter().zip(at.answers.iter_mut()) {
@@ -257,8 +260,8 @@ impl Round {
         Ok(pieces)
     }
 
-    /// Keeps the owners' pieces that have no slot in common. If two have, the slots of the second
-    /// count as missing.
+    /// Keeps the owners' responses whose slot sets are disjoint. If two overlap, the second is
+    /// discarded and its slots count as missing.
     fn cover(&mut self, mut pieces: Vec<Piece>) {
         pieces.sort_by_cached_key(|it| it.slots.iter().next());
         let (mut covered, mut disputed) = (SlotSet::new(), SlotSet::new());

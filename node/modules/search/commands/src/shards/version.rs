@@ -1,7 +1,8 @@
-//! The version of a database's definitions. Of two shards, the one with the greater version is right.
+//! Versioning of a database's definitions. When two shards differ, the greater version wins.
 //!
-//! A record in the catalog counts the changes, and has the random numbers of the last ones. A flush
-//! is a change, too: it leaves the record behind, so that no other shard brings the indexes back.
+//! A catalog record counts the changes and stores the random ids of the most recent ones. A flush
+//! also counts as a change and keeps the record, so that other shards do not restore the flushed
+//! indexes.
 
 use std::collections::BTreeMap;
 
@@ -13,19 +14,19 @@ use super::wire::{Reader, Writer};
 use crate::definitions::{self, Definitions, Name};
 use crate::state::State;
 
-/// So many changes are remembered.
+/// Number of recent changes to remember.
 const HISTORY: usize = 128;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Version {
     changes: u64,
-    /// Of all definitions. 0 if there are none.
+    /// A digest of all definitions, or 0 if there are none.
     digest: u64,
-    /// The number of the first change.
+    /// The id of the first change, which identifies the lineage.
     origin: u64,
 }
 
-/// Those that are known of the databases, until the catalog changes.
+/// Cached versions by database, valid until the catalog changes.
 pub(crate) type Versions = BTreeMap<u16, Version>;
 
 impl Version {
@@ -36,8 +37,8 @@ impl Version {
         })
     }
 
-    /// Whether both have come from the same first change. Definitions from the file of a single
-    /// server have none.
+    /// Returns whether both versions are equal or descend from the same first change. Definitions
+    /// loaded from a standalone server's file have no first change.
     pub(super) fn is_akin(self, other: Version) -> bool {
         self.origin == other.origin && self.origin != 0 || self == other
     }
@@ -63,13 +64,13 @@ pub(super) fn digest(bytes: &[u8]) -> u64 {
     start.map_or(0, u64::from_le_bytes)
 }
 
-/// The record in the catalog.
+/// The version record stored in the catalog.
 #[derive(Clone, Debug, Default)]
 pub(super) struct History {
     changes: u64,
-    /// The number of the first change.
+    /// The id of the first change.
     origin: u64,
-    /// Numbers and replies, the newest last. A reply is `OK` or a count.
+    /// The ids and replies of recent changes, oldest first. A reply is `OK` or a count.
     last: Vec<(u64, Vec<u8>)>,
 }
 
@@ -101,13 +102,13 @@ impl History {
         out.0
     }
 
-    /// `None` unless it is among the last changes.
+    /// Returns the recorded reply of a change, or `None` if it is not among the recent changes.
     pub fn reply_to(&self, change: u64) -> Option<&[u8]> {
         let found = self.last.iter().find(|it| it.0 == change);
         found.map(|it| &it.1[..])
     }
 
-    /// Whether it is known not to have come from another history.
+    /// Returns whether this history definitely lacks the latest change of `other`.
     fn has_lost(&self, other: &History) -> bool {
         let is_near = self.changes.saturating_sub(other.changes) < HISTORY as u64;
         is_near
@@ -117,7 +118,7 @@ impl History {
                 .is_some_and(|it| self.reply_to(it.0).is_none())
     }
 
-    /// Counts a change of the selected database's definitions.
+    /// Records a change to the selected database's definitions.
     pub fn add(mut self, engine: &mut Engine, call: &mut Call<'_>, change: u64, reply: &[u8]) {
         if self.last.is_empty() {
             self.origin = change;
@@ -132,7 +133,7 @@ impl History {
 /// All definitions of a database.
 pub(super) struct Set<'a> {
     history: History,
-    /// Names and bodies, in order.
+    /// Names and bodies, sorted by name.
     all: Vec<(&'a [u8], &'a [u8])>,
 }
 
@@ -178,9 +179,11 @@ impl<'a> Set<'a> {
         Ok(Set { history, all })
     }
 
-    /// Takes the place of the selected database's definitions, unless those are newer. Returns
-    /// false if they are, and lack its last change. `is_new`: that change has just been made.
-    /// A shard without slots also gives up newer ones, if they are from elsewhere.
+    /// Replaces the selected database's definitions with this set, unless they are newer. A shard
+    /// without slots also discards newer definitions if they are of another lineage. `is_new`
+    /// indicates that this set's latest change was just made.
+    ///
+    /// Returns `false` if the local definitions are newer and lack this set's latest change.
     pub fn install(
         &self,
         engine: &mut Engine,
@@ -196,7 +199,7 @@ impl<'a> Set<'a> {
         true
     }
 
-    /// The same, whatever definitions are there.
+    /// Like `install`, but replaces the definitions unconditionally.
     pub fn replace(&self, engine: &mut Engine, call: &mut Call<'_>, is_new: bool) {
         let mut old: BTreeMap<&[u8], &[u8]> = Set::of(engine, call.db).all.into_iter().collect();
         let mut changed = self.all.clone();
@@ -209,7 +212,8 @@ impl<'a> Set<'a> {
             let name = Name::all().with(name);
             let is_absent = !Definitions::of(engine, call.db).has(&name);
             let is_added = is_new && is_absent;
-            // Copies skip the scan of a new index that says so. This one has documents already.
+            // Replicas skip the backfill of a new `SKIPINITIALSCAN` index. This index already has
+            // documents, so define it without the option first.
             let schema = (name.of_index()).and_then(|_| definitions::schema_in(body));
             if let Some(mut schema) =
                 schema.filter(|it| it.skip_initial_scan && is_absent && !is_new)
@@ -226,8 +230,8 @@ impl<'a> Set<'a> {
     }
 }
 
-/// For a shard without slots. It may have been flushed in another cluster, which is no reason to
-/// drop the indexes of this one.
+/// Removes the version record that a flush left on a shard without slots. The flush may have
+/// happened in another cluster, and must not cause this cluster's indexes to be dropped.
 pub(super) fn forget_flush(engine: &mut Engine, call: &mut Call<'_>) {
     let has_version = Definitions::of(engine, call.db).has(&Name::version());
     if has_version && Version::of(engine, call.db).digest == 0 {
@@ -235,7 +239,7 @@ pub(super) fn forget_flush(engine: &mut Engine, call: &mut Call<'_>) {
     }
 }
 
-/// The databases with any definition, or with a version.
+/// Iterates over the databases that have definitions or a version record.
 pub(super) fn databases(engine: &Engine) -> impl Iterator<Item = u16> {
     let all = (0..=u16::MAX).take(engine.databases_len());
     all.filter(|db| {
@@ -246,7 +250,7 @@ pub(super) fn databases(engine: &Engine) -> impl Iterator<Item = u16> {
     })
 }
 
-/// The versions that databases have once they are flushed.
+/// Returns the version records that the databases should have after a flush.
 pub(super) fn after_flush(engine: &Engine) -> Vec<Vec<u8>> {
     let text = |db| {
         let Set { mut history, all } = Set::of(engine, db);

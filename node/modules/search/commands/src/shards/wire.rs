@@ -1,5 +1,5 @@
-//! Numbers, bytes and values as shards send them. Numbers are little endian, and bytes and lists
-//! follow their length.
+//! Wire encoding of messages between shards. Numbers are little-endian; byte strings and lists are
+//! length-prefixed.
 
 use holdfast_aggregate::{Result, Text, Value};
 use holdfast_ids::{SLOTS, SlotSet};
@@ -7,7 +7,7 @@ use holdfast_ids::{SLOTS, SlotSet};
 use crate::query::reader::Format;
 
 pub(crate) const UNREADABLE: &str = "ERR The message of another shard cannot be read";
-/// Deeper than JSON documents and pipelines nest values.
+/// Nesting limit for decoded values, above any depth that JSON documents and pipelines can produce.
 const DEPTH_MAX: usize = 1024;
 
 #[derive(Default)]
@@ -22,7 +22,7 @@ impl Writer {
         self.byte(flag.into());
     }
 
-    /// In groups of seven bits.
+    /// Writes a varint, seven bits per byte.
     pub fn number(&mut self, mut number: u64) {
         while number >= 0x80 {
             self.byte(number as u8 | 0x80);
@@ -119,7 +119,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// What has not been read.
+    /// Returns the unread bytes.
     pub fn rest(&self) -> &'a [u8] {
         self.rest
     }
@@ -163,7 +163,8 @@ impl<'a> Reader<'a> {
         Ok(self.rest.split_off(..len).ok_or(UNREADABLE)?)
     }
 
-    /// Each item takes at least one byte.
+    /// Reads a list. Each item must consume at least one byte, so that a corrupt count cannot cause
+    /// an unbounded loop.
     pub fn list<T>(&mut self, mut each: impl FnMut(&mut Self) -> Result<T>) -> Result<Vec<T>> {
         (0..self.count()?).map(|_| each(self)).collect()
     }

@@ -1,4 +1,4 @@
-//! Finds the best completions of a prefix.
+//! Finds the best completions of a prefix in a suggestion dictionary.
 
 use std::cmp::Ordering;
 
@@ -6,10 +6,11 @@ use holdfast_aggregate::Top;
 
 use super::list::{Entry, Suggestions, fold};
 
-/// The score of an entry that is the prefix itself.
+/// The score of an entry that equals the prefix.
 const EXACT_SCORE: f32 = i32::MAX as f32;
 
-/// The best entries with their scores. A score shrinks with the length of the completion, and if the prefix is one edit away.
+/// Returns the top `count` entries with their scores. Longer completions score lower, as do fuzzy
+/// matches that need an edit.
 pub(super) fn complete<'a>(
     list: &'a Suggestions,
     prefix: &[u8],
@@ -22,7 +23,8 @@ pub(super) fn complete<'a>(
         (b.0.total_cmp(&a.0)).then_with(|| a.1.text.cmp(&b.1.text))
     };
     let mut top = Top::new(count);
-    // No completion scores more than its entry, except an exact one, and none that scores less than a dropped one is kept.
+    // The score needed to enter the top list. It allows pruning by stored score, because a
+    // completion never scores above its entry's stored score unless it is an exact match.
     let mut needed = f32::NEG_INFINITY;
     let mut visit = |entry: &'a Entry| {
         let is_exact = *entry.folded == *prefix;
@@ -45,7 +47,8 @@ pub(super) fn complete<'a>(
     top.take(order, drop)
 }
 
-/// The prefixes that are at most one edit away and can match. They are sorted, and none begins with another.
+/// Returns the candidate prefixes within one edit of `prefix`. The result is sorted, and no element
+/// is a prefix of another.
 fn near(list: &Suggestions, prefix: &str) -> Vec<String> {
     let mut all = vec![prefix.to_string()];
     for (at, letter) in prefix.char_indices() {

@@ -1,4 +1,5 @@
-//! A dictionary of suggestions: a list in chunks, sorted in lower case, so that a prefix is a range.
+//! The suggestion dictionary: a chunked list sorted by lowercase text, so that the entries with a
+//! given prefix are contiguous.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -7,12 +8,12 @@ use holdfast_engine::Content;
 use holdfast_engine::boxed::{BoxedType, LoadItems, SaveItems};
 use holdfast_engine::digest::ValueDigest;
 
-/// A chunk with more entries is split.
+/// Maximum number of entries in a chunk. Larger chunks are split.
 const CHUNK_MAX: usize = 128;
 
 #[derive(Clone, Debug, Default)]
 pub struct Suggestions {
-    /// None is empty. Copies of the dictionary share them.
+    /// No chunk is empty. Clones of the dictionary share chunks copy-on-write.
     chunks: Vec<Arc<Chunk>>,
     len: usize,
     entry_bytes: usize,
@@ -21,21 +22,21 @@ pub struct Suggestions {
 #[derive(Clone, Debug)]
 struct Chunk {
     entries: Vec<Entry>,
-    /// The highest score among them.
+    /// The highest score in the chunk.
     best: f32,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
-    /// The text in lower case.
+    /// The lowercased text.
     pub folded: Box<str>,
     pub text: Box<[u8]>,
     pub score: f32,
-    /// Empty if there is none.
+    /// Empty if the entry has no payload.
     pub payload: Box<[u8]>,
 }
 
-/// Lower case, character by character.
+/// Lowercases text, mapping each character to exactly one character.
 pub(super) fn fold(text: &[u8]) -> String {
     let lower = |letter: char| letter.to_lowercase().next().unwrap_or(letter);
     String::from_utf8_lossy(text).chars().map(lower).collect()
@@ -69,7 +70,8 @@ impl Suggestions {
         self.len
     }
 
-    /// The chunk and the position of the first entry that is not `is_before`, or the end of the last chunk.
+    /// Returns the chunk and position of the first entry for which `is_before` is false, or else
+    /// the end of the last chunk.
     fn seek(&self, is_before: impl Fn(&Entry) -> bool) -> (usize, usize) {
         let ends_before = |chunk: &Arc<Chunk>| chunk.entries.last().is_some_and(&is_before);
         let last = self.chunks.len().saturating_sub(1);
@@ -82,7 +84,7 @@ impl Suggestions {
         self.chunks.get(chunk)?.entries.get(at)
     }
 
-    /// Where the text is, or where it belongs.
+    /// Returns `Ok` with the position of the text, or `Err` with its insertion point.
     fn find(&self, folded: &str, text: &[u8]) -> Result<(usize, usize), (usize, usize)> {
         let place = self.seek(|it| it.key() < (folded, text));
         match self.at(place).is_some_and(|it| *it.text == *text) {
@@ -95,7 +97,7 @@ impl Suggestions {
         self.at(self.find(&fold(text), text).ok()?)
     }
 
-    /// Without a payload, an existing entry keeps its own.
+    /// Inserts or updates an entry. If `payload` is empty, an existing entry keeps its payload.
     pub(super) fn put(&mut self, text: &[u8], score: f32, payload: &[u8]) {
         let folded = fold(text).into_boxed_str();
         let place = self.find(&folded, text);
@@ -146,12 +148,14 @@ impl Suggestions {
         true
     }
 
-    /// The first entry that is not `is_before`, which must hold for a leading part of the list.
+    /// Returns the first entry for which `is_before` is false. The predicate must partition the
+    /// list.
     pub(super) fn first(&self, is_before: impl Fn(&str) -> bool) -> Option<&Entry> {
         self.at(self.seek(|it| is_before(&it.folded)))
     }
 
-    /// Visits the entries with a prefix, in order. `visit` returns the score that a later entry needs to matter to it.
+    /// Visits the entries that start with `prefix`, in order. `visit` returns the minimum score it
+    /// still needs, and chunks that cannot reach it are skipped.
     pub(super) fn each_with<'a>(&'a self, prefix: &str, visit: &mut dyn FnMut(&'a Entry) -> f32) {
         let (first, mut from) = self.seek(|it| &*it.folded < prefix);
         let mut needed = f32::NEG_INFINITY;
@@ -199,8 +203,8 @@ impl Content for Suggestions {
     }
 }
 
-/// RediSearch's form: the number of entries, then the text, the score and the payload of each. Strings end with a zero
-/// byte. Version 0 has no payloads.
+/// Uses RediSearch's RDB format: the entry count, then each entry's text, score and payload.
+/// Strings are NUL-terminated. Version 0 has no payloads.
 impl BoxedType for Suggestions {
     const NAME: &'static str = "trietype0";
     const VERSION: u16 = 1;

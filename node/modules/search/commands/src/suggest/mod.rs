@@ -1,4 +1,4 @@
-//! `FT.SUG*`: dictionaries for completing what a user types. They are keys, and have nothing to do with indexes.
+//! `FT.SUG*`: autocomplete dictionaries. They are ordinary keys and are independent of indexes.
 
 mod complete;
 mod list;
@@ -41,7 +41,7 @@ fn sugadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     if chars(text) > TEXT_CHARS_MAX {
         return Err(CmdError::Static("ERR suggestion is too long"));
     }
-    // RediSearch ignores these, too.
+    // Like RediSearch, ignore a zero score or an empty string.
     if given == 0.0 || text.is_empty() {
         call.reply_len(list.map_or(0, Suggestions::len));
         return DONE;

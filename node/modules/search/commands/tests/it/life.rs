@@ -1,4 +1,4 @@
-//! Indexes agree with the keyspace, whatever changes it.
+//! Tests that indexes stay consistent with the keyspace under every kind of change.
 
 use std::collections::BTreeSet;
 
@@ -10,13 +10,13 @@ const HASHES: &str = "FT.CREATE h PREFIX 1 d: SCHEMA tag TAG n NUMERIC";
 const DOCUMENTS: &str = "FT.CREATE j ON JSON PREFIX 1 d: SCHEMA $.tag AS tag TAG $.n AS n NUMERIC";
 const TAGS: [&str; 3] = ["red", "green", "blue"];
 
-/// The strings in a reply.
+/// Returns the quoted strings in a reply.
 fn strings(reply: &str) -> BTreeSet<String> {
     let quoted = reply.split('"').skip(1).step_by(2);
     quoted.map(str::to_owned).collect()
 }
 
-/// The keys that a query finds. Their count must be the total.
+/// Returns the keys that a query finds, and asserts that their count equals the reported total.
 fn found(node: &mut Node, index: &str, query: &str) -> BTreeSet<String> {
     let reply = node.run(&format!(
         "FT.SEARCH {index} '{query}' NOCONTENT LIMIT 0 100000"
@@ -27,9 +27,9 @@ fn found(node: &mut Node, index: &str, query: &str) -> BTreeSet<String> {
     keys
 }
 
-/// The keys for which a command gives this reply.
+/// Returns the keys for which `command` replies with `wanted`.
 fn scanned(node: &mut Node, command: impl Fn(&str) -> String, wanted: &str) -> BTreeSet<String> {
-    // Looking must not delete what has expired.
+    // Act as a replica, so that the scan does not delete expired data.
     let mode = std::mem::replace(&mut node.mode, Mode::Replica);
     let mut keys = strings(&node.run("KEYS d:*"));
     keys.retain(|key| node.run(&command(key)) == wanted);
@@ -83,7 +83,7 @@ fn random_command(rng: &mut Rng) -> String {
     }
 }
 
-/// What the engine does between commands.
+/// Randomly runs one of the engine's background tasks, or advances the clock.
 fn random_upkeep(node: &mut Node, rng: &mut Rng) {
     match rng.below(30) {
         0..3 => drop(node.engine.active_expire_step(node.now_ms, 3, &mut node.fx)),
@@ -112,7 +112,7 @@ fn indexes_agree_with_a_scan_after_any_change() {
                 assert_agrees(&mut node, tag, &context);
             }
             (copy.db, copy.now_ms) = (node.db, node.now_ms);
-            // The copy lags, so keys and fields expire there before their deletion arrives.
+            // The replica lags, so keys and fields expire there before their deletions arrive.
             if rng.below(4) == 0 {
                 let effects = node.fx.take_bytes();
                 let applied = copy.engine.apply(&effects, &mut copy.apply, copy.now_ms);
@@ -149,7 +149,7 @@ fn an_incomplete_index_is_never_answered_from() {
             "{refusal}"
         );
         assert!(node.run("FT.INFO h").contains("indexing 1 "));
-        // Keys change and the table grows while the back-fill walks through it.
+        // Change keys and grow the hash table while the backfill is scanning it.
         let mut added = 0;
         while node.engine.derive_step(node.now_ms) {
             for _ in 0..3 {
@@ -163,7 +163,7 @@ fn an_incomplete_index_is_never_answered_from() {
     }
 }
 
-/// No step runs between the commands of a transaction.
+/// Models a transaction, where no background step runs between commands.
 #[test]
 fn a_query_sees_any_number_of_writes_without_a_step() {
     let mut node = Node::new(false, 1);

@@ -1,8 +1,9 @@
-//! `FT.ADD`, memory limits, and the options of queries that few use: one command and its reply a line.
+//! Tests of `FT.ADD`, memory limits and less common query options. Each script line is a command
+//! and its expected reply.
 
 use holdfast_fixtures::Node;
 
-/// As [`Node::script`], but with `->`, because queries contain `=>`.
+/// Like [`Node::script`], but uses `->` as the separator because queries contain `=>`.
 #[track_caller]
 fn check(node: &mut Node, script: &str) {
     let (mut got, mut wanted) = (Vec::new(), Vec::new());
@@ -259,7 +260,7 @@ fn a_single_server_takes_the_scopes_of_valkey_search() {
     assert!(info.ends_with(end), "{info}");
 }
 
-/// Lets time pass on a primary.
+/// Advances the clock on a primary, running active expiry every second.
 fn wait(node: &mut Node, seconds: usize) {
     for _ in 0..seconds {
         node.now_ms += 1000;
@@ -280,7 +281,8 @@ fn a_temporary_index_ends_with_its_documents_when_nothing_uses_it() {
     }
     wait(&mut node, 4);
     check(&mut node, "FT.DEBUG TTL i -> 1");
-    // A replica makes no such steps, and has not seen the queries of its primary.
+    // Simulate a period as a replica, which runs no expiry steps and does not see the primary's
+    // queries.
     node.now_ms += 60_000;
     wait(&mut node, 4);
     check(&mut node, "DBSIZE -> 3");

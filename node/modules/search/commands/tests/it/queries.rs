@@ -1,4 +1,5 @@
-//! Queries, aggregations, cursors and suggestions: one command and its reply a line.
+//! Tests of queries, aggregations, cursors and suggestions. Each script line is a command and its
+//! expected reply.
 
 use std::borrow::Cow;
 
@@ -7,7 +8,7 @@ use holdfast_engine::{Mode, ValueRef};
 use holdfast_fixtures::Node;
 use holdfast_resp::Proto;
 
-/// As [`Node::script`], but with `->`, because queries contain `=>`.
+/// Like [`Node::script`], but uses `->` as the separator because queries contain `=>`.
 #[track_caller]
 fn check(node: &mut Node, script: &str) {
     for line in script.lines().map(str::trim).filter(|it| !it.is_empty()) {
@@ -129,7 +130,7 @@ fn json_values_depend_on_the_dialect() {
     );
 }
 
-/// Documents at the distances 9, 4 and 0 from the parameter `q`.
+/// The documents are at distances 9, 4 and 0 from the parameter `q`.
 #[test]
 fn vector_queries_yield_distances() {
     let mut node = Node::new(false, 1);

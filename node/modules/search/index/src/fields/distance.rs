@@ -1,4 +1,4 @@
-//! Vectors as clients write them, and their exact distances.
+//! Conversion of vectors in the clients' binary formats, and exact distance computation.
 
 use std::borrow::Cow;
 use std::iter::Sum;
@@ -8,7 +8,7 @@ use holdfast_vector::Metric;
 
 use crate::{Element, Value, VectorOptions};
 
-/// 2^112: the difference between the exponents of floats of 16 and 32 bits.
+/// 2^112, where 112 is the difference between the exponent biases of `f32` and `f16`.
 const HALF_SCALE: f32 = f32::from_bits((127 + 112) << 23);
 
 fn from_half(bytes: [u8; 2]) -> f32 {
@@ -22,7 +22,7 @@ fn from_half(bytes: [u8; 2]) -> f32 {
     f32::from_bits(sign | rest | special) * HALF_SCALE
 }
 
-/// The bits without the lowest ones, rounded to the nearest and ties to even.
+/// Shifts `bits` right by `dropped`, rounding to nearest with ties to even.
 fn round(bits: u32, dropped: u32) -> u32 {
     bits.saturating_add((1 << (dropped - 1)) - 1 + (bits >> dropped & 1)) >> dropped
 }
@@ -36,7 +36,7 @@ fn from_brain(bytes: [u8; 2]) -> f32 {
     f32::from_bits(u32::from(u16::from_le_bytes(bytes)) << 16)
 }
 
-/// The vectors of a value in the format of their field, one after another.
+/// Encodes the vectors of `value` in the field's element format, concatenated.
 pub(super) fn encode<'a>(
     options: &VectorOptions,
     value: &'a Value<'_>,
@@ -91,7 +91,7 @@ fn each<const N: usize, F>(bytes: &[u8], read: impl Fn([u8; N]) -> F) -> Vec<F> 
         .collect()
 }
 
-/// A vector as a graph takes it.
+/// Decodes a vector into the `f32` values that the graph expects.
 pub(super) fn decode(element: Element, bytes: &[u8]) -> Vec<f32> {
     match element {
         Element::Float64 => each(bytes, |number| f64::from_le_bytes(number) as f32),
@@ -111,7 +111,7 @@ trait Float:
 impl Float for f32 {}
 impl Float for f64 {}
 
-/// Sums that are kept apart, so that the compiler uses vector instructions.
+/// Number of independent accumulators, which lets the compiler vectorize the sum.
 const LANES: usize = 16;
 
 #[inline(always)]
@@ -133,17 +133,17 @@ fn sum<const N: usize, F: Float>(own: &[F], other: &[u8], term: impl Fn(F, [u8; 
     sums.into_iter().chain(rest).sum::<F>().into()
 }
 
-/// The vector of a query.
+/// A decoded query vector.
 pub(crate) struct Target {
     options: VectorOptions,
     pub(super) singles: Vec<f32>,
-    /// Only for `FLOAT64`.
+    /// The full-precision vector. Empty unless the field is `FLOAT64`.
     doubles: Vec<f64>,
     length: f64,
 }
 
 impl Target {
-    /// The bytes have the size of one vector.
+    /// Decodes a query vector. `bytes` must be the size of exactly one vector.
     pub(crate) fn new(options: VectorOptions, bytes: &[u8]) -> Target {
         let singles = decode(options.element, bytes);
         let (doubles, squares): (_, f64) = if options.element == Element::Float64 {
@@ -167,7 +167,8 @@ impl Target {
         }
     }
 
-    /// The distance of the nearest of some vectors. What is not a number is infinitely far.
+    /// Returns the distance to the nearest of the concatenated `vectors`. A NaN distance counts as
+    /// infinite.
     pub(super) fn distance(&self, vectors: &[u8]) -> f64 {
         let singles = &self.singles;
         let distances =

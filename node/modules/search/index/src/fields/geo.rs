@@ -1,26 +1,27 @@
-//! Places as integer keys, and the ranges of keys that cover a circle.
+//! Encodes geographic locations as integer keys, and computes the key ranges that cover a circle.
 //!
-//! Longitude and latitude have 26 bits each, as in `GEOADD`. The high bits of the latitude come first and make rows
-//! about five kilometres high. Within a row, keys are ordered by longitude.
+//! Longitude and latitude have 26 bits each, as in `GEOADD`. The high bits of the latitude come
+//! first and divide the globe into rows about five kilometres high. Within a row, keys are ordered
+//! by longitude.
 
 use std::ops::RangeInclusive;
 
 use crate::words::number;
 
 const BITS: u32 = 26;
-/// Bits of the latitude within a row.
+/// Number of low latitude bits, which give the position within a row.
 const WITHIN_ROW: u32 = 14;
 const LONGITUDES: f64 = 180.0;
 const LATITUDES: f64 = 85.051_128_78;
-/// In metres.
+/// Earth radius in metres.
 const EARTH_RADIUS: f64 = 6_372_797.560_856;
 
-/// The step in which an angle between `-limit` and `limit` lies.
+/// Quantizes an angle in `-limit..=limit` to an integer of [`BITS`] bits.
 fn step(angle: f64, limit: f64) -> u64 {
     (((angle + limit) / (2.0 * limit) * f64::from(1 << BITS)) as u64).min((1 << BITS) - 1)
 }
 
-/// The angle in the middle of a step.
+/// Returns the angle at the midpoint of a quantization step.
 fn angle(step: u64, limit: f64) -> f64 {
     (step as f64 + 0.5) / f64::from(1 << BITS) * 2.0 * limit - limit
 }
@@ -30,7 +31,7 @@ fn key(longitude: u64, latitude: u64) -> u64 {
     (row << BITS | longitude) << WITHIN_ROW | within
 }
 
-/// The key of a place that is written as `longitude,latitude`.
+/// Parses `longitude,latitude` into a key.
 pub(crate) fn parse(text: &[u8]) -> Result<u64, String> {
     let mut parts = text
         .splitn(2, |byte| b", ".contains(byte))
@@ -46,13 +47,13 @@ pub(crate) fn parse(text: &[u8]) -> Result<u64, String> {
     Ok(key(step(longitude, LONGITUDES), step(latitude, LATITUDES)))
 }
 
-/// The places within a distance of a centre.
+/// The area within a given distance of a centre point.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Circle {
     pub(crate) longitude: f64,
     pub(crate) latitude: f64,
     pub(crate) radius: f64,
-    /// The radius's unit, and its length in metres.
+    /// The unit of `radius`: its name and its length in metres.
     pub(crate) unit: (&'static str, f64),
 }
 
@@ -64,7 +65,7 @@ impl Circle {
             .find(|(own, _)| name.eq_ignore_ascii_case(own.as_bytes()))
     }
 
-    /// The radius as an angle at the centre of the earth.
+    /// Returns the radius as a central angle, in radians.
     fn arc(&self) -> f64 {
         self.radius * self.unit.1 / EARTH_RADIUS
     }
@@ -82,7 +83,7 @@ impl Circle {
         2.0 * sum.sqrt().min(1.0).asin() <= self.arc()
     }
 
-    /// Disjoint ranges that have the keys of all places in the circle.
+    /// Returns disjoint key ranges that together include every location in the circle.
     pub(crate) fn cover(&self) -> Vec<RangeInclusive<u64>> {
         let height = self.arc().to_degrees();
         let [south, north] =
@@ -102,7 +103,7 @@ impl Circle {
             .asin()
             .to_degrees();
         let (west, east) = (self.longitude - width, self.longitude + width);
-        // The circle may reach across the date line.
+        // The circle may cross the antimeridian.
         let spans = [-360.0, 0.0, 360.0].map(|turn| (west + turn, east + turn));
         let spans = spans
             .into_iter()

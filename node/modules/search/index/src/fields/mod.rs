@@ -1,4 +1,4 @@
-//! What an index keeps for each field.
+//! Per-field index storage.
 
 mod distance;
 pub(crate) mod geo;
@@ -20,14 +20,14 @@ use crate::store::{Bits, Column, Name};
 use crate::words::{lower, number, shown};
 use crate::{Field, Kind, Sortable, Stats, Value};
 
-/// A value that has been checked, so that indexing it cannot fail.
+/// A validated field value. Indexing it cannot fail.
 pub(crate) enum Parsed<'a> {
-    /// Text and tags, for which any bytes will do.
+    /// Text or tags, which need no validation.
     Strings,
-    /// Numbers or places as the keys of [`Numbers`].
+    /// Numbers or locations, encoded as keys of [`Numbers`].
     Keys(Vec<u64>),
     Shape(Option<Geometry>),
-    /// Vectors in the field's format, one after another.
+    /// Concatenated vectors in the field's element format.
     Vectors(Cow<'a, [u8]>),
 }
 
@@ -58,7 +58,8 @@ impl<'a> Parsed<'a> {
 }
 
 enum Values {
-    /// All text fields share one [`Text`].
+    /// Nothing is stored here: all text fields share one [`Text`], and `NOINDEX` tags are not
+    /// indexed.
     Elsewhere,
     Tags(Box<Tags>),
     Numbers(Box<Numbers>),
@@ -70,9 +71,9 @@ enum Values {
 pub(crate) struct Store {
     values: Values,
     is_indexed: bool,
-    /// The documents without the field, if it has `INDEXMISSING`.
+    /// The documents that lack the field. Maintained only with `INDEXMISSING`.
     pub(crate) missing: Bits,
-    /// The text by which documents are sorted, if it is `SORTABLE`.
+    /// Each document's text sort key. Maintained only for `SORTABLE` fields.
     texts: Column<Name>,
     texts_size: usize,
 }
@@ -104,7 +105,7 @@ impl Store {
         }
     }
 
-    /// `hash` is that of the document's key.
+    /// Indexes a document's value for this field. `hash` is the hash of the document's key.
     pub(crate) fn set(
         &mut self,
         doc: u32,

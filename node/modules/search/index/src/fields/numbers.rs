@@ -1,4 +1,5 @@
-//! A numeric or geographic field: integer keys in their order, and the keys of each document.
+//! Storage for a numeric or geo field: a sorted list of integer keys, and the keys of each
+//! document.
 
 use std::ops::RangeInclusive;
 
@@ -7,9 +8,9 @@ use crate::store::{Lists, Sorted};
 
 const SIGN: u64 = 1 << 63;
 
-/// An integer that is ordered as the number is.
+/// Maps a float to an integer key with the same ordering.
 pub(crate) fn key(value: f64) -> u64 {
-    // The sum makes a negative zero positive.
+    // Adding zero turns -0 into 0.
     let bits = (value + 0.0).to_bits();
     if bits & SIGN == 0 { bits | SIGN } else { !bits }
 }
@@ -18,7 +19,8 @@ pub(crate) fn value(key: u64) -> f64 {
     f64::from_bits(if key & SIGN == 0 { !key } else { key & !SIGN })
 }
 
-/// The halves of a key, and a document: twelve bytes.
+/// The high and low halves of a key, followed by a document id. Splitting the key keeps the size at
+/// twelve bytes.
 #[derive(Clone, Copy, Default, Eq, Ord, PartialEq, PartialOrd)]
 struct Item(u32, u32, u32);
 
@@ -60,14 +62,14 @@ impl Numbers {
         self.of_docs.get(doc)
     }
 
-    /// About how many keys lie in a range. It is 0 only if none does.
+    /// Estimates the number of keys in a range. Returns 0 only if the range contains none.
     pub(crate) fn estimate(&self, keys: &RangeInclusive<u64>) -> usize {
         let from = self.sorted.locate(|item| item.key() < *keys.start());
         self.sorted
             .estimate(from, self.sorted.locate(|item| item.key() <= *keys.end()))
     }
 
-    /// Visits the keys of a range, each with its document.
+    /// Calls `visit` with each key in the range and its document.
     pub(crate) fn visit(&self, keys: &RangeInclusive<u64>, mut visit: impl FnMut(u64, u32)) {
         let items = self
             .sorted

@@ -1,4 +1,4 @@
-//! A tag field: the documents of each tag, and the tags of each document.
+//! Storage for a tag field: the posting list of each tag, and the tags of each document.
 
 use std::borrow::Cow;
 
@@ -8,7 +8,7 @@ use crate::words::lower;
 
 pub(crate) struct Tags {
     pub(crate) terms: Terms,
-    /// Sorted.
+    /// The tag ids of each document, in ascending order.
     of_docs: Lists<u32>,
     separator: Option<u8>,
     case_sensitive: bool,
@@ -31,7 +31,7 @@ impl Tags {
         }
     }
 
-    /// A tag as it is indexed.
+    /// Returns a tag in its indexed form: lowercased unless the field is case-sensitive.
     pub(crate) fn normalize<'a>(&self, tag: &'a [u8]) -> Cow<'a, [u8]> {
         let stays = self.case_sensitive
             || tag

@@ -1,7 +1,10 @@
-//! The text fields of an index: the documents of each word and stem, and the tokens of each document.
+//! The full-text index: a posting list for each word and stem, and the token sequence of each
+//! document.
 //!
-//! Lists of documents have no positions. A document's tokens give them, and they also say which lists it has to leave.
-//! Tokens are varints: [`FIELD`] and the field's bit, [`GAP`], or [`FIRST_TOKEN`] plus a [`Token`].
+//! Posting lists do not store positions. Positions are derived from a document's token sequence,
+//! which also identifies the posting lists to update when the document changes. The sequence
+//! consists of varints: [`FIELD`] followed by the field's bit, [`GAP`], or the sum of
+//! [`FIRST_TOKEN`] and a [`Token`].
 
 use crate::phonetic::sound;
 use crate::schema::Mask;
@@ -13,13 +16,14 @@ const FIELD: u64 = 0;
 const GAP: u64 = 1;
 const FIRST_TOKEN: u64 = 2;
 
-/// Positions between two strings of a JSON array, so that phrases do not span them.
+/// Position gap between consecutive strings of a JSON array, so that phrases do not span them.
 const GAP_LEN: u32 = 99;
 
-/// Shorter words, in bytes, are not stemmed.
+/// Minimum length of a word to be stemmed, in bytes.
 const SHORTEST_STEMMED: usize = 4;
 
-/// The number of a word or of a stem, above a bit that is set for stems. A stem has the position of the word before it.
+/// A word or stem id, shifted left by one, with the low bit set for stems. A stem shares the
+/// position of the preceding word.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct Token(pub(crate) u64);
 
@@ -41,7 +45,8 @@ impl Token {
     }
 }
 
-/// What is known of a word's stem in the schema's language. Most stems are the beginning of their word.
+/// Caches a word's stem in the schema's language as a prefix length, since most stems are a prefix
+/// of their word.
 #[derive(Clone, Copy, Default)]
 pub(crate) enum StemHint {
     #[default]
@@ -50,16 +55,16 @@ pub(crate) enum StemHint {
 }
 
 struct TextField {
-    /// Its number in the schema.
+    /// The field's index in the schema.
     number: usize,
-    /// What a word adds to its frequency.
+    /// The amount that each occurrence adds to a term's frequency.
     weight: u32,
     is_stemmed: bool,
     is_indexed: bool,
     keeps_empty: bool,
 }
 
-/// What scores need of a document's text.
+/// Per-document text statistics used for scoring.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Counts {
     pub(crate) top_frequency: u32,
@@ -68,7 +73,7 @@ pub(crate) struct Counts {
 
 pub(crate) struct Text {
     pub(crate) words: Terms<StemHint>,
-    /// Only stems that differ from their words.
+    /// The stem dictionary. A stem is indexed only if it differs from its word.
     pub(crate) stems: Terms,
     fields: Vec<TextField>,
     tokens: Column<Box<[u8]>>,
@@ -76,7 +81,7 @@ pub(crate) struct Text {
     positions: usize,
 }
 
-/// The different tokens of a document in their order, and its number of words.
+/// A document's distinct tokens in sorted order, and its word count.
 #[derive(Default)]
 struct Tally {
     tokens: Vec<(Token, Occurrence)>,
@@ -123,7 +128,7 @@ impl Text {
         }
     }
 
-    /// Replaces the text of a document, and changes only the lists whose entries differ.
+    /// Replaces a document's text, updating only the posting lists whose entries change.
     pub(crate) fn set(
         &mut self,
         doc: u32,
@@ -173,7 +178,7 @@ impl Text {
         old.for_each(|(gone, _)| set(*gone, None));
     }
 
-    /// The tokens of a document. Words and stems that are new join the dictionaries.
+    /// Encodes a document's token sequence, adding new words and stems to the dictionaries.
     fn tokenize(&mut self, schema: &Schema, language: Language, values: &[Value<'_>]) -> Vec<u8> {
         let (mut tokens, mut buffer) = (Vec::new(), Vec::new());
         for bit in 0..self.fields.len() {
@@ -214,7 +219,7 @@ impl Text {
                     {
                         varint::write(&mut tokens, FIRST_TOKEN + stem.0);
                     }
-                    // The sound of a word is kept as a second stem.
+                    // The phonetic code is stored as an additional stem.
                     if is_phonetic && let Some(sound) = sound(word) {
                         let token = Token::stem(self.stems.intern(&sound));
                         varint::write(&mut tokens, FIRST_TOKEN + token.0);
@@ -225,7 +230,7 @@ impl Text {
         tokens
     }
 
-    /// A word's stem, if it differs from the word.
+    /// Returns the token of a word's stem, or `None` if the stem equals the word.
     fn stem(&mut self, id: u32, word: &[u8], language: Language, is_usual: bool) -> Option<Token> {
         if word.len() < SHORTEST_STEMMED {
             return None;
@@ -258,7 +263,7 @@ impl Text {
             let (token, mut frequency, mut fields): (_, u32, Mask) = (Token(same[0] >> 8), 0, 0);
             for bit in same.iter().map(|packed| *packed as u8) {
                 let weight = self.fields[usize::from(bit)].weight;
-                // A stem counts a fifth, but at least once.
+                // A stem contributes a fifth of the field's weight, but at least 1.
                 frequency = frequency.saturating_add(if token.is_stem() {
                     (weight / 5).max(1)
                 } else {
@@ -272,7 +277,8 @@ impl Text {
         tally
     }
 
-    /// Visits the tokens of a document, each with the bit of its field and its position. Returns their size.
+    /// Calls `visit` with each token of a document, its field bit and its position. Returns the
+    /// encoded size of the tokens in bytes.
     #[inline]
     pub(crate) fn visit(&self, doc: u32, visit: impl FnMut(Token, u8, u32)) -> usize {
         let tokens = self.tokens.get(doc).map_or(&[][..], |tokens| tokens);
@@ -280,7 +286,8 @@ impl Text {
         tokens.len()
     }
 
-    /// Loads the tokens of a document. For many in a row, the processor then waits for memory only once.
+    /// Pulls a document's tokens into the CPU cache. Calling this for a batch of documents overlaps
+    /// their cache misses.
     #[inline]
     pub(crate) fn prefetch(&self, doc: u32) {
         if let Some(tokens) = self.tokens.get(doc) {
@@ -289,8 +296,9 @@ impl Text {
         }
     }
 
-    /// False if a document lacks these words in a row. It is much quicker than [`visit`](Self::visit), as it decodes
-    /// only from the bytes that can begin the first word.
+    /// Prefilter for phrases: returns `false` only if the document does not contain `words`
+    /// consecutively. Much faster than [`visit`](Self::visit), because it decodes only from bytes
+    /// that could start the first word.
     pub(crate) fn may_have_phrase(&self, doc: u32, words: &[Token]) -> bool {
         let (Some(tokens), Some(first)) = (self.tokens.get(doc), words.first()) else {
             return false;

@@ -1,6 +1,8 @@
-//! A vector field: the vectors of each document as they were written, and for HNSW a graph of their short codes.
+//! Storage for a vector field: each document's original vectors and, for HNSW, a graph of their
+//! quantized forms.
 //!
-//! A query on such a graph needs few vectors in full. So those that a hash has byte for byte are not copied.
+//! A graph query needs only a few vectors at full precision. Vectors that a hash key stores
+//! verbatim are therefore read from the key instead of being copied into the index.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,17 +14,20 @@ use super::distance::{Target, decode};
 use crate::store::{Bits, Column, Lists};
 use crate::{Algorithm, VectorOptions};
 
-/// With fewer dimensions, the errors of one byte a number do not cancel out, and floats are short anyway.
+/// Minimum number of dimensions for 8-bit quantization. With fewer, quantization errors do not
+/// average out, and float vectors are small anyway.
 const LEAST_CODED_DIMS: usize = 64;
 
-/// So many vectors show whether one byte a number tells them apart. If not, the graph gets floats.
+/// Number of vectors sampled to check that 8-bit quantization distinguishes them. If it does not,
+/// the graph is rebuilt with floats.
 const SAMPLE: usize = 64;
 
-/// The vectors of a document.
+/// A document's full-precision vectors.
 #[derive(PartialEq)]
 enum Written {
     Copied(Box<[u8]>),
-    /// Only the key has it. This is a hash of its bytes, which shows whether a write has changed it.
+    /// The vector is stored only in the key. Holds a hash of its bytes, to detect whether a write
+    /// changed it.
     InKey(u64),
 }
 
@@ -45,20 +50,21 @@ pub(crate) struct Vectors {
     pub(crate) options: VectorOptions,
     written: Column<Written>,
     written_size: usize,
-    /// For HNSW, while there are vectors.
+    /// The HNSW graph. Present only for HNSW fields with at least one vector.
     linked: Option<Linked>,
 }
 
 struct Linked {
     graph: Graph,
     scratch: Scratch,
-    /// The places of each document's vectors in the graph.
+    /// The graph node ids of each document's vectors.
     places: Lists<u32>,
-    /// The document of each place.
+    /// The document that owns each graph node.
     owners: Column<u32>,
-    /// Documents with a vector that the graph refuses, because the square of its length is not a finite float.
+    /// Documents with a vector that the graph rejects because its squared norm is not a finite
+    /// float.
     strays: BTreeSet<u32>,
-    /// Until the format is settled: the vector at each place, and its hash.
+    /// The vector and hash of each graph node, kept until the graph's format is decided.
     sample: Option<BTreeMap<u32, (Vec<f32>, u64)>>,
 }
 
@@ -84,7 +90,8 @@ impl Linked {
         }
     }
 
-    /// Notes a vector that has been inserted, and settles the format once there are enough.
+    /// Adds an inserted vector to the sample, and decides the graph's format once the sample is
+    /// full.
     fn learn(&mut self, place: u32, vector: Vec<f32>, hash: u64) {
         if let Some(sample) = &mut self.sample {
             sample.insert(place, (vector, hash));
@@ -97,7 +104,7 @@ impl Linked {
                 format: Format::Float32,
                 ..*self.graph.options()
             });
-            // The graph has never been larger, so no place is free.
+            // The graph has never held more vectors than this, so the node ids have no gaps.
             for (place, (vector, hash)) in sample {
                 let new = self.graph.insert(&mut self.scratch, &vector, hash);
                 assert_eq!(new, Ok(place), "a vector keeps its place");
@@ -128,13 +135,14 @@ impl Linked {
                 }
                 Err(_) => _ = self.strays.insert(doc),
             }
-            // Each vector of a document gets a level of its own.
+            // Vary the hash so that each vector of a document gets an independent HNSW level.
             hash = hash.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(1);
         }
         self.places.set(doc, &places);
     }
 
-    /// The documents of what a search has found, and accepted strays, sorted by their numbers.
+    /// Returns the sorted ids of the documents that own the `found` nodes, plus the `strays` that
+    /// `accept` allows.
     fn docs_of(&self, found: &[(u32, f32)], mut accept: impl FnMut(u32) -> bool) -> Vec<u32> {
         let owners = found.iter().map(|(place, _)| *self.owners.at(*place));
         let strays = self.strays.iter().copied().filter(|doc| accept(*doc));
@@ -155,7 +163,8 @@ impl Vectors {
         }
     }
 
-    /// Borrowed vectors are the bytes of the key's field.
+    /// Replaces a document's vectors. `Cow::Borrowed` signals that the key's field holds these
+    /// exact bytes.
     pub(crate) fn set(&mut self, doc: u32, hash: u64, vectors: Cow<'_, [u8]>) {
         let options = &self.options;
         let is_coded = options.algorithm == Algorithm::Hnsw && options.dims >= LEAST_CODED_DIMS;
@@ -193,7 +202,8 @@ impl Vectors {
         self.written.len()
     }
 
-    /// The exact distance of a document's nearest vector. `read` gives the field of its key.
+    /// Returns the exact distance to the document's nearest vector. `read` fetches the field from
+    /// the key if the index has no copy.
     pub(crate) fn distance<'k>(
         &self,
         target: &Target,
@@ -206,8 +216,8 @@ impl Vectors {
         }
     }
 
-    /// Those of some documents, which are sorted, that have about the nearest `count` vectors by their codes. It is `None`
-    /// if there is no graph, or if it refuses the target.
+    /// Returns the documents of `among` (which must be sorted) that own the `count` nearest vectors
+    /// by quantized distance. Returns `None` if there is no graph or the graph rejects the target.
     pub(crate) fn shortlist(
         &self,
         scratch: &mut Scratch,
@@ -221,8 +231,9 @@ impl Vectors {
         Some(linked.docs_of(&found.ok()?, |doc| among.binary_search(&doc).is_ok()))
     }
 
-    /// The accepted documents of about the nearest `query.count` vectors, sorted by their numbers. It is `None` if there
-    /// is no graph, if the graph refuses the target, or if it finds too few.
+    /// Searches the graph for the approximately nearest `query.count` vectors of accepted
+    /// documents, and returns the sorted document ids. Returns `None` if there is no graph, the
+    /// graph rejects the target, or the search finds too few vectors.
     pub(crate) fn candidates(
         &self,
         scratch: &mut Scratch,

@@ -1,7 +1,8 @@
-//! `GEOSHAPE`: points and polygons on a plane or on the globe.
+//! `GEOSHAPE` geometry: points and polygons on a plane or on the globe.
 //!
-//! A shape on the globe is projected from the globe's centre onto the plane that touches it in the shape's middle.
-//! There great circles are straight lines, so one set of plane algorithms serves both kinds.
+//! A spherical shape is projected from the centre of the globe onto the tangent plane at the
+//! shape's centre (a gnomonic projection). This maps great circles to straight lines, so the planar
+//! algorithms serve both coordinate systems.
 
 mod plane;
 mod store;
@@ -14,12 +15,13 @@ use plane::{Edge, Place, Point, Ring};
 
 type Vector = [f64; 3];
 
-/// The cosine of the widest angle between the middle of a shape and its points: a little less than 90 degrees.
+/// Cosine of the maximum angle between a shape's centre and any of its points, which is just under
+/// 90 degrees.
 const LEAST_HEIGHT: f64 = 0.01;
-/// Points that are nearer than this part of their coordinates count as one.
+/// Relative tolerance: points closer than this fraction of their coordinates are considered equal.
 const PRECISION: f64 = 1e-13;
 
-/// What a query asks of the shapes of documents. The numbers are those of `FT.EXPLAIN`.
+/// The spatial predicate of a query. The discriminants are the numbers that `FT.EXPLAIN` prints.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Relation {
     Contains = 1,
@@ -44,9 +46,10 @@ impl Relation {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Geometry {
     coordinates: Coordinates,
-    /// The outline, and then the holes. A point is one ring with that point twice.
+    /// The outer ring, followed by the holes. A point is stored as one ring that contains the point
+    /// twice.
     rings: Box<[Ring]>,
-    /// A ball that contains it. The second axis points north.
+    /// Centre of the bounding sphere with radius `radius`. The second axis points north.
     centre: Vector,
     radius: f64,
 }
@@ -59,7 +62,7 @@ fn cross(a: Vector, b: Vector) -> Vector {
     [(1, 2), (2, 0), (0, 1)].map(|(i, j)| a[i] * b[j] - a[j] * b[i])
 }
 
-/// `a` plus a multiple of `b`.
+/// Returns `a + times * b`.
 fn plus(a: Vector, times: f64, b: Vector) -> Vector {
     [0, 1, 2].map(|i| a[i] + times * b[i])
 }
@@ -87,7 +90,7 @@ fn in_space([x, y]: Point, coordinates: Coordinates) -> Vector {
     ]
 }
 
-/// The plane that touches the globe at a point: that point, and two axes.
+/// A tangent plane of the globe: the point of tangency and two axes.
 struct Tangent(Vector, Vector, Vector);
 
 impl Tangent {
@@ -108,7 +111,8 @@ impl Tangent {
         unit(plus(plus(self.0, x, self.1), y, self.2))
     }
 
-    /// The part of an arc that is at least so high above the horizon.
+    /// Clips an arc to the part at least `height` above the horizon, and projects that part onto
+    /// the plane.
     fn project_above(&self, height: f64, [a, b]: [Vector; 2]) -> Option<Edge> {
         let [over_a, over_b] = [a, b].map(|end| dot(end, self.0) - height);
         let cut = || plus(a, over_a / (over_a - over_b), plus(b, -1.0, a));
@@ -123,7 +127,7 @@ impl Tangent {
 }
 
 impl Geometry {
-    /// Reads well-known text, such as `POINT(1 2)`.
+    /// Parses well-known text (WKT), such as `POINT(1 2)`.
     pub(crate) fn parse(text: &[u8], coordinates: Coordinates) -> Result<Geometry, String> {
         let mut rings = wkt::parse(text)?;
         let is_spherical = coordinates == Coordinates::Spherical;
@@ -169,17 +173,18 @@ impl Geometry {
         self.rings.iter().map(|ring| ring.len()).sum()
     }
 
-    /// Bytes on the heap.
+    /// Returns the heap usage in bytes.
     fn memory(&self) -> usize {
         size_of_val(&*self.rings) + self.points() * size_of::<Point>()
     }
 
-    /// On the globe, how high its lowest point is above the horizon of its middle.
+    /// For a spherical shape, returns the height of its lowest point above the horizon of its
+    /// centre, i.e. the cosine of its angular radius.
     fn height(&self) -> f64 {
         1.0 - self.radius * self.radius / 2.0
     }
 
-    /// The distance in its plane within which points count as one.
+    /// Returns the distance in the shape's plane below which points are considered equal.
     fn tolerance(&self) -> f64 {
         match self.coordinates {
             Coordinates::Flat => PRECISION * (distance(self.centre, [0.0; 3]) + self.radius),
@@ -187,12 +192,13 @@ impl Geometry {
         }
     }
 
-    /// The radius with room for rounding.
+    /// Returns the bounding radius plus a margin for rounding errors.
     fn reach(&self) -> f64 {
         self.radius + 4.0 * self.tolerance()
     }
 
-    /// Whether a part of its first `rings` lies in a wanted place of as many rings of the other.
+    /// Returns whether any point on this shape's rings has a location relative to `other` that
+    /// `wanted` accepts. Only the first `rings` rings of each shape are considered.
     fn has_part(&self, other: &Geometry, rings: usize, wanted: fn(Place) -> bool) -> bool {
         let [own, others] = [self, other].map(|it| &it.rings[..rings.min(it.rings.len())]);
         let passes = |edge| plane::passes(edge, others, other.tolerance(), wanted);
@@ -215,7 +221,8 @@ impl Geometry {
         touches(self, other) || touches(other, self)
     }
 
-    /// No part of it is outside the other, and it is not just on the other's border.
+    /// Returns whether no part of this shape is outside `other`, and the shape does not merely lie
+    /// on `other`'s boundary.
     fn is_within(&self, other: &Geometry) -> bool {
         let enters = |a: &Geometry, b| a.has_part(b, usize::MAX, |it| it == Place::Inside);
         match (self.is_point(), other.is_point()) {
@@ -223,7 +230,8 @@ impl Geometry {
             (false, true) => false,
             (true, false) => enters(self, other),
             (false, false) => {
-                // What only runs along the other's border is either that shape, or one of its holes.
+                // A polygon whose rings all lie on `other`'s boundary is either `other` itself or
+                // one of its holes.
                 let has_same_outline = || !self.has_part(other, 1, |it| it != Place::Border);
                 !self.has_part(other, usize::MAX, |it| it == Place::Outside)
                     && !enters(other, self)
@@ -232,7 +240,7 @@ impl Geometry {
         }
     }
 
-    /// Whether the shape of a document has this relation to that of a query.
+    /// Returns whether this (document) shape has the given relation to the query shape `other`.
     pub(crate) fn has(&self, relation: Relation, other: &Geometry) -> bool {
         match relation {
             _ if !self.is_near(other) => relation == Relation::Disjoint,

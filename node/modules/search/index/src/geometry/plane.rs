@@ -1,8 +1,8 @@
-//! Polygons on a plane: where points and lines lie, and whether a polygon is valid.
+//! Planar polygon algorithms: locating points and edges, and validating polygons.
 
 pub(super) type Point = [f64; 2];
 pub(super) type Edge = [Point; 2];
-/// Its last point is its first.
+/// A closed ring: the last point equals the first.
 pub(super) type Ring = Vec<Point>;
 
 #[derive(Clone, Copy, Eq, PartialEq)]
@@ -17,24 +17,25 @@ pub(super) fn edges(rings: &[Ring]) -> impl Iterator<Item = Edge> {
     pairs.map(|pair| [pair[0], pair[1]])
 }
 
-/// Positive if the point is to the left of the edge, and negative if it is to the right.
+/// Returns a positive value if the point is left of the edge, and a negative value if it is right
+/// of it.
 fn side([a, b]: Edge, point: Point) -> f64 {
     (b[0] - a[0]) * (point[1] - a[1]) - (b[1] - a[1]) * (point[0] - a[0])
 }
 
-/// The point at a fraction of an edge.
+/// Returns the point at `fraction` of the way along an edge.
 fn along([a, b]: Edge, fraction: f64) -> Point {
     [0, 1].map(|axis| a[axis] + fraction * (b[axis] - a[axis]))
 }
 
-/// Whether the boxes around two edges are apart.
+/// Returns whether the bounding boxes of two edges are more than `tolerance` apart.
 fn are_apart([a, b]: Edge, [c, d]: Edge, tolerance: f64) -> bool {
     (0..2).any(|i| {
         a[i].max(b[i]) + tolerance < c[i].min(d[i]) || c[i].max(d[i]) + tolerance < a[i].min(b[i])
     })
 }
 
-/// At which fraction of an edge a point lies, if it lies on it.
+/// If `point` lies on the edge, returns its position as a fraction of the edge's length.
 fn contact(edge @ [a, b]: Edge, point: Point, tolerance: f64) -> Option<f64> {
     if are_apart(edge, [point; 2], tolerance) {
         return None;
@@ -46,7 +47,8 @@ fn contact(edge @ [a, b]: Edge, point: Point, tolerance: f64) -> Option<f64> {
     ((nearest[0] - point[0]).hypot(nearest[1] - point[1]) <= tolerance).then_some(fraction)
 }
 
-/// At which fraction of an edge another one crosses it.
+/// If `other` crosses `edge`, returns the position of the crossing as a fraction of `edge`'s
+/// length.
 fn crossing(edge: Edge, other: Edge) -> Option<f64> {
     let differ = |[a, b]: [f64; 2]| a < 0.0 && b > 0.0 || a > 0.0 && b < 0.0;
     let sides = edge.map(|end| side(other, end));
@@ -70,8 +72,9 @@ fn locate(point: Point, rings: &[Ring], tolerance: f64) -> Place {
     }
 }
 
-/// Whether an edge passes through a wanted place of a polygon. The polygon's border cuts it into pieces, each of which
-/// is in one place.
+/// Returns whether any part of an edge has a location relative to the polygon that `wanted`
+/// accepts. The polygon's boundary splits the edge into segments, each of which is entirely inside,
+/// outside or on the boundary.
 pub(super) fn passes(
     edge: Edge,
     rings: &[Ring],
@@ -94,7 +97,7 @@ pub(super) fn passes(
             })
 }
 
-/// Names what is wrong with a polygon.
+/// Validates a polygon. The error names the defect.
 pub(super) fn check(rings: &[Ring], tolerance: f64) -> Result<(), &'static str> {
     for ring in rings {
         let corners = ring.windows(3).map(|it| [it[0], it[1], it[2]]);
@@ -107,7 +110,7 @@ pub(super) fn check(rings: &[Ring], tolerance: f64) -> Result<(), &'static str> 
     if crosses_itself(rings, tolerance) {
         return Err("invalid self-intersections");
     }
-    // As rings do not cross, any point that is not on the other ring tells.
+    // The rings do not cross, so any vertex that is not on the other ring decides containment.
     let place = |ring: usize, other: usize| {
         let locate = |point: &Point| locate(*point, &rings[other..=other], tolerance);
         rings[ring]
@@ -127,7 +130,8 @@ pub(super) fn check(rings: &[Ring], tolerance: f64) -> Result<(), &'static str> 
     Ok(())
 }
 
-/// Different rings may touch. A sweep from west to east compares only edges that are side by side.
+/// Returns whether the polygon self-intersects. Different rings may touch. A west-to-east sweep
+/// compares only edges whose x ranges overlap.
 fn crosses_itself(rings: &[Ring], tolerance: f64) -> bool {
     let mut all = Vec::new();
     for ring in 0..rings.len() {

@@ -1,7 +1,8 @@
-//! A `GEOSHAPE` field: the shape of each document, and a list that finds those near another shape.
+//! Storage for a `GEOSHAPE` field: each document's shape, and a sorted list for finding nearby
+//! shapes.
 //!
-//! The list is sorted by class of size, and then from south to north. So the shapes of a class that can touch a given
-//! one are a range of it.
+//! The list is sorted by size class, then from south to north. Within each class, the shapes that
+//! can touch a given shape therefore lie in one contiguous range.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -11,19 +12,19 @@ use crate::fields::{Numbers, numbers};
 use crate::store::Column;
 use crate::{Coordinates, Stats};
 
-/// Bits of a key that hold the class.
+/// Number of high key bits that hold the size class.
 const CLASS_BITS: u32 = 11;
 
 #[derive(Default)]
 pub(crate) struct Shapes {
     shapes: Column<Geometry>,
     keys: Numbers,
-    /// How many shapes each class has.
+    /// The number of shapes in each size class.
     classes: BTreeMap<u64, usize>,
     size: usize,
 }
 
-/// The exponent of its reach.
+/// Returns a shape's size class: the binary exponent of its padded bounding radius.
 fn class(shape: &Geometry) -> u64 {
     shape.reach().to_bits() >> 52
 }
@@ -33,7 +34,7 @@ fn key(class: u64, north: f64) -> u64 {
 }
 
 impl Shapes {
-    /// The shape that a document has in a field, if any.
+    /// Parses a document's value for the field. Returns `None` if there is no value.
     pub(crate) fn parse(
         texts: &[Cow<'_, [u8]>],
         coordinates: Coordinates,
@@ -62,7 +63,8 @@ impl Shapes {
         }
     }
 
-    /// The documents whose shapes have a relation to this one. `spend` counts steps, and says whether to go on.
+    /// Returns the documents whose shapes have the given relation to `shape`. `spend` is charged
+    /// with the cost of each comparison, and returns `false` to skip it.
     pub(crate) fn find(
         &self,
         relation: Relation,

@@ -1,11 +1,12 @@
-//! Reads points and polygons in well-known text.
+//! Parser for points and polygons in well-known text (WKT).
 
 use super::plane::{Point, Ring};
 use crate::words::{is_space, number, shown};
 
-/// Comparing two shapes can take time in proportion to the product of their points.
+/// Maximum number of points in a shape. Comparing two shapes can take time proportional to the
+/// product of their point counts.
 const MOST_POINTS: usize = 10_000;
-/// No product of coordinates overflows.
+/// Maximum magnitude of a coordinate, chosen so that products of coordinates cannot overflow.
 const LARGEST: f64 = 1e30;
 
 struct Reader<'a> {
@@ -13,7 +14,8 @@ struct Reader<'a> {
     points: usize,
 }
 
-/// The rings of a polygon, each closed and with at least three corners; or one ring with a point twice.
+/// Parses a shape into rings. A polygon yields closed rings with at least three vertices each; a
+/// point yields one ring that contains the point twice.
 pub(super) fn parse(text: &[u8]) -> Result<Vec<Ring>, String> {
     let mut reader = Reader {
         rest: text,
@@ -84,7 +86,7 @@ impl<'a> Reader<'a> {
         Ok(rings)
     }
 
-    /// An open ring is closed.
+    /// Parses a ring, closing it if the input leaves it open.
     fn ring(&mut self) -> Result<Ring, String> {
         self.expect(b'(')?;
         let mut ring = Vec::new();

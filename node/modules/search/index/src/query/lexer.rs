@@ -1,10 +1,11 @@
-//! Cuts a query into tokens. Punctuation without a meaning separates tokens as a space does.
+//! Query lexer. Punctuation that has no meaning in the query language separates tokens like
+//! whitespace.
 
 use crate::Error;
 use crate::pattern::Shape;
 use crate::words::{is_escapable, is_space};
 
-/// Tokens of a query at most.
+/// Maximum number of tokens in a query.
 const MOST_TOKENS: usize = 1 << 17;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -21,13 +22,13 @@ pub(super) enum Comparison {
 pub(super) enum Kind {
     Word,
     Number,
-    /// Text in quotes, from dialect 2 on.
+    /// Quoted text (dialect 2 and later).
     Quoted,
-    /// `@name`
+    /// A field reference: `@name`.
     Field,
-    /// `$name`
+    /// A parameter reference: `$name`.
     Param,
-    /// The flag says whether the text is the name of a parameter.
+    /// A pattern. The flag is set if the token's text is a parameter name.
     Pattern(Shape, bool),
     Compare(Comparison),
     Arrow,
@@ -39,14 +40,15 @@ pub(super) enum Kind {
 pub(super) struct Token<'a> {
     pub(super) kind: Kind,
     pub(super) offset: usize,
-    /// Without sigils, quotes and stars. Marks and the end have the text of the token before them, for errors.
+    /// The text without sigils, quotes and stars. Punctuation and end tokens carry the previous
+    /// token's text, for error messages.
     pub(super) text: &'a [u8],
 }
 
-/// A token's kind, its text if it has any, and its length.
+/// A token's kind, its text (if any), and its length in the input.
 type Lexed<'a> = (Kind, Option<&'a [u8]>, usize);
 
-/// The tokens of a query, the last of which is [`Kind::End`].
+/// Tokenizes a query. The last token is always [`Kind::End`].
 pub(super) fn tokens(query: &[u8], is_modern: bool) -> Result<Vec<Token<'_>>, Error> {
     let mut tokens = Vec::with_capacity(16);
     let mut last = Token {
@@ -85,9 +87,10 @@ pub(super) fn tokens(query: &[u8], is_modern: bool) -> Result<Vec<Token<'_>>, Er
 }
 
 struct Lexer {
-    /// Dialect 2 or later.
+    /// Whether the dialect is 2 or later.
     is_modern: bool,
-    /// Whether a single or a double quote has had no end, so that none is searched for again.
+    /// Whether an unterminated single or double quote has been seen, to avoid scanning for the
+    /// closing quote again.
     unclosed: [bool; 2],
 }
 
@@ -131,7 +134,7 @@ impl Lexer {
         }
     }
 
-    /// What stars can make a pattern of.
+    /// Lexes a token that a leading or trailing `*` can turn into a pattern.
     fn operand<'a>(&mut self, rest: &'a [u8]) -> Option<Lexed<'a>> {
         match rest {
             [b'"' | b'\'', ..] if self.is_modern => self.quoted(rest),
@@ -161,7 +164,7 @@ impl Lexer {
     }
 }
 
-/// The name behind a sigil.
+/// Lexes the name that follows a sigil (`@` or `$`).
 fn named(kind: Kind, rest: &[u8]) -> Option<Lexed<'_>> {
     let len = word_len(rest);
     (len > 0).then(|| (kind, Some(&rest[..len]), len + 1))
@@ -200,7 +203,7 @@ fn word_len(rest: &[u8]) -> usize {
 
 fn number_len(rest: &[u8]) -> usize {
     let sign = |at: usize| at + usize::from(matches!(rest.get(at), Some(b'+' | b'-')));
-    // The end of the digits that begin there, if any do.
+    // Returns the end of the run of digits that starts at `at`, or `None` if there is no digit.
     let digits = |at: usize| {
         let count = rest
             .get(at..)?

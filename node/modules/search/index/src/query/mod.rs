@@ -1,4 +1,4 @@
-//! The query language: a query's text becomes a tree of expressions.
+//! The query language: parses query text into an expression tree.
 
 mod lexer;
 mod parser;
@@ -19,12 +19,12 @@ use crate::schema::Mask;
 use crate::words::{number, shown};
 use crate::{Error, Schema};
 
-/// How the text of a query is read.
+/// Options for parsing a query.
 #[derive(Clone, Copy, Debug)]
 pub struct Syntax<'a> {
-    /// 1 to 4. The default is 1.
+    /// The query dialect, 1 to 4. Defaults to 1.
     pub dialect: u8,
-    /// Names and values of `PARAMS`, in the order of the names.
+    /// The name-value pairs of `PARAMS`, sorted by name.
     pub params: &'a [(&'a [u8], &'a [u8])],
     pub no_stopwords: bool,
 }
@@ -39,10 +39,10 @@ impl Default for Syntax<'_> {
     }
 }
 
-/// A parsed query, with the values of its parameters.
+/// A parsed query with its parameters substituted.
 #[derive(Clone, Debug)]
 pub struct Query {
-    /// What documents have to match. It is `None` only if KNN has no filter.
+    /// The expression that documents must match. `None` only for a KNN query without a filter.
     pub(crate) filter: Option<Expr>,
     pub(crate) nearest: Option<VectorQuery>,
     distance_names: Vec<Vec<u8>>,
@@ -51,16 +51,17 @@ pub struct Query {
 #[derive(Clone, Debug)]
 pub(crate) struct Expr {
     pub(crate) form: Form,
-    /// The text fields in which its words are looked for.
+    /// The text fields in which to search for the expression's words.
     pub(crate) fields: Mask,
     pub(crate) weight: f64,
     pub(crate) slop: Option<u32>,
     pub(crate) in_order: bool,
-    /// Whether words also match by their sound.
+    /// Whether words also match phonetically.
     pub(crate) is_phonetic: Option<bool>,
 }
 
-/// Words are in lower case, tags as they were written. Fields have their names, and unknown ones match nothing.
+/// The type and operands of an expression. Words are lowercased, while tags keep their case. Fields
+/// are referenced by name; an unknown field matches nothing.
 #[derive(Clone, Debug)]
 pub(crate) enum Form {
     Nothing,
@@ -85,13 +86,13 @@ pub(crate) struct ShapeQuery {
     pub(crate) field: Vec<u8>,
     pub(crate) relation: Relation,
     pub(crate) shape: Geometry,
-    /// The shape as it was written.
+    /// The shape's original WKT text.
     pub(crate) text: Vec<u8>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Tag {
-    /// A tag that has these words, with a space between two.
+    /// Matches the tag formed by joining these words with single spaces.
     Words(Vec<Vec<u8>>),
     Pattern(Shape, Vec<u8>),
 }
@@ -104,7 +105,7 @@ pub(crate) struct Limit {
 }
 
 impl Limit {
-    /// A number, which `(` may precede.
+    /// Parses a number with an optional `(` prefix, which makes the bound exclusive.
     fn parse(text: &[u8]) -> Option<Limit> {
         let rest = text.strip_prefix(b"(");
         Some(Limit {
@@ -113,7 +114,8 @@ impl Limit {
         })
     }
 
-    /// Whether it can be the lower or the upper end of an interval that has numbers.
+    /// Returns whether this is a valid bound for `side`: a lower bound cannot be `+inf`, and an
+    /// upper bound cannot be `-inf`.
     fn suits(&self, side: &str) -> bool {
         self.value.is_finite() || (self.value < 0.0) == (side == "lower")
     }
@@ -159,7 +161,7 @@ impl Expr {
         }
     }
 
-    /// Visits itself and then all that it contains.
+    /// Visits this expression and its descendants in pre-order.
     fn visit_mut(&mut self, visit: &mut impl FnMut(&mut Expr)) {
         visit(self);
         match &mut self.form {
@@ -171,7 +173,8 @@ impl Expr {
         }
     }
 
-    /// Whether it has neither fields nor attributes, so that more operands can join its own.
+    /// Returns whether the expression has no field restriction or attributes, so that further
+    /// operands can be merged into it.
     fn is_plain(&self) -> bool {
         self.fields == Mask::MAX && self.weight == 1.0 && self.slop.is_none() && !self.in_order
     }
@@ -216,7 +219,7 @@ impl Query {
         Ok(query)
     }
 
-    /// A query for one of its expressions.
+    /// Returns a query that evaluates only `filter`, a subexpression of this query.
     pub(crate) fn with_filter(&self, filter: Expr) -> Query {
         Query {
             filter: Some(filter),
@@ -225,7 +228,7 @@ impl Query {
         }
     }
 
-    /// Adds the argument `FILTER field min max`.
+    /// Applies the command option `FILTER field min max`.
     pub fn filter_numeric(
         &mut self,
         _: &Schema,
@@ -243,7 +246,7 @@ impl Query {
         Ok(())
     }
 
-    /// Adds the argument `GEOFILTER field longitude latitude radius unit`.
+    /// Applies the command option `GEOFILTER field longitude latitude radius unit`.
     pub fn filter_geo(
         &mut self,
         _: &Schema,
@@ -280,12 +283,13 @@ impl Query {
         }
     }
 
-    /// The names under which it yields distances, such as `__v_score`. That of KNN is the first.
+    /// Returns the property names of the distances that the query yields, such as `__v_score`. The
+    /// KNN distance comes first.
     pub fn distance_names(&self) -> &[Vec<u8>] {
         &self.distance_names
     }
 
-    /// The K of a KNN query.
+    /// Returns K if this is a KNN query.
     pub fn knn(&self) -> Option<usize> {
         match self.nearest.as_ref()?.goal {
             Goal::Nearest(count) => Some(count),

@@ -1,6 +1,7 @@
-//! Builds expressions from tokens by precedence climbing. The dialects differ in how strongly operators bind.
+//! Precedence-climbing query parser. The dialects differ in operator precedence.
 //!
-//! A stop word is no expression, and neither is an operator that has only stop words as operands: they are `None`.
+//! A stop word parses to `None` instead of an expression, as does an operator whose operands are
+//! all stop words.
 
 use super::lexer::{Kind, Token, tokens};
 use super::{Expr, Form, Syntax, VectorQuery};
@@ -9,17 +10,17 @@ use crate::schema::Mask;
 use crate::words::{is_separator, lower, number, shown, unescape};
 use crate::{Error, Schema};
 
-/// Levels of nesting at most.
+/// Maximum nesting depth.
 const DEEPEST: usize = 256;
 
-/// Words of a phrase at most.
+/// Maximum number of words in a phrase.
 pub(super) const LONGEST_PHRASE: usize = 1024;
 
-/// Bytes that the values of parameters may add to a query.
+/// Maximum number of bytes that parameter substitution may add to a query.
 const MOST_SUBSTITUTED: usize = 64 << 20;
 
-/// How strongly operators hold their operand, and how strongly a token continues the expression before it.
-/// An operand extends over all tokens that are stronger than its operator.
+/// The binding power of each operator, and of each token that continues an expression as an
+/// implicit AND. An operand extends over all tokens that bind more tightly than its operator.
 struct Strengths {
     or: u8,
     and: u8,
@@ -27,14 +28,14 @@ struct Strengths {
     optional: u8,
     field: u8,
     arrow: u8,
-    /// A word, a bracket or a field that follows without an operator.
+    /// Implicit AND before a word, a parenthesis or a field.
     next: u8,
     next_quote: u8,
-    /// A number, a pattern or a parameter that does so.
+    /// Implicit AND before a number, a pattern or a parameter.
     next_pattern: u8,
 }
 
-/// In `-a b` and `@f:a|b`, the first operator applies to all the rest.
+/// Dialect 1: in `-a b` and `@f:a|b`, the leading operator applies to the entire rest.
 const DIALECT_1: Strengths = Strengths {
     optional: 1,
     next_quote: 2,
@@ -47,7 +48,8 @@ const DIALECT_1: Strengths = Strengths {
     arrow: 8,
 };
 
-/// In both, it only applies to `a`. It applies to both words of `@f:a b*`.
+/// Dialect 2 and later: in `-a b` and `@f:a|b`, the leading operator applies only to `a`. In
+/// `@f:a b*`, however, it applies to both words.
 const DIALECT_2: Strengths = Strengths {
     or: 1,
     next: 2,
@@ -60,13 +62,13 @@ const DIALECT_2: Strengths = Strengths {
     next_pattern: 7,
 };
 
-/// A name and a value.
+/// The name and value of a query attribute.
 type Attribute<'a> = (&'a [u8], Vec<u8>);
 
 pub(super) struct Parser<'a> {
     pub(super) schema: &'a Schema,
     syntax: &'a Syntax<'a>,
-    /// Dialect 2 or later.
+    /// Whether the dialect is 2 or later.
     pub(super) is_modern: bool,
     strengths: &'static Strengths,
     pub(super) text: &'a [u8],
@@ -74,13 +76,13 @@ pub(super) struct Parser<'a> {
     pub(super) at: usize,
     depth: usize,
     substituted: usize,
-    /// Those of all shapes.
+    /// The total number of points in the shapes parsed so far.
     pub(super) points: usize,
-    /// The text fields that enclosing modifiers name, if there are any.
+    /// The text fields selected by the enclosing field modifier, if any.
     scope: Option<Mask>,
 }
 
-/// The filter and the KNN clause of a query.
+/// Parses a query into its filter and its KNN clause.
 pub(super) fn parse(
     schema: &Schema,
     text: &[u8],
@@ -136,7 +138,7 @@ impl<'a> Parser<'a> {
         is_next
     }
 
-    /// The text of the next token, which has to be of this kind.
+    /// Consumes the next token and returns its text. Fails if the token is not of this kind.
     pub(super) fn expect(&mut self, kind: Kind) -> Result<&'a [u8], Error> {
         let text = self.token().text;
         if self.take(kind) {
@@ -169,13 +171,13 @@ impl<'a> Parser<'a> {
         Ok(value)
     }
 
-    /// Whether a word, a number, text in quotes or a parameter follows.
+    /// Returns whether the next token is a value: a word, a number, quoted text or a parameter.
     pub(super) fn has_value(&self) -> bool {
         matches!(self.peek(0), Kind::Word | Kind::Number | Kind::Quoted)
             || self.is_modern && self.peek(0) == Kind::Param
     }
 
-    /// Reads that, without its escapes.
+    /// Consumes a value, substituting a parameter, and returns it unescaped.
     pub(super) fn value(&mut self) -> Result<Vec<u8>, Error> {
         if !self.has_value() {
             return Err(self.unexpected());
@@ -189,7 +191,8 @@ impl<'a> Parser<'a> {
         }))
     }
 
-    /// Reads a star that is the whole filter, in any number of brackets.
+    /// Consumes a match-all `*` filter, which may be wrapped in any number of parentheses. Returns
+    /// whether there was one.
     fn star(&mut self) -> Result<bool, Error> {
         let is_open = |token: &&Token<'_>| self.is_modern && token.kind == Kind::Mark(b'(');
         let brackets = self.tokens.iter().take_while(is_open).count();
@@ -203,7 +206,7 @@ impl<'a> Parser<'a> {
         Ok(true)
     }
 
-    /// An expression that extends over all tokens that are stronger than `floor`.
+    /// Parses an expression that extends over all tokens that bind more tightly than `floor`.
     fn expression(&mut self, floor: u8) -> Result<Option<Expr>, Error> {
         if self.depth == DEEPEST {
             return Err(Error(format!(
@@ -234,7 +237,8 @@ impl<'a> Parser<'a> {
                 }
                 _ => break,
             };
-            // The operands of an intersection are read by one loop.
+            // Return to the caller's loop, which parses all operands of an intersection
+            // iteratively.
             if next <= floor || floor == strengths.and {
                 break;
             }
@@ -317,7 +321,7 @@ impl<'a> Parser<'a> {
         Ok((is_param || !self.is_stopword(&word)).then(|| Form::Word { word, is_verbatim }.into()))
     }
 
-    /// In dialect 1, words in a row are one operand.
+    /// Parses consecutive words, which form a single operand in dialect 1.
     fn words(&mut self) -> Result<Option<Expr>, Error> {
         let mut all = None;
         while self.has_value() {
@@ -326,7 +330,7 @@ impl<'a> Parser<'a> {
         Ok(all)
     }
 
-    /// Documents have no stop words, so phrases lose theirs too.
+    /// Builds a phrase. Stop words are dropped because they are not indexed.
     fn phrase(&self, words: impl IntoIterator<Item = Vec<u8>>) -> Result<Option<Expr>, Error> {
         let words = words
             .into_iter()
@@ -407,7 +411,7 @@ impl<'a> Parser<'a> {
         Ok(Form::Missing(name))
     }
 
-    /// What begins with `@name`.
+    /// Parses an expression that starts with `@name`.
     fn field(&mut self) -> Result<Option<Expr>, Error> {
         let name = unescape(self.expect(Kind::Field)?);
         let form = match (self.peek(0), self.peek(1)) {
@@ -446,7 +450,7 @@ impl<'a> Parser<'a> {
         Ok(inner)
     }
 
-    /// Reads `{$name: value; ...}`.
+    /// Parses `{$name: value; ...}`.
     pub(super) fn attribute_list(&mut self) -> Result<Vec<Attribute<'a>>, Error> {
         self.expect(Kind::Mark(b'{'))?;
         let mut attributes = Vec::new();
@@ -474,7 +478,7 @@ impl<'a> Parser<'a> {
     }
 }
 
-/// Gives an expression an attribute.
+/// Applies an attribute to an expression.
 pub(super) fn apply(expr: &mut Expr, name: &[u8], value: Vec<u8>) -> Result<(), Error> {
     let invalid = || {
         Error(format!(
@@ -511,7 +515,7 @@ pub(super) fn apply(expr: &mut Expr, name: &[u8], value: Vec<u8>) -> Result<(), 
     Ok(())
 }
 
-/// The intersection or the union of two operands.
+/// Combines two operands into an intersection if `is_and` is set, otherwise into a union.
 fn join(left: Option<Expr>, right: Option<Expr>, is_and: bool) -> Option<Expr> {
     let (mut left, right) = match (left, right) {
         (Some(left), Some(right)) => (left, right),
@@ -527,7 +531,8 @@ fn join(left: Option<Expr>, right: Option<Expr>, is_and: bool) -> Option<Expr> {
     Some(left)
 }
 
-/// The words between quotes, cut as those of documents are. A dollar sign stays, since it is no parameter here.
+/// Splits quoted text into words the way documents are tokenized. `$` is kept, because it does not
+/// start a parameter inside quotes.
 fn phrase_words(text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     let mut is_escaped = false;
     let words = text.split(move |byte| {

@@ -1,4 +1,4 @@
-//! Reads what a field is compared with: numbers, intervals, circles and shapes.
+//! Parses field predicates: numeric comparisons, intervals, geo circles and shapes.
 
 use super::lexer::{Comparison, Kind};
 use super::parser::Parser;
@@ -8,12 +8,12 @@ use crate::geometry::{Geometry, Relation};
 use crate::words::{number, shown};
 use crate::{Coordinates, Error};
 
-/// Points of all shapes of a query.
+/// Maximum total number of points in the shapes of a query.
 const MOST_POINTS: usize = 100_000;
 
-/// A number of the query, with the name and the value of the parameter that stands for it.
+/// A numeric operand. If it came from a parameter, `param` holds that parameter's name and value.
 struct Operand<'a> {
-    /// `None` if the value is no number.
+    /// `None` if the value is not a number.
     limit: Option<Limit>,
     param: (&'a [u8], &'a [u8]),
 }
@@ -107,7 +107,7 @@ impl<'a> Parser<'a> {
         self.number_operand()?.number()
     }
 
-    /// Reads what follows an operator such as `>=`.
+    /// Parses the operand of a comparison operator such as `>=`.
     pub(super) fn comparison(
         &mut self,
         field: Vec<u8>,
@@ -131,7 +131,7 @@ impl<'a> Parser<'a> {
         })
     }
 
-    /// Reads what follows `@field:[`.
+    /// Parses the rest of a predicate after `@field:[`.
     pub(super) fn range(&mut self, field: Vec<u8>) -> Result<Form, Error> {
         let form = if self.is_modern && self.peek(0) == Kind::Word {
             match Relation::parse(self.token().text) {
@@ -148,7 +148,7 @@ impl<'a> Parser<'a> {
         Ok(form)
     }
 
-    /// Reads `WITHIN $shape` and its kin.
+    /// Parses a shape predicate such as `WITHIN $shape`.
     fn shape(&mut self, field: Vec<u8>, relation: Relation) -> Result<Form, Error> {
         self.expect(Kind::Word)?;
         let name = self.expect(Kind::Param)?;

@@ -1,7 +1,8 @@
-//! Reads the tags between braces.
+//! Parses tag lists: `{a | b}`.
 //!
-//! RediSearch wants punctuation in a tag escaped: without that it is an error, or stands for a space. valkey-search takes
-//! it as it is written. So such a tag stands for both readings.
+//! RediSearch requires punctuation in a tag to be escaped; unescaped punctuation is either an error
+//! or treated as a space. valkey-search treats it literally. For compatibility with both, a tag
+//! with unescaped punctuation matches either interpretation.
 
 use super::lexer::Kind;
 use super::parser::{Parser, empty_is_not_indexed};
@@ -10,7 +11,8 @@ use crate::Error;
 use crate::pattern::Shape;
 use crate::words::unescape;
 
-/// The tags before the closing brace as they are written, if any has punctuation; and where that brace is.
+/// Reads the tags literally, as valkey-search does, and returns them with the offset of the closing
+/// brace. Returns `None` if no tag has unescaped punctuation or the list cannot be read literally.
 fn written(text: &[u8]) -> Option<(Vec<Tag>, usize)> {
     let (mut tags, mut has_marks) = (Vec::new(), false);
     let (mut start, mut at, mut is_prefix) = (0, 0, false);
@@ -30,7 +32,8 @@ fn written(text: &[u8]) -> Option<(Vec<Tag>, usize)> {
                 (start, is_prefix) = (at + 1, false);
             }
             b' ' => {}
-            // Parameters, quotes and other patterns have a meaning.
+            // Parameters, quotes and patterns other than prefixes are query syntax, not literal
+            // text.
             _ if is_prefix => return None,
             b'{' | b'$' | b'"' | b'%' => return None,
             b'\'' if matches!(tag, b"" | b"w") => return None,
@@ -43,7 +46,7 @@ fn written(text: &[u8]) -> Option<(Vec<Tag>, usize)> {
 }
 
 impl Parser<'_> {
-    /// Reads what follows `@field:`.
+    /// Parses the tag list after `@field:`.
     pub(super) fn tags(&mut self, name: Vec<u8>) -> Result<Form, Error> {
         let (first, start) = (self.at, self.token().offset + 1);
         self.expect(Kind::Mark(b'{'))?;
@@ -94,7 +97,7 @@ impl Parser<'_> {
         if self.is_modern {
             self.expect(Kind::Mark(b'}'))?;
         }
-        // Dialect 1 takes any number of them.
+        // Dialect 1 accepts any number of closing braces, including none.
         while !self.is_modern && self.take(Kind::Mark(b'}')) {}
         Ok(tags)
     }

@@ -1,4 +1,4 @@
-//! Reads the clauses `KNN` and `VECTOR_RANGE`, and checks their options.
+//! Parses `KNN` and `VECTOR_RANGE` clauses and validates their options.
 
 use super::lexer::Kind;
 use super::parser::{Parser, apply};
@@ -18,21 +18,22 @@ pub(crate) struct VectorQuery {
     pub(crate) field: Vec<u8>,
     pub(crate) goal: Goal,
     pub(crate) vector: Vec<u8>,
-    /// The parameter that has the vector.
+    /// The name of the parameter that supplied the vector.
     pub(crate) param: Vec<u8>,
-    /// Names and values as they were written.
+    /// The unparsed option names and values.
     pub(crate) options: Vec<(Vec<u8>, Vec<u8>)>,
     pub(crate) distance_name: Option<Vec<u8>>,
-    /// The position of that name among those of the query.
+    /// The index of `distance_name` among the query's distance names.
     pub(crate) slot: Option<usize>,
 }
 
-/// How hard a search in a graph tries.
+/// Tuning parameters of a graph search.
 #[derive(Clone, Copy)]
 pub(crate) struct Effort {
     pub(crate) width: usize,
     pub(crate) epsilon: f64,
-    /// `HYBRID_POLICY ADHOC_BF`: all matches of the filter are compared.
+    /// Whether to compare all matches of the filter by brute force, as with
+    /// `HYBRID_POLICY ADHOC_BF`.
     pub(crate) is_exact: bool,
 }
 
@@ -56,7 +57,7 @@ impl VectorQuery {
         Ok(())
     }
 
-    /// Checks the vector and the options against the field.
+    /// Validates the vector and the options against the field, and returns the search parameters.
     pub(crate) fn effort(&self, field: &VectorOptions, has_filter: bool) -> Result<Effort, Error> {
         let bad_query = |why: String| {
             Err(Error(format!(
@@ -135,7 +136,7 @@ impl VectorQuery {
 }
 
 impl Parser<'_> {
-    /// Reads the parameter that has the vector.
+    /// Parses the parameter that supplies the query vector.
     fn vector(&mut self, field: Vec<u8>, goal: Goal) -> Result<VectorQuery, Error> {
         let param = self.expect(Kind::Param)?;
         let (vector, param) = (self.param(param)?.to_vec(), param.to_vec());
@@ -150,7 +151,7 @@ impl Parser<'_> {
         })
     }
 
-    /// Reads `VECTOR_RANGE radius $vector`.
+    /// Parses `VECTOR_RANGE radius $vector`.
     pub(super) fn within(&mut self, field: Vec<u8>) -> Result<VectorQuery, Error> {
         let token = self.token();
         self.expect(Kind::Word)?;
@@ -181,7 +182,7 @@ impl Parser<'_> {
             .unwrap_or(usize::MAX))
     }
 
-    /// Reads `[KNN count @field $vector options AS name]` and its attributes.
+    /// Parses `[KNN count @field $vector options AS name]` and its attributes.
     pub(super) fn nearest(&mut self) -> Result<VectorQuery, Error> {
         self.expect(Kind::Mark(b'['))?;
         let token = self.token();

@@ -1,4 +1,5 @@
-//! What is decided about the words of a query once their fields and their language are known.
+//! Post-processing of query words that depends on their fields and language: phonetic matching and
+//! Chinese segmentation.
 
 use super::parser::LONGEST_PHRASE;
 use super::{Expr, Form, Query};
@@ -6,7 +7,8 @@ use crate::schema::Mask;
 use crate::{Error, Language, Schema, chinese};
 
 impl Expr {
-    /// Words in fields with `PHONETIC` match by sound, unless the attribute `$phonetic` forbids it.
+    /// Enables phonetic matching for words in `PHONETIC` fields, unless the `$phonetic` attribute
+    /// disables it.
     pub(super) fn choose_sounds(&mut self, schema: &Schema) -> Result<(), Error> {
         let fields = schema.text_fields().enumerate();
         let phonetic = fields.filter(|(_, field)| schema.fields[*field].phonetic.is_some());
@@ -22,7 +24,7 @@ impl Expr {
         outcome
     }
 
-    /// The pieces of a Chinese word, or of the words of a phrase.
+    /// Splits a Chinese word, or each word of a phrase, into its indexed tokens.
     fn pieces(&self) -> Vec<Expr> {
         let own = std::slice::from_ref(self);
         let words = match &self.form {
@@ -49,7 +51,8 @@ impl Expr {
 }
 
 impl Query {
-    /// Cuts its words as those of documents in this language are cut. The schema's language has been applied.
+    /// Segments the query's words the way documents in `language` are tokenized. Parsing has
+    /// already done this for the schema's language.
     pub fn split_words(&mut self, language: Language) -> Result<(), Error> {
         let Some(filter) = self.filter.as_mut().filter(|_| language.is_chinese()) else {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Keeps the first hits in the order that was asked for.
+//! Top-k selection of hits in the requested order.
 
 use std::cmp::Ordering;
 
@@ -6,10 +6,10 @@ use super::Hit;
 use crate::fields::numbers;
 use crate::{DocId, Sortable};
 
-/// A hit with what it is sorted by.
+/// A hit together with its sort key.
 #[derive(Clone, Copy)]
 pub(super) struct Ranked<'a> {
-    /// Lower ones come first. Of text it has the first bytes.
+    /// The primary sort key; lower values come first. For text, it holds the leading bytes.
     rank: u64,
     text: &'a [u8],
     tie: u64,
@@ -19,14 +19,15 @@ pub(super) struct Ranked<'a> {
 pub(super) struct Best<'a> {
     limit: usize,
     ascending: bool,
-    /// Up to twice the limit. Cutting them down now and then takes constant time for each.
+    /// The candidates, up to about twice the limit. Trimming them periodically costs amortized
+    /// constant time per hit.
     kept: Vec<Ranked<'a>>,
-    /// The first hit that has been cut off. No later one is needed.
+    /// The best hit discarded so far. Hits that sort after it can be rejected immediately.
     bar: Option<Ranked<'a>>,
 }
 
 impl<'a> Best<'a> {
-    /// The limit is at least 1.
+    /// Creates an empty collector. `limit` must be at least 1.
     pub(super) fn new(limit: usize, ascending: bool) -> Best<'a> {
         Best {
             limit,
@@ -36,7 +37,7 @@ impl<'a> Best<'a> {
         }
     }
 
-    /// A hit that is sorted by its score, the highest first.
+    /// Builds the sort key for ordering by descending score.
     #[inline]
     pub(super) fn by_score(doc: u32, score: f64, written: u64) -> Ranked<'a> {
         Ranked {
@@ -58,7 +59,8 @@ impl<'a> Best<'a> {
         written: u64,
     ) -> Ranked<'a> {
         let turn = if self.ascending { 0 } else { u64::MAX };
-        // No number has the highest rank, and the shift keeps text from it.
+        // `u64::MAX` is reserved for missing values: no number maps to it, and the shift keeps text
+        // below it.
         let (rank, text) = match value {
             None => (u64::MAX, &[][..]),
             Some(Sortable::Number(number)) => (numbers::key(number) ^ turn, &[][..]),

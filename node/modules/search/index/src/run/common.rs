@@ -1,34 +1,38 @@
-//! The documents that the long lists of an intersection have in common.
+//! Intersects long posting lists using bit sets.
 //!
-//! To walk two lists of about the same length side by side costs a mispredicted branch at nearly
-//! every step. To mark their documents in bit sets costs none.
+//! Merging two lists of similar length mispredicts a branch at nearly every step. Marking their
+//! documents in bit sets avoids those branches.
 
 use super::Run;
 use super::node::{Node, Op};
 use crate::fields::Token;
 use crate::store::{Bits, END, Postings};
 
-/// A shorter list is walked, and so is one with less than one of so many documents.
+/// Bit sets are used only if the shortest list has at least this many entries, and covers at least
+/// one in [`SPARSEST`] documents.
 const FEWEST: usize = 64;
 const SPARSEST: usize = 512;
-/// A list that is so many times as long as the shortest is mostly skipped, and so is not marked.
+/// A list more than this many times longer than the shortest is not put in a bit set, because a
+/// cursor can skip most of it.
 const WIDEST: usize = 16;
-/// So many documents are fetched from memory at once.
+/// Number of documents to prefetch at a time.
 const BATCH: usize = 32;
 
-/// Documents that may match an intersection, found when the first is asked for.
+/// The candidate documents of an intersection, computed lazily on the first seek.
 pub(super) struct Common<'a> {
-    /// For each of at least two operands, the lists that have all its matches.
+    /// For each of at least two operands, the posting lists whose union contains all of its
+    /// matches.
     operands: Vec<Vec<&'a Postings>>,
-    /// The positions of the operands among them that are one tag. They need no further check.
+    /// Indices of the covered operands that are a single tag. Candidates need not be checked
+    /// against them again.
     pub(super) tags: Vec<usize>,
-    /// The last first.
+    /// The remaining candidates, in descending order.
     docs: Option<Vec<u32>>,
-    /// So many of them have not been fetched from memory.
+    /// The number of candidates that have not been prefetched yet.
     unfetched: usize,
 }
 
-/// The lists of a word with its stem, or of tags.
+/// Returns the posting lists of a single term or of a union of terms, such as a word and its stem.
 fn lists_of<'a>(node: &Node<'a>) -> Option<Vec<&'a Postings>> {
     let list = |node: &Node<'a>| match &node.op {
         Op::Term(term) => Some(term.postings),
@@ -41,7 +45,8 @@ fn lists_of<'a>(node: &Node<'a>) -> Option<Vec<&'a Postings>> {
 }
 
 impl<'a> Common<'a> {
-    /// If it pays. `shortest` is the least estimate of the operands.
+    /// Returns `None` unless bit sets are likely to be faster than merging. `shortest` is the
+    /// smallest size estimate of the operands.
     pub(super) fn of(operands: &[Node<'a>], shortest: usize, run: &Run<'_>) -> Option<Common<'a>> {
         if shortest < FEWEST.max(run.index.docs.ids().end() / SPARSEST) {
             return None;
@@ -64,7 +69,8 @@ impl<'a> Common<'a> {
         (common.operands.len() > 1 && operands.iter().any(is_lead)).then_some(common)
     }
 
-    /// The first one from `target` on, or [`END`]. Targets do not decrease.
+    /// Returns the first candidate at or after `target`, or [`END`]. Targets must not decrease
+    /// between calls.
     pub(super) fn seek(&mut self, target: u32, phrase: Option<&[Token]>, run: &mut Run<'_>) -> u32 {
         let find = || {
             let mut docs = intersect(&self.operands, run);
@@ -85,7 +91,7 @@ impl<'a> Common<'a> {
     }
 }
 
-/// Loads what scores are made of.
+/// Prefetches the data needed to score `docs`.
 fn prefetch(docs: &[u32], run: &Run<'_>) {
     for doc in docs {
         std::hint::black_box(run.index.docs.value(*doc).len);

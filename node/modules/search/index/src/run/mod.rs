@@ -1,4 +1,4 @@
-//! Runs a query: finds its matches, scores them, and keeps the first ones.
+//! Query execution: finds the matches, scores them, and keeps the top hits.
 
 mod best;
 mod common;
@@ -25,40 +25,42 @@ use crate::schema::Mask;
 use crate::store::END;
 use crate::{DocId, Error, Index, Language, Query, Sortable};
 
-/// Steps between two questions whether the time is over. A step takes some nanoseconds.
+/// Number of work steps between timeout checks. A step takes a few nanoseconds.
 const STEPS: usize = 16_384;
 
-/// Bytes of sets that a query may collect: so many, and some more for each document.
+/// Base memory budget in bytes for a query's materialized sets. It grows by [`SETS_SIZE_PER_DOC`]
+/// for each document in the index.
 const SETS_SIZE: usize = 64 << 20;
 const SETS_SIZE_PER_DOC: usize = 128;
 
-/// Terms that all words and patterns of a query may stand for, unless a single pattern may have more.
+/// Limit on the total number of terms that a query expands to. Raised to `max_expansions` if that
+/// is larger.
 const MOST_TERMS: usize = 1 << 20;
 
-/// The memory of searches. Each thread has one, and uses it for all indexes.
+/// Reusable working memory for searches. Each thread keeps one for all indexes.
 #[derive(Default)]
 pub struct Scratch {
     graph: holdfast_vector::Scratch,
 }
 
-/// A document that matches.
+/// A matching document and its score.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Hit {
     pub doc: DocId,
     pub score: f64,
 }
 
-/// The answer to a query.
+/// The result of a query.
 #[derive(Clone, Debug, Default)]
 pub struct Found {
-    /// All matches, whatever the limit. For KNN at most K.
+    /// The total number of matches, regardless of the limit. At most K for a KNN query.
     pub total: usize,
     pub hits: Vec<Hit>,
     distances: Vec<Distances>,
 }
 
 impl Found {
-    /// A hit's distance for this position of [`Query::distance_names`].
+    /// Returns a hit's distance for the name at index `at` of [`Query::distance_names`].
     pub fn distance(&self, doc: DocId, at: usize) -> Option<f64> {
         distance(&self.distances, doc.0, at)
     }
@@ -95,20 +97,22 @@ pub(crate) struct Run<'a> {
     index: &'a Index,
     search: &'a Search<'a>,
     scratch: &'a mut Scratch,
-    /// Those of `INFIELDS`.
+    /// The text fields selected by `INFIELDS`.
     fields: Mask,
-    /// The only documents that can match, sorted.
+    /// If set, the sorted ids of the only documents that may match.
     keys: Option<Vec<u32>>,
     is_scored: bool,
     scoring: Scoring,
     positions: Positions,
-    /// For each name of a distance, sorted by document.
+    /// The distances for each distance name, sorted by document.
     distances: Vec<Distances>,
-    /// What is left of the bounds.
+    /// Steps left until the next timeout check. The next two fields are the remaining memory and
+    /// term budgets.
     steps: usize,
     sets_size: usize,
     terms: usize,
-    /// Once it is set, iterators end early and their answers mean nothing.
+    /// The error that aborted the search. Once set, iterators stop early and their results are
+    /// invalid.
     failure: Option<Error>,
 }
 
@@ -153,7 +157,8 @@ impl<'a> Run<'a> {
         self.search.language.unwrap_or(self.index.schema.language)
     }
 
-    /// Counts work, and returns whether the search goes on.
+    /// Accounts for `steps` of work, periodically checking for a timeout. Returns whether the
+    /// search may continue.
     #[inline]
     fn spend(&mut self, steps: usize) -> bool {
         if steps < self.steps {
@@ -167,7 +172,7 @@ impl<'a> Run<'a> {
         self.failure.is_none()
     }
 
-    /// Counts memory, and returns whether the search goes on.
+    /// Charges `size` bytes to the memory budget. Returns whether the search may continue.
     fn reserve(&mut self, size: usize) -> bool {
         match self.sets_size.checked_sub(size) {
             Some(left) => self.sets_size = left,
@@ -191,7 +196,7 @@ impl<'a> Run<'a> {
         self.failure.clone().map_or(Ok(()), Err)
     }
 
-    /// A set for about so many additions, unless the search has failed.
+    /// Allocates a set for about `expected` insertions. Returns `None` if the search has failed.
     fn set(&mut self, expected: usize, combine: Combine) -> Option<Set> {
         let set = Set::new(expected, self.index.docs.ids().end(), combine);
         (self.spend(expected) && self.reserve(set.memory())).then_some(set)
@@ -203,7 +208,7 @@ impl<'a> Run<'a> {
             .map(|()| set.expect("a set unless the search has failed"))
     }
 
-    /// Visits the matches that `INKEYS` and the caller accept.
+    /// Visits the matches that pass `INKEYS` and the caller's key filter.
     #[inline]
     fn each_match(
         &mut self,
@@ -235,7 +240,7 @@ impl<'a> Run<'a> {
         self.keys = keys;
     }
 
-    /// The number of matches, and the first ones.
+    /// Returns the total number of matches and the top hits.
     fn answer(&mut self, query: &Query) -> Result<(usize, Vec<Hit>), Error> {
         let expands = !self.search.verbatim;
         let plan = |run: &mut Self| {
@@ -254,14 +259,15 @@ impl<'a> Run<'a> {
         let found = self.nearest(nearest, filter)?;
         self.keys = Some(found.iter().map(|(doc, _)| *doc).collect());
         self.distances[0] = found;
-        // The filter runs again for the scores of just these documents.
+        // Evaluate the filter again to score only the K nearest documents.
         self.is_scored = is_scored;
         let scored = if is_scored { plan(self)? } else { None };
         let unscored = || Node::new(node::Op::Docs(self.index.docs.ids()), self.index.len());
         Ok(self.rank(scored.unwrap_or_else(unscored), false))
     }
 
-    /// With `divides`, the distance between terms lowers scores.
+    /// Counts the matches and selects the top hits. If `divides` is set, scores are divided by the
+    /// distance between the matched terms.
     fn rank(&mut self, mut root: Node<'a>, divides: bool) -> (usize, Vec<Hit>) {
         let (index, Search { limit, order, .. }) = (self.index, *self.search);
         let mut total = 0;
@@ -302,7 +308,8 @@ impl<'a> Run<'a> {
                     meta.written,
                 ),
             };
-            // Positions only lower a score, so they are not read for a hit that is too weak anyway.
+            // Term distance can only lower a score, so skip reading positions for a hit that
+            // already misses the cutoff.
             if !best.admits(&hit) {
                 return;
             }

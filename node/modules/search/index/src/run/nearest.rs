@@ -1,6 +1,7 @@
-//! Finds the nearest vectors, among all documents or among the matches of a filter.
+//! Nearest-neighbour search, over all documents or over the matches of a filter.
 //!
-//! A graph only proposes documents. Their distances are calculated from the vectors as they were written.
+//! The HNSW graph only supplies candidates. Their distances are then computed exactly from the
+//! original vectors.
 
 use holdfast_vector::Query as Walk;
 
@@ -13,33 +14,37 @@ use crate::fields::{Target, Vectors};
 use crate::query::{Effort, Goal, VectorQuery};
 use crate::store::END;
 
-/// Documents with their distances.
+/// Pairs of document id and distance.
 pub(super) type Distances = Vec<(u32, f64)>;
 
-/// Numbers of all vectors that are compared directly, whatever a graph would cost.
+/// If the candidate vectors have at most this many elements in total, they are compared by brute
+/// force without consulting the graph.
 const ALWAYS_COMPARED: usize = 1 << 16;
 
-/// What a step of a walk costs, in comparisons of whole vectors and of their codes.
+/// Cost of one graph search step, measured in full-vector comparisons. [`STEP_IN_CODES`] is the
+/// same cost in quantized comparisons.
 const STEP_IN_VECTORS: usize = 4;
 const STEP_IN_CODES: usize = 16;
 
-/// Documents that are tried to learn how many a filter accepts.
+/// Number of documents sampled to estimate a filter's selectivity.
 const SAMPLE: usize = 128;
 
-/// If a filter accepts so many of them, it is asked during the walk and its matches are not listed.
+/// If a filter accepts at least this many sampled documents, it can be evaluated during the graph
+/// search instead of enumerating its matches first.
 const ENOUGH_OF_SAMPLE: usize = 12;
 
-/// A vector query on a field.
+/// A vector query resolved against its field.
 struct Quest<'a> {
     vectors: &'a Vectors,
-    /// The name of the field in a hash.
+    /// The name of the hash field that holds the vector.
     path: &'a [u8],
     target: Target,
     effort: Effort,
 }
 
 impl Quest<'_> {
-    /// The walk for the nearest `count` documents. It asks for more, since the graph's distances are not exact.
+    /// Returns the graph search parameters for the nearest `count` documents. Requests extra
+    /// results because the graph's distances are approximate.
     fn walk(&self, count: usize) -> Walk {
         let count = count + count.clamp(8, 32).max(count / 8);
         Walk {
@@ -52,13 +57,13 @@ impl Quest<'_> {
         }
     }
 
-    /// Whether the exact distances of so many documents are calculated without asking the graph.
+    /// Returns whether `docs` documents should be compared by brute force without using the graph.
     fn is_exact(&self, docs: usize) -> bool {
         self.effort.is_exact || docs.saturating_mul(self.vectors.options.dims) <= ALWAYS_COMPARED
     }
 
-    /// Whether so many documents are compared more quickly than a walk finds its way among the others. A walk takes
-    /// `width` steps for each share of accepted documents, and a step costs as much as `step` comparisons.
+    /// Returns whether scanning `docs` matching documents is faster than a filtered graph search.
+    /// The search takes about `width / selectivity` steps, and each step costs `step` comparisons.
     fn is_scan_quicker(&self, docs: usize, walk: Walk, step: usize) -> bool {
         let walked = walk.width.saturating_mul(step * self.vectors.len());
         self.is_exact(docs) || docs.saturating_mul(docs) <= walked
@@ -66,7 +71,7 @@ impl Quest<'_> {
 }
 
 impl<'a> Run<'a> {
-    /// It is `None` if the schema has no such vector field.
+    /// Resolves a vector query. Returns `None` if the schema has no such vector field.
     fn quest(&self, query: &VectorQuery, has_filter: bool) -> Result<Option<Quest<'a>>, Error> {
         let index = self.index;
         let field = index.schema.field(&query.field);
@@ -99,7 +104,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// The iterator of `VECTOR_RANGE`.
+    /// Builds the iterator for `VECTOR_RANGE`.
     pub(super) fn within(&mut self, query: &VectorQuery) -> Result<Node<'a>, Error> {
         let (Some(quest), Goal::Within(radius)) = (self.quest(query, false)?, query.goal) else {
             return Ok(Node::nothing());
@@ -121,7 +126,8 @@ impl<'a> Run<'a> {
         Ok(collected(set))
     }
 
-    /// The documents of ever wider walks, once a quarter of them lie outside the radius.
+    /// Repeats the graph search with growing width until a quarter of the results lie outside the
+    /// radius, and returns those results. `None` tells the caller to scan all vectors.
     fn surrounding(&mut self, quest: &Quest<'_>, radius: f64) -> Option<Vec<u32>> {
         let outside = radius * (1.0 + quest.effort.epsilon);
         let mut walk = quest.walk(32);
@@ -144,7 +150,7 @@ impl<'a> Run<'a> {
         None
     }
 
-    /// The K nearest of the documents that match, sorted by their numbers.
+    /// Returns the K nearest matching documents, sorted by id.
     pub(super) fn nearest(
         &mut self,
         query: &VectorQuery,
@@ -193,7 +199,8 @@ impl<'a> Run<'a> {
         Ok(found)
     }
 
-    /// Documents that match, among which the nearest are. `None` stands for all that the caller accepts.
+    /// Returns matching documents that include the nearest `count`, as candidates for exact
+    /// ranking. `None` means all documents that the caller accepts.
     fn propose(
         &mut self,
         quest: &Quest<'_>,
@@ -236,7 +243,7 @@ impl<'a> Run<'a> {
             self.spend(matches.len());
             let scratch = &mut self.scratch.graph;
             let near = (quest.vectors).shortlist(scratch, &quest.target, walk.count, &matches);
-            // Documents with many vectors can take the places of others.
+            // Documents with several vectors can crowd others out of the shortlist.
             let near = near.filter(|docs| docs.len() >= count);
             return Ok(Some(near.unwrap_or(matches)));
         }
@@ -248,7 +255,8 @@ impl<'a> Run<'a> {
         ))
     }
 
-    /// At least `count` accepted documents from the graph. A walk is repeated if it finds too many vectors of the same ones.
+    /// Searches the graph for at least `count` accepted documents. Retries with a wider search if
+    /// too many of the results belong to the same documents.
     fn walk(
         &mut self,
         quest: &Quest<'_>,
@@ -270,7 +278,8 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Numbers below `end` that are spread evenly but follow no period: multiples of the golden ratio.
+/// Returns the `at`-th value of an evenly spread, aperiodic sequence in `0..end`, based on
+/// multiples of the golden ratio.
 fn scatter(at: usize, end: usize) -> u32 {
     ((u64::from((at as u32).wrapping_mul(0x9e37_79b9)) * end as u64) >> 32) as u32
 }

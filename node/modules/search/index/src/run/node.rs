@@ -1,4 +1,4 @@
-//! A query as a tree of iterators over documents, in the order of their numbers.
+//! The executable form of a query: a tree of iterators over documents in id order.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -12,24 +12,25 @@ use crate::index::Meta;
 use crate::schema::Mask;
 use crate::store::{Bits, Cursor, END, Postings};
 
-/// The documents asked about never decrease.
+/// An iterator over matching documents. The ids passed to `seek` and `probe` must not decrease.
 pub(super) struct Node<'a> {
     pub(super) op: Op<'a>,
-    /// About how many documents match.
+    /// The estimated number of matches.
     pub(super) estimate: usize,
     pub(super) weight: f64,
-    /// The leaves of [`Positions`] that it consists of, unless it has operands.
+    /// The [`Positions`] leaves that this node covers. Empty if the node has operands.
     pub(super) leaves: Range<usize>,
-    /// No document matches between the last one asked about and this one.
+    /// The current position. No document from the last requested id up to, but excluding, this one
+    /// matches.
     at: u32,
-    /// Whether that one is known to match.
+    /// Whether the document `at` is known to match.
     is_match: bool,
 }
 
 pub(super) enum Op<'a> {
     Nothing,
     All,
-    /// They add nothing to the score.
+    /// A fixed set of documents, which contributes nothing to the score.
     Docs(&'a Bits),
     Term(Term<'a>),
     Keys(Box<Keys<'a>>),
@@ -40,7 +41,7 @@ pub(super) enum Op<'a> {
     Optional(Box<Node<'a>>),
 }
 
-/// What proposes documents to an intersection. Its operands check them.
+/// The source of candidates for an intersection. The operands then verify each candidate.
 pub(super) enum Lead<'a> {
     Operand(usize),
     Common(Box<Common<'a>>),
@@ -51,12 +52,12 @@ pub(super) struct Term<'a> {
     pub(super) cursor: Cursor<'a>,
     pub(super) fields: Mask,
     pub(super) rarity: f64,
-    /// For a tag, its field and its number.
+    /// For a tag, its field's store and its term id.
     pub(super) tag: Option<(&'a Tags, u32)>,
 }
 
 impl Term<'_> {
-    /// In the document at which it stands.
+    /// Returns the term's frequency in the current document.
     #[inline]
     pub(super) fn frequency(&self) -> u32 {
         match self.tag {
@@ -66,11 +67,11 @@ impl Term<'_> {
     }
 }
 
-/// The documents with a number in an interval, or a place in a circle. They are only collected if they have to be
-/// listed: checking a document needs just its own values.
+/// The documents with a number in an interval or a location in a circle. The set is materialized
+/// only if it must be enumerated; a single document can be checked from its own values.
 pub(super) struct Keys<'a> {
     pub(super) numbers: &'a Numbers,
-    /// For an interval exactly one.
+    /// The key ranges to search. An interval has exactly one.
     pub(super) ranges: Vec<RangeInclusive<u64>>,
     pub(super) circle: Option<Circle>,
     pub(super) collected: Option<Set>,
@@ -125,7 +126,7 @@ impl<'a> Node<'a> {
         matches!(self.op, Op::Nothing)
     }
 
-    /// The first match from `target` on, or [`END`].
+    /// Returns the first match at or after `target`, or [`END`].
     #[inline]
     pub(super) fn seek(&mut self, target: u32, run: &mut Run<'_>) -> u32 {
         if !(self.is_match && self.at >= target) {
@@ -181,7 +182,8 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// Returns a document of the index if it matches, and otherwise a later number before which none does.
+    /// Tests an indexed document. Returns `doc` if it matches, and otherwise a greater id that is a
+    /// lower bound for the next match.
     #[inline]
     pub(super) fn probe(&mut self, doc: u32, run: &mut Run<'_>) -> u32 {
         if self.at > doc || self.at == doc && self.is_match {
@@ -242,7 +244,7 @@ impl<'a> Node<'a> {
         self.is_match && self.at == doc
     }
 
-    /// What it adds to the score of the document at which it stands.
+    /// Returns this node's contribution to the score of the current document.
     pub(super) fn score(&self, doc: u32, meta: &Meta, run: &Run<'_>) -> f64 {
         let scoring = &run.scoring;
         let score = |operand: &Node<'_>| {
@@ -276,7 +278,7 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// Adds the positions of its words to the current list, if it matches.
+    /// If this node matches `doc`, adds the positions of its words to the current list.
     fn gather(&self, doc: u32, positions: &mut Positions) {
         if self.is_at(doc) {
             positions.gather(&self.leaves);
@@ -286,7 +288,7 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// The lowest number of its leaves, if it has words.
+    /// Returns the lowest leaf number in this subtree, or `None` if the subtree has no words.
     pub(super) fn first_leaf(&self) -> Option<usize> {
         self.leaves
             .clone()
@@ -294,8 +296,8 @@ impl<'a> Node<'a> {
             .or_else(|| self.operands().iter().filter_map(Node::first_leaf).min())
     }
 
-    /// What the score of the document at which it stands is divided by: how far its operands are from each other, or
-    /// without such distances one less than their number.
+    /// Returns the proximity divisor for the current document's score: the distance between the
+    /// matching operands or, if they have no positions, their count minus one.
     pub(super) fn divisor(&self, doc: u32, run: &mut Run<'_>) -> f64 {
         let matching = || self.operands().iter().filter(|operand| operand.is_at(doc));
         if matching()
@@ -312,7 +314,8 @@ impl<'a> Node<'a> {
         matching().count().max(2) as f64 - 1.0
     }
 
-    /// Whether a document of the index matches, wherever the iterators stand. It is `None` if that cannot be told.
+    /// Tests an indexed document without using or moving the iterators. Returns `None` if the node
+    /// does not support such random access.
     pub(super) fn holds(&self, doc: u32) -> Option<bool> {
         Some(match &self.op {
             Op::Nothing => false,
@@ -332,7 +335,7 @@ impl<'a> Node<'a> {
         })
     }
 
-    /// The number of matches, if it is known without visiting them.
+    /// Returns the number of matches if it is known without iterating.
     pub(super) fn count(&self) -> Option<usize> {
         match &self.op {
             Op::Nothing | Op::All | Op::Docs(_) | Op::Set(_) => Some(self.estimate),
@@ -342,7 +345,7 @@ impl<'a> Node<'a> {
     }
 }
 
-/// Makes a list of positions for each operand that has any in a document.
+/// Builds a position list for each operand that has positions in `doc`.
 fn list_positions(operands: &[Node<'_>], doc: u32, run: &mut Run<'_>) {
     match run.positions.begin(&run.index.text, doc) {
         Some(steps) => run.spend(steps),

@@ -1,10 +1,10 @@
-//! How a query is run.
+//! Options for executing a query.
 
 use std::borrow::Cow;
 
 use crate::Language;
 
-/// How hits are scored.
+/// The scoring function.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Scorer {
     #[default]
@@ -17,7 +17,7 @@ pub enum Scorer {
 }
 
 impl Scorer {
-    /// The scorer that `SCORER` calls so.
+    /// Parses the argument of `SCORER`.
     pub fn parse(name: &[u8]) -> Option<Scorer> {
         Some(match name {
             b"TFIDF" => Scorer::TfIdf,
@@ -31,52 +31,58 @@ impl Scorer {
     }
 }
 
-/// Which hits come first. Ties are in the order in which the documents were last put, reversed if `ascending` is false.
+/// The sort order of hits. Ties are broken by the order in which documents were last put, reversed
+/// if `ascending` is false.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Order {
-    /// The highest score.
+    /// Highest score first.
     #[default]
     Score,
-    /// The document that was put first.
+    /// Least recently put document first.
     Written,
     /// By [`Index::sortable`]. Documents without a value come last.
     Field { field: usize, ascending: bool },
-    /// By the distance at this position of [`Query::distance_names`].
+    /// By the distance whose name is at index `at` of [`Query::distance_names`].
     Distance { at: usize, ascending: bool },
 }
 
 type KeyFilter<'a> = &'a dyn Fn(&[u8]) -> bool;
 
-/// The hashes that the documents were made of.
+/// Read access to the hash keys from which the documents were indexed.
 pub trait Hashes {
     fn field(&self, key: &[u8], name: &[u8]) -> Option<Cow<'_, [u8]>>;
 }
 
-/// How a query is run.
+/// Options for [`Index::search`](crate::Index::search).
 #[derive(Clone, Copy)]
 pub struct Search<'a> {
-    /// Hits wanted: offset plus count. With 0 they are only counted. The default is all.
+    /// The number of hits to return (offset plus count). With 0, matches are only counted.
+    /// Unlimited by default.
     pub limit: usize,
     pub order: Order,
-    /// Whether hits need scores although they are not ordered by them. Otherwise their scores are 0.
+    /// Whether to compute scores even if hits are not ordered by score. Scores that are not
+    /// computed are 0.
     pub scores: bool,
     pub scorer: Scorer,
     pub verbatim: bool,
-    /// Names of `INFIELDS`.
+    /// The field names given with `INFIELDS`.
     pub in_fields: Option<&'a [&'a [u8]]>,
     pub in_keys: Option<&'a [&'a [u8]]>,
     pub slop: Option<u32>,
     pub in_order: bool,
     pub language: Option<Language>,
-    /// Keys that it refuses are neither hits nor counted, nor among the K nearest.
+    /// A key filter. Rejected keys are not returned, not counted, and not considered for the K
+    /// nearest.
     pub accept: Option<KeyFilter<'a>>,
-    /// Vectors that were put as [`Value::Bytes`](crate::Value::Bytes) may be read from here. Without it they are not found.
+    /// The source of vectors that were put as [`Value::Bytes`](crate::Value::Bytes) and not copied
+    /// into the index. Without it, such vectors are not found.
     pub hashes: Option<&'a dyn Hashes>,
-    /// Asked now and then. If it returns true, the search fails with `Timeout limit was reached`.
+    /// Polled periodically. If it returns `true`, the search fails with
+    /// `Timeout limit was reached`.
     pub timed_out: Option<&'a dyn Fn() -> bool>,
-    /// The shortest prefix, suffix or infix that matches anything. The default is 2.
+    /// Minimum length of a prefix, suffix or infix; shorter ones match nothing. Defaults to 2.
     pub min_prefix: usize,
-    /// A pattern or fuzzy word that matches more terms is an error.
+    /// Maximum number of terms that one pattern or fuzzy word may match. Exceeding it is an error.
     pub max_expansions: usize,
 }
 

@@ -1,4 +1,5 @@
-//! Turns the expressions of a query into iterators: looks up terms, expands them, and orders operands by their sizes.
+//! The query planner. Turns expressions into iterators by looking up and expanding terms and
+//! ordering operands by size.
 
 use super::Run;
 use super::common::Common;
@@ -15,11 +16,13 @@ use crate::schema::Mask;
 use crate::store::{END, Postings, Terms};
 use crate::words::shown;
 
-/// A union with more operands is collected in a set, so that not each of them is asked about each document.
+/// A union with more operands than this is materialized as a set, to avoid probing every operand
+/// for every document.
 const WIDEST_UNION: usize = 8;
 
 impl<'a> Run<'a> {
-    /// The iterator of an expression. With `expands`, words also stand for their stems and synonyms.
+    /// Builds the iterator for an expression. If `expands` is set, words also match their stems and
+    /// synonyms.
     pub(super) fn plan(&mut self, expr: &Expr, expands: bool) -> Result<Node<'a>, Error> {
         self.spend(4);
         self.outcome()?;
@@ -73,7 +76,7 @@ impl<'a> Run<'a> {
                     .collect::<Result<_, _>>()?;
                 self.union(operands)?
             }
-            // As in RediSearch, the words of these two are taken as they are written.
+            // As in RediSearch, words under `-` and `~` are not expanded.
             Form::Not(operand) => {
                 Node::new(Op::Not(Box::new(self.plan(operand, false)?)), index.len())
             }
@@ -106,7 +109,8 @@ impl<'a> Run<'a> {
         Ok(node)
     }
 
-    /// The words and stems of the index that a word of a query stands for. The first is the word itself.
+    /// Looks up the words and stems that a query word expands to. The first entry is the word
+    /// itself.
     fn variants(&self, word: &[u8], expr: &Expr, expands: bool) -> Vec<Option<Token>> {
         let text = &self.index.text;
         let find = |word: &[u8]| text.words.find(word).map(Token::word);
@@ -148,7 +152,7 @@ impl<'a> Run<'a> {
         self.union(operands)
     }
 
-    /// Visits the words and stems that an expression looks for in its hits.
+    /// Visits the words and stems that an expression can match in a hit, skipping negated operands.
     pub(crate) fn visit_tokens(
         &mut self,
         expr: &Expr,
@@ -178,7 +182,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// The terms that match a pattern.
+    /// Returns the ids of the terms that match a pattern.
     pub(crate) fn expand<T: Default>(
         &mut self,
         terms: &Terms<T>,
@@ -207,7 +211,7 @@ impl<'a> Run<'a> {
         Ok(ids)
     }
 
-    /// One leaf: the documents that have any of these words or stems in these fields.
+    /// Builds a leaf node for the documents that contain any of `tokens` in `fields`.
     fn tokens(&mut self, tokens: &[Token], fields: Mask) -> Result<Node<'a>, Error> {
         if tokens.is_empty() || fields == 0 {
             return Ok(Node::nothing());
@@ -233,7 +237,8 @@ impl<'a> Run<'a> {
         )
     }
 
-    /// The documents of any of the terms that a pattern stands for. The best of them gives the score.
+    /// Builds the union of the posting lists that a pattern expands to. A document's score is that
+    /// of its best term.
     fn any(
         &mut self,
         mut lists: impl ExactSizeIterator<Item = &'a Postings> + Clone,

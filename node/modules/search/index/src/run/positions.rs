@@ -1,37 +1,39 @@
-//! Where the words of a query stand in a document, and how near they are to each other.
+//! Positions of a query's words in a document, for phrase matching, slop and proximity scoring.
 
 use std::ops::Range;
 
 use crate::fields::{Text, Token};
 use crate::schema::Mask;
 
-/// Bits of the filter that rejects most tokens of a document without a search.
+/// Size in bits of the filter that rejects most of a document's tokens without a binary search.
 const FILTER: usize = 1024;
-/// Positions of all leaves in one document. A word that the query repeats counts each time.
+/// Limit on the total number of leaf positions in one document. A word that occurs several times in
+/// the query is counted each time.
 const FOUND_MAX: usize = 1 << 20;
 
-/// How near to each other the operands of an intersection have to be.
+/// A proximity constraint on the operands of an intersection.
 pub(super) struct Proximity {
-    /// Other words between them at most.
+    /// The maximum number of other words between the operands.
     pub(super) slop: u32,
     pub(super) in_order: bool,
-    /// Their words, if they are a phrase.
+    /// The operands' words, if they form a phrase.
     pub(super) phrase: Option<Vec<Token>>,
 }
 
-/// A leaf is a word or a pattern of the query. Leaves are numbered in the query's order.
+/// Finds the positions of a query's leaves in a document. A leaf is a word or pattern, numbered in
+/// query order.
 #[derive(Default)]
 pub(super) struct Positions {
     /// The fields of each leaf.
     leaves: Vec<Mask>,
-    /// The tokens of all leaves.
+    /// The tokens of all leaves, each with its leaf number.
     wanted: Vec<(Token, usize)>,
     is_sorted: bool,
     filter: [u64; FILTER / 64],
-    /// The document that has been read last, and its leaves with their positions, sorted.
+    /// The most recently loaded document. `found` holds its sorted `(leaf, position)` pairs.
     doc: Option<u32>,
     found: Vec<(usize, u32)>,
-    /// Lists of positions that are compared, one after another, and what is left of each.
+    /// The concatenated position lists being compared. `lists` holds the unconsumed range of each.
     listed: Vec<u32>,
     lists: Vec<Range<usize>>,
 }
@@ -50,12 +52,13 @@ impl Positions {
         (self.is_sorted, self.doc) = (false, None);
     }
 
-    /// A token of the first of these leaves.
+    /// Returns a token that belongs to one of `leaves`.
     pub(super) fn first_token(&self, leaves: &Range<usize>) -> Option<Token> {
         Some(self.wanted.iter().find(|it| leaves.contains(&it.1))?.0)
     }
 
-    /// Reads a document, and begins with no lists. Returns the steps that this took, or `None` if it has too many positions.
+    /// Loads a document's positions and clears the lists. Returns the cost in steps, or `None` if
+    /// the document has too many positions.
     pub(super) fn begin(&mut self, text: &Text, doc: u32) -> Option<usize> {
         self.listed.clear();
         self.lists.clear();
@@ -86,7 +89,7 @@ impl Positions {
         Some(size / 8 + self.found.len())
     }
 
-    /// Adds the positions of some leaves to the current list.
+    /// Adds the positions of `leaves` to the current list.
     pub(super) fn gather(&mut self, leaves: &Range<usize>) {
         let from = self.found.partition_point(|(leaf, _)| *leaf < leaves.start);
         let found = self.found[from..]
@@ -95,7 +98,7 @@ impl Positions {
         self.listed.extend(found.map(|(_, position)| position));
     }
 
-    /// Ends the current list. An empty one is left out.
+    /// Finishes the current list, discarding it if it is empty.
     pub(super) fn end_list(&mut self) {
         let list = self.lists.last().map_or(0, |last| last.end)..self.listed.len();
         if !list.is_empty() {
@@ -104,7 +107,8 @@ impl Positions {
         }
     }
 
-    /// Whether each list has a position so that these are near enough.
+    /// Returns whether one position can be chosen from each list so that the proximity constraint
+    /// holds.
     pub(super) fn are_near(&mut self, &Proximity { slop, in_order, .. }: &Proximity) -> bool {
         if self.lists.len() < 2 {
             return true;
@@ -136,13 +140,13 @@ impl Positions {
     fn has_window(&mut self, widest: u32) -> bool {
         let heads = self.lists.iter().map(|list| self.listed[list.start]);
         let mut highest = heads.max().unwrap_or(0);
-        // Of lists at the same position, the one that continues nearest moves on.
+        // Among lists at the same position, advance the one whose next position is lowest.
         let next_two = |list: &Range<usize>| {
             let list = &self.listed[list.clone()];
             (list[0], list.get(1).copied().unwrap_or(u32::MAX))
         };
         while let Some(lowest) = self.lists.iter_mut().min_by_key(|list| next_two(list)) {
-            // One word does not count as all of them.
+            // Require a non-zero width, so that a single word cannot satisfy all lists.
             if (1..=widest).contains(&(highest - self.listed[lowest.start])) {
                 return true;
             }
@@ -155,7 +159,7 @@ impl Positions {
         false
     }
 
-    /// The sum of the squares of the least distances between each list and the next.
+    /// Returns the sum of the squared minimum distances between adjacent lists.
     pub(super) fn spread(&self) -> f64 {
         let least = |pair: &[Range<usize>]| {
             let (mut a, mut b) = (&self.listed[pair[0].clone()], &self.listed[pair[1].clone()]);

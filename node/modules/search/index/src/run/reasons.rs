@@ -1,14 +1,14 @@
-//! `EXPLAINSCORE`: the score of a hit as a tree of sums and products.
+//! `EXPLAINSCORE`: explains a hit's score as a tree of sums and products.
 
 use super::node::{Node, Op};
 use super::{Run, Scorer, Scratch, Search};
 use crate::words::shown;
 use crate::{DocId, Error, Index, Query};
 
-/// Bytes that a reason is taken to need.
+/// Estimated size of a [`Reason`] in bytes, for the memory budget.
 const REASON_SIZE: usize = 256;
 
-/// A formula, and those of its operands.
+/// One formula of a score explanation, with the explanations of its operands.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Reason {
     pub text: String,
@@ -16,7 +16,7 @@ pub struct Reason {
 }
 
 impl Index {
-    /// How these hits of a query have come by their scores.
+    /// Explains the score of each of `docs`, which must be hits of `query`.
     pub fn reasons(
         &self,
         query: &Query,
@@ -33,7 +33,7 @@ impl Index {
             None => Node::nothing(),
         };
         let divides = query.nearest.is_none() && run.scoring.prefers_near_terms();
-        // Iterators only go forward.
+        // Iterators only move forward, so process the documents in id order.
         let mut order: Vec<usize> = (0..docs.len()).collect();
         order.sort_unstable_by_key(|at| docs[*at]);
         let mut reasons = vec![Reason::default(); docs.len()];
@@ -72,7 +72,7 @@ impl<'a> Run<'a> {
         Reason { text, parts }
     }
 
-    /// `None` if the node does not match.
+    /// Explains a node's score. Returns `None` if the node does not match.
     fn reason(&mut self, node: &mut Node<'a>, doc: u32) -> Option<Reason> {
         if node.probe(doc, self) != doc || !self.reserve(REASON_SIZE) {
             return None;

@@ -1,4 +1,4 @@
-//! The formulas of the scorers, with the constants of RediSearch 2.10.
+//! Scoring formulas, with the constants of RediSearch 2.10.
 
 use super::Scorer;
 use super::set::Combine;
@@ -25,7 +25,7 @@ impl Scoring {
         }
     }
 
-    /// How rare a term is that so many documents have: its inverse document frequency.
+    /// Returns the inverse document frequency (IDF) of a term that occurs in `docs` documents.
     pub(super) fn rarity(&self, docs: usize) -> f64 {
         let docs = docs.max(1) as f64;
         match self.scorer {
@@ -40,7 +40,7 @@ impl Scoring {
         }
     }
 
-    /// What a term adds to the score of a document.
+    /// Returns a term's contribution to a document's score.
     #[inline]
     pub(super) fn term(&self, rarity: f64, frequency: u32, doc: &Meta) -> f64 {
         let frequency = f64::from(frequency);
@@ -61,7 +61,7 @@ impl Scoring {
         }
     }
 
-    /// What a number or a place adds.
+    /// Returns the score contribution of a numeric or geo match.
     pub(super) fn range(&self, doc: &Meta) -> f64 {
         if self.scorer == Scorer::Bm25Std {
             0.0
@@ -70,7 +70,7 @@ impl Scoring {
         }
     }
 
-    /// How the scores of a union's operands become one.
+    /// Returns how the scores of a union's operands are combined.
     pub(super) fn union(&self) -> Combine {
         if self.scorer == Scorer::DisMax {
             Combine::Max
@@ -79,7 +79,7 @@ impl Scoring {
         }
     }
 
-    /// The score of a document whose terms add up to `sum`, if they stand next to each other.
+    /// Returns a document's score from the `sum` of its term scores, before any proximity penalty.
     #[inline]
     pub(super) fn total(&self, sum: f64, doc: &Meta) -> f64 {
         let own = f64::from(doc.score);
@@ -90,11 +90,11 @@ impl Scoring {
             Scorer::DisMax => sum,
             Scorer::DocScore => own,
         };
-        // This also makes 0 of what is not a number.
+        // `max` also maps NaN to 0.
         total.max(0.0)
     }
 
-    /// Whether scores are divided by the distance between the terms.
+    /// Returns whether scores are divided by the distance between the terms.
     pub(super) fn prefers_near_terms(&self) -> bool {
         matches!(
             self.scorer,

@@ -1,8 +1,8 @@
-//! Documents that are collected before a query reads them, because they arrive in no order.
+//! A materialized set of documents, for matches that are not produced in id order.
 
 use crate::store::{Bits, END};
 
-/// What becomes of the scores with which a document is added.
+/// How scores are merged when a document is added more than once.
 #[derive(Clone, Copy, Eq, PartialEq)]
 pub(super) enum Combine {
     Ignore,
@@ -26,14 +26,14 @@ pub(super) struct Set {
 }
 
 enum Members {
-    /// Documents and scores, and the position of the last one that was asked for.
+    /// Pairs of document and score, and the index of the entry that `seek` last returned.
     Sparse(Vec<(u32, f64)>, usize),
-    /// Scores are by document, unless they are ignored.
+    /// A bit set, and scores indexed by document id. The scores are empty for [`Combine::Ignore`].
     Dense(Bits, Vec<f64>),
 }
 
 impl Set {
-    /// A set for about `expected` additions of documents below `end`.
+    /// Creates a set sized for about `expected` insertions of ids below `end`.
     pub(super) fn new(expected: usize, end: usize, combine: Combine) -> Set {
         let members = match combine {
             Combine::Ignore if expected >= end / 256 => {
@@ -60,7 +60,7 @@ impl Set {
         }
     }
 
-    /// Ends the additions, and returns the number of documents.
+    /// Prepares the set for reading, and returns the number of distinct documents.
     pub(super) fn finish(&mut self) -> usize {
         match &mut self.members {
             Members::Sparse(entries, _) => {
@@ -77,7 +77,8 @@ impl Set {
         }
     }
 
-    /// The first document from `target` on, or [`END`]. Targets do not decrease.
+    /// Returns the first document at or after `target`, or [`END`]. Targets must not decrease
+    /// between calls.
     #[inline]
     pub(super) fn seek(&mut self, target: u32) -> u32 {
         match &mut self.members {
@@ -102,7 +103,7 @@ impl Set {
         }
     }
 
-    /// The score of the document that [`seek`](Self::seek) has returned last.
+    /// Returns the score of the document last returned by [`seek`](Self::seek).
     pub(super) fn score(&self, doc: u32) -> f64 {
         match &self.members {
             Members::Sparse(entries, at) => entries[*at].1,

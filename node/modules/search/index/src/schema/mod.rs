@@ -1,4 +1,4 @@
-//! What an index holds: the definition that `FT.CREATE` and `FT.ALTER` give it.
+//! The index schema, as defined by `FT.CREATE` and `FT.ALTER`.
 
 mod parse;
 mod write;
@@ -7,7 +7,7 @@ use holdfast_vector::Metric;
 
 use crate::Language;
 
-/// The type of the keys that an index follows.
+/// The type of key that an index covers.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Source {
     #[default]
@@ -19,21 +19,21 @@ pub enum Source {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Schema {
     pub on: Source,
-    /// At least one. The empty prefix stands for all keys.
+    /// The key prefixes to index; never empty. The empty prefix matches all keys.
     pub prefixes: Vec<Vec<u8>>,
-    /// An expression that the caller checks and evaluates.
+    /// The `FILTER` expression. The caller validates and evaluates it.
     pub filter: Option<Vec<u8>>,
     pub language: Language,
     pub language_field: Option<Vec<u8>>,
-    /// The score of documents that have none of their own.
+    /// The default document score.
     pub score: f64,
     pub score_field: Option<Vec<u8>>,
     pub payload_field: Option<Vec<u8>>,
-    /// Sorted and in lower case. `None` stands for the default list.
+    /// The stop words, sorted and lowercased. `None` selects the default list.
     pub stopwords: Option<Vec<Vec<u8>>>,
-    /// Seconds of `TEMPORARY`.
+    /// The `TEMPORARY` timeout in seconds.
     pub temporary: Option<u64>,
-    /// Bytes of `MAXMEMORY`, which the caller enforces.
+    /// The `MAXMEMORY` limit in bytes, enforced by the caller.
     pub max_memory: Option<u64>,
     pub max_text_fields: bool,
     pub no_offsets: bool,
@@ -42,26 +42,26 @@ pub struct Schema {
     pub no_fields: bool,
     pub no_freqs: bool,
     pub skip_initial_scan: bool,
-    /// Everywhere in this crate, a field's number is its position here.
+    /// The fields. Throughout this crate, a field's number is its index in this list.
     pub fields: Vec<Field>,
 }
 
 /// One attribute of a schema.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Field {
-    /// The field of the hash, or a JSON path, which the caller checks.
+    /// The hash field name or JSON path. The caller validates paths.
     pub path: Vec<u8>,
-    /// What queries call it: the name after `AS`, or else the path.
+    /// The name used in queries: the alias after `AS`, or else the path.
     pub name: Vec<u8>,
     pub kind: Kind,
     pub sortable: bool,
-    /// `UNF`: sorted as it is written, not in lower case.
+    /// `UNF`: sort by the original text instead of its lowercase form.
     pub unnormalized: bool,
     pub no_index: bool,
     pub index_missing: bool,
     pub index_empty: bool,
     pub suffix_trie: bool,
-    /// The matcher of `PHONETIC`, such as `dm:en`. All have the same rules.
+    /// The `PHONETIC` matcher, such as `dm:en`. All matchers use the same rules.
     pub phonetic: Option<&'static str>,
 }
 
@@ -72,7 +72,7 @@ pub enum Kind {
         weight: f64,
         no_stem: bool,
     },
-    /// Without a separator, as is the default for JSON, a string is one tag.
+    /// A tag field. Without a separator (the default for JSON), each string is a single tag.
     Tag {
         separator: Option<u8>,
         case_sensitive: bool,
@@ -84,7 +84,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The type as `FT.CREATE` spells it.
+    /// Returns the type's keyword in `FT.CREATE`.
     pub fn name(&self) -> &'static str {
         match self {
             Kind::Text { .. } => "TEXT",
@@ -97,7 +97,7 @@ impl Kind {
     }
 }
 
-/// What the numbers of a shape mean.
+/// The coordinate system of a `GEOSHAPE` field.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Coordinates {
     Flat,
@@ -122,7 +122,7 @@ pub struct VectorOptions {
     pub element: Element,
     pub dims: usize,
     pub metric: Metric,
-    /// `M`. This and the following options only concern HNSW.
+    /// The `M` parameter. This and the following options apply only to HNSW.
     pub links: usize,
     pub ef_construction: usize,
     pub ef_runtime: usize,
@@ -130,7 +130,7 @@ pub struct VectorOptions {
 }
 
 impl VectorOptions {
-    /// The metric as `FT.CREATE` spells it.
+    /// Returns the metric's keyword in `FT.CREATE`.
     pub fn metric_name(&self) -> &'static str {
         match self.metric {
             Metric::L2 => "L2",
@@ -139,13 +139,13 @@ impl VectorOptions {
         }
     }
 
-    /// Bytes of one vector.
+    /// Returns the size of one vector in bytes.
     pub fn size(&self) -> usize {
         self.dims * self.element.size()
     }
 }
 
-/// How the nearest vectors are found.
+/// The nearest-neighbour search algorithm.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Algorithm {
     Flat,
@@ -161,7 +161,7 @@ impl Algorithm {
     }
 }
 
-/// The type of a vector's numbers, which are little-endian.
+/// The element type of a vector. Elements are little-endian.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Element {
     Float32,
@@ -184,7 +184,7 @@ impl Element {
         }
     }
 
-    /// Bytes of one number.
+    /// Returns the size of one element in bytes.
     pub fn size(self) -> usize {
         match self {
             Element::Float64 => 8,
@@ -195,7 +195,7 @@ impl Element {
     }
 }
 
-/// Sorted.
+/// The default stop words, sorted.
 const STOPWORDS: [&str; 33] = [
     "a", "an", "and", "are", "as", "at", "be", "but", "by", "for", "if", "in", "into", "is", "it",
     "no", "not", "of", "on", "or", "such", "that", "the", "their", "then", "there", "these",
@@ -203,7 +203,7 @@ const STOPWORDS: [&str; 33] = [
 ];
 
 impl Schema {
-    /// The number of the field that queries call so.
+    /// Returns the number of the field with the given query name.
     pub fn field(&self, name: &[u8]) -> Option<usize> {
         self.fields.iter().position(|field| field.name == name)
     }
@@ -216,12 +216,13 @@ impl Schema {
         self.payload_field.clone_from(&from.payload_field);
     }
 
-    /// Whether the key has one of the prefixes.
+    /// Returns whether `key` starts with one of the prefixes.
     pub fn covers(&self, key: &[u8]) -> bool {
         self.prefixes.iter().any(|prefix| key.starts_with(prefix))
     }
 
-    /// Whether a word in lower case is left out of documents and queries.
+    /// Returns whether a lowercase word is a stop word, which is omitted from documents and
+    /// queries.
     pub fn is_stopword(&self, word: &[u8]) -> bool {
         match &self.stopwords {
             Some(words) => words.binary_search_by(|own| own[..].cmp(word)).is_ok(),
@@ -229,12 +230,13 @@ impl Schema {
         }
     }
 
-    /// The numbers of the text fields. Their positions among these are the bits of a [`Mask`].
+    /// Iterates over the numbers of the text fields. The n-th text field corresponds to bit n of a
+    /// [`Mask`].
     pub(crate) fn text_fields(&self) -> impl Iterator<Item = usize> {
         (0..self.fields.len()).filter(|at| matches!(self.fields[*at].kind, Kind::Text { .. }))
     }
 
-    /// The mask of the text field of this name. It is empty if there is none.
+    /// Returns the mask of the named text field, or 0 if there is no such field.
     pub(crate) fn mask(&self, name: &[u8]) -> Mask {
         let bit = self
             .text_fields()
@@ -243,5 +245,5 @@ impl Schema {
     }
 }
 
-/// A set of text fields.
+/// A bit set of text fields.
 pub(crate) type Mask = u128;

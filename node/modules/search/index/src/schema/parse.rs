@@ -1,4 +1,4 @@
-//! Reads a schema from the arguments of `FT.CREATE` and `FT.ALTER`.
+//! Parses a schema from the arguments of `FT.CREATE` and `FT.ALTER`.
 
 use holdfast_vector::Metric;
 
@@ -10,7 +10,7 @@ const MOST_FIELDS: usize = 1024;
 const MOST_STOPWORDS: usize = 1024;
 const MOST_DIMS: u64 = 32_768;
 const MOST_LINKS: u64 = 512;
-/// Bounds the time that one insertion into a graph takes.
+/// Limit on `EF_CONSTRUCTION`, which bounds the time of one graph insertion.
 const MOST_EF_CONSTRUCTION: u64 = 4096;
 
 const MISSING: &str = "Expected an argument, but none provided";
@@ -26,7 +26,7 @@ fn bad(what: &str, why: &str) -> Error {
     Error(format!("Bad arguments for {what}: {why}"))
 }
 
-/// The arguments that have not been read.
+/// The remaining arguments.
 struct Args<'a>(&'a [&'a [u8]]);
 
 impl<'a> Args<'a> {
@@ -34,7 +34,8 @@ impl<'a> Args<'a> {
         self.0.split_off_first().copied()
     }
 
-    /// Whether a field follows that is named like an option with a value, as in `weight NUMERIC`.
+    /// Returns whether the next arguments define a field whose name is also an option keyword, as
+    /// in `weight NUMERIC`.
     fn has_field_like_option(&self) -> bool {
         let is_among = |arg: &[u8], words: &str| {
             (words.split(' ')).any(|word| arg.eq_ignore_ascii_case(word.as_bytes()))
@@ -43,7 +44,7 @@ impl<'a> Args<'a> {
             && is_among(second, "AS TEXT TAG NUMERIC GEO GEOSHAPE VECTOR"))
     }
 
-    /// Reads the next argument if it is this keyword.
+    /// Consumes the next argument if it equals `keyword`, ignoring case.
     fn take(&mut self, keyword: &str) -> bool {
         let is_next = self
             .0
@@ -70,7 +71,7 @@ impl<'a> Args<'a> {
         number(self.value(what)?).ok_or_else(|| bad(what, MALFORMED))
     }
 
-    /// A count, and as many arguments.
+    /// Reads a count followed by that many arguments.
     fn list(&mut self, what: &str) -> Result<&'a [&'a [u8]], Error> {
         let count = self.integer(what, 0, u64::MAX)? as usize;
         self.0.split_off(..count).ok_or_else(|| bad(what, MISSING))
@@ -88,7 +89,7 @@ impl<'a> Args<'a> {
 }
 
 impl Schema {
-    /// Reads the arguments of `FT.CREATE` that follow the name of the index.
+    /// Parses the arguments of `FT.CREATE` that follow the index name.
     pub fn parse(args: &[impl AsRef<[u8]>]) -> Result<Schema, Error> {
         let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
         let mut args = Args(&args);
@@ -96,7 +97,7 @@ impl Schema {
             score: 1.0,
             ..Schema::default()
         };
-        // valkey-search has this option for all text fields, too.
+        // valkey-search also accepts `NOSTEM` before `SCHEMA`, where it applies to all text fields.
         let mut skips_stems = false;
         while !args.take("SCHEMA") {
             if args.take("NOSTEM") {
@@ -119,7 +120,8 @@ impl Schema {
         Ok(schema)
     }
 
-    /// Reads the arguments of one `FT.CREATE`, and of any number of `FT.ALTER … SCHEMA ADD`.
+    /// Parses the argument lists of one `FT.CREATE` followed by any number of
+    /// `FT.ALTER … SCHEMA ADD`.
     pub fn from_lists(lists: &[Vec<impl AsRef<[u8]>>]) -> Result<Schema, Error> {
         let mut schema = Schema::parse(lists.first().map_or(&[][..], Vec::as_slice))?;
         for list in &lists[1..] {
@@ -176,24 +178,25 @@ impl Schema {
             "NOFIELDS" => self.no_fields = true,
             "NOFREQS" => self.no_freqs = true,
             "SKIPINITIALSCAN" => self.skip_initial_scan = true,
-            // valkey-search has these two.
+            // These two options come from valkey-search.
             "NOSTOPWORDS" => self.stopwords = Some(Vec::new()),
             "WITHOFFSETS" => self.no_offsets = false,
-            // Old clients send these.
+            // Obsolete options that old clients still send.
             "ASYNC" | "NOSCOREIDX" => {}
             _ => return Err(Error(format!("Unknown argument `{}`", shown(option)))),
         }
         Ok(())
     }
 
-    /// Reads the value of `MAXMEMORY`: bytes, or 0 for no limit.
+    /// Parses and sets the value of `MAXMEMORY`: a number of bytes, or 0 for no limit.
     pub fn set_max_memory(&mut self, bytes: &[u8]) -> Result<(), Error> {
         let bytes = Args(&[bytes]).integer("MAXMEMORY", 0, u64::MAX)?;
         self.max_memory = (bytes > 0).then_some(bytes);
         Ok(())
     }
 
-    /// Reads the arguments of `FT.ALTER` that follow `SCHEMA ADD`: fields that can be added to this schema.
+    /// Parses the field definitions that follow `FT.ALTER … SCHEMA ADD`, and checks that they can
+    /// be added to this schema.
     pub fn parse_fields(&self, args: &[impl AsRef<[u8]>]) -> Result<Vec<Field>, Error> {
         let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
         if args.is_empty() {
@@ -295,7 +298,7 @@ fn read_field(on: Source, path: &[u8], name: &[u8], args: &mut Args<'_>) -> Resu
     Ok(field)
 }
 
-/// Returns whether the next argument was an option of this field.
+/// Consumes one field option. Returns `false` if the next argument is not an option of this field.
 fn read_field_option(field: &mut Field, args: &mut Args<'_>) -> Result<bool, Error> {
     let has_words = matches!(field.kind, Kind::Text { .. } | Kind::Tag { .. });
     let is_vector = matches!(field.kind, Kind::Vector(_));
@@ -364,7 +367,7 @@ fn read_vector(args: &mut Args<'_>) -> Result<VectorOptions, Error> {
             b"TYPE" => element = Some(args.choice(&what("type"), &elements)?),
             b"DIM" => dims = Some(args.integer(&what("dim"), 1, MOST_DIMS)?),
             b"DISTANCE_METRIC" => metric = Some(args.choice(&what("metric"), &metrics)?),
-            // Memory is taken as vectors arrive, so these two have no effect.
+            // `INITIAL_CAP` and `BLOCK_SIZE` are ignored, because memory is allocated on demand.
             b"INITIAL_CAP" => _ = args.integer(&what("initial cap"), 0, u64::MAX)?,
             b"BLOCK_SIZE" if !is_graph => _ = args.integer(&what("blocksize"), 1, u64::MAX)?,
             b"M" if is_graph => links = args.integer(&what("m"), 1, MOST_LINKS)?,

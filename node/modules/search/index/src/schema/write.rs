@@ -1,4 +1,4 @@
-//! Writes a schema as the arguments of `FT.CREATE` and `FT.ALTER`.
+//! Serializes a schema as the arguments of `FT.CREATE` and `FT.ALTER`.
 
 use super::{Algorithm, Field, Kind, Schema, Source, VectorOptions};
 
@@ -79,8 +79,9 @@ impl Args {
 }
 
 impl Schema {
-    /// Lists of arguments from which [`from_lists`](Self::from_lists) makes an equal schema. Each
-    /// field ends a list, because a path such as `sortable` looks like an option of the field before.
+    /// Returns argument lists from which [`from_lists`](Self::from_lists) rebuilds an equal schema.
+    /// Each field ends its list, because a following path such as `sortable` would be parsed as an
+    /// option of that field.
     pub fn to_lists(&self) -> Vec<Vec<Vec<u8>>> {
         let mut args = Args::default();
         args.pair(

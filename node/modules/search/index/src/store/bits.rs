@@ -1,4 +1,4 @@
-//! A set of small numbers, one bit for each.
+//! A growable bit set of small integers.
 
 use super::END;
 
@@ -6,7 +6,7 @@ use super::END;
 pub(crate) struct Bits(Vec<u64>);
 
 impl Bits {
-    /// An empty set with room for the numbers below `end`.
+    /// Creates an empty set with capacity for the numbers below `end`.
     pub(crate) fn below(end: usize) -> Bits {
         Bits(vec![0; end.div_ceil(64)])
     }
@@ -37,12 +37,12 @@ impl Bits {
         }
     }
 
-    /// Keeps the members that another set of the same room has, too.
+    /// Intersects this set with `other`, which must have the same capacity.
     pub(crate) fn intersect(&mut self, other: &Bits) {
         (self.0.iter_mut().zip(&other.0)).for_each(|(own, other)| *own &= other);
     }
 
-    /// The first member from a number on, or [`END`].
+    /// Returns the first member at or after `from`, or [`END`].
     #[inline]
     pub(crate) fn next(&self, from: u32) -> u32 {
         let mut at = from as usize / 64;
@@ -64,7 +64,7 @@ impl Bits {
         })
     }
 
-    /// The bits of the 64 numbers from `at * 64` on.
+    /// Returns the word that holds the bits of the 64 numbers starting at `at * 64`.
     pub(crate) fn word(&self, at: usize) -> u64 {
         self.0.get(at).copied().unwrap_or(0)
     }
@@ -73,7 +73,7 @@ impl Bits {
         self.0.iter().map(|word| word.count_ones() as usize).sum()
     }
 
-    /// A number above all members.
+    /// Returns an exclusive upper bound of the members.
     pub(crate) fn end(&self) -> usize {
         self.0.len() * 64
     }

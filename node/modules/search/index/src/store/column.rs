@@ -1,17 +1,18 @@
-//! Values by number, in pages that are freed with their last value.
+//! Sparse arrays indexed by id. Values are stored in pages, and a page is freed when it becomes
+//! empty.
 
 use super::Bits;
 
-/// Values of a page.
+/// Number of values per page.
 pub(super) const PAGE: usize = 512;
 
-/// At most one value for each number.
+/// A map from small integers to values.
 #[derive(Default)]
 pub(crate) struct Column<T> {
     present: Bits,
     pages: Vec<Vec<T>>,
     len: usize,
-    /// The capacity of all pages.
+    /// The total capacity of all pages, in values.
     slots: usize,
 }
 
@@ -20,7 +21,7 @@ impl<T: Default> Column<T> {
         self.len
     }
 
-    /// The numbers that have a value.
+    /// Returns the set of numbers that have a value.
     pub(crate) fn present(&self) -> &Bits {
         &self.present
     }
@@ -30,7 +31,7 @@ impl<T: Default> Column<T> {
         self.present.has(number).then(|| self.at(number))
     }
 
-    /// The value of a number that has one.
+    /// Returns the value for `number`, which must be present.
     #[inline]
     pub(crate) fn at(&self, number: u32) -> &T {
         &self.pages[number as usize / PAGE][number as usize % PAGE]
@@ -41,7 +42,7 @@ impl<T: Default> Column<T> {
         &mut self.pages[number as usize / PAGE][number as usize % PAGE]
     }
 
-    /// Sets or removes a value, and returns the one before it.
+    /// Sets or removes a value, and returns the previous one.
     pub(crate) fn replace(&mut self, number: u32, value: Option<T>) -> Option<T> {
         match (self.present.has(number), value) {
             (true, Some(value)) => Some(std::mem::replace(self.at_mut(number), value)),
@@ -90,7 +91,7 @@ impl<T: Default> Column<T> {
         (page * PAGE / 64..(page + 1) * PAGE / 64).map(|at| self.present.word(at))
     }
 
-    /// The first number of a page that has no value.
+    /// Returns the first unused number in a page.
     pub(super) fn vacancy(&self, page: usize) -> Option<u32> {
         let (at, word) = self
             .words(page)
@@ -99,7 +100,7 @@ impl<T: Default> Column<T> {
         Some((page * PAGE + at * 64) as u32 + word.trailing_ones())
     }
 
-    /// Bytes, without what the values point to.
+    /// Returns the memory usage in bytes, excluding allocations owned by the values.
     pub(crate) fn memory(&self) -> usize {
         self.present.memory()
             + self.pages.capacity() * size_of::<Vec<T>>()
@@ -107,7 +108,7 @@ impl<T: Default> Column<T> {
     }
 }
 
-/// A list for each number, where most lists have one item.
+/// A map from small integers to lists, optimized for lists with one item.
 #[derive(Default)]
 pub(crate) struct Lists<T> {
     single: Column<T>,
@@ -132,7 +133,7 @@ impl<T: Copy + Default> Lists<T> {
             .replace(number, (items.len() > 1).then(|| items.into()));
     }
 
-    /// Items of all lists.
+    /// Returns the total number of items in all lists.
     pub(crate) fn items(&self) -> usize {
         self.items
     }

@@ -1,4 +1,5 @@
-//! The containers of an index. All grow and shrink in small pieces, so no change takes long because one is large.
+//! Containers used by an index. All of them grow and shrink incrementally, so an update stays fast
+//! even in a large container.
 
 mod bits;
 mod column;
@@ -15,5 +16,5 @@ pub(crate) use sorted::Sorted;
 pub(crate) use table::{Name, Table};
 pub(crate) use terms::Terms;
 
-/// Follows the numbers of all documents.
+/// End-of-iteration sentinel, greater than every document id.
 pub(crate) const END: u32 = u32::MAX;

@@ -1,32 +1,34 @@
-//! The documents that have a term, in the order of their numbers.
+//! Posting lists: the documents that contain a term, in id order.
 //!
-//! A list is cut into blocks that are decoded and changed independently. An entry is a varint with the distance from
-//! the document before it in its block, or from 0, above two bits for its *class*. Classes 1 to 3 stand for a term that
-//! occurs once, in the first to third field. After class 0 an [`Occurrence`] follows. That is one byte for small
-//! frequencies in the first four fields; otherwise a length with the high bit set, and varints.
+//! A list is split into blocks that are decoded and edited independently. Each entry starts with a
+//! varint *head*: the id delta from the previous entry in the block (or from 0), shifted left by
+//! two bits that hold the entry's *class*. Classes 1 to 3 mean that the term occurs once, in the
+//! first, second or third field. Class 0 is followed by an [`Occurrence`]: a single byte for small
+//! frequencies in the first four fields, or else a length byte with the high bit set, followed by
+//! varints.
 
 use super::{END, varint};
 use crate::schema::Mask;
 
-/// A block with more bytes is split.
+/// Maximum size of a block in bytes. Larger blocks are split.
 const BLOCK: usize = 160;
 
-/// Bytes by which a block's capacity changes.
+/// Granularity of a block's capacity, in bytes.
 const STEP: usize = 16;
 
-/// Bytes of a list that needs no allocation.
+/// Maximum size in bytes of a list that is stored inline, without allocating.
 const INLINE: usize = 21;
 
-/// How a document has a term.
+/// How often and in which fields a term occurs in a document.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Occurrence {
-    /// How often, with the weights of the fields.
+    /// The term frequency, weighted by field.
     pub(crate) frequency: u32,
     pub(crate) fields: Mask,
 }
 
 impl Occurrence {
-    /// Once, in the first field. It takes no space.
+    /// A single occurrence in the first field, which is encoded in the entry's class alone.
     pub(crate) const PLAIN: Occurrence = Occurrence {
         frequency: 1,
         fields: 1,
@@ -67,7 +69,7 @@ impl Occurrence {
     }
 }
 
-/// Room for one entry and the beginning of the next.
+/// A stack buffer large enough for one entry and the head of the next.
 struct Piece {
     bytes: [u8; 40],
     len: usize,
@@ -102,25 +104,26 @@ impl Extend<u8> for Piece {
     }
 }
 
-/// An entry of a block.
+/// A decoded position in a block.
 #[derive(Clone, Copy, Default)]
 struct Entry {
     doc: u32,
     class: u8,
-    /// Where its occurrence begins and ends. The next entry begins there.
+    /// The offset at which the entry's occurrence starts. It extends to `end`, where the next entry
+    /// starts.
     middle: usize,
     end: usize,
 }
 
 impl Entry {
-    /// The entry after this one. The default entry precedes the first.
+    /// Decodes the entry after this one. The default entry acts as the position before the first.
     #[inline(always)]
     fn next(self, bytes: &[u8]) -> Option<Entry> {
         let mut middle = self.end;
         if middle >= bytes.len() {
             return None;
         }
-        // Whether a head has one byte or two varies at random, so no branch depends on that.
+        // One-byte and two-byte heads alternate unpredictably, so decode both without branching.
         let low = u64::from(bytes[middle]);
         let high = u64::from(bytes.get(middle + 1).copied().unwrap_or(0));
         let mut head = (low & 0x7f) | ((high << 7) * (low >> 7));
@@ -142,7 +145,8 @@ impl Entry {
         })
     }
 
-    /// The last entry of a block for which the condition holds, or the default entry.
+    /// Returns the last entry of the leading run that satisfies `holds`, or the default entry if
+    /// there is none.
     fn last_with(bytes: &[u8], holds: impl Fn(&Entry) -> bool) -> Entry {
         let mut last = Entry::default();
         while let Some(next) = last.next(bytes).filter(&holds) {
@@ -156,14 +160,15 @@ impl Entry {
 struct Edit {
     replaced: std::ops::Range<usize>,
     piece: Piece,
-    /// How the number of entries changes.
+    /// The change in the number of entries.
     added: i32,
-    /// The last document afterwards, if the edit reaches the end.
+    /// The block's new last document, if the edit reaches the end of the block.
     last: Option<u32>,
 }
 
 impl Edit {
-    /// Sets or removes the entry of a document, which belongs right behind `before`.
+    /// Builds the edit that sets or removes the entry of `doc`, which belongs directly after
+    /// `before`.
     fn new(bytes: &[u8], before: Entry, doc: u32, occurrence: Option<Occurrence>) -> Edit {
         let (mut end, mut after, mut added) = (before.end, before.next(bytes), 0);
         if let Some(own) = after.filter(|entry| entry.doc == doc) {
@@ -186,12 +191,12 @@ impl Edit {
         }
     }
 
-    /// The length of a block afterwards.
+    /// Returns the length of a block after the edit, given its length before.
     fn len(&self, before: usize) -> usize {
         before + self.piece.len - self.replaced.len()
     }
 
-    /// Changes the first `len` bytes, behind which there is enough room.
+    /// Applies the edit to the first `len` bytes. The slice must be large enough for the result.
     fn apply(&self, bytes: &mut [u8], len: usize) {
         let (start, piece) = (self.replaced.start, &self.piece.bytes[..self.piece.len]);
         bytes.copy_within(self.replaced.end..len, start + piece.len());
@@ -225,7 +230,7 @@ impl Block {
         self.last = edit.last.unwrap_or(self.last);
     }
 
-    /// Appends the entries of other bytes that follow `before`.
+    /// Appends the entries of the encoded block `bytes` that come after `before`.
     fn append(&mut self, bytes: &[u8], before: Entry, last: u32) {
         if let Some(first) = before.next(bytes) {
             let mut piece = Piece::new();
@@ -238,7 +243,7 @@ impl Block {
         }
     }
 
-    /// Keeps the entries that end within `len` bytes, and returns the others.
+    /// Keeps the entries that fit in `len` bytes, and returns the rest as a new block.
     fn split(&mut self, len: usize) -> Block {
         let kept = Entry::last_with(&self.bytes, |entry| entry.end <= len);
         let mut upper = Block {
@@ -254,10 +259,10 @@ impl Block {
 }
 
 pub(crate) struct Blocks {
-    /// At least one, and none is empty.
+    /// At least one block. No block is empty.
     blocks: Vec<Block>,
     count: u32,
-    /// The capacity of the blocks' bytes.
+    /// The total capacity of the blocks, in bytes.
     size: usize,
 }
 
@@ -295,7 +300,8 @@ impl Blocks {
         self.balance(at, edit.added < 0);
     }
 
-    /// Most lists have few blocks, and would waste much if their room doubled.
+    /// Reserves space for another block. Grows by an eighth, because most lists have few blocks and
+    /// doubling would waste memory.
     fn make_room(&mut self) {
         if self.blocks.len() == self.blocks.capacity() {
             self.blocks.reserve_exact(self.blocks.len() / 8 + 1);
@@ -310,7 +316,8 @@ impl Blocks {
         result
     }
 
-    /// Splits a block that is too long, and joins one that has shrunk with a short neighbour.
+    /// Splits an oversized block, or merges a shrunken block into its predecessor if both are
+    /// short.
     fn balance(&mut self, at: usize, has_shrunk: bool) {
         let len = self.blocks[at].bytes.len();
         if len > BLOCK {
@@ -361,7 +368,7 @@ impl Default for Postings {
 }
 
 impl Postings {
-    /// The number of documents.
+    /// Returns the number of documents.
     pub(crate) fn len(&self) -> usize {
         match self {
             Postings::Inline { count, .. } => usize::from(*count),
@@ -369,7 +376,7 @@ impl Postings {
         }
     }
 
-    /// Bytes that it has allocated.
+    /// Returns the heap usage in bytes.
     pub(crate) fn heap(&self) -> usize {
         match self {
             Postings::Inline { .. } => 0,
@@ -379,7 +386,8 @@ impl Postings {
         }
     }
 
-    /// Loads what appending will need. For many lists in a row, the processor then waits for memory only once.
+    /// Pulls the end of the list into the CPU cache before an append. Calling this for a batch of
+    /// lists overlaps their cache misses.
     #[inline]
     pub(crate) fn prefetch(&self) {
         if let Postings::Blocks(list) = self {
@@ -391,7 +399,7 @@ impl Postings {
         }
     }
 
-    /// Adds, changes or removes the entry of a document.
+    /// Adds, updates or removes a document's entry.
     pub(crate) fn set(&mut self, doc: u32, occurrence: Option<Occurrence>) {
         match self {
             Postings::Inline { count, len, bytes } => {
@@ -440,7 +448,7 @@ impl Postings {
         }
     }
 
-    /// Visits all its documents in their order.
+    /// Visits all documents in id order.
     #[inline]
     pub(crate) fn visit(&self, mut visit: impl FnMut(u32)) {
         let mut visit_all = |bytes: &[u8]| {
@@ -461,7 +469,7 @@ impl Postings {
         }
     }
 
-    /// A cursor before the first entry.
+    /// Returns a cursor positioned before the first entry.
     pub(crate) fn cursor(&self) -> Cursor<'_> {
         let (bytes, last, later) = match self {
             Postings::Inline { len, bytes, .. } => (&bytes[..usize::from(*len)], END, &[][..]),
@@ -480,17 +488,18 @@ impl Postings {
     }
 }
 
-/// Reads a list forwards.
+/// A forward cursor over a posting list.
 pub(crate) struct Cursor<'a> {
     bytes: &'a [u8],
-    /// No document of the current block is higher.
+    /// An upper bound on the ids in the current block.
     last: u32,
     later: &'a [Block],
     entry: Entry,
 }
 
 impl Cursor<'_> {
-    /// Moves on to the first document from `target` on, and returns it or [`END`]. It never stays where it is.
+    /// Advances to the next document at or after `target` and returns it, or [`END`]. Always moves
+    /// past the current entry.
     #[inline]
     pub(crate) fn advance(&mut self, target: u32) -> u32 {
         if target > self.last && !self.skip(target) {
@@ -507,7 +516,7 @@ impl Cursor<'_> {
         END
     }
 
-    /// Moves to the block that would have a document, if there is one.
+    /// Skips to the block that would contain `target`. Returns `false` if there is none.
     fn skip(&mut self, target: u32) -> bool {
         let mut reach = 1;
         while self
@@ -527,7 +536,8 @@ impl Cursor<'_> {
         true
     }
 
-    /// As [`advance`](Self::advance), among the documents that have the term in one of these fields.
+    /// Like [`advance`](Self::advance), but skips documents that do not have the term in any of
+    /// `fields`.
     #[inline]
     pub(crate) fn advance_in(&mut self, target: u32, fields: Mask) -> u32 {
         let mut doc = self.advance(target);

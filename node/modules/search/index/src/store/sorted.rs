@@ -1,24 +1,26 @@
-//! A sorted list in chunks. The caller knows the order, so items can be numbers of names that are kept elsewhere.
+//! A chunked sorted list. The caller supplies the ordering, so items can be ids of names that are
+//! stored elsewhere.
 
-/// Items of a chunk at most.
+/// Maximum number of items in a chunk.
 const CHUNK: usize = 256;
 
-/// Items by which a chunk's capacity changes.
+/// Number of items by which a chunk's capacity grows.
 const STEP: usize = 16;
 
 #[derive(Default)]
 pub(crate) struct Sorted<T> {
-    /// None is empty.
+    /// No chunk is empty.
     chunks: Vec<Vec<T>>,
     len: usize,
 }
 
-/// A position in a [`Sorted`]: a chunk, and an item of it or its end.
+/// A position in a [`Sorted`]: a chunk index and an index within that chunk, which may be one past
+/// its end.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct Position(usize, usize);
 
 impl<T: Copy> Sorted<T> {
-    /// The position of the first item that is not before what the caller looks for.
+    /// Returns the position of the first item for which `is_before` is false.
     pub(crate) fn locate(&self, is_before: impl Fn(&T) -> bool) -> Position {
         let Some((_, earlier)) = self.chunks.split_last() else {
             return Position(0, 0);
@@ -29,7 +31,7 @@ impl<T: Copy> Sorted<T> {
 
     pub(crate) fn insert(&mut self, Position(chunk, at): Position, item: T) {
         self.len += 1;
-        // Items that arrive in order leave full chunks behind.
+        // Start a new chunk instead of splitting, so that in-order insertion leaves full chunks.
         if self.chunks.is_empty() || at == CHUNK {
             return self.chunks.push(vec![item]);
         }
@@ -75,7 +77,7 @@ impl<T: Copy> Sorted<T> {
         }
     }
 
-    /// About how many items lie between two positions.
+    /// Estimates the number of items between two positions.
     pub(crate) fn estimate(&self, from: Position, to: Position) -> usize {
         match to.0.checked_sub(from.0) {
             None => 0,
@@ -94,7 +96,7 @@ impl<T: Copy> Sorted<T> {
     }
 }
 
-/// The items of a [`Sorted`] from some position on.
+/// An iterator over a [`Sorted`], starting at a given position.
 pub(crate) struct Items<'a, T> {
     items: &'a [T],
     later: &'a [Vec<T>],
@@ -110,7 +112,8 @@ impl<T> Default for Items<'_, T> {
 }
 
 impl<T> Items<'_, T> {
-    /// Moves on to the first item that is not before what the caller looks for. The nearer that is, the quicker.
+    /// Skips to the first item for which `is_before` is false. Uses galloping search, so short
+    /// skips are cheap.
     pub(crate) fn skip_while_before(&mut self, is_before: impl Fn(&T) -> bool) {
         self.items = &self.items[gallop(self.items, &is_before)..];
         if self.items.is_empty() {
@@ -135,7 +138,7 @@ impl<'a, T> Iterator for Items<'a, T> {
     }
 }
 
-/// As `partition_point`, in steps that double from the beginning.
+/// Equivalent to `partition_point`, but uses exponential search from the start of the slice.
 fn gallop<T>(items: &[T], is_before: impl Fn(&T) -> bool) -> usize {
     let mut reach = 1;
     while items.get(reach - 1).is_some_and(&is_before) {

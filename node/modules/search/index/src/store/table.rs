@@ -1,5 +1,5 @@
-//! Gives names small numbers, and finds them again. It is a linear hash table (Litwin, 1980), which grows and
-//! shrinks by one bucket at a time.
+//! Interns names as small integer ids. Uses linear hashing (Litwin, 1980), so the table grows and
+//! shrinks one bucket at a time.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, Hasher};
@@ -12,7 +12,7 @@ use super::{Bits, Column, END};
 
 const INLINE: usize = 22;
 
-/// A string that needs no allocation if it is short.
+/// A byte string that is stored inline if it is short.
 pub(crate) enum Name {
     Inline(u8, [u8; INLINE]),
     Heap(Box<[u8]>),
@@ -28,7 +28,7 @@ impl Name {
         Name::Inline(name.len() as u8, bytes)
     }
 
-    /// Bytes that it has allocated.
+    /// Returns the heap usage in bytes.
     pub(crate) fn heap(&self) -> usize {
         match self {
             Name::Inline(..) => 0,
@@ -59,17 +59,18 @@ impl Deref for Name {
 struct Entry<T> {
     name: Name,
     hash: u32,
-    /// The next entry of its bucket.
+    /// The next entry in the same bucket, or `END`.
     next: u32,
     value: T,
 }
 
 pub(crate) struct Table<T> {
     entries: Column<Entry<T>>,
-    /// Pages of `entries` with a vacancy, among the first `pages`. The lowest is filled first.
+    /// The pages of `entries`, among the first `pages`, that may have a free slot. The lowest page
+    /// is filled first.
     open: BTreeSet<usize>,
     pages: usize,
-    /// The first entry of each bucket that has any.
+    /// The first entry of each non-empty bucket.
     heads: Column<u32>,
     buckets: u32,
     hasher: FixedState,
@@ -93,7 +94,7 @@ impl<T: Default> Table<T> {
         self.entries.len()
     }
 
-    /// The numbers in use.
+    /// Returns the set of ids in use.
     pub(crate) fn ids(&self) -> &Bits {
         self.entries.present()
     }
@@ -147,7 +148,8 @@ impl<T: Default> Table<T> {
         None
     }
 
-    /// The number of a name, and whether it is new. A new name gets the lowest free number and the default value.
+    /// Returns the id of a name and whether it was newly added. A new name gets the lowest free id
+    /// and the default value.
     pub(crate) fn intern(&mut self, name: &[u8]) -> (u32, bool) {
         let hash = self.hash(name) as u32;
         if let Some(id) = self.find_hashed(name, hash) {
@@ -191,7 +193,7 @@ impl<T: Default> Table<T> {
         self.entries.at_mut(id).next = self.heads.replace(bucket, Some(id)).unwrap_or(END);
     }
 
-    /// Moves the entries of a bucket to where they belong now.
+    /// Redistributes a bucket's entries after the bucket count has changed.
     fn rehash(&mut self, bucket: u32) {
         let mut id = self.heads.replace(bucket, None).unwrap_or(END);
         while id != END {
@@ -224,7 +226,7 @@ impl<T: Default> Table<T> {
         }
     }
 
-    /// Bytes, without what the values point to.
+    /// Returns the memory usage in bytes, excluding allocations owned by the values.
     pub(crate) fn memory(&self) -> usize {
         self.entries.memory() + self.heads.memory() + self.names_size
     }

@@ -1,4 +1,4 @@
-//! A dictionary of words or tags, each with its documents.
+//! A term dictionary that maps words or tags to their posting lists.
 
 use super::sorted::Items;
 use super::{Occurrence, Postings, Sorted, Table};
@@ -9,10 +9,12 @@ struct Term<T> {
     note: T,
 }
 
-/// Terms are numbered, and each has a note of type `T`. A term leaves with its last document.
+/// Each term has an id, a posting list and auxiliary data of type `T`. A term is removed when its
+/// posting list becomes empty.
 pub(crate) struct Terms<T = ()> {
     table: Table<Term<T>>,
-    /// All numbers in the order of their terms, unless terms are only looked up.
+    /// The term ids in lexicographic term order. `None` for a dictionary that supports only exact
+    /// lookups.
     order: Option<Sorted<u32>>,
     records: usize,
     postings_size: usize,
@@ -39,7 +41,7 @@ impl<T: Default> Terms<T> {
         self.table.len()
     }
 
-    /// Entries of all lists.
+    /// Returns the total number of entries in all posting lists.
     pub(crate) fn records(&self) -> usize {
         self.records
     }
@@ -60,7 +62,8 @@ impl<T: Default> Terms<T> {
         &mut self.table.value_mut(id).note
     }
 
-    /// The number of a term. If it is new, the caller has to give it a document.
+    /// Returns the id of a term, adding the term if needed. The caller must add a document to a new
+    /// term.
     pub(crate) fn intern(&mut self, term: &[u8]) -> u32 {
         let (id, is_new) = self.table.intern(term);
         if is_new && let Some(order) = &mut self.order {
@@ -69,7 +72,7 @@ impl<T: Default> Terms<T> {
         id
     }
 
-    /// Adds, changes or removes a document's entry.
+    /// Adds, updates or removes a document's entry in a term's posting list.
     pub(crate) fn set(&mut self, id: u32, doc: u32, occurrence: Option<Occurrence>) {
         let postings = &mut self.table.value_mut(id).postings;
         let (len, size) = (postings.len(), postings.heap());
@@ -85,18 +88,19 @@ impl<T: Default> Terms<T> {
         }
     }
 
-    /// The terms in the order of their numbers, which is that of their memory.
+    /// Iterates over the terms in id order, which is also their order in memory.
     pub(crate) fn unordered(&self) -> impl Iterator<Item = (u32, &[u8])> {
         self.table.ids().iter(0).map(|id| (id, self.name(id)))
     }
 
-    /// The numbers of all terms, in the order of the terms.
+    /// Iterates over all term ids in lexicographic term order.
     pub(crate) fn in_order(&self) -> Items<'_, u32> {
         let order = self.order.as_ref();
         order.map_or_else(Items::default, |order| order.iter(order.locate(|_| false)))
     }
 
-    /// The terms in their order, from the first one that is not before what the caller looks for.
+    /// Iterates over the terms in lexicographic order, starting at the first for which `is_before`
+    /// is false.
     pub(crate) fn after<F: Fn(&[u8]) -> bool>(
         &self,
         is_before: F,

@@ -1,4 +1,4 @@
-//! Numbers in as few bytes as they need: seven bits in each, the lowest first.
+//! Variable-length integers (LEB128): seven bits per byte, least significant first.
 
 const HIGH_BITS: u32 = 0x8080_8080;
 
@@ -14,10 +14,11 @@ pub(crate) fn first_byte(value: u64) -> u8 {
     value as u8 | if value < 0x80 { 0 } else { 0x80 }
 }
 
-/// Reads the number at `at`, and moves behind it.
+/// Decodes the varint at offset `at` and advances `at` past it.
 #[inline(always)]
 pub(crate) fn read(bytes: &[u8], at: &mut usize) -> u64 {
-    // Lengths vary at random, so a branch for each byte would often be mispredicted.
+    // Lengths are unpredictable, so decode up to four bytes at once instead of branching on each
+    // byte.
     let four = bytes[*at..]
         .first_chunk()
         .map(|four| u32::from_le_bytes(*four));

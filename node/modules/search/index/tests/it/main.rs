@@ -1,4 +1,4 @@
-//! Tests of the crate through its interface.
+//! Integration tests of the crate's public API.
 
 mod model;
 mod ranking;
@@ -25,7 +25,7 @@ impl Random {
         items[self.below(items.len())]
     }
 
-    /// Up to `most` items.
+    /// Generates a list of random length, with up to `most` items.
     fn some<T>(&mut self, most: usize, mut item: impl FnMut(&mut Random) -> T) -> Vec<T> {
         (0..self.below(most + 1)).map(|_| item(self)).collect()
     }
@@ -35,7 +35,7 @@ fn schema(args: &str) -> Result<Schema, Error> {
     Schema::parse(&args.split(' ').collect::<Vec<_>>())
 }
 
-/// An index of documents with the keys 0, 1 and so on.
+/// Builds an index whose documents have the keys 0, 1, 2 and so on.
 fn index(args: &str, docs: &[&[&str]]) -> Index {
     let mut index = Index::new(schema(args).unwrap(), 7);
     for (key, fields) in docs.iter().enumerate() {
@@ -47,7 +47,7 @@ fn index(args: &str, docs: &[&[&str]]) -> Index {
     index
 }
 
-/// A query of dialect 2, in which `$p` is the parameter.
+/// Parses a dialect 2 query with `$p` bound to `param`.
 fn parse(index: &Index, text: &str, param: &[u8]) -> Result<Query, Error> {
     let syntax = Syntax {
         dialect: 2,

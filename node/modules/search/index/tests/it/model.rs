@@ -1,4 +1,5 @@
-//! Random writes and queries, compared with a model that looks at each document.
+//! Model-based tests: random writes and queries, checked against a brute-force scan of all
+//! documents.
 
 use std::collections::BTreeMap;
 
@@ -18,14 +19,14 @@ struct Doc {
     written: usize,
 }
 
-/// Short words are frequent, long ones rare.
+/// Generates a word. Each short word occurs often, and each long word rarely.
 fn word(random: &mut Random) -> String {
     (0..1 + random.below(5))
         .map(|_| random.pick(&['x', 'y', 'z', 'é']))
         .collect()
 }
 
-/// Around the date line.
+/// Generates a location near the antimeridian.
 fn place(random: &mut Random) -> (f64, f64) {
     let longitude = 175.0 + random.below(1000) as f64 / 100.0;
     (
@@ -90,7 +91,7 @@ fn fits(pattern: &[char], word: &[char]) -> bool {
     }
 }
 
-/// By the chord between two points of a sphere.
+/// Computes the great-circle distance from the chord between two points.
 fn kilometres(a: (f64, f64), b: (f64, f64)) -> f64 {
     let point = |(longitude, latitude): (f64, f64)| {
         let (longitude, latitude) = (longitude.to_radians(), latitude.to_radians());
@@ -109,7 +110,7 @@ fn kilometres(a: (f64, f64), b: (f64, f64)) -> f64 {
     2.0 * (chord / 2.0).asin() * 6372.797560856
 }
 
-/// The text of a query, and what it means.
+/// Query text and the equivalent predicate.
 type Condition<T> = (String, Box<dyn Fn(&T) -> bool>);
 
 fn term(random: &mut Random, may_be_fuzzy: bool) -> Condition<String> {
@@ -309,7 +310,8 @@ fn check(random: &mut Random, index: &Index, rebuilt: &Index, model: &BTreeMap<u
         "{text}"
     );
 
-    // The best hits are the first of all hits, and scores do not depend on what the index once had.
+    // A limited search returns a prefix of the full ranking, and scores do not depend on the
+    // index's history.
     let search = Search {
         scorer: random.pick(&[Scorer::Bm25Std, Scorer::DisMax, Scorer::TfIdf]),
         ..search

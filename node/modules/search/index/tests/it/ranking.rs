@@ -1,4 +1,5 @@
-//! Scores, stems, synonyms, sorting, highlighting and spelling. The scores are those of RediSearch 2.10.
+//! Tests of scoring, stemming, synonyms, sorting, highlighting and spell checking. The expected
+//! scores match RediSearch 2.10.
 
 use holdfast_index::{Document, Index, Language, Order, Scorer, Search, Summary, Value};
 

@@ -1,4 +1,4 @@
-//! `GEOSHAPE` fields.
+//! Tests of `GEOSHAPE` fields.
 
 use holdfast_index::{Document, Index, Order, Search};
 
@@ -22,7 +22,7 @@ fn find(index: &Index, relation: &str, shape: &str) -> Vec<usize> {
     keys
 }
 
-/// The relations that one shape has to another.
+/// Returns the names of the relations that `shape` has to `other`.
 fn relations(coordinates: &str, shape: &str, other: &str) -> String {
     let index = index(&format!("SCHEMA s GEOSHAPE {coordinates}"), &[&[shape]]);
     let holds = |relation: &&str| !find(&index, relation, other).is_empty();
@@ -39,7 +39,7 @@ fn rectangle(random: &mut Random) -> Rectangle {
     [west, west + width, south, south + height]
 }
 
-/// It is sheared and scaled, so that its edges slant and its numbers are rounded.
+/// Formats a rectangle as WKT, sheared and scaled to exercise slanted edges and rounding errors.
 fn text([west, east, south, north]: Rectangle) -> String {
     let corners = [(west, south), (east, south), (east, north), (west, north)];
     let corners = corners.map(|(x, y)| format!("{} {}", (3 * x + y) as f64 / 7.0, y as f64 / 10.0));

@@ -1,4 +1,4 @@
-//! Schemas and the query language.
+//! Tests of schema and query parsing.
 
 use holdfast_index::{Index, Query, Schema, Scratch, Search, Summary, Syntax};
 
@@ -6,7 +6,7 @@ use crate::{Random, index, parse, schema};
 
 const SCHEMA: &str = "SCHEMA t TEXT u TEXT INDEXEMPTY g TAG INDEXMISSING n NUMERIC l GEO v VECTOR HNSW 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2";
 
-/// The explanation in one line, or the error.
+/// Returns the `FT.EXPLAIN` output on one line, or the error message.
 fn explain(index: &Index, text: &str, dialect: u8) -> String {
     let syntax = Syntax {
         dialect,

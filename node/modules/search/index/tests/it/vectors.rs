@@ -1,4 +1,4 @@
-//! Nearest neighbours, compared with exact distances.
+//! Tests of nearest-neighbour search against exact distances.
 
 use std::borrow::Cow;
 
@@ -13,7 +13,7 @@ const BY_DISTANCE: Order = Order::Distance {
     ascending: true,
 };
 
-/// Whether a filter accepts a key.
+/// Predicts whether a filter accepts a key.
 type Holds = fn(usize) -> bool;
 
 fn bytes(vector: &[f64]) -> Vec<u8> {
@@ -23,7 +23,7 @@ fn bytes(vector: &[f64]) -> Vec<u8> {
         .collect()
 }
 
-/// Like embeddings, vectors vary in fewer directions than they have numbers.
+/// Generates a vector that, like real embeddings, has a lower intrinsic dimension than its length.
 fn vector(random: &mut Random) -> Vec<f64> {
     let causes: Vec<f64> = (0..8).map(|_| random.below(201) as f64 - 100.0).collect();
     (0..DIMS)
@@ -175,7 +175,7 @@ fn vectors_that_a_graph_refuses_are_found() {
     }
 }
 
-/// The field `v` of hashes whose keys are numbers.
+/// Mock hash keys with numeric names and a single field `v`.
 struct Stored(Vec<Vec<u8>>);
 
 impl Hashes for Stored {
@@ -191,7 +191,7 @@ fn vectors_of_hashes_are_not_copied_and_have_exact_distances() {
     let (mut random, mut index) = (Random(9), index(&args, &[]));
     let mut stored = Stored(vec![Vec::new(); 2500]);
     let mut model = vec![Vec::new(); 2500];
-    // The second write of a key has to move it in the graph.
+    // Overwriting a key must move its vector in the graph.
     for key in (0..2500).chain(0..100) {
         model[key] = vector(&mut random);
         stored.0[key] = bytes(&model[key]);
@@ -209,7 +209,8 @@ fn vectors_of_hashes_are_not_copied_and_have_exact_distances() {
         hashes: Some(&stored),
         ..Search::default()
     };
-    // A walk, a comparison of codes, and one of whole vectors.
+    // The filters select, in turn, a graph search, a scan of quantized vectors, and a scan of full
+    // vectors.
     for filter in ["*", "@n:[0 1100]", "@n:[0 100]"] {
         for (key, own) in model.iter().enumerate().take(20) {
             let mut target = own.clone();
@@ -234,7 +235,7 @@ fn vectors_that_one_byte_a_number_would_blur_are_told_apart() {
         );
         let (mut random, mut index) = (Random(3), index(&args, &[]));
         let mut model = vec![Vec::new(); 1500];
-        // Some places are used a second time before the format is settled.
+        // Overwrite some keys so that graph node ids are reused before the format is decided.
         for key in (0..20).chain(0..1500) {
             let numbers = vector(&mut random).into_iter().enumerate();
             model[key] = numbers.map(|(at, it)| shift(at, it)).collect();
