@@ -1,5 +1,6 @@
-//! The value types that live in crates of their own. A line here links one. So the server, the simulator and all tests that
-//! call commands at random have it. `holdfast_engine::boxed` says how to write one.
+//! Links the value types that are implemented in separate crates. Adding a line here makes a type
+//! available to the server, the simulator and all randomized command tests. See
+//! `holdfast_engine::boxed` for how to implement one.
 
 #![forbid(unsafe_code)]
 

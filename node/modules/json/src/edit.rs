@@ -1,4 +1,5 @@
-//! Changes inside documents. Each is a splice: some items of a container leave, and others take their place.
+//! In-place document edits. Every edit is a splice that replaces a range of a container's items
+//! with new items.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -7,7 +8,7 @@ use crate::packed::{self, HEADER, Plain};
 use crate::text;
 use crate::tree::{Document, Large, PIECE, Part, Piece, Value, mark, short_mark};
 
-/// A value for a container, with its name if that is an object.
+/// An item to insert into a container. `name` is used only for objects.
 #[derive(Clone, Debug)]
 pub struct NewItem {
     pub name: Vec<u8>,
@@ -27,7 +28,7 @@ impl NewItem {
     }
 }
 
-/// Packs items, if all are small.
+/// Encodes items in packed form. Returns `None` if any of them is a large container.
 fn pack(items: &[NewItem], object: bool) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     for item in items {
@@ -42,8 +43,9 @@ fn pack(items: &[NewItem], object: bool) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// Splices a container inside packed bytes. `place` leads to it from the value at `at`. Returns by how much the text grows;
-/// `None`, with nothing done, if the items do not fit.
+/// Splices a container inside packed bytes. `place` is its location relative to the value at offset
+/// `at`. Returns the change in text length, or `None` without modifying anything if the items do
+/// not fit.
 fn splice_packed(
     bytes: &mut Arc<[u8]>,
     mut at: usize,
@@ -86,7 +88,7 @@ fn splice_packed(
     Some(grown)
 }
 
-/// Puts bytes in place of others. The containers around them, whose headers these are, get their new length.
+/// Replaces a range of bytes, and updates the lengths in the `headers` of the enclosing containers.
 fn put(bytes: &mut Arc<[u8]>, range: Range<usize>, new: &[u8], headers: &[usize]) {
     if new.len() == range.len()
         && let Some(bytes) = Arc::get_mut(bytes)
@@ -107,8 +109,9 @@ fn put(bytes: &mut Arc<[u8]>, range: Range<usize>, new: &[u8], headers: &[usize]
     *bytes = made;
 }
 
-/// Replaces a value inside packed bytes. `place` leads to it from the value at `at`. Returns by how much the text grows;
-/// `None`, with nothing done, if the new value does not fit.
+/// Replaces a value inside packed bytes. `place` is its location relative to the value at offset
+/// `at`. Returns the change in text length, or `None` without modifying anything if the new value
+/// does not fit.
 fn set_packed(bytes: &mut Arc<[u8]>, mut at: usize, place: &[u32], new: &[u8]) -> Option<isize> {
     let mut headers = Vec::with_capacity(place.len());
     for &item in place {
@@ -131,7 +134,7 @@ fn set_packed(bytes: &mut Arc<[u8]>, mut at: usize, place: &[u32], new: &[u8]) -
     Some(grown)
 }
 
-/// Makes parts of items that come one after the other.
+/// Groups a sequence of items into [`Part`]s.
 #[derive(Debug)]
 struct Parts {
     object: bool,
@@ -179,7 +182,7 @@ impl Parts {
 }
 
 impl Large {
-    /// The same container in its large form.
+    /// Converts the packed container at offset `at` to the large form.
     fn of_packed(bytes: &[u8], at: usize) -> Large {
         let (Plain::Items { object, body }, _) = packed::read(bytes, at) else {
             unreachable!("only containers are large");
@@ -201,7 +204,7 @@ impl Large {
         Large::new(object, parts, marks)
     }
 
-    /// The same container in its packed form, if it has become small.
+    /// Converts the container to the packed form if it has become small enough.
     fn to_packed(&self) -> Option<Document> {
         let body = match &self.parts[..] {
             [] => &[][..],
@@ -232,7 +235,7 @@ impl Large {
         self.put_parts(range, parts);
     }
 
-    /// Joins the part at a place with that before it, if both are small.
+    /// Merges the part at index `at` with its predecessor if both are small.
     fn join(&mut self, at: usize) {
         let Some(
             [
@@ -260,7 +263,8 @@ impl Large {
         }
     }
 
-    /// Replaces a value by a packed one, if that fits in its part.
+    /// Replaces a value with a packed one. Returns `false` if the new value does not fit in the
+    /// part.
     fn set(&mut self, place: &[u32], new: &[u8]) -> bool {
         let Some((&item, rest)) = place.split_first() else {
             return false;
@@ -287,7 +291,8 @@ impl Large {
         done
     }
 
-    /// Splices items that all lie in one part, if the part stays one.
+    /// Fast path for a splice within a single part. Returns `false` if the range spans parts or the
+    /// part's size would go out of bounds.
     fn splice_part(&mut self, range: &Range<usize>, items: &[NewItem]) -> bool {
         let (at, first) = match (self.find(range.start), self.parts.last()) {
             (Some(found), _) => found,
@@ -324,7 +329,7 @@ impl Large {
         true
     }
 
-    /// Splices this container's own items.
+    /// Splices this container's direct items.
     fn splice_here(&mut self, range: Range<usize>, items: &[NewItem]) {
         if !self.splice_part(&range, items) {
             self.splice_parts(&range, items);
@@ -347,7 +352,7 @@ impl Large {
             count: 0,
             done: Vec::new(),
         };
-        // Parts of which some items stay are made anew; others leave whole.
+        // Partially affected parts are rebuilt; fully covered parts are removed.
         let (first, before) = match (self.find(range.start), self.parts.last()) {
             (Some(found), _) => found,
             (None, Some(Part::Items { count, .. })) => (self.parts.len() - 1, *count as usize),
@@ -425,10 +430,11 @@ impl Large {
 }
 
 impl Document {
-    /// Puts items in place of some of a container's.
+    /// Replaces a range of the items of the container at `place`.
     ///
     /// # Panics
-    /// The place leads to no container, or the range leaves it.
+    ///
+    /// Panics if `place` is not a container or the range is out of bounds.
     pub fn splice(&mut self, place: &[u32], range: Range<usize>, items: &[NewItem]) {
         if let Piece::Packed(bytes) = &mut self.root {
             if splice_packed(bytes, 0, place, &range, items).is_some() {
@@ -445,7 +451,7 @@ impl Document {
         }
     }
 
-    /// Replaces the value at a place.
+    /// Replaces the value at `place`.
     pub fn set(&mut self, place: &[u32], value: &Document) {
         let Some((&item, container)) = place.split_last() else {
             *self = value.clone();
@@ -472,7 +478,7 @@ impl Document {
         self.splice(container, item..item + 1, &[new]);
     }
 
-    /// Removes the value at a place, which is not the whole document.
+    /// Removes the value at `place`, which must not be the root.
     pub fn remove(&mut self, place: &[u32]) {
         if let Some((&item, container)) = place.split_last() {
             let item = item as usize;

@@ -1,16 +1,17 @@
-//! JSON documents: how they lie in memory, their text, the paths into them, and what the `JSON.` commands do with them.
+//! JSON documents: their in-memory representation, parsing and serialization, paths, and the logic
+//! of the `JSON.` commands.
 //!
-//! Nothing here knows of keys or clients. [`run`] executes a command on one document, and [`Document`] has what files,
-//! copies and memory limits need.
+//! This crate is independent of keys and clients. [`run`] executes a command on one document, and
+//! [`Document`] provides what persistence, replication and memory limits need.
 //!
-//! | file | |
+//! | file | contents |
 //! |---|---|
-//! | `tree.rs`, `packed.rs` | documents in memory |
-//! | `builder.rs`, `edit.rs` | making and changing them |
-//! | `parse.rs`, `text.rs` | JSON text, in and out |
-//! | `path` | both languages for paths |
-//! | `commands` | the commands, as valkey-json and as RedisJSON answer them |
-//! | `rdb.rs`, `cbor.rs`, `bson.rs` | the forms in files, and another for input |
+//! | `tree.rs`, `packed.rs` | the in-memory representation |
+//! | `builder.rs`, `edit.rs` | building and editing documents |
+//! | `parse.rs`, `text.rs` | parsing and serializing JSON text |
+//! | `path` | both path languages |
+//! | `commands` | the commands, with valkey-json and RedisJSON semantics |
+//! | `rdb.rs`, `cbor.rs`, `bson.rs` | the file formats, and BSON input |
 
 #![forbid(unsafe_code)]
 

@@ -1,28 +1,30 @@
-//! Numbers that are no 64-bit integers, and how doubles are written.
+//! Numbers that are not 64-bit integers, and formatting of doubles.
 
 use std::borrow::Cow;
 
 use crate::text::int_len;
 
-/// Such a number. Its text is as it was written.
+/// A number that is not a 64-bit integer. Its original text is preserved.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Number<'a> {
     Text(&'a [u8]),
-    /// All digits as one integer, and how many of them are behind the point.
+    /// A compact decimal: all digits as one integer, and the number of digits after the decimal
+    /// point.
     Decimal {
         digits: i64,
         decimals: u8,
     },
 }
 
-/// Powers of ten that are doubles.
+/// Powers of ten that are exactly representable as doubles.
 const POWERS: [f64; 19] = [
     1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15, 1e16,
     1e17, 1e18,
 ];
 
 impl<'a> Number<'a> {
-    /// The decimal form, if the same text can be made of it.
+    /// Returns the compact decimal form if it reproduces `text` exactly, and otherwise the text
+    /// form.
     pub fn compact(text: &'a [u8]) -> Number<'a> {
         let same = Number::Text(text);
         let Some(point) = text.iter().position(|byte| *byte == b'.') else {
@@ -51,7 +53,7 @@ impl<'a> Number<'a> {
         }
     }
 
-    /// The length of its text.
+    /// Returns the length of the number's text.
     #[inline]
     pub fn text_len(self) -> usize {
         match self {
@@ -68,7 +70,8 @@ impl<'a> Number<'a> {
             Number::Text(text) => return out.extend_from_slice(text),
             Number::Decimal { digits, decimals } => (digits, usize::from(decimals)),
         };
-        // From the last digit to the first. Zeros fill the rest up to the point, and one stands before it.
+        // Write the digits right to left. The prefilled zeros pad the fraction and supply the
+        // leading `0`.
         let mut text = [b'0'; 24];
         let point = text.len() - 1 - decimals;
         text[point] = b'.';
@@ -99,7 +102,7 @@ impl<'a> Number<'a> {
 
     pub fn to_double(self) -> f64 {
         match self {
-            // Both are exact, so the quotient is the nearest double.
+            // Both operands are exact, so the quotient is correctly rounded.
             Number::Decimal { digits, decimals } if digits.unsigned_abs() < 1 << 53 => {
                 digits as f64 / POWERS[usize::from(decimals)]
             }
@@ -108,14 +111,15 @@ impl<'a> Number<'a> {
     }
 }
 
-/// The value of a number's text.
+/// Parses the text of a validated number.
 pub fn to_double(text: &[u8]) -> f64 {
     (std::str::from_utf8(text).ok())
         .and_then(|text| text.parse().ok())
         .expect("the text of a number was checked")
 }
 
-/// How many zeros stand behind the digits of a number, by its exponent and its point. Too many to count are the most there are.
+/// Returns the power of ten that scales a number's digits: its exponent minus its count of
+/// decimals. Saturates on overflow.
 pub fn shift(text: &[u8]) -> i64 {
     let exponent = text.iter().position(|byte| matches!(byte, b'e' | b'E'));
     let (digits, exponent) = text.split_at(exponent.unwrap_or(text.len()));
@@ -134,12 +138,13 @@ pub fn shift(text: &[u8]) -> i64 {
     exponent.saturating_sub(decimals as i64)
 }
 
-/// The shortest text that gives this number, as RedisJSON writes it: `1.0`, `1e16`.
+/// Formats the shortest text that round-trips, as RedisJSON does: `1.0`, `1e16`.
 pub fn shortest(value: f64) -> String {
     format!("{value:?}")
 }
 
-/// The same for one of few numbers, where less digits tell it from those beside it.
+/// Like [`shortest`], for a low-precision float. Uses only as many digits as distinguish `value`
+/// from its neighbours `beside` and `other`.
 pub fn shortest_of(value: f64, beside: f64, other: f64) -> String {
     let gap = (value - beside).abs().min((value - other).abs()) / 2.0;
     let texts = (0..17).map(|digits| format!("{value:.digits$e}"));
@@ -148,7 +153,7 @@ pub fn shortest_of(value: f64, beside: f64, other: f64) -> String {
     shortest(near.next().unwrap_or(value))
 }
 
-/// As C's `%.17g` writes it.
+/// Formats a double like C's `%.17g`.
 pub fn precise(value: f64) -> String {
     let text = format!("{value:.16e}");
     let (digits, exponent) = text.split_once('e').expect("this form has an exponent");
@@ -158,7 +163,7 @@ pub fn precise(value: f64) -> String {
         let sign = if exponent < 0 { '-' } else { '+' };
         return format!("{digits}e{sign}{:02}", exponent.abs());
     }
-    // The same digits, with the point in another place.
+    // Use fixed notation: the same digits with the decimal point moved.
     let (first, rest) = digits.split_once('.').expect("this form has a point");
     let (sign, first) = first.split_at(first.len() - 1);
     let mut text = match usize::try_from(exponent) {
@@ -169,7 +174,7 @@ pub fn precise(value: f64) -> String {
     text
 }
 
-/// As valkey-json writes doubles in replies of `JSON.RESP`: `1.0`, `1e30`.
+/// Formats a double as valkey-json does in `JSON.RESP` replies: `1.0`, `1e30`.
 pub fn short(value: f64) -> String {
     if !value.is_finite() {
         return value.to_string();

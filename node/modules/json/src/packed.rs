@@ -1,19 +1,19 @@
-//! The packed form of values: a tag, then what it announces.
+//! The packed encoding of values: a tag byte followed by a payload.
 //!
 //! | tag | value |
 //! |---|---|
 //! | 0, 1, 2 | null, false, true |
-//! | 3 to 6 | integers of 1, 2, 4 and 8 bytes |
-//! | 7, 8 | a number's text, a string: its length as a varint, its bytes |
-//! | 9, 10 | an array, an object: the length of its items in 2 bytes, the items |
-//! | 11 to 13 | a decimal number: its digits in 2, 4 and 8 bytes, and how many stand behind the point |
+//! | 3 to 6 | an integer of 1, 2, 4 or 8 bytes |
+//! | 7, 8 | number text, a string: a varint length, then the bytes |
+//! | 9, 10 | an array, an object: the items' length in 2 bytes, then the items |
+//! | 11 to 13 | a decimal: the count of decimals in 1 byte, then the digits in 2, 4 or 8 bytes |
 //! | 16 to 79 | the integers 0 to 63 |
-//! | 80 to 127 | a number's text of 0 to 47 bytes |
-//! | 128 to 255 | a string of 0 to 127 bytes, none of which has to be escaped |
+//! | 80 to 127 | number text of 0 to 47 bytes |
+//! | 128 to 255 | a string of 0 to 127 bytes that needs no escaping |
 //!
-//! An item of an object has its name first: a varint, and its bytes. The varint is twice the length, plus one if a byte has to
-//! be escaped. Numbers keep the text that they were written with, and strings are UTF-8 without escapes. So no value takes
-//! more bytes than its JSON text with the comma behind it.
+//! An object member starts with its name: a varint followed by the bytes. The varint is twice the
+//! length, plus one if the name needs escaping. Numbers keep their original text, and strings are
+//! unescaped UTF-8. As a result, no value is larger than its JSON text plus the following comma.
 
 use crate::number::Number;
 
@@ -35,7 +35,7 @@ const SMALL: u8 = 16;
 const SHORT_NUMBER: u8 = 80;
 const SHORT_STRING: u8 = 128;
 
-/// Tag and length of a container.
+/// Size of a container's header: the tag and the length.
 pub const HEADER: usize = 3;
 
 #[inline]
@@ -47,7 +47,7 @@ pub fn push_varint(out: &mut Vec<u8>, mut value: usize) {
     out.push(value as u8);
 }
 
-/// The number at a place, and where the next thing begins.
+/// Decodes the varint at offset `at`. Returns its value and the offset after it.
 #[inline]
 pub fn varint(bytes: &[u8], mut at: usize) -> (usize, usize) {
     let first = bytes[at];
@@ -92,7 +92,7 @@ fn push_bytes(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// A number's text, which is no 64-bit integer's.
+/// Appends a number that is not a 64-bit integer, given as text.
 pub fn push_number(out: &mut Vec<u8>, text: &[u8]) {
     match (Number::compact(text), u8::try_from(text.len())) {
         (Number::Decimal { digits, decimals }, _) => push_decimal(out, digits, decimals),
@@ -122,12 +122,12 @@ pub fn is_escaped(byte: u8) -> bool {
     (byte < 0x20) | (byte == b'"') | (byte == b'\\')
 }
 
-/// Whether JSON text has these bytes as they are.
+/// Returns whether `text` can appear in a JSON string without escaping.
 pub fn is_verbatim(text: &[u8]) -> bool {
     !text.iter().fold(false, |any, &byte| any | is_escaped(byte))
 }
 
-/// `verbatim` is what [`is_verbatim`] says.
+/// Appends a string. `verbatim` must be the result of [`is_verbatim`].
 #[inline]
 pub fn push_string(out: &mut Vec<u8>, text: &[u8], verbatim: bool) {
     match u8::try_from(text.len()) {
@@ -136,34 +136,34 @@ pub fn push_string(out: &mut Vec<u8>, text: &[u8], verbatim: bool) {
     }
 }
 
-/// `verbatim` is what [`is_verbatim`] says.
+/// Appends a member name. `verbatim` must be the result of [`is_verbatim`].
 #[inline]
 pub fn push_name(out: &mut Vec<u8>, name: &[u8], verbatim: bool) {
     push_varint(out, name.len() * 2 + usize::from(!verbatim));
     out.extend_from_slice(name);
 }
 
-/// The name of an object's item, and where its value begins.
+/// Decodes the member name at offset `at`. Returns the name and the offset of the member's value.
 #[inline]
 pub fn name(bytes: &[u8], at: usize) -> (&[u8], usize) {
     let (len, at) = varint(bytes, at);
     (&bytes[at..at + len / 2], at + len / 2)
 }
 
-/// Whether the name at a place needs no escapes.
+/// Returns whether the name at offset `at` needs no escaping.
 #[inline]
 pub fn is_verbatim_name(bytes: &[u8], at: usize) -> bool {
     bytes[at] & 1 == 0
 }
 
-/// The value at a place, if it is a short string that needs no escapes.
+/// Returns the value at offset `at` if it is a short string that needs no escaping.
 #[inline]
 pub fn verbatim_string(bytes: &[u8], at: usize) -> Option<&[u8]> {
     let len = usize::from(bytes[at].checked_sub(SHORT_STRING)?);
     Some(&bytes[at + 1..at + 1 + len])
 }
 
-/// The length of a container's items.
+/// Returns the byte length of the items of the container at offset `at`.
 pub fn body_len(bytes: &[u8], at: usize) -> usize {
     usize::from(u16::from_le_bytes([bytes[at + 1], bytes[at + 2]]))
 }
@@ -173,7 +173,7 @@ pub fn set_body_len(bytes: &mut [u8], at: usize, len: usize) {
     bytes[at + 1..at + HEADER].copy_from_slice(&len.to_le_bytes());
 }
 
-/// A scalar, or the items of a container.
+/// A decoded scalar, or a container with its items still packed.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Plain<'a> {
     Null,
@@ -184,7 +184,7 @@ pub enum Plain<'a> {
     Items { object: bool, body: &'a [u8] },
 }
 
-/// The value at a place, and where the next thing begins.
+/// Decodes the value at offset `at`. Returns it and the offset after it.
 #[inline]
 pub fn read(bytes: &[u8], at: usize) -> (Plain<'_>, usize) {
     fn fixed<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
@@ -244,7 +244,7 @@ pub fn read(bytes: &[u8], at: usize) -> (Plain<'_>, usize) {
     }
 }
 
-/// How many bytes a value takes, by its tag; 0 where that is not all that matters.
+/// The encoded size of a value by tag, or 0 if the tag alone does not determine it.
 const SIZES: [u8; 256] = {
     let mut sizes = [0; 256];
     let mut tag = 0;
@@ -267,7 +267,7 @@ const SIZES: [u8; 256] = {
     sizes
 };
 
-/// Where the value at a place ends.
+/// Returns the end offset of the value at offset `at`.
 #[inline]
 pub fn end(bytes: &[u8], at: usize) -> usize {
     match SIZES[usize::from(bytes[at])] {
@@ -280,13 +280,13 @@ pub fn end(bytes: &[u8], at: usize) -> usize {
     }
 }
 
-/// Where the item at a place ends.
+/// Returns the end offset of the item (array element or object member) at offset `at`.
 #[inline]
 pub fn item_end(bytes: &[u8], at: usize, object: bool) -> usize {
     end(bytes, if object { name(bytes, at).1 } else { at })
 }
 
-/// Where the item of a number begins: the end if there is none.
+/// Returns the offset of item `n`, or the end of `bytes` if there are not that many items.
 pub fn nth_item(bytes: &[u8], object: bool, n: usize) -> usize {
     let (mut at, mut left) = (0, n);
     while left > 0 && at < bytes.len() {
@@ -294,7 +294,8 @@ pub fn nth_item(bytes: &[u8], object: bool, n: usize) -> usize {
             (at, left) = (item_end(bytes, at, object), left - 1);
             continue;
         }
-        // Elements are mostly alike. The processor reads ahead while their size stays the same.
+        // Array elements often share a tag. With a constant stride, the CPU can run ahead instead
+        // of waiting for each size lookup.
         let (tag, size) = (bytes[at], end(bytes, at) - at);
         let is_fixed = SIZES[usize::from(tag)] != 0;
         (at, left) = (at + size, left - 1);
@@ -305,7 +306,7 @@ pub fn nth_item(bytes: &[u8], object: bool, n: usize) -> usize {
     at
 }
 
-/// The member of a name among these items: its number, and its value.
+/// Finds a member by name among packed items. Returns its index and its packed value.
 #[inline]
 pub fn member<'a>(bytes: &'a [u8], wanted: &[u8]) -> Option<(usize, &'a [u8])> {
     let (mut at, mut number) = (0, 0);

@@ -1,70 +1,73 @@
-//! JSON text, in steps: RFC 8259, with what each of the modules also takes.
+//! An incremental JSON parser: RFC 8259, plus the extensions that each JSON module accepts.
 
 use crate::builder::Builder;
 use crate::number;
 use crate::packed::{is_escaped, is_verbatim};
 use crate::tree::Document;
 
-/// Whose text it is, and so what else than JSON it may be.
+/// The origin of a text, which determines the deviations from strict JSON that are accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// A client's. As for valkey-json, a mark of the byte order may stand before the text, and it ends at a zero byte.
+    /// A client that expects valkey-json: a leading byte order mark is allowed, and a NUL byte ends
+    /// the text.
     Valkey,
-    /// A client's that expects RedisJSON: whatever stands behind the document is left out, and numbers that are no 64-bit
-    /// integers are written anew, as short as possible. Otherwise they keep their text.
+    /// A client that expects RedisJSON: trailing input is ignored, and numbers that are not 64-bit
+    /// integers are normalized to their shortest form. With other sources, numbers keep their text.
     Redis,
-    /// A file's or another server's, which may have taken more than we do: strings may have any bytes, and numbers any size.
+    /// A file or another server, which may be more permissive: strings may contain any bytes, and
+    /// numbers may have any magnitude.
     Copy,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct Rules {
     pub source: Source,
-    /// Containers inside each other.
+    /// The maximum nesting depth.
     pub depth: usize,
 }
 
-/// Containers inside each other that any document may have, whatever [`Rules`] say: functions call themselves for each.
+/// Hard limit on nesting depth, regardless of [`Rules`]. It bounds the stack usage of recursive
+/// functions.
 pub const MAX_DEPTH: usize = 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ParseErrorKind {
-    /// The text ends too early.
+    /// Unexpected end of input.
     End,
     Syntax,
     Utf8,
-    /// The number is greater than any double.
+    /// A number is too large for a double.
     Number,
     Depth,
 }
 
-/// Why a text is no document.
+/// The reason why a text is not a valid document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ParseError {
     pub kind: ParseErrorKind,
-    /// The byte where it was noticed.
+    /// The byte offset at which the error was detected.
     pub at: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum State {
     Value,
-    /// Behind an opening bracket.
+    /// After an opening bracket or brace.
     First,
     Name,
     Colon,
-    /// Behind a value.
+    /// After a value.
     After,
-    /// Inside a string; its text so far is in `string`.
+    /// Inside a string, whose content so far is in the parser's `string` buffer.
     String {
         name: bool,
     },
 }
 
-/// What may stand before a text in UTF-8.
+/// The UTF-8 byte order mark.
 const BYTE_ORDER: &[u8] = b"\xef\xbb\xbf";
 
-/// A text on its way to a document. The caller gives the same text to each [`step`](Parser::step).
+/// A resumable parser. The caller must pass the same text to every [`step`](Parser::step).
 #[derive(Debug)]
 pub struct Parser {
     rules: Rules,
@@ -74,8 +77,8 @@ pub struct Parser {
     builder: Builder,
 }
 
-/// The bytes before the first that ends a plain run of a string: a quote, a backslash or a control character. And whether
-/// they are known to be ASCII.
+/// Returns the number of bytes before the first quote, backslash or control character, and whether
+/// those bytes are known to be ASCII.
 #[inline(always)]
 fn plain_run(bytes: &[u8]) -> (usize, bool) {
     const ONES: u64 = 0x0101_0101_0101_0101;
@@ -86,7 +89,8 @@ fn plain_run(bytes: &[u8]) -> (usize, bool) {
     for (number, word) in words.iter().enumerate() {
         let word = u64::from_le_bytes(*word);
         all |= word;
-        // With its second bit flipped, a quote is the byte right behind the control characters.
+        // Flipping bit 1 maps a quote to 0x20, just above the control characters, so one comparison
+        // finds both.
         let quote_or_control = less(word ^ (ONES * 2), 0x21);
         let backslash = less(word ^ (ONES * u64::from(b'\\')), 1);
         let found = (quote_or_control | backslash) & !word & HIGH;
@@ -129,10 +133,11 @@ impl Parser {
         })
     }
 
-    /// Reads about so many bytes, and tells whether that was all.
+    /// Parses about `budget` bytes. Returns whether the document is complete.
     ///
     /// # Errors
-    /// The text is no JSON, or breaks the rules.
+    ///
+    /// Fails if the text is not valid JSON or violates the rules.
     pub fn step(&mut self, text: &[u8], budget: usize) -> Result<bool, ParseError> {
         let stop = self.at.saturating_add(budget);
         while self.at < stop {
@@ -192,8 +197,8 @@ impl Parser {
         Ok(false)
     }
 
-    /// Reads further items of the open container, as long as no blanks stand between their tokens. It is a short cut:
-    /// [`step`](Parser::step) goes on wherever this ends.
+    /// Fast path that parses further items of the open container while there is no whitespace
+    /// between tokens. [`step`](Parser::step) resumes wherever it stops.
     fn items(&mut self, text: &[u8], stop: usize) -> Result<(), ParseError> {
         let in_object = self.builder.in_object();
         while self.state == State::After && self.at < stop {
@@ -285,7 +290,8 @@ impl Parser {
         Ok(())
     }
 
-    /// Reads a number of at most 17 digits without an exponent, in one pass. `false`, with nothing done, for any other.
+    /// Fast path for a number of at most 17 digits without an exponent. Returns `false` without
+    /// consuming input for any other number.
     #[inline(always)]
     fn short_number(&mut self, text: &[u8]) -> bool {
         let is_negative = text[self.at] == b'-';
@@ -308,7 +314,7 @@ impl Parser {
             && (text[first] != b'0' || point == first + 1)
             && !matches!(text.get(end), Some(b'e' | b'E'))
             && !(is_negative && digits == 0);
-        // RedisJSON's numbers are written anew.
+        // RedisJSON normalizes fractions, so leave those to the slow path.
         if !is_short || end > point && self.rules.source == Source::Redis {
             return false;
         }
@@ -326,7 +332,8 @@ impl Parser {
         self.at += usize::from(text[start] == b'-');
         if text.get(self.at) == Some(&b'0') {
             self.at += 1;
-            // Further digits must not count as text behind the document.
+            // Reject digits after a leading zero here, so that they are not ignored as trailing
+            // input.
             if text.get(self.at).is_some_and(u8::is_ascii_digit) {
                 return self.unexpected(text);
             }
@@ -366,14 +373,16 @@ impl Parser {
         Ok(())
     }
 
-    /// Whether it is above all doubles. valkey-json takes `0e999` for such a number, and could not load it.
+    /// Returns whether a number overflows a double. valkey-json also treats `0e999` as an overflow,
+    /// and could not load it.
     fn is_too_large(&self, number: &[u8]) -> bool {
         let value = number::to_double(number);
         value.is_infinite()
             || value == 0.0 && self.rules.source == Source::Valkey && number::shift(number) > 308
     }
 
-    /// Reads a string, if it ends before `stop` and has no escapes; otherwise begins with it.
+    /// Parses a whole string if it has no escapes and ends before `stop`; otherwise enters the
+    /// incremental string state.
     #[inline(always)]
     fn begin_string(&mut self, text: &[u8], stop: usize, name: bool) -> Result<(), ParseError> {
         let window = &text[self.at..text.len().min(stop.max(self.at + 64))];
@@ -416,13 +425,13 @@ impl Parser {
         }
     }
 
-    /// Reads a plain run of a string, or one escape, or its end.
+    /// Parses the next part of a string: an unescaped run, one escape, or the closing quote.
     fn string_part(&mut self, text: &[u8], stop: usize, name: bool) -> Result<(), ParseError> {
         let rest = &text[self.at..];
         let window = &rest[..rest.len().min((stop - self.at).saturating_add(4))];
         let (mut run, _) = plain_run(window);
         if run == window.len() && run < rest.len() {
-            // Characters stay whole.
+            // Do not split a UTF-8 character.
             while run > 1 && rest[run] & 0xc0 == 0x80 {
                 run -= 1;
             }
@@ -480,17 +489,19 @@ impl Parser {
         Ok(())
     }
 
-    /// The document, once [`step`](Parser::step) has returned `true`, and how deep its containers are nested.
+    /// Returns the document and its nesting depth. Call only after [`step`](Parser::step) has
+    /// returned `true`.
     pub fn finish(self) -> (Document, usize) {
         let depth = self.builder.depth();
         (self.builder.build(), depth)
     }
 }
 
-/// Reads a document at once.
+/// Parses a document in one call, and returns it with its nesting depth.
 ///
 /// # Errors
-/// The text is no JSON, or breaks the rules.
+///
+/// Fails if the text is not valid JSON or violates the rules.
 pub fn parse(text: &[u8], rules: Rules) -> Result<(Document, usize), ParseError> {
     let mut parser = Parser::new(rules);
     parser.builder = Builder::for_text(text.len());

@@ -1,10 +1,10 @@
-//! The forms of documents in files: those of the modules' type `ReJSON-RL`.
+//! The RDB encodings of the JSON modules' data type `ReJSON-RL`.
 //!
 //! | version | written by | items |
 //! |---|---|---|
-//! | 0 | RedisJSON 1 | a code for each value, and what it needs |
-//! | 2 | RedisJSON 2.0 | the text, and a field that was for search |
-//! | 3 | RedisJSON since 2.2, valkey-json | the text |
+//! | 0 | RedisJSON 1 | a type code and a payload for each value |
+//! | 2 | RedisJSON 2.0 | the JSON text, and an obsolete search field |
+//! | 3 | RedisJSON 2.2 and later, valkey-json | the JSON text |
 //! | 4 | Redis 8.8 | CBOR |
 
 use std::borrow::Cow;
@@ -13,13 +13,14 @@ use crate::builder::Builder;
 use crate::parse::{MAX_DEPTH, Rules, Source, parse};
 use crate::tree::Document;
 
-/// The type's name.
+/// The module type name in RDB files.
 pub const NAME: &str = "ReJSON-RL";
 
-/// The version that is written: one string, [`Document::write_part`].
+/// The encoding version that Holdfast writes: a single string, produced by
+/// [`Document::write_part`].
 pub const VERSION: u16 = 3;
 
-/// An item of a module's value.
+/// One item of a serialized module value.
 #[derive(Clone, Debug, PartialEq)]
 pub enum FileItem<'a> {
     Integer(u64),
@@ -27,10 +28,13 @@ pub enum FileItem<'a> {
     String(Cow<'a, [u8]>),
 }
 
-/// Gives the items of a value one after the other.
+/// A sequential reader of the items of a serialized module value.
 pub trait FileItems {
+    /// Reads the next item.
+    ///
     /// # Errors
-    /// There is none, or it cannot be read.
+    ///
+    /// Fails if there are no more items or the item cannot be read.
     fn next(&mut self) -> Result<FileItem<'_>, String>;
 }
 
@@ -48,13 +52,15 @@ fn string(items: &mut dyn FileItems) -> Result<Cow<'_, [u8]>, String> {
     }
 }
 
-/// The longest string that is read from a file. A document is saved as one.
+/// Maximum length of a string read from a file. A document is saved as one string, so its text must
+/// fit.
 const MAX_STRING: usize = (u32::MAX - 64) as usize;
 
-/// Makes a document of a value's items.
+/// Loads a document from the items of a serialized value.
 ///
 /// # Errors
-/// What is wrong with them.
+///
+/// Returns a description of the problem if the items are invalid.
 pub fn load(version: u16, items: &mut dyn FileItems) -> Result<Document, String> {
     let document = read(version, items)?;
     match document.text_len() > MAX_STRING {

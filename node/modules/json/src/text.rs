@@ -1,9 +1,9 @@
-//! Documents as JSON text.
+//! Serializes documents as JSON text.
 
 use crate::packed::{self, Plain, is_escaped, is_verbatim};
 use crate::tree::{Document, Large, List, Node, PIECE, Part, Piece, Value};
 
-/// What stands between values. All empty: the shortest text.
+/// Pretty-printing options. If all are empty, the output is compact.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Format<'a> {
     pub indent: &'a [u8],
@@ -17,7 +17,8 @@ impl Format<'_> {
     }
 }
 
-/// The letter behind the backslash; `u` for what has none of its own.
+/// Returns the character that follows the backslash in a byte's escape, or `u` if the byte has no
+/// short escape.
 fn escape(byte: u8) -> u8 {
     match byte {
         0x08 => b'b',
@@ -61,12 +62,12 @@ fn plain_len(value: Plain<'_>) -> usize {
     }
 }
 
-/// The length of the text of a packed value.
+/// Returns the JSON text length of a packed value.
 pub(crate) fn value_len(bytes: &[u8]) -> usize {
     plain_len(packed::read(bytes, 0).0)
 }
 
-/// The length of the text of packed items, each with the bracket or comma before it.
+/// Returns the JSON text length of packed items, including the bracket or comma before each.
 pub(crate) fn items_len(bytes: &[u8], object: bool) -> usize {
     let (mut at, mut len) = (0, 0);
     while at < bytes.len() {
@@ -157,7 +158,7 @@ fn close(object: bool) -> u8 {
     if object { b'}' } else { b']' }
 }
 
-/// Writes packed items, each with the comma before it, or the bracket before the first.
+/// Writes packed items, each preceded by a comma, or by the opening bracket if it is the `first`.
 fn write_items(out: &mut Vec<u8>, bytes: &[u8], object: bool, mut first: bool) {
     let mut at = 0;
     while at < bytes.len() {
@@ -191,8 +192,8 @@ fn write_items(out: &mut Vec<u8>, bytes: &[u8], object: bool, mut first: bool) {
     }
 }
 
-/// Writes a large container from a place of its text on, until `out` has `enough` bytes. Returns the place where it stopped,
-/// which is the text's length at the end.
+/// Writes a large container's text from offset `from` until `out` holds at least `enough` bytes.
+/// Returns the offset reached, which equals the text length when done.
 fn write_large(out: &mut Vec<u8>, large: &Large, from: usize, enough: usize) -> usize {
     let mut at = 0;
     for (number, part) in large.parts.iter().enumerate() {
@@ -235,7 +236,7 @@ fn write_large(out: &mut Vec<u8>, large: &Large, from: usize, enough: usize) -> 
 }
 
 impl Document {
-    /// The length of its text in the shortest form. It takes no longer for a large one.
+    /// Returns the length of the compact JSON text. For a large document, the length is cached.
     pub fn text_len(&self) -> usize {
         match &self.root {
             Piece::Packed(bytes) => plain_len(packed::read(bytes, 0).0),
@@ -243,17 +244,19 @@ impl Document {
         }
     }
 
-    /// No less than [`text_len`](Self::text_len), and at most some KiB more. It reads no value.
+    /// Returns an upper bound on [`text_len`](Self::text_len), too high by at most a few KiB,
+    /// without decoding any value.
     pub(crate) fn text_len_about(&self) -> usize {
         match &self.root {
-            // No byte becomes more than six.
+            // A packed byte expands to at most six bytes of text.
             Piece::Packed(bytes) if bytes.len() <= PIECE => 6 * bytes.len(),
             _ => self.text_len(),
         }
     }
 
-    /// Writes a part of the text in the shortest form: from a place on, which is 0 or what the part before returned, until
-    /// `out` has `enough` bytes or a few KiB more. `None` when that was the last part.
+    /// Writes the next part of the compact text, until `out` holds `enough` bytes or up to a few
+    /// KiB more. `from` is 0 or the offset returned by the previous call. Returns `None` after the
+    /// last part.
     pub fn write_part(&self, out: &mut Vec<u8>, from: usize, enough: usize) -> Option<usize> {
         let stopped = match &self.root {
             Piece::Packed(_) => {
@@ -271,7 +274,7 @@ impl Document {
 }
 
 impl Node<'_> {
-    /// Writes the text in its shortest form.
+    /// Writes the value as compact JSON text.
     pub fn write(self, out: &mut Vec<u8>) {
         match self {
             Node::Packed(bytes) => {
@@ -279,7 +282,7 @@ impl Node<'_> {
                 write_plain(out, packed::read(bytes, 0).0);
             }
             Node::Large(large) => {
-                // With room for the bracket that ends an answer.
+                // Reserve one more byte for the closing bracket of a reply.
                 out.reserve(large.text + 1);
                 write_large(out, large, 0, usize::MAX);
             }
@@ -292,8 +295,8 @@ impl Node<'_> {
         out
     }
 
-    /// Writes the text as a value that is nested in so many containers. Returns whether `out` is no longer than it may be; it
-    /// ends early otherwise.
+    /// Writes the value as formatted text, indented to `level`. Stops early and returns `false` if
+    /// `out` would exceed `max` bytes.
     pub fn write_formatted(
         self,
         out: &mut Vec<u8>,
@@ -316,7 +319,8 @@ impl Node<'_> {
     }
 }
 
-/// Begins a line in so many containers. Returns `false`, with nothing done, if `out` would get longer than it may be.
+/// Starts a new line indented to `level`. Returns `false` without writing if `out` would exceed
+/// `max` bytes.
 #[must_use]
 pub(crate) fn begin_line(out: &mut Vec<u8>, format: &Format<'_>, level: usize, max: usize) -> bool {
     let indent = format.indent.len().saturating_mul(level);

@@ -1,8 +1,9 @@
-//! Documents in memory.
+//! The in-memory representation of documents.
 //!
-//! A value of up to some 4 KiB is one packed piece (`packed.rs`). A larger container is a list of parts: each is either a
-//! run of packed items, or one large container. So a change copies one piece of 4 KiB and the lists above it, however large
-//! the document is. Pieces and lists are shared by copies until one of them changes: copying a document costs nothing.
+//! A value of up to about 4 KiB is stored as one packed chunk (`packed.rs`). A larger container is
+//! a list of parts, each of which is either a run of packed items or a nested large container. An
+//! edit therefore copies one 4 KiB chunk and the lists above it, regardless of the document's size.
+//! Chunks and lists are shared copy-on-write, so cloning a document is O(1).
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -13,10 +14,10 @@ use crate::number::Number;
 use crate::packed::{self, Plain};
 use crate::text;
 
-/// Bytes of a piece, which shares 4 KiB with the counters of its `Arc`.
+/// Maximum size of a packed chunk in bytes. Together with the `Arc` counters, it fills 4 KiB.
 pub(crate) const PIECE: usize = 4080;
 
-/// A JSON value with all that is in it. Cloning it takes a moment, whatever its size.
+/// An owned JSON value. Cloning is O(1).
 #[derive(Clone, Debug)]
 pub struct Document {
     pub(crate) root: Piece,
@@ -28,19 +29,19 @@ pub(crate) enum Piece {
     Large(Arc<Large>),
 }
 
-/// A container that does not fit into one piece.
+/// A container that does not fit in one packed chunk.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Large {
     pub object: bool,
     pub len: usize,
-    /// Bytes in memory, with those of all parts.
+    /// Memory usage in bytes, including all parts.
     pub memory: usize,
-    /// The length of its JSON text.
+    /// The length of the container's JSON text.
     pub text: usize,
     pub parts: Vec<Part>,
-    /// The number of each part's first item, and behind them how many items there are.
+    /// The index of each part's first item, followed by the total number of items.
     firsts: Vec<u32>,
-    /// Of each member's name: finds it among many.
+    /// A short hash of each member's name, for fast lookups.
     pub marks: Vec<u16>,
 }
 
@@ -48,7 +49,7 @@ pub(crate) struct Large {
 pub(crate) enum Part {
     Items {
         count: u32,
-        /// The length of their text: each with the bracket or comma before it.
+        /// The JSON text length of the items, including the bracket or comma before each.
         text: u32,
         bytes: Arc<[u8]>,
     },
@@ -62,7 +63,7 @@ impl Part {
     pub fn items(bytes: &[u8], count: usize, object: bool) -> Part {
         Part::Items {
             count: count as u32,
-            // Longer ones are only in files, which are refused.
+            // Longer text can only come from a file, and such a document is rejected on load.
             text: u32::try_from(text::items_len(bytes, object)).unwrap_or(u32::MAX),
             bytes: bytes.into(),
         }
@@ -76,7 +77,7 @@ impl Part {
     }
 
     pub fn memory(&self) -> usize {
-        // With its number in `firsts`.
+        // Includes the part's entry in `firsts`.
         size_of::<Part>()
             + size_of::<u32>()
             + match self {
@@ -87,7 +88,7 @@ impl Part {
             }
     }
 
-    /// The length of its text, with the bracket or comma before each item.
+    /// Returns the part's JSON text length, including the bracket or comma before each item.
     pub fn text(&self) -> usize {
         match self {
             Part::Items { text, .. } => *text as usize,
@@ -98,19 +99,20 @@ impl Part {
     }
 }
 
-/// What an `Arc` of so many bytes takes.
+/// Returns the allocation size of an `Arc` that holds `len` bytes.
 fn shared(len: usize) -> usize {
     (len + 16).next_multiple_of(16)
 }
 
-/// Names with different marks differ. Marks are others in each process, so that nobody can make many names with the same.
+/// Hashes a member name. The hash is keyed per process, so that an attacker cannot construct many
+/// colliding names.
 #[inline]
 pub(crate) fn mark(name: &[u8]) -> u32 {
     const MIX: u64 = 0x9e37_79b9_7f4a_7c15;
     static KEY: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(MIX));
     let mut hash = *KEY ^ name.len() as u64;
     let mut mix = |word: u64| hash = (hash ^ word).wrapping_mul(MIX).rotate_left(29);
-    // The last word may overlap with the one before.
+    // The last word may overlap the previous one.
     if let Some(last) = name.last_chunk() {
         let (words, _) = name[..name.len() - 1].as_chunks();
         words.iter().for_each(|word| mix(u64::from_le_bytes(*word)));
@@ -146,19 +148,19 @@ impl Large {
         large
     }
 
-    /// What each item takes in `marks`.
+    /// Returns the number of bytes that each item occupies in `marks`.
     pub fn mark_size(&self) -> usize {
         if self.object { 2 } else { 0 }
     }
 
-    /// The part that has the item of a number, and the item's number there.
+    /// Returns the index of the part that holds `item`, and the item's index within that part.
     pub fn find(&self, item: usize) -> Option<(usize, usize)> {
         let behind = self.firsts.partition_point(|first| *first as usize <= item);
         let part = behind - 1;
         (part < self.parts.len()).then(|| (part, item - self.firsts[part] as usize))
     }
 
-    /// Puts parts in place of others.
+    /// Replaces a range of parts, and updates `firsts`.
     pub fn put_parts(&mut self, range: Range<usize>, parts: Vec<Part>) {
         let (mut next, end) = (self.firsts[range.start], self.firsts[range.end]);
         let mut firsts = Vec::with_capacity(parts.len());
@@ -172,7 +174,8 @@ impl Large {
         self.move_firsts(behind, end, next);
     }
 
-    /// Counts anew from a part on, in front of which so many items have become so many others.
+    /// Adjusts `firsts` from index `part` on, after `old` earlier items were replaced by `new`
+    /// items.
     pub fn move_firsts(&mut self, part: usize, old: u32, new: u32) {
         for first in &mut self.firsts[part..] {
             *first = *first - old + new;
@@ -196,7 +199,7 @@ impl Large {
         const STRIDE: usize = 64;
         let mark = short_mark(mark(name));
         for (chunk, marks) in self.marks.chunks(STRIDE).enumerate() {
-            // Without a branch for each, so that the compiler compares many at once.
+            // Branch-free, so that the compiler can vectorize the comparison.
             if !(marks.iter()).fold(false, |any, &other| any | (other == mark)) {
                 continue;
             }
@@ -214,7 +217,7 @@ impl Large {
 
 type NamedItem<'a> = (&'a [u8], Node<'a>);
 
-/// The item at a place, and where the next one begins.
+/// Decodes the item at offset `at`. Returns it and the offset of the next item.
 #[inline]
 fn packed_item(bytes: &[u8], at: usize, object: bool) -> (NamedItem<'_>, usize) {
     let (name, at) = if object {
@@ -226,7 +229,7 @@ fn packed_item(bytes: &[u8], at: usize, object: bool) -> (NamedItem<'_>, usize) 
     ((name, Node::Packed(&bytes[at..end])), end)
 }
 
-/// A value inside a document.
+/// A reference to a value inside a document.
 #[derive(Clone, Copy, Debug)]
 pub enum Node<'a> {
     #[doc(hidden)]
@@ -236,15 +239,15 @@ pub enum Node<'a> {
     Large(&'a Large),
 }
 
-/// What a value is.
+/// The decoded type and content of a [`Node`].
 #[derive(Clone, Copy, Debug)]
 pub enum Value<'a> {
     Null,
     Bool(bool),
     Int(i64),
-    /// One that is no 64-bit integer.
+    /// A number that is not a 64-bit integer.
     Number(Number<'a>),
-    /// UTF-8, without escapes.
+    /// Unescaped UTF-8.
     String(&'a [u8]),
     Array(List<'a>),
     Object(List<'a>),
@@ -279,7 +282,7 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// A document of its own with this value.
+    /// Copies this value into a standalone document.
     pub fn to_document(self) -> Document {
         let root = match self {
             Node::Packed(bytes) => Piece::Packed(bytes.into()),
@@ -288,7 +291,7 @@ impl<'a> Node<'a> {
         Document { root }
     }
 
-    /// The steps that lead to its deepest value.
+    /// Returns the number of path steps to the most deeply nested value.
     pub fn depth(self) -> usize {
         match self.value() {
             Value::Array(items) | Value::Object(items) => {
@@ -299,7 +302,7 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// Bytes in memory.
+    /// Returns the memory usage in bytes.
     pub fn memory(self) -> usize {
         match self {
             Node::Packed(bytes) => bytes.len(),
@@ -327,7 +330,7 @@ impl<'a> List<'a> {
         }
     }
 
-    /// The item of a number, with its name.
+    /// Returns the name and value of the item at the given index.
     pub fn item(self, item: usize) -> Option<(&'a [u8], Node<'a>)> {
         match self.of {
             Node::Packed(body) => {
@@ -342,7 +345,7 @@ impl<'a> List<'a> {
         self.item(item).map(|(_, node)| node)
     }
 
-    /// The member of a name, and its number.
+    /// Looks up a member by name. Returns its index and value.
     pub fn member(self, name: &[u8]) -> Option<(usize, Node<'a>)> {
         match self.of {
             _ if !self.object => None,
@@ -353,7 +356,7 @@ impl<'a> List<'a> {
         }
     }
 
-    /// How long a search for an item takes, in values that could be looked at instead.
+    /// Estimates the cost of looking up an item, in units of values visited.
     pub(crate) fn search_cost(self) -> usize {
         const BYTES: usize = 256;
         match self.of {
@@ -363,12 +366,13 @@ impl<'a> List<'a> {
         }
     }
 
-    /// Whether both have the same members, in any order.
+    /// Returns whether both objects have equal members, in any order.
     fn has_members_of(self, other: List<'_>) -> bool {
         if self.len() != other.len() {
             return false;
         }
-        // As a rule the order is the same. Otherwise the rest is looked up.
+        // The order usually matches, so compare pairwise. After the first mismatch, look up the
+        // remaining members by name.
         let (mut ours, mut theirs) = (self.iter(), other.iter());
         loop {
             let (mut our_rest, their_rest) = (ours.clone(), theirs.clone());
@@ -389,7 +393,7 @@ impl<'a> List<'a> {
         }
     }
 
-    /// Names are empty in arrays.
+    /// Iterates over the names and values. Array elements have empty names.
     pub fn iter(self) -> Items<'a> {
         let (packed, parts) = match self.of {
             Node::Packed(body) => (body, &[][..]),
@@ -412,7 +416,7 @@ impl<'a> IntoIterator for List<'a> {
     }
 }
 
-/// Goes through the items of a container.
+/// An iterator over the items of a container.
 #[derive(Clone, Debug)]
 pub struct Items<'a> {
     object: bool,
@@ -453,7 +457,7 @@ impl Document {
         }
     }
 
-    /// Bytes in memory, without those of this struct. Copies that share pieces count them each.
+    /// Returns the heap usage in bytes. Chunks shared between clones are counted in each clone.
     pub fn memory(&self) -> usize {
         match &self.root {
             Piece::Packed(bytes) => shared(bytes.len()),
@@ -461,7 +465,7 @@ impl Document {
         }
     }
 
-    /// The value at a place.
+    /// Returns the value at `place`, a sequence of item indices from the root.
     pub fn at(&self, place: &[u32]) -> Option<Node<'_>> {
         place
             .iter()
@@ -471,7 +475,8 @@ impl Document {
             })
     }
 
-    /// Frees up to about so many pieces, and tells whether all are gone. What copies share stays with them.
+    /// Frees about `pieces` chunks, and returns whether the whole document has been freed. Chunks
+    /// shared with clones stay alive.
     pub fn free_some(&mut self, mut pieces: usize) -> bool {
         fn shrink(large: &mut Arc<Large>, pieces: &mut usize) -> bool {
             let Some(large) = Arc::get_mut(large) else {

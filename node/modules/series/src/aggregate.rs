@@ -1,4 +1,4 @@
-//! Aggregations: what becomes of the samples of a bucket.
+//! Aggregation functions, which reduce the samples of a bucket to one value.
 
 use holdfast_engine::boxed::{LoadItems, SaveItems};
 
@@ -18,12 +18,12 @@ macro_rules! kinds {
                 match self { $(Kind::$variant => $name,)* }
             }
 
-            /// As `TS.INFO` has it.
+            /// Returns the name as `TS.INFO` prints it.
             pub fn upper_name(self) -> &'static str {
                 match self { $(Kind::$variant => $upper,)* }
             }
 
-            /// Its number in files.
+            /// Returns the numeric code used in RDB files.
             pub fn number(self) -> u64 {
                 match self { $(Kind::$variant => $number,)* }
             }
@@ -57,7 +57,8 @@ impl Kind {
         Self::ALL.iter().copied().find(|it| it.number() == number)
     }
 
-    /// What a bucket without samples is, if empty ones are asked for. `last` is what the bucket before it was.
+    /// Returns the value of an empty bucket, for the `EMPTY` option. `last` is the previous
+    /// bucket's value.
     pub fn of_nothing(self, last: f64) -> f64 {
         match self {
             Kind::Sum | Kind::Count => 0.0,
@@ -67,7 +68,7 @@ impl Kind {
     }
 }
 
-/// The samples of a bucket so far.
+/// The running aggregate of one bucket.
 #[derive(Clone, Debug)]
 pub struct Fold {
     kind: Kind,
@@ -76,16 +77,16 @@ pub struct Fold {
 
 #[derive(Clone, Debug)]
 enum State {
-    /// Of `min`, `max` and `range`.
+    /// State of `min`, `max` and `range`.
     Ends {
         min: f64,
         max: f64,
     },
-    /// Of `sum`, `count` and `last`.
+    /// State of `sum`, `count` and `last`.
     One(f64),
     First(Option<f64>),
     Avg {
-        /// The sum, or the average if a sum would be infinite.
+        /// The running sum, or the running average if the sum would overflow.
         value: f64,
         count: f64,
         is_average: bool,
@@ -126,7 +127,7 @@ impl Fold {
         self.kind
     }
 
-    /// Begins a new bucket.
+    /// Resets the state for a new bucket.
     pub fn reset(&mut self) {
         match &mut self.state {
             State::Twa(twa) => **twa = Twa::default(),
@@ -139,12 +140,12 @@ impl Fold {
         self.add_all(&[sample]);
     }
 
-    /// Adds samples, in the order in which they are read.
+    /// Adds samples, in read order.
     pub fn add_all(&mut self, samples: &[Sample]) {
         let values = samples.iter().map(|sample| sample.value);
         match &mut self.state {
             State::Ends { min, max } => {
-                // A NaN is neither.
+                // NaN fails both comparisons, so it is ignored.
                 if self.kind != Kind::Max {
                     *min = values.clone().fold(*min, |a, b| if b < a { b } else { a });
                 }
@@ -185,7 +186,7 @@ impl Fold {
         }
     }
 
-    /// The bucket's value. `None`: there are no samples.
+    /// Returns the bucket's value, or `None` for an average or spread of no samples.
     pub fn value(&self) -> Option<f64> {
         Some(match &self.state {
             State::Ends { min, max } => match self.kind {
@@ -236,7 +237,7 @@ impl Fold {
         }
     }
 
-    /// Writes it as the module does.
+    /// Serializes the state in RedisTimeSeries' format.
     pub fn save(&self, out: &mut dyn SaveItems) {
         match &self.state {
             State::Ends { min, max } => {
@@ -270,7 +271,7 @@ impl Fold {
         }
     }
 
-    /// Reads what a version of the module has written.
+    /// Loads state written by the given RedisTimeSeries encoding version.
     pub fn load(kind: Kind, version: u16, items: &mut dyn LoadItems) -> Result<Fold, String> {
         let mut fold = Fold::new(kind);
         match &mut fold.state {
@@ -316,9 +317,9 @@ impl Fold {
     }
 }
 
-/// Adds to an average whose sum could be too large for a number.
+/// Adds a value to an average whose sum may overflow.
 fn add_to_average(value: &mut f64, count: &mut f64, is_average: &mut bool, new: f64) {
-    /// A power of two, so that nothing is lost.
+    /// A power of two, so that scaling loses no precision.
     const SMALL: f64 = 1.0 / (1u64 << 60) as f64;
     *count += 1.0;
     if !*is_average && (*value + new).is_finite() || !new.is_finite() {
@@ -333,15 +334,15 @@ fn add_to_average(value: &mut f64, count: &mut f64, is_average: &mut bool, new: 
     *is_average = true;
 }
 
-/// The average by time: values between two samples lie on a line. `from` and `to` are the bucket's ends in the order of
-/// reading, which may go backwards.
+/// State of the time-weighted average, which interpolates linearly between samples. `from` and `to`
+/// are the bucket's bounds in read order, which may be descending.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Twa {
     area: f64,
     last: Sample,
     from: u64,
     to: u64,
-    /// Where the area begins and ends.
+    /// The start of the integrated interval, which extends to `end`.
     begin: u64,
     end: u64,
     has_before: bool,
@@ -349,20 +350,20 @@ pub struct Twa {
     is_reverse: bool,
 }
 
-/// A difference of times, with its sign.
+/// Returns the signed difference `to - from`.
 fn between(from: u64, to: u64) -> f64 {
     to as f64 - from as f64
 }
 
-/// The value at a time on the line through two samples.
+/// Linearly interpolates the value at `time` from two samples.
 pub fn on_line(a: Sample, b: Sample, time: u64) -> f64 {
-    // The same for both orders, to the last digit.
+    // Order the samples so that the result is bit-identical in both read directions.
     let (a, b) = if a.time <= b.time { (a, b) } else { (b, a) };
     a.value + between(a.time, time) * (b.value - a.value) / between(a.time, b.time)
 }
 
 impl Twa {
-    /// Says where the bucket lies, and in which order its samples come.
+    /// Sets the bucket's bounds and the read direction.
     pub fn set_bucket(&mut self, low: u64, high: u64, is_reverse: bool) {
         self.is_reverse = is_reverse;
         (self.from, self.to) = match is_reverse {
@@ -371,7 +372,7 @@ impl Twa {
         };
     }
 
-    /// The last sample before those of the bucket.
+    /// Sets the sample that precedes the bucket in read order.
     pub fn set_before(&mut self, sample: Sample) {
         (self.last, self.has_before) = (sample, true);
     }
@@ -402,7 +403,7 @@ impl Twa {
         self.count += 1;
     }
 
-    /// The first sample behind those of the bucket.
+    /// Extends the area to the end of the bucket, using the first sample after it.
     pub fn set_after(&mut self, sample: Sample) {
         let at_end = on_line(self.last, sample, self.to);
         self.add_area((self.last.time, self.last.value), (self.to, at_end));

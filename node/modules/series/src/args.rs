@@ -1,5 +1,5 @@
-//! The options of `TS.*`. As in the module they are looked for by their names, wherever they stand, and other words are passed
-//! over.
+//! Option parsing for the `TS.*` commands. As in RedisTimeSeries, options are found by name at any
+//! position, and unknown arguments are ignored.
 
 use holdfast_engine::{CmdError, Mode};
 use holdfast_resp::parse_i64;
@@ -20,28 +20,29 @@ const fn error(text: &'static str) -> CmdError {
 const CHUNK_SIZE: CmdError =
     error("ERR TSDB: CHUNK_SIZE value must be a multiple of 8 in the range [48 .. 1048576]");
 
-/// The duplicate policy that an effect has for a series without one, if a label could be taken for the option.
+/// Placeholder `DUPLICATE_POLICY` in a replicated command, for a series that has no policy but has
+/// a label that could be mistaken for the option.
 pub const NO_POLICY: &str = "none";
 
-/// Where an option is.
+/// Returns the index of an option, ignoring case.
 pub fn find(words: Words<'_>, option: &str) -> Option<usize> {
     let is_it = |word: &&[u8]| word.eq_ignore_ascii_case(option.as_bytes());
     words.iter().position(is_it)
 }
 
-/// An integer that is not negative.
+/// Parses a non-negative integer.
 pub fn natural(text: &[u8]) -> Option<u64> {
     u64::try_from(parse_i64(text)?).ok()
 }
 
-/// A time, as an argument of `TS.ADD`.
+/// Parses a timestamp argument of `TS.ADD`.
 pub fn time(text: &[u8]) -> Result<u64, CmdError> {
     let time = parse_i64(text).ok_or(error("ERR TSDB: invalid timestamp"))?;
     u64::try_from(time)
         .map_err(|_| error("ERR TSDB: invalid timestamp, must be a nonnegative integer"))
 }
 
-/// How much of a text is a number as JSON has it.
+/// Returns the length of the JSON number at the start of `text`.
 fn number_len(text: &[u8]) -> Option<usize> {
     let digits = |from: usize| {
         let rest = text.get(from..).unwrap_or_default();
@@ -63,8 +64,8 @@ fn number_len(text: &[u8]) -> Option<usize> {
     Some(end)
 }
 
-/// The value of a sample. Another node may have taken what the module takes, a number with something behind it, and results
-/// that are none.
+/// Parses a sample value. A replicated command (`is_applied`) may also contain a number with
+/// trailing text, which RedisTimeSeries accepts, or a non-finite computed result.
 pub fn value(text: &[u8], is_applied: bool) -> Result<f64, CmdError> {
     let len = number_len(text).filter(|len| *len == text.len() || is_applied);
     let number = match len {
@@ -79,12 +80,13 @@ pub fn value(text: &[u8], is_applied: bool) -> Result<f64, CmdError> {
     value.ok_or(error("ERR TSDB: invalid value"))
 }
 
-/// The word behind an option, if that is there.
+/// Returns the argument after an option. The outer `None` means that the option is absent, the
+/// inner one that its value is missing.
 fn behind<'a>(words: Words<'a>, option: &str) -> Option<Option<&'a [u8]>> {
     find(words, option).map(|at| words.get(at + 1).copied())
 }
 
-/// The policy behind an option.
+/// Parses the duplicate policy that follows `option`.
 pub fn duplicates(words: Words<'_>, option: &str) -> Result<Option<Duplicates>, CmdError> {
     let Some(name) = behind(words, option) else {
         return Ok(None);
@@ -126,7 +128,8 @@ fn encoding(words: Words<'_>, name: &str) -> Result<Option<Encoding>, CmdError> 
     Ok(all.into_iter().find(is_there))
 }
 
-/// What a command says of a series. The rest is as it was.
+/// Applies the series options in `words` to `old`. Settings that are not mentioned keep their
+/// values.
 pub fn settings(
     words: Words<'_>,
     name: &str,
@@ -171,13 +174,14 @@ pub fn settings(
     Ok(new)
 }
 
-/// A size that a chunk may have.
+/// Validates a chunk size.
 pub fn chunk_bytes(size: i64) -> Option<u32> {
     let size = u32::try_from(size).ok()?;
     (SIZES.contains(&size) && size.is_multiple_of(8)).then_some(size)
 }
 
-/// An aggregation and its buckets, behind their option.
+/// Parses the `AGGREGATION` clause. Returns its argument index, the aggregation function and the
+/// bucket duration.
 pub fn aggregation(words: Words<'_>) -> Result<Option<(usize, Kind, u64)>, CmdError> {
     let Some(at) = find(words, "AGGREGATION") else {
         return Ok(None);
@@ -212,7 +216,7 @@ fn shown(words: Words<'_>, aggregation: usize, name: &str) -> Result<Shown, CmdE
     }
 }
 
-/// Where buckets begin.
+/// The `ALIGN` option: the reference time for bucket boundaries.
 enum Align {
     Start,
     End,
@@ -233,7 +237,7 @@ fn align(words: Words<'_>, name: &str) -> Result<Option<Align>, CmdError> {
     }))
 }
 
-/// `COUNT`, which may also be the name of an aggregation or a reducer.
+/// Parses the `COUNT` option, skipping `count` where it names an aggregation or a reducer.
 fn count(words: Words<'_>) -> Result<usize, CmdError> {
     let named_by = ["AGGREGATION", "REDUCE"].map(|it| find(words, it).map(|at| at + 1));
     let is_it = |(at, word): &(usize, &&[u8])| {
@@ -283,7 +287,7 @@ fn times(words: Words<'_>) -> Result<Option<Vec<u64>>, CmdError> {
     Ok(Some(times))
 }
 
-/// One end of a range: a time, or the word for the very first or last one.
+/// Parses one bound of a range: a timestamp, or `None` for the `open` marker (`-` or `+`).
 fn end(text: &[u8], open: &[u8], wrong: &'static str) -> Result<Option<u64>, CmdError> {
     match text == open {
         true => Ok(None),
@@ -291,7 +295,7 @@ fn end(text: &[u8], open: &[u8], wrong: &'static str) -> Result<Option<u64>, Cmd
     }
 }
 
-/// The range that begins the words, and what is asked for in it.
+/// Parses a range query: the two bounds at the start of `words`, followed by options.
 pub fn query(words: Words<'_>, name: &str) -> Result<Query, CmdError> {
     let from = end(words[0], b"-", "ERR TSDB: wrong fromTimestamp")?;
     let to = end(words[1], b"+", "ERR TSDB: wrong toTimestamp")?;

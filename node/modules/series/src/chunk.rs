@@ -1,19 +1,19 @@
-//! A chunk: samples that lie together, packed or plain, in the order of their times.
+//! A chunk of consecutive samples in timestamp order, either compressed or uncompressed.
 
 use std::ops::RangeInclusive;
 
 use crate::gorilla::Packed;
 
-/// Bytes that the chunks of a series may take.
+/// The valid chunk sizes, in bytes.
 pub const SIZES: RangeInclusive<u32> = 48..=1 << 20;
-/// The largest chunk that is read from a file.
+/// Maximum size of a chunk loaded from a file, in bytes.
 pub const SIZE_MAX: u32 = 1 << 26;
 
 const SAMPLE_BYTES: u32 = 16;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Sample {
-    /// Unix time in milliseconds, as a rule.
+    /// The timestamp, by convention Unix time in milliseconds.
     pub time: u64,
     pub value: f64,
 }
@@ -44,7 +44,7 @@ pub enum Chunk {
     Packed(Packed),
     Plain {
         samples: Vec<Sample>,
-        /// Bytes that they may take.
+        /// The chunk's capacity in bytes.
         size: u32,
     },
 }
@@ -67,7 +67,7 @@ impl Chunk {
         }
     }
 
-    /// Bytes that it may take.
+    /// Returns the chunk's capacity in bytes.
     pub fn size(&self) -> u32 {
         match self {
             Chunk::Packed(packed) => packed.size(),
@@ -97,7 +97,7 @@ impl Chunk {
         }
     }
 
-    /// Adds a sample behind the last one. Whether there was room.
+    /// Appends a sample. Returns `false` if the chunk is full.
     pub fn push(&mut self, sample: Sample) -> bool {
         match self {
             Chunk::Packed(packed) => packed.push(sample),
@@ -111,7 +111,7 @@ impl Chunk {
         }
     }
 
-    /// Nothing will be added behind the last sample any more.
+    /// Releases unused memory once no more samples will be appended.
     pub fn close(&mut self) {
         match self {
             Chunk::Packed(packed) => packed.shrink(),
@@ -127,13 +127,13 @@ impl Chunk {
         packed.into_iter().flatten().chain(plain.iter().copied())
     }
 
-    /// Appends the samples from one time to another, both included, to `out`.
+    /// Appends the samples in `from..=to` to `out`.
     pub fn read(&self, from: u64, to: u64, out: &mut Vec<Sample>) {
         match self {
             Chunk::Packed(packed) => {
                 let last = packed.last().map_or(0, |last| last.time);
                 let iter = packed.iter();
-                // Most chunks lie in the range as a whole.
+                // Fast path: most chunks lie entirely within the range.
                 if packed.first().is_some_and(|first| first.time >= from) && last <= to {
                     out.reserve(packed.len());
                     iter.for_each(|sample| out.push(sample));
@@ -150,7 +150,8 @@ impl Chunk {
         }
     }
 
-    /// Puts a sample where it belongs, in the place of the one of its time. Whether there was none.
+    /// Inserts a sample in timestamp order, replacing any with the same timestamp. Returns whether
+    /// the timestamp was new.
     pub fn insert(&mut self, sample: Sample) -> bool {
         match self {
             Chunk::Packed(packed) => {
@@ -178,7 +179,7 @@ impl Chunk {
         }
     }
 
-    /// Takes samples out. Returns how many they were.
+    /// Removes the samples in `from..=to` and returns their number.
     pub fn remove(&mut self, from: u64, to: u64) -> usize {
         let before = self.len();
         match self {
@@ -194,7 +195,7 @@ impl Chunk {
         before - self.len()
     }
 
-    /// Takes the second half out.
+    /// Splits off the second half of the samples as a new chunk.
     pub fn split(&mut self) -> Chunk {
         let size = self.size();
         let keep = self.len() - self.len() / 2;

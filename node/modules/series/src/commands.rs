@@ -1,4 +1,4 @@
-//! The commands on one series, and on those of rules.
+//! Commands that operate on a single series, and commands for compaction rules.
 
 use std::borrow::Cow;
 
@@ -21,7 +21,7 @@ const BLOCKED: CmdError = CmdError::Static(
     "ERR TSDB: Error at upsert, update is not supported when DUPLICATE_POLICY is set to BLOCK mode",
 );
 
-/// What a series is like that is made without options.
+/// Returns the configured default settings for a new series.
 fn defaults(engine: &Engine) -> Settings {
     let config = &engine.config().series;
     Settings {
@@ -34,7 +34,7 @@ fn defaults(engine: &Engine) -> Settings {
     }
 }
 
-/// The command that makes such a series, whatever the defaults are.
+/// Builds a `TS.CREATE` command that recreates the series regardless of the receiver's defaults.
 fn creation<'a>(key: &'a [u8], settings: &'a Settings) -> Vec<Cow<'a, [u8]>> {
     let mut words: Vec<Cow<'_, [u8]>> = vec![
         b"TS.CREATE".into(),
@@ -49,7 +49,8 @@ fn creation<'a>(key: &'a [u8], settings: &'a Settings) -> Vec<Cow<'a, [u8]>> {
         text::time(settings.ignore.0).into(),
         text::value(settings.ignore.1).into(),
     ];
-    // Options are also found among the labels, unless they are there before.
+    // Option lookup also scans the labels, so a label that looks like the option needs the real
+    // option before it.
     let is_option = |word: &[u8]| word.eq_ignore_ascii_case(b"DUPLICATE_POLICY");
     let mut labels = settings.labels.iter();
     let is_label = labels.any(|(name, value)| is_option(name) || is_option(value));
@@ -68,7 +69,7 @@ fn creation<'a>(key: &'a [u8], settings: &'a Settings) -> Vec<Cow<'a, [u8]>> {
     words
 }
 
-/// Makes a series where there is no key.
+/// Creates a series at a key that does not exist, and propagates a `TS.CREATE`.
 fn make(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -84,7 +85,8 @@ fn make(
     Ok(())
 }
 
-/// Makes what a command that adds samples creates: the series, and those of the compaction policy.
+/// Implicitly creates a series for a command that adds samples, together with the destination
+/// series and rules of the compaction policy.
 fn make_with_others(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -122,7 +124,7 @@ fn make_with_others(
     Ok(())
 }
 
-/// `key_MAX_60000`
+/// Returns the key of a policy's destination series, such as `key_MAX_60000`.
 fn name_of(key: &[u8], compaction: &Compaction) -> Vec<u8> {
     let Compaction {
         kind,
@@ -137,7 +139,7 @@ fn name_of(key: &[u8], compaction: &Compaction) -> Vec<u8> {
     [key, behind.as_bytes()].concat()
 }
 
-/// What the series is like that a compaction policy makes.
+/// Returns the settings of a destination series created by the compaction policy.
 fn filled(engine: &Engine, compaction: &Compaction, labels: &[Label]) -> Settings {
     let config = &engine.config().series;
     let duration = compaction.duration.to_string();
@@ -157,7 +159,7 @@ fn filled(engine: &Engine, compaction: &Compaction, labels: &[Label]) -> Setting
     }
 }
 
-/// Adds a rule to both of its series, which are there. Rules that are dead are removed.
+/// Links two existing series with a compaction rule, and removes their stale rules.
 fn tie(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -201,7 +203,7 @@ pub fn alter(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     let new = args::settings(words, "ts.alter", settings, call.mode)?;
     let change = |series: &mut Series| {
-        // The samples stay as they are.
+        // The encoding cannot be changed, because existing samples are not re-encoded.
         let encoding = series.settings.encoding;
         series.settings = Settings { encoding, ..new };
     };
@@ -214,7 +216,7 @@ pub fn alter(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// The module has a code before the word `WRONGTYPE`.
+/// Rewrites a `WRONGTYPE` error as RedisTimeSeries does, with an additional `ERR` prefix.
 fn module_words(error: CmdError) -> CmdError {
     match error == CmdError::WRONG_TYPE {
         true => CmdError::Static(
@@ -232,24 +234,25 @@ fn look<'a>(
     engine.look::<Series>(call, key).map_err(module_words)
 }
 
-/// The series of a key that the command has touched.
+/// Returns the series at a key that the command has already touched.
 pub fn seen<'a>(engine: &'a Engine, call: &Call<'_>, key: &[u8]) -> Result<&'a Series, CmdError> {
     let series = engine.peek::<Series>(call, key).map_err(module_words)?;
     series.ok_or(NO_KEY)
 }
 
-/// What a command did to a key, for copies.
+/// The outcome of adding a sample, which determines what is replicated.
 enum Effect {
-    /// As the command said it.
+    /// The sample was appended as given.
     Added,
-    /// It has this value now.
+    /// The sample was inserted out of order or updated, and now has this value.
     Replaced(f64),
-    /// It was there.
+    /// An identical sample already existed.
     Nothing,
     Ignored,
 }
 
-/// Puts a sample in, and returns the time to be answered. `None`: there is no such key.
+/// Inserts a sample, applying the retention, `IGNORE` and duplicate policies. Returns `None` if the
+/// key does not exist.
 fn put(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -257,7 +260,7 @@ fn put(
     sample: Sample,
     on_duplicate: Option<Duplicates>,
 ) -> Result<Option<Put>, CmdError> {
-    // What another node has taken is taken here, whatever its settings were.
+    // A sample that another node has accepted must be accepted here too, regardless of settings.
     let is_applied = call.mode == Mode::Apply;
     let of_config = Duplicates::named(engine.config().series.duplicates.as_bytes());
     let Some(series) = engine.write::<Series>(call, key)? else {
@@ -307,7 +310,8 @@ fn put(
             false => series.compact_again(sample.time),
         };
         changes = rules::named(series, found);
-        // The last bucket of the others is another one now, which they answer if they are asked for it.
+        // The destinations' open buckets have changed, which is visible to `LATEST` queries on
+        // them.
         for rule in &series.rules {
             call.modified_within(&rule.to, 0);
         }
@@ -320,11 +324,12 @@ fn put(
     Ok(Some((sample.time, effect, changes)))
 }
 
-/// The time to be answered, what copies are told, and what rules have to change.
+/// The timestamp to reply with, the outcome to replicate, and the changes that compaction rules
+/// require.
 type Put = (u64, Effect, Vec<Changed>);
 type Changed = (Box<[u8]>, crate::rule::Change);
 
-/// The module's words for a key of another type, where a sample is added.
+/// Rewrites a `WRONGTYPE` error to the message that RedisTimeSeries uses when adding a sample.
 fn not_a_series(error: CmdError) -> CmdError {
     match error == CmdError::WRONG_TYPE {
         true => NO_SERIES,
@@ -332,7 +337,7 @@ fn not_a_series(error: CmdError) -> CmdError {
     }
 }
 
-/// Tells copies of a sample as it has become.
+/// Propagates the stored result of adding a sample to replicas.
 fn tell(call: &mut Call<'_>, key: &[u8], sample: Sample, effect: &Effect) {
     let time = text::time(sample.time);
     match effect {
@@ -348,7 +353,7 @@ fn tell(call: &mut Call<'_>, key: &[u8], sample: Sample, effect: &Effect) {
     }
 }
 
-/// The time of an argument that may be `*`.
+/// Parses a timestamp argument, where `*` means the current time.
 fn time_of(call: &Call<'_>, text: &[u8]) -> Result<u64, CmdError> {
     match text {
         b"*" => Ok(call.now_ms),
@@ -378,7 +383,7 @@ pub fn add(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         done = put_it(engine, call)?;
     }
     let (time, effect, changes) = done.ok_or(NO_KEY)?;
-    // Nearly all are propagated as they were sent.
+    // In the common case, the command is propagated unchanged.
     if !is_plain || !changes.is_empty() || !matches!(effect, Effect::Added) {
         tell(call, key, sample, &effect);
         rules::carry_out(engine, call, key, &changes);
@@ -392,10 +397,11 @@ pub fn add(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// A sample as `TS.MADD` has it.
+/// The key, timestamp and value arguments of one `TS.MADD` sample.
 type Words<'a> = (&'a [u8], &'a [u8], &'a [u8]);
 
-/// Adds a sample to a series that is there. `Ok` says whether copies do the same by these words.
+/// Adds one `TS.MADD` sample to an existing series. Returns the reply timestamp, the parsed sample,
+/// the outcome and the compaction changes.
 fn add_one(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -416,7 +422,7 @@ pub fn madd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         return Err(CmdError::wrong_arity("ts.madd"));
     }
     let now = text::time(call.now_ms);
-    // As long as all samples are new, copies are sent the command as it was.
+    // While all samples are plain appends, the command is propagated unchanged.
     let mut is_plain = true;
     call.reply_array(argv.len() / 3);
     for (at, sample) in argv[1..].chunks_exact(3).enumerate() {
@@ -441,7 +447,7 @@ pub fn madd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             }
             Err(error) => write::error(call.reply, error.as_bytes()),
         }
-        // As in the module, for samples that were refused, too.
+        // As in RedisTimeSeries, notify for rejected samples too.
         call.notify(EventClass::MODULE, "ts.add", key);
     }
     if is_plain && argv.iter().skip(2).step_by(3).any(|time| *time == b"*") {
@@ -461,7 +467,8 @@ pub fn decrby(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     add_to_last(engine, call, "ts.decrby", -1.0)
 }
 
-/// Adds a sample with the last value, and so many times the argument.
+/// Implements `TS.INCRBY` and `TS.DECRBY`: adds a sample whose value is the last value plus `times`
+/// times the argument.
 fn add_to_last(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -480,7 +487,7 @@ fn add_to_last(
     };
     let found = look(engine, call, key)?.map(Series::last);
     let last = found.flatten();
-    // Another server tells its copies also of what it has refused.
+    // Other servers also replicate increments that they rejected, so ignore those when applying.
     if last.is_some_and(|last| time < last.time) {
         if call.mode == Mode::Apply {
             call.reply_int(time as i64);
@@ -624,7 +631,7 @@ pub fn deleterule(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// A value as clients get it.
+/// Replies with a sample value: a double in RESP3, a simple string in RESP2.
 pub fn reply_value(call: &mut Call<'_>, value: f64) {
     if call.proto == Proto::Resp3 {
         return call.reply_double(value);
@@ -647,7 +654,8 @@ pub fn reply_samples(call: &mut Call<'_>, samples: &[Sample]) {
         .for_each(|sample| reply_sample(call, *sample));
 }
 
-/// The last sample of a series, or the bucket that is not complete yet.
+/// Replies with the last sample of a series or, if `with_latest` is set, with its open compaction
+/// bucket.
 pub fn reply_last(engine: &Engine, call: &mut Call<'_>, series: &Series, with_latest: bool) {
     let latest = match with_latest {
         true => rules::latest(engine, call, series),

@@ -1,4 +1,5 @@
-//! Which series `TS.MRANGE` and its kin are about, and which of their labels they answer.
+//! Label filters that select the series for `TS.MRANGE` and related commands, and the choice of
+//! labels to return.
 
 use holdfast_engine::{Call, CmdError, DataType, Engine};
 
@@ -7,15 +8,15 @@ use crate::series::{Series, term};
 
 const MALFORMED: CmdError = CmdError::Static("ERR TSDB: failed parsing labels");
 
-/// What is asked of a label. Values are sorted.
+/// A predicate on one label. Value lists are sorted.
 enum Asked<'a> {
     /// `l=v`, `l=(v,w)`
     Is(Vec<&'a [u8]>),
-    /// `l!=v`, `l!=(v,w)`: also of series without the label.
+    /// `l!=v`, `l!=(v,w)`. Also matches series without the label.
     IsNot(Vec<&'a [u8]>),
-    /// `l!=`
+    /// `l!=`: the label is present.
     Exists,
-    /// `l=`
+    /// `l=`: the label is absent.
     Lacks,
 }
 
@@ -57,7 +58,7 @@ impl<'a> Condition<'a> {
     }
 
     fn is_met(&self, series: &Series) -> bool {
-        // A label may be there twice.
+        // A series may have the same label more than once.
         let labels = series.settings.labels.iter();
         let mut found = labels.filter(|(name, _)| **name == *self.label);
         match &self.asked {
@@ -71,7 +72,7 @@ impl<'a> Condition<'a> {
     }
 }
 
-/// The keys of all series that meet these conditions, in order.
+/// Returns the sorted keys of all series that satisfy the conditions.
 pub fn select(
     engine: &Engine,
     call: &Call<'_>,
@@ -79,7 +80,8 @@ pub fn select(
 ) -> Result<Vec<Box<[u8]>>, CmdError> {
     let conditions = conditions.iter().map(|text| Condition::parse(text));
     let conditions: Vec<_> = conditions.collect::<Option<_>>().ok_or(MALFORMED)?;
-    // The keyspace is asked for the rarest of them only.
+    // Look up only the most selective equality condition in the label index, then check the others
+    // on each candidate.
     let mut rarest: Option<(usize, Vec<Vec<u8>>)> = None;
     for condition in &conditions {
         let Asked::Is(values) = &condition.asked else {
@@ -114,14 +116,14 @@ pub fn select(
     Ok(keys)
 }
 
-/// Which labels of a series are part of an answer.
+/// Which labels of a series to include in a reply.
 pub enum Shown<'a> {
     None,
     All,
     These(Vec<&'a [u8]>),
 }
 
-/// Words that end a list of labels.
+/// Keywords that terminate the `SELECTED_LABELS` list.
 const ENDS: [&str; 9] = [
     "WITHLABELS",
     "AGGREGATION",

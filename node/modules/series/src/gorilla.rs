@@ -1,42 +1,44 @@
-//! Samples packed as in Facebook's Gorilla: the form that RedisTimeSeries has in files, and the one in memory here.
+//! Sample compression as in Facebook's Gorilla. This is RedisTimeSeries' RDB format, and also the
+//! in-memory format here.
 //!
-//! A sample is the difference of its time's step from the step before, and the bits of its value that differ from the value
-//! before. A first bit of 0 says that there is no difference, so a sample that goes on as before takes two bits.
+//! A sample is encoded as the delta-of-delta of its timestamp and the XOR of its value with the
+//! previous value. A leading 0 bit means no change, so a sample with the same interval and value as
+//! the previous one takes two bits.
 //!
 //! ```text
 //! time   0 | 10 +5 bits | 110 +8 | 1110 +11 | 11110 +15 | 111110 +32 | 111111 +64
-//! value  0 | 10 +bits where the last ones were | 11 +5 leading zeros +6 number of bits -1 +bits
+//! value  0 | 10 +bits in the previous window | 11 +5 (leading zeros) +6 (width - 1) +bits
 //! ```
 //!
-//! Bits are counted from the lowest one of each word.
+//! Bits are stored starting at the least significant bit of each word.
 
 use crate::chunk::Sample;
 
-/// Bits of a step's difference, by the number of ones before it.
+/// Width of the delta-of-delta, indexed by the number of 1 bits in its prefix.
 const STEP_BITS: [u32; 7] = [0, 5, 8, 11, 15, 32, 64];
 const LEADING_MAX: u32 = 31;
-/// What a chunk grows by if a sample in its middle needs more room.
+/// Increment by which a chunk grows when an insertion or update makes it overflow.
 const GROWTH_BYTES: u32 = 32;
 
 #[derive(Clone, Debug)]
 pub struct Packed {
     words: Vec<u64>,
-    /// Bits in use.
+    /// The number of bits in use.
     len: u32,
-    /// Bytes that it may take.
+    /// The capacity in bytes.
     size: u32,
     count: u32,
     first: Sample,
     state: State,
 }
 
-/// What the next sample is compared with.
+/// The encoder state, against which the next sample is encoded.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct State {
     time: u64,
     step: i64,
     value: u64,
-    /// Where the last bits were that differed: zeros above and below them.
+    /// The previous XOR window, given by its `leading` and `trailing` zero bits.
     leading: u8,
     trailing: u8,
 }
@@ -53,18 +55,18 @@ impl State {
     }
 }
 
-/// Some bits, the first one lowest.
+/// A bit string, least significant bit first.
 #[derive(Clone, Copy)]
 struct Bits(u128);
 
-/// A sample's bits, and their number.
+/// An encoded sample: the bits and bit count of its timestamp and value, and the resulting state.
 struct Code {
     time: (Bits, u32),
     value: (Bits, u32),
     next: State,
 }
 
-/// How many bits a signed number takes, as an index of [`STEP_BITS`].
+/// Returns the index of the smallest width in [`STEP_BITS`] that fits a signed difference.
 fn class_of(difference: i64) -> usize {
     let fits = |bits: &u32| *bits == 64 || difference >> (bits - 1) == difference >> 63;
     match difference {
@@ -78,7 +80,7 @@ fn encode(state: &State, sample: Sample) -> Code {
     let difference = step.wrapping_sub(state.step);
     let class = class_of(difference);
     let bits = STEP_BITS[class];
-    // The last class needs no 0 behind its ones.
+    // The prefix of the last class has no terminating 0.
     let head = (class as u32 + 1).min(6);
     let low = difference as u64 & (u64::MAX >> (64 - bits.max(1)));
     let time = u128::from(low) << head | ((1 << class) - 1);
@@ -133,7 +135,7 @@ impl Packed {
         self.count as usize
     }
 
-    /// Bytes that it may take.
+    /// Returns the capacity in bytes.
     pub fn size(&self) -> u32 {
         self.size
     }
@@ -153,12 +155,12 @@ impl Packed {
         self.words.capacity() * size_of::<u64>()
     }
 
-    /// Gives memory back that is not needed as long as nothing is added.
+    /// Releases unused memory.
     pub fn shrink(&mut self) {
         self.words.shrink_to_fit();
     }
 
-    /// Adds a sample behind the last one. Whether there was room.
+    /// Appends a sample. Returns `false` if the chunk is full.
     pub fn push(&mut self, sample: Sample) -> bool {
         if self.count == 0 {
             (self.first, self.state) = (sample, State::new(sample));
@@ -176,7 +178,7 @@ impl Packed {
         true
     }
 
-    /// As [`push`](Self::push), and grows where that is needed.
+    /// Like [`push`](Self::push), but grows the chunk if it is full.
     pub fn push_in_any_case(&mut self, sample: Sample) {
         while !self.push(sample) {
             self.size += GROWTH_BYTES;
@@ -209,7 +211,7 @@ impl Packed {
         }
     }
 
-    /// Keeps the samples before a time. Returns the others.
+    /// Keeps the samples before `time`, and returns the rest.
     pub fn split_off(&mut self, time: u64) -> Vec<Sample> {
         let mut iter = self.iter();
         let mut before = (iter.at, iter.state, iter.left);
@@ -236,7 +238,8 @@ impl Packed {
         }
     }
 
-    /// Gives back room that is not in use, as the module does where it splits a chunk.
+    /// Reduces the capacity to about the size in use, as RedisTimeSeries does when it splits a
+    /// chunk.
     pub fn trim(&mut self) {
         let unused = (self.size * 8 - self.len) / 8;
         if unused > 1 {
@@ -247,7 +250,7 @@ impl Packed {
     }
 }
 
-/// The samples of a chunk in order.
+/// An iterator that decodes the samples of a chunk in order.
 #[derive(Clone, Debug)]
 pub struct Iter<'a> {
     words: &'a [u64],
@@ -258,7 +261,7 @@ pub struct Iter<'a> {
 }
 
 impl Iter<'_> {
-    /// The next 64 bits. Behind the end there are zeros.
+    /// Returns the next 64 bits, zero-padded past the end.
     #[inline(always)]
     fn window(&self) -> u64 {
         let (word, shift) = (self.at / 64, self.at % 64);
@@ -299,7 +302,7 @@ impl Iter<'_> {
             let leading = (window >> 2) as u8 & 31;
             let width = ((window >> 7) as u8 & 63) + 1;
             self.state.leading = leading;
-            // A lie in a file can make it negative.
+            // Saturate, because corrupt input could make this negative.
             self.state.trailing = 64u8.saturating_sub(leading + width);
             self.at += 13;
         }
@@ -334,7 +337,7 @@ impl Iterator for Iter<'_> {
     }
 }
 
-/// A chunk as it is in files.
+/// The header of a compressed chunk in an RDB file.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Head {
     pub size: u64,
@@ -365,15 +368,17 @@ impl Packed {
         }
     }
 
-    /// Its bits, which fill all but the end of its size.
+    /// Returns the encoded bits, without padding up to the chunk's capacity.
     pub fn words(&self) -> &[u64] {
         &self.words
     }
 
-    /// Makes a chunk of its form in a file. All that the head says is computed anew, so that no lie is taken.
+    /// Loads a chunk from its RDB form. The encoder state is recomputed from the data instead of
+    /// being trusted from the header.
     ///
     /// # Errors
-    /// The parts do not fit.
+    ///
+    /// Fails if the header and the data are inconsistent.
     pub fn from_file(head: &Head, bytes: &[u8]) -> Result<Packed, String> {
         let wrong = || "a chunk of samples is malformed".to_string();
         let size = u32::try_from(head.size).map_err(|_| wrong())?;

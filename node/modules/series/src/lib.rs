@@ -1,4 +1,4 @@
-//! `TS.*`: time series as values of keys, as RedisTimeSeries 1.12 has them.
+//! `TS.*`: the time series data type, compatible with RedisTimeSeries 1.12.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! What becomes of a sample whose time another one has, and which series are made beside new ones.
+//! Duplicate policies, and the compaction policy that creates destination series for new series.
 
 use holdfast_engine::boxed::{CHECKS, Check};
 use holdfast_engine::linkme;
@@ -6,7 +6,7 @@ use holdfast_engine::linkme;
 use crate::aggregate::Kind;
 use crate::args::chunk_bytes;
 
-/// What a series does with a sample whose time another one has.
+/// How a series handles a sample whose timestamp already exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Duplicates {
     Block,
@@ -18,7 +18,7 @@ pub enum Duplicates {
 }
 
 impl Duplicates {
-    /// In the order of their numbers in files, which begin with 1.
+    /// Ordered by their RDB codes, which start at 1.
     const ALL: [(Duplicates, &'static str); 6] = [
         (Duplicates::Block, "block"),
         (Duplicates::Last, "last"),
@@ -46,7 +46,7 @@ impl Duplicates {
         Self::ALL.get(at).map(|(it, _)| *it)
     }
 
-    /// The value that is kept. `None` if the new one is refused.
+    /// Returns the value to keep, or `None` if the new sample is rejected.
     pub fn choose(self, old: f64, new: f64) -> Option<f64> {
         Some(match self {
             Duplicates::Block => return None,
@@ -61,7 +61,8 @@ impl Duplicates {
     }
 }
 
-/// A series that is made beside each new one, with a rule that fills it (`ts-compaction-policy`).
+/// One rule of `ts-compaction-policy`. It gives each implicitly created series a destination series
+/// and a compaction rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compaction {
     pub kind: Kind,
@@ -98,7 +99,7 @@ static IGNORED: Check = ("ts-ignore-max-val-diff", |text| {
     check(is_right, "argument must be a number that is not negative")
 });
 
-/// Reads such a policy: `max:1M:1h;min:10s:5d:10d`.
+/// Parses a compaction policy such as `max:1M:1h;min:10s:5d:10d`.
 pub fn compactions(text: &str) -> Option<Vec<Compaction>> {
     text.split(';')
         .filter(|part| !part.is_empty())
@@ -121,7 +122,8 @@ fn compaction(text: &str) -> Option<Compaction> {
     })
 }
 
-/// A number with a unit: `m` is a millisecond, and `M` a minute.
+/// Parses a duration with a unit into milliseconds. Note that `m` means milliseconds and `M`
+/// minutes.
 fn milliseconds(text: &str) -> Option<u64> {
     let digits = text.trim_end_matches(|it: char| !it.is_ascii_digit());
     let number: u64 = digits.parse().ok()?;

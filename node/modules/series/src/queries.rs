@@ -1,4 +1,4 @@
-//! The commands that read: ranges, several series at once, and what is known of a series.
+//! Read commands: range queries, multi-series queries and `TS.INFO`.
 
 use std::cell::Cell;
 use std::cmp::Reverse;
@@ -18,7 +18,7 @@ use crate::range::{EMPTY_MAX, Query};
 use crate::rules;
 use crate::series::Series;
 
-/// The bucket that is not complete yet, if it is asked for.
+/// Returns the open compaction bucket if the query has `LATEST`.
 fn latest(engine: &Engine, call: &Call<'_>, series: &Series, query: &Query) -> Option<Sample> {
     match query.latest {
         true => rules::latest(engine, call, series),
@@ -52,7 +52,7 @@ pub fn revrange(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 
 type LabelRef<'a> = (&'a [u8], &'a [u8]);
 
-/// The header of a map, or of the array of pairs that stands for one.
+/// Writes a map header in RESP3, or the header of an array of pairs in RESP2.
 fn reply_pairs(call: &mut Call<'_>, len: usize) {
     match call.proto {
         Proto::Resp3 => call.reply_map(len),
@@ -60,7 +60,7 @@ fn reply_pairs(call: &mut Call<'_>, len: usize) {
     }
 }
 
-/// Begins a pair of it.
+/// Starts one entry after [`reply_pairs`].
 fn reply_pair(call: &mut Call<'_>) {
     if call.proto == Proto::Resp2 {
         call.reply_array(2);
@@ -100,7 +100,7 @@ fn labels_of(series: &Series) -> Vec<LabelRef<'_>> {
     labels.map(|(name, value)| (&**name, &**value)).collect()
 }
 
-/// Finds series, and counts that as an access to each. Those whose time has passed are deleted by that.
+/// Selects the matching series and records an access to each. This deletes those that have expired.
 fn found(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -221,7 +221,7 @@ fn reply_ranges(
     DONE
 }
 
-/// A map with one list.
+/// Replies with a map of one entry whose value is a list.
 fn reply_list(call: &mut Call<'_>, name: &[u8], items: &[&[u8]]) {
     call.reply_map(1);
     call.reply_bulk(name);
@@ -229,15 +229,17 @@ fn reply_list(call: &mut Call<'_>, name: &[u8], items: &[&[u8]]) {
     items.iter().for_each(|item| call.reply_bulk(item));
 }
 
-/// Makes one sample of all that have a time, up to `count` samples. A `NaN` stands for an empty bucket, and counts only where
-/// there is nothing else. The answers of the series are read side by side, so that none has to be in memory as a whole.
+/// Merges several series by reducing the samples with equal timestamps, and returns up to `count`
+/// samples. NaN marks an empty bucket and is ignored unless all values are NaN. The inputs are
+/// streamed in a k-way merge, so none has to be held in memory in full.
 fn reduce(
     mut answers: Vec<impl Iterator<Item = Result<Sample, CmdError>>>,
     reducer: Kind,
     count: usize,
     is_reverse: bool,
 ) -> Result<Vec<Sample>, CmdError> {
-    // The next sample of each answer: its time, whose it is, and the bits of its value.
+    // The heap holds each input's next sample: its timestamp, the input's index, and the value's
+    // bits.
     let head = |at: usize, next: Sample| Reverse((next.time, at, next.value.to_bits()));
     let mut heads = BinaryHeap::with_capacity(answers.len());
     for (at, answer) in answers.iter_mut().enumerate() {
@@ -318,7 +320,7 @@ fn reply_groups(
         if is_map {
             call.reply_array(4);
         }
-        // A map has the others beside them.
+        // RESP3 reports the reducer and sources as separate maps instead of labels.
         let own = match (is_map, shown) {
             (true, Shown::All) => &labels[..1],
             _ => &labels[..],
@@ -341,7 +343,7 @@ pub fn mrevrange(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     reply_ranges(engine, call, "ts.mrevrange", true)
 }
 
-/// A double that clients with RESP2 get as a string.
+/// Replies with a double, which RESP2 clients receive as a bulk string.
 fn reply_number(call: &mut Call<'_>, value: f64) {
     write::double(call.reply, call.proto, value);
 }
@@ -428,7 +430,7 @@ fn reply_chunks(call: &mut Call<'_>, series: &Series) {
         number("samples", len as i64);
         number("size", chunk.size().into());
         call.reply_simple("bytesPerSample");
-        // The module has it as a float.
+        // RedisTimeSeries computes this in single precision.
         let bytes = match len {
             0 => 0.0,
             len => chunk.size() as f32 / len as f32,

@@ -1,4 +1,5 @@
-//! `TS.RANGE` and its kin: which samples are asked for, and what becomes of them.
+//! Evaluation of range queries (`TS.RANGE` and related commands): filtering and aggregation of
+//! samples.
 
 use std::cell::Cell;
 use std::iter;
@@ -10,16 +11,16 @@ use crate::chunk::Sample;
 use crate::rule::{Buckets, shown};
 use crate::series::Series;
 
-/// An answer with more empty buckets is refused.
+/// Maximum number of empty buckets in one reply.
 pub const EMPTY_MAX: u64 = 10_000_000;
 
-/// So many samples are read at once where many series are read side by side.
+/// Batch size for reading samples when many series are merged.
 const AT_ONCE: usize = 64;
 
 const TOO_MANY: CmdError =
     CmdError::Static("ERR TSDB: EMPTY would return more than 10000000 empty buckets");
 
-/// Which time stands for a bucket.
+/// `BUCKETTIMESTAMP`: which timestamp is reported for a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shown {
     Start,
@@ -32,7 +33,7 @@ pub struct Aggregation {
     pub kind: Kind,
     pub buckets: Buckets,
     pub shown: Shown,
-    /// Buckets without samples are returned, too.
+    /// `EMPTY`: whether to also return buckets without samples.
     pub with_empty: bool,
 }
 
@@ -40,12 +41,12 @@ pub struct Aggregation {
 pub struct Query {
     pub from: u64,
     pub to: u64,
-    /// With the bucket that is not complete yet.
+    /// `LATEST`: whether to include the open compaction bucket.
     pub latest: bool,
     pub count: usize,
-    /// Only these times, in order.
+    /// `FILTER_BY_TS`: the timestamps to keep, sorted.
     pub times: Option<Vec<u64>>,
-    /// Only values from one to another.
+    /// `FILTER_BY_VALUE`: the inclusive range of values to keep.
     pub values: Option<(f64, f64)>,
     pub aggregation: Option<Aggregation>,
 }
@@ -60,7 +61,7 @@ impl Query {
         }
     }
 
-    /// The bucket that is not complete yet, if it is part of the answer.
+    /// Returns the open compaction bucket if it belongs in the result.
     fn latest_of(&self, series: &Series, latest: Option<Sample>) -> Option<Sample> {
         let is_last = |it: &Sample| {
             let is_behind = |last: Sample| last.time < it.time;
@@ -69,7 +70,7 @@ impl Query {
         latest.filter(|it| self.latest && is_last(it) && it.time >= self.from)
     }
 
-    /// Between which times samples have to be read.
+    /// Returns the inclusive time range that has to be read.
     fn ends(&self) -> (u64, u64) {
         let times = self.times.as_deref().unwrap_or_default();
         match (times.first(), times.last()) {
@@ -100,8 +101,8 @@ impl Query {
         }
     }
 
-    /// Answers it. `latest` is the bucket that is not complete yet, if the series is filled by a rule. `empty_left` is how many
-    /// empty buckets the command may still answer.
+    /// Runs the query. `latest` is the open bucket if the series is a compaction destination.
+    /// `empty_left` is the command's remaining budget of empty buckets.
     pub fn run(
         &self,
         series: &Series,
@@ -123,8 +124,8 @@ impl Query {
         Ok(out.samples)
     }
 
-    /// As [`run`](Self::run), but samples are read only when they are asked for. The query must not have a `COUNT`. Nothing
-    /// comes behind an error.
+    /// Like [`run`](Self::run), but reads samples lazily. The query must not have a `COUNT`. The
+    /// iterator ends after an error.
     pub fn iter<'a>(
         &'a self,
         series: &'a Series,
@@ -170,14 +171,14 @@ struct Out<'a> {
 struct Folding {
     how: Aggregation,
     fold: Fold,
-    /// Where the bucket under way begins.
+    /// The start of the current bucket.
     begin: Option<i64>,
-    /// The last sample that it took.
+    /// The last sample added to the bucket.
     last: Sample,
 }
 
 impl Out<'_> {
-    /// Takes samples in the order of reading. Whether more are needed.
+    /// Consumes samples in read order. Returns whether more are needed.
     fn take(&mut self, samples: &mut Vec<Sample>) -> bool {
         self.query.filter(samples);
         if self.folding.is_none() {
@@ -206,7 +207,8 @@ impl Out<'_> {
                 true => samples.len(),
                 false => samples.partition_point(is_inside),
             };
-            // The first one is inside, even at the end of time, where the next bucket cannot begin.
+            // Always consume the first sample. At the maximum timestamp, the bucket's end saturates
+            // and would exclude it.
             let (inside, rest) = samples.split_at(len.max(1));
             folding.fold.add_all(inside);
             folding.last = inside.last().copied().unwrap_or_default();
@@ -215,7 +217,7 @@ impl Out<'_> {
         Ok(())
     }
 
-    /// Begins the bucket of a sample, and completes the one before.
+    /// Completes the current bucket and starts the one that contains the sample `first`.
     fn enter(&mut self, begin: i64, first: Sample) -> Result<(), CmdError> {
         let Some(folding) = &mut self.folding else {
             return Ok(());
@@ -269,7 +271,7 @@ impl Out<'_> {
         Ok(())
     }
 
-    /// The bucket behind one, in the order of reading.
+    /// Returns the start of the next bucket in read order.
     fn next(&self, buckets: Buckets, begin: i64) -> i64 {
         match self.is_reverse {
             true => begin.saturating_sub(buckets.duration as i64),
@@ -288,8 +290,9 @@ impl Out<'_> {
         folding.fold.reset();
     }
 
-    /// Adds empty buckets, from one to another: in the order of reading, the last one excluded unless it is said that there is
-    /// no sample in it. `line` has the samples on both sides, if there are any.
+    /// Emits empty buckets from `from` to `to` in read order. The bucket at `to` is included only
+    /// if `is_last_empty` is set. `line` holds the samples on either side of the gap, if both
+    /// exist.
     fn fill(
         &mut self,
         (from, to): (i64, i64),
@@ -309,7 +312,8 @@ impl Out<'_> {
             return Ok(());
         }
         let (low, high) = (self.query.from, self.query.to);
-        // Only the average by time follows the line. There is none without it.
+        // Only `twa` interpolates across the gap, and it emits nothing without samples on both
+        // sides.
         let line = line.filter(|_| how.kind == Kind::Twa);
         if how.kind == Kind::Twa && line.is_none() {
             return Ok(());
@@ -336,7 +340,7 @@ impl Out<'_> {
         Ok(())
     }
 
-    /// Completes the last bucket, and adds the empty ones behind it.
+    /// Completes the last bucket and emits any empty buckets after it.
     fn finish(&mut self) -> Result<(), CmdError> {
         let has_room = self.samples.len() < self.query.count;
         if let Some(folding) = self.folding.as_mut().filter(|_| has_room) {

@@ -1,4 +1,5 @@
-//! Series in files and payloads of `DUMP`, in RedisTimeSeries' own form: what 1.12 writes, and all that it reads.
+//! Serialization of series for RDB files and `DUMP`, in RedisTimeSeries' format. Writes what
+//! version 1.12 writes, and reads everything that it reads.
 
 use holdfast_engine::boxed::{BoxedType, LoadItems, SaveItems};
 use holdfast_engine::{Call, Engine};
@@ -11,16 +12,16 @@ use crate::rule::{Buckets, Rule};
 use crate::rules;
 use crate::series::{Series, Settings, term};
 
-/// Zeros behind a packed chunk, which has its whole size in a file.
+/// Padding for chunks, which occupy their full capacity in a file.
 const ZEROS: [u8; 4096] = [0; 4096];
-/// A sample in a file.
+/// Size of an uncompressed sample in a file.
 const SAMPLE_BYTES: usize = 16;
 
 impl BoxedType for Series {
     const NAME: &'static str = "TSDB-TYPE";
     const VERSION: u16 = 8;
 
-    /// The first part has all but the samples, and each chunk is a part.
+    /// Part 0 holds the metadata, and each subsequent part holds one chunk.
     fn save(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize> {
         match from.checked_sub(1) {
             None => self.save_head(out),
@@ -42,7 +43,7 @@ impl BoxedType for Series {
         }
     }
 
-    /// Rules tie a series to others by its name.
+    /// Returns a copy without compaction rules, because rules link series by key name.
     fn detached(&self) -> Option<Self> {
         let mut own = self.clone();
         own.source = None;
@@ -141,7 +142,7 @@ fn save_chunk(chunk: &Chunk, out: &mut dyn SaveItems) {
     }
 }
 
-/// Writes bytes, and zeros up to a size.
+/// Writes `bytes`, zero-padded to `size`.
 fn put(bytes: &[u8], size: usize, out: &mut dyn SaveItems) {
     bytes.chunks(1 << 16).for_each(|piece| out.piece(piece));
     let mut rest = size - bytes.len();
@@ -156,7 +157,7 @@ fn malformed(what: &str) -> String {
     format!("a time series with {what}")
 }
 
-/// A time or a duration: below 2^63, as clients can give it.
+/// Reads a timestamp or duration. Like client input, it must be below 2^63.
 fn time(items: &mut dyn LoadItems) -> Result<u64, String> {
     let time = items.integer()?;
     match i64::try_from(time) {
@@ -180,7 +181,7 @@ fn load(version: u16, items: &mut dyn LoadItems) -> Result<Series, String> {
     };
     let (mut duplicates, mut source) = (None, None);
     if version >= 2 {
-        // The last sample, and their number: the chunks say it, too.
+        // Skip the last sample and the sample count, which are recomputed from the chunks.
         items.integer()?;
         items.double()?;
         items.integer()?;
@@ -207,7 +208,7 @@ fn load(version: u16, items: &mut dyn LoadItems) -> Result<Series, String> {
     let settings = Settings {
         retention,
         encoding,
-        // Early versions of the module took any size.
+        // Early versions of RedisTimeSeries accepted any size.
         chunk_bytes: chunk_bytes.clamp(*SIZES.start(), *SIZES.end()),
         duplicates,
         ignore,
@@ -227,7 +228,7 @@ fn load(version: u16, items: &mut dyn LoadItems) -> Result<Series, String> {
     if i64::try_from(last.time).is_err() {
         return Err(malformed("a time out of range"));
     }
-    // What is filled fills no other.
+    // A compaction destination cannot also be a source.
     series.rules = if source.is_none() { rules } else { Vec::new() };
     series.source = source;
     Ok(series)
@@ -249,7 +250,7 @@ fn load_rule(version: u16, items: &mut dyn LoadItems) -> Result<Rule, String> {
     Ok(rule)
 }
 
-/// The samples of the first versions, one by one.
+/// Loads samples stored individually, as in encoding versions 0 and 1.
 fn load_samples(items: &mut dyn LoadItems) -> Result<Chunk, String> {
     let mut samples = Vec::new();
     for _ in 0..items.integer()? {
@@ -257,7 +258,8 @@ fn load_samples(items: &mut dyn LoadItems) -> Result<Chunk, String> {
         let value = items.double()?;
         samples.push(Sample { time, value });
     }
-    // No chunk is that large: the samples are put into such as the series has.
+    // An impossible size, which causes the samples to be repacked into chunks with the series'
+    // settings.
     let size = u32::MAX;
     Ok(Chunk::Plain { samples, size })
 }
@@ -344,7 +346,7 @@ mod tests {
         Item::Integer(value)
     }
 
-    /// A series of one plain chunk, with samples of these times.
+    /// Loads a series with one uncompressed chunk whose samples have the given timestamps.
     fn plain(times: &[u64], size: u64) -> Result<Series, String> {
         let mut bytes = Vec::new();
         for time in times {

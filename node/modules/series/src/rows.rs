@@ -1,4 +1,4 @@
-//! The rows of the commands.
+//! The command table of the `TS.*` commands.
 
 use holdfast_engine::boxed::{Module, TypeRow};
 use holdfast_engine::spec::{Begin, Find};
@@ -21,7 +21,7 @@ const ADDED_TO: &[KeySpec] = &[KeySpec::range(Key::RW.and(Key::INSERT), 1, 0, 1)
 const ALL_ADDED_TO: &[KeySpec] = &[KeySpec::range(Key::RW.and(Key::INSERT), 1, -1, 3)];
 const TAKEN_FROM: &[KeySpec] = &[KeySpec::range(Key::RW.and(Key::DELETE), 1, 0, 1)];
 const TIED: &[KeySpec] = &[KeySpec::range(Key::RW.and(Key::UPDATE), 1, 1, 1)];
-/// Those that labels lead to.
+/// Keys that are found through label filters.
 const FOUND: &[KeySpec] = &[KeySpec::new(
     Key::RO.and(Key::ACCESS),
     Begin::Unknown,

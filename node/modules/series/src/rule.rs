@@ -1,4 +1,5 @@
-//! Compaction: a rule puts each bucket of one series as a sample into another one.
+//! Compaction: a rule aggregates each bucket of a source series into one sample of a destination
+//! series.
 
 use smallvec::SmallVec;
 
@@ -6,7 +7,7 @@ use crate::aggregate::{Fold, Kind};
 use crate::chunk::Sample;
 use crate::series::Series;
 
-/// Buckets of equal length, one of which begins at `align`.
+/// Buckets of equal duration, one of which starts at `align`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Buckets {
     pub duration: u64,
@@ -14,41 +15,42 @@ pub struct Buckets {
 }
 
 impl Buckets {
-    /// Where the bucket of a time begins. The first one may begin before 0. Times are below 2^63.
+    /// Returns the start of the bucket that contains `time`, which must be below 2^63. The first
+    /// bucket may start before 0.
     pub fn begin(&self, time: u64) -> i64 {
         let from_align = time as i64 - self.align as i64;
         time as i64 - from_align.rem_euclid(self.duration as i64)
     }
 
-    /// Where the next one begins.
+    /// Returns the start of the following bucket.
     pub fn next(&self, begin: i64) -> i64 {
         begin.saturating_add(self.duration as i64)
     }
 }
 
-/// The time that stands for a bucket that begins there.
+/// Returns the reported timestamp of a bucket: its start, clamped to 0.
 pub fn shown(begin: i64) -> u64 {
     begin.max(0) as u64
 }
 
 #[derive(Clone, Debug)]
 pub struct Rule {
-    /// The key that gets the buckets.
+    /// The destination key.
     pub to: Box<[u8]>,
     pub buckets: Buckets,
-    /// Where the bucket begins whose samples are still coming. `None`: none has come since there is the rule.
+    /// The start of the open bucket, or `None` if no sample has arrived since the rule was created.
     pub start: Option<u64>,
     pub fold: Fold,
 }
 
-/// What a rule has to change in the other series.
+/// A change that a rule makes to its destination series.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Change {
     Put(Sample),
     Remove { from: u64, to: u64 },
 }
 
-/// Changes, with the places of their rules.
+/// Changes, each with the index of its rule.
 pub type Changes = SmallVec<[(usize, Change); 1]>;
 
 impl Rule {
@@ -61,7 +63,8 @@ impl Rule {
         }
     }
 
-    /// A sample has come behind all others. Returns the bucket that is complete by that.
+    /// Adds an appended sample. Returns the previous bucket's result if the sample closes that
+    /// bucket.
     fn add(&mut self, sample: Sample) -> Option<Sample> {
         let begin = self.buckets.begin(sample.time);
         let end = shown(self.buckets.next(begin));
@@ -93,7 +96,8 @@ impl Rule {
         complete
     }
 
-    /// The samples of the bucket that begins there, as they are now; `None` if there are none.
+    /// Recomputes the bucket that starts at `begin` from the series' current samples. Returns
+    /// `None` if the bucket is empty.
     fn fold_again(&self, series: &Series, begin: i64) -> Option<Fold> {
         let (from, end) = (shown(begin), shown(self.buckets.next(begin)));
         let mut fold = Fold::new(self.fold.kind());
@@ -128,7 +132,7 @@ impl Rule {
 }
 
 impl Series {
-    /// A sample has come behind all others: has the rules take it.
+    /// Feeds an appended sample to all rules, and returns the resulting changes.
     pub fn compact(&mut self, sample: Sample) -> Changes {
         let mut changes = Changes::new();
         for (at, rule) in self.rules.iter_mut().enumerate() {
@@ -137,7 +141,8 @@ impl Series {
         changes
     }
 
-    /// A sample has changed, or was put between others.
+    /// Recomputes the affected buckets after the sample at `time` was updated or inserted out of
+    /// order.
     pub fn compact_again(&mut self, time: u64) -> Changes {
         let mut changes = Changes::new();
         let mut rules = std::mem::take(&mut self.rules);
@@ -154,7 +159,8 @@ impl Series {
         changes
     }
 
-    /// Samples were removed. `last` is the time of the last one before.
+    /// Recomputes the affected buckets after the samples in `from..=to` were removed. `last` is the
+    /// series' last timestamp before the removal.
     pub fn compact_without(&mut self, from: u64, to: u64, last: u64) -> Changes {
         let mut changes = Changes::new();
         let mut rules = std::mem::take(&mut self.rules);
@@ -163,7 +169,7 @@ impl Series {
             let (first, end) = (buckets.begin(from), buckets.begin(to.min(last)));
             let current = buckets.begin(last);
             if first < current {
-                // Those between the first and the last one have lost all samples.
+                // The buckets strictly between the first and the last affected one are now empty.
                 let (mut low, mut high) = (first, end);
                 if let Some(change) = rule.value_again(self, first) {
                     changes.push((at, change));
@@ -189,7 +195,7 @@ impl Series {
                 rule.fold = fold;
                 continue;
             }
-            // The one before it takes more samples again.
+            // The open bucket is now empty, so reopen the bucket of the last remaining sample.
             let last = self.last().map(|last| buckets.begin(last.time));
             rule.start = last.map(shown);
             let fold = last.and_then(|begin| rule.fold_again(self, begin));

@@ -1,7 +1,9 @@
-//! Rules between keys: whether both sides still know of each other, and what a change of one does to the other.
+//! Maintains compaction rules across keys: validates that both sides still refer to each other, and
+//! applies a source's changes to its destinations.
 //!
-//! A series has its rules, and the one that a rule fills names its source. If one of both keys is gone, or has become another
-//! series, the rule is dead. Nothing has to be told of that: whoever looks at a rule looks at both sides.
+//! A source stores its rules, and a destination stores its source's name. If either key is deleted
+//! or replaced by another series, the rule becomes stale. No notification is needed, because every
+//! use of a rule checks both sides.
 
 use holdfast_engine::{Call, Engine, EventClass, key_slot};
 
@@ -14,13 +16,14 @@ fn peek<'a>(engine: &'a Engine, call: &Call<'_>, key: &[u8]) -> Option<&'a Serie
     engine.peek::<Series>(call, key).ok().flatten()
 }
 
-/// Whether a rule may tie two keys. In a cluster another slot can be on another node, or on the way there. Data of servers
-/// without slots has such rules all the same: they are dead.
+/// Returns whether a rule may link two keys. In a cluster they must share a slot, because another
+/// slot may be on another node or migrating. Cross-slot rules loaded from a standalone server are
+/// treated as stale.
 pub fn can_tie(engine: &Engine, key: &[u8], other: &[u8]) -> bool {
     !engine.config().cluster || key_slot(key) == key_slot(other)
 }
 
-/// The rules of a series that still fill another one.
+/// Returns the rules of a series that are not stale.
 pub fn alive<'a>(engine: &Engine, call: &Call<'_>, series: &'a Series) -> Vec<&'a Rule> {
     let fills = |rule: &&Rule| {
         let to = peek(engine, call, &rule.to);
@@ -30,7 +33,7 @@ pub fn alive<'a>(engine: &Engine, call: &Call<'_>, series: &'a Series) -> Vec<&'
     series.rules.iter().filter(fills).collect()
 }
 
-/// The series that fills this one, and its rule for that.
+/// Returns the source series that compacts into this one, and its rule.
 pub fn source<'a>(
     engine: &'a Engine,
     call: &Call<'_>,
@@ -43,7 +46,8 @@ pub fn source<'a>(
     Some((source, rule))
 }
 
-/// Deletes the keys that rules of this one name if their time has passed. Copies do not look at the time, and must find the same.
+/// Deletes any expired keys that this key's rules link to. Replicas ignore expiry times when
+/// applying commands, and must see the same keys.
 pub fn settle(engine: &mut Engine, call: &mut Call<'_>, key: &[u8]) {
     let mut others = Vec::new();
     if let Ok(Some(series)) = engine.look::<Series>(call, key) {
@@ -57,7 +61,7 @@ pub fn settle(engine: &mut Engine, call: &mut Call<'_>, key: &[u8]) {
     }
 }
 
-/// The bucket of a series that is not complete yet.
+/// Returns the open bucket of a destination series, computed by its source's rule.
 pub fn latest(engine: &Engine, call: &Call<'_>, series: &Series) -> Option<Sample> {
     let (source, rule) = source(engine, call, series)?;
     source.last()?;
@@ -65,7 +69,7 @@ pub fn latest(engine: &Engine, call: &Call<'_>, series: &Series) -> Option<Sampl
     Some(Sample { time, value })
 }
 
-/// Changes, with the keys that they are for.
+/// Pairs each change with the key of its destination.
 pub fn named(series: &Series, changes: Changes) -> Vec<(Box<[u8]>, Change)> {
     let rule = |at: usize| series.rules.get(at).map(|rule| rule.to.clone());
     let changes = changes.into_iter();
@@ -74,8 +78,8 @@ pub fn named(series: &Series, changes: Changes) -> Vec<(Box<[u8]>, Change)> {
         .collect()
 }
 
-/// Carries out what the rules of `key` have to change. Copies do it as well when they apply what has happened to `key`; they
-/// are told the results all the same.
+/// Applies the changes from the rules of `key` to their destinations. Replicas compute the same
+/// changes when they apply the write to `key`, but the results are propagated explicitly as well.
 pub fn carry_out(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -114,7 +118,8 @@ pub fn carry_out(
     }
 }
 
-/// A series has become the value of this key. If it had another name, the others are told the new one.
+/// Called when a series is stored under `key`. If it was renamed, updates the linked series with
+/// the new name.
 pub fn renamed(engine: &mut Engine, call: &mut Call<'_>, key: &[u8]) {
     let Ok(Some(series)) = engine.write::<Series>(call, key) else {
         return;
@@ -124,7 +129,7 @@ pub fn renamed(engine: &mut Engine, call: &mut Call<'_>, key: &[u8]) {
     }
     let old = std::mem::replace(&mut series.name, key.into());
     if !can_tie(engine, key, &old) || engine.exists(call, &old) {
-        // It is a copy, and the rules are those of the other.
+        // The series is a copy or has changed slots, so it does not inherit the rules.
         if let Ok(Some(series)) = engine.write::<Series>(call, key) {
             series.source = None;
             series.rules.clear();
@@ -140,7 +145,8 @@ pub fn renamed(engine: &mut Engine, call: &mut Call<'_>, key: &[u8]) {
     if let Some(source) = source.filter(|source| can_tie(engine, key, source))
         && let Ok(Some(source)) = engine.write::<Series>(call, &source)
     {
-        // A rule for what the key had before is dead, and must not fill this.
+        // A rule that targeted the key's previous value is stale, and must not write to this
+        // series.
         source.rules.retain(|rule| *rule.to != *key);
         let rules = source.rules.iter_mut().filter(|rule| rule.to == old);
         rules.for_each(|rule| rule.to = key.into());
@@ -152,7 +158,7 @@ pub fn renamed(engine: &mut Engine, call: &mut Call<'_>, key: &[u8]) {
         if filled.source.as_ref() == Some(&old) {
             filled.source = Some(key.into());
         } else if filled.source.as_deref() == Some(key) {
-            // It was filled by what the key had before.
+            // This destination belonged to the key's previous value.
             filled.source = None;
         }
     }

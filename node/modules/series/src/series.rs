@@ -1,4 +1,4 @@
-//! A time series: its chunks, and what is known of it beside its samples.
+//! The time series type: its chunks, settings and compaction links.
 
 use std::sync::Arc;
 
@@ -9,37 +9,39 @@ use crate::chunk::{Chunk, Encoding, SIZES, Sample};
 use crate::policy::Duplicates;
 use crate::rule::Rule;
 
-/// A chunk is split if it has become larger than it should be by this factor: samples were added in its middle.
+/// A chunk is split once out-of-order insertions have grown it beyond this multiple of the
+/// configured size.
 const SPLIT_FACTOR: f64 = 1.2;
-/// What one more sample may add to it.
+/// Maximum number of bytes by which one more sample can grow a chunk.
 const GROWN_BYTES: f64 = 64.0;
-/// So many samples of a file are put into order.
+/// Maximum number of samples to sort when a loaded series is out of order.
 const UNORDERED_MAX: usize = 1 << 24;
 
 pub type Label = (Box<[u8]>, Box<[u8]>);
 
-/// What clients say of a series.
+/// The user-configurable settings of a series.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
-    /// Milliseconds that samples are kept for, measured from the last one. 0: for ever.
+    /// Retention period in milliseconds, relative to the last sample. 0 keeps samples forever.
     pub retention: u64,
     pub encoding: Encoding,
     pub chunk_bytes: u32,
     pub duplicates: Option<Duplicates>,
-    /// A sample that is no further from the last one in time and in value is ignored.
+    /// `IGNORE`: a sample within this time and value distance of the last sample is ignored.
     pub ignore: (u64, f64),
     pub labels: Vec<Label>,
 }
 
 #[derive(Clone, Debug)]
 pub struct Series {
-    /// The name of its key: files have it, and rules of other series.
+    /// The series' own key name. It is stored in RDB files, and other series' rules refer to it.
     pub name: Box<[u8]>,
     pub settings: Settings,
-    /// The series whose rule fills this one.
+    /// The source series that compacts into this one.
     pub source: Option<Box<[u8]>>,
     pub rules: Vec<Rule>,
-    /// There is one at least. Only if it is the only one, it may be empty. Copies share them.
+    /// At least one chunk. A chunk may be empty only if it is the only one. Clones share chunks
+    /// copy-on-write.
     chunks: Vec<Arc<Chunk>>,
     count: usize,
     last: Sample,
@@ -59,8 +61,8 @@ impl Series {
         }
     }
 
-    /// Makes one of chunks. They may come from anybody: if they are not in order, the samples are put into it. `None`: they are
-    /// too many for that.
+    /// Builds a series from untrusted chunks, sorting the samples if they are out of order. Returns
+    /// `None` if there are too many to sort.
     pub fn of_chunks(name: &[u8], settings: Settings, chunks: Vec<Chunk>) -> Option<Series> {
         let mut series = Series::new(name, settings);
         let mut last = None;
@@ -75,7 +77,7 @@ impl Series {
         }
         let mut samples: Vec<_> = chunks.iter().flat_map(Chunk::iter).collect();
         samples.sort_by_key(|sample| sample.time);
-        // The last one of a time counts.
+        // For duplicate timestamps, the last sample wins.
         samples.dedup_by(|next, kept| {
             let is_same = next.time == kept.time;
             if is_same {
@@ -87,8 +89,9 @@ impl Series {
         Some(series)
     }
 
-    /// Adds a chunk behind the others. A very large one is divided, since a chunk is unpacked as a whole. An empty one is kept
-    /// if it is alone: its size says where the next chunk begins, which has to be the same on all nodes.
+    /// Appends a loaded chunk. An oversized chunk is split up, because chunks are decoded as a
+    /// whole. An empty chunk is kept if it is the only one: its capacity determines where the next
+    /// chunk starts, which must be the same on all nodes.
     fn append(&mut self, chunk: Chunk) {
         if f64::from(chunk.size()) > f64::from(*SIZES.end()) * SPLIT_FACTOR + GROWN_BYTES {
             chunk.iter().for_each(|sample| self.push(sample));
@@ -116,7 +119,7 @@ impl Series {
         &self.chunks
     }
 
-    /// Samples before this time are too old.
+    /// Returns the oldest timestamp within the retention period.
     pub fn oldest(&self) -> u64 {
         match self.settings.retention {
             0 => 0,
@@ -149,13 +152,13 @@ impl Series {
         self.count += 1;
     }
 
-    /// Where a sample of this time is, or would be.
+    /// Returns the index of the chunk that contains, or would contain, a sample at `time`.
     fn chunk_of(&self, time: u64) -> usize {
         let begins = |it: &Arc<Chunk>| it.first().is_some_and(|first| first.time <= time);
         self.chunks.partition_point(begins).saturating_sub(1)
     }
 
-    /// Puts a sample in, in the place of the one of its time.
+    /// Inserts a sample, replacing any with the same timestamp.
     pub fn put(&mut self, sample: Sample) {
         if self.count == 0 || sample.time > self.last.time {
             return self.push(sample);
@@ -176,7 +179,7 @@ impl Series {
         }
     }
 
-    /// The value at a time.
+    /// Returns the value of the sample at exactly `time`.
     pub fn at(&self, time: u64) -> Option<f64> {
         match self.last()? {
             last if last.time == time => Some(last.value),
@@ -184,7 +187,7 @@ impl Series {
         }
     }
 
-    /// Takes samples out. Returns how many they were.
+    /// Removes the samples in `from..=to` and returns their number.
     pub fn remove(&mut self, from: u64, to: u64) -> usize {
         if from > to || self.count == 0 {
             return 0;
@@ -192,7 +195,8 @@ impl Series {
         let before = self.count;
         let begins = |it: &Arc<Chunk>| it.first().is_some_and(|first| first.time <= to);
         let end = self.chunks.partition_point(begins);
-        // Chunks that go as a whole. The very last one stays, and becomes empty.
+        // The range of chunks to drop entirely. If all samples are removed, one chunk stays and
+        // becomes empty.
         let mut whole = end..end;
         for at in self.chunk_of(from)..end {
             let chunk = &mut self.chunks[at];
@@ -211,8 +215,8 @@ impl Series {
         before - self.count
     }
 
-    /// Has `each` take the samples from one time to another, both included, some at a time and in the order of their times or
-    /// against it, until it says that it needs no more. Those that are too old are left out.
+    /// Passes the samples in `from..=to` to `each` in batches, in ascending or descending order,
+    /// until it returns `false`. Samples outside the retention period are skipped.
     pub fn read(
         &self,
         from: u64,
@@ -245,7 +249,7 @@ impl Series {
         }
     }
 
-    /// The samples from one time to another, both included, without those that are too old.
+    /// Iterates over the samples in `from..=to` that are within the retention period.
     pub fn iter(&self, from: u64, to: u64) -> impl Iterator<Item = Sample> {
         let from = from.max(self.oldest());
         let chunks = self.chunks.iter().skip(self.chunk_of(from));
@@ -263,17 +267,18 @@ impl Series {
         found
     }
 
-    /// The last sample before a time.
+    /// Returns the last sample before `time`.
     pub fn before(&self, time: u64) -> Option<Sample> {
         self.first_read(0, time.checked_sub(1)?, true)
     }
 
-    /// The first sample at a time or behind it.
+    /// Returns the first sample at or after `time`.
     pub fn at_or_after(&self, time: u64) -> Option<Sample> {
         self.first_read(time, u64::MAX, false)
     }
 
-    /// Samples that are too old and not removed yet.
+    /// Returns the number of samples that are outside the retention period but have not been
+    /// removed yet.
     pub fn len_too_old(&self) -> usize {
         let oldest = self.oldest();
         let mut samples = Vec::new();
@@ -289,7 +294,8 @@ impl Series {
         count
     }
 
-    /// Bytes, as the module counts them for a series with so many rules: chunks with their whole size.
+    /// Returns the memory usage as RedisTimeSeries reports it for a series with `rules` rules.
+    /// Chunks count with their full capacity.
     pub fn module_memory(&self, rules: usize) -> usize {
         let labels = self.settings.labels.iter();
         let labels = labels.map(|(name, value)| name.len() + value.len() + 18);
@@ -308,7 +314,8 @@ impl Series {
     }
 }
 
-/// What the keyspace finds series by: a label with its value. The length says where the name ends.
+/// Encodes a label and its value as a term of the keyspace's label index. A length prefix delimits
+/// the name.
 pub fn term(name: &[u8], value: &[u8]) -> Vec<u8> {
     let len = (name.len() as u32).to_le_bytes();
     [&len, name, value].concat()

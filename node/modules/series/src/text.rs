@@ -1,27 +1,27 @@
-//! Numbers as the module writes them.
+//! Formats numbers as RedisTimeSeries does.
 
 use holdfast_resp::format_i64;
 use holdfast_resp::number::format_shortest;
 
-/// A time in an effect.
+/// Formats a timestamp for a replicated command.
 pub fn time(time: u64) -> Vec<u8> {
     format_i64(time as i64).as_bytes().to_vec()
 }
 
-/// A value in an effect: it reads back as it was.
+/// Formats a value for a replicated command, so that it round-trips exactly.
 pub fn value(value: f64) -> Vec<u8> {
     format_shortest(value).into_bytes()
 }
 
-/// From here on, not all integers are written out.
+/// From this magnitude on, some integers are written in scientific notation.
 const EXACT: f64 = (1u64 << 52) as f64;
-/// And from here on none.
+/// From this magnitude on, all values are written in scientific notation.
 const LARGE: f64 = (1u64 << 56) as f64;
 
-/// Appends a value as clients with RESP2 get it: `1.5`, `5E-1`, `1E16`, `NaN`.
+/// Appends a value in the format that RESP2 clients receive: `1.5`, `5E-1`, `1E16`, `NaN`.
 pub fn write_value(out: &mut Vec<u8>, value: f64) {
     if value.fract() == 0.0 && value.abs() < EXACT {
-        // Also -0, which has no sign.
+        // This includes -0, which is written without a sign.
         return out.extend_from_slice(format_i64(value as i64).as_bytes());
     }
     if !value.is_finite() {
@@ -37,7 +37,7 @@ pub fn write_value(out: &mut Vec<u8>, value: f64) {
     if (1.0..EXACT).contains(&value.abs()) {
         return out.extend_from_slice(text);
     }
-    // Others have a point behind the first digit, and an exponent.
+    // Use scientific notation for all other values, except for some large integers.
     let (text, exponent) = match text.iter().position(|it| *it == b'e') {
         Some(at) => {
             let digits = std::str::from_utf8(&text[at + 1..]).unwrap_or_default();
@@ -79,7 +79,7 @@ pub fn write_value(out: &mut Vec<u8>, value: f64) {
 mod tests {
     use super::*;
 
-    /// What RedisTimeSeries 1.12 answers.
+    /// The expected strings are replies of RedisTimeSeries 1.12.
     #[test]
     fn values() {
         for (value, expect) in [

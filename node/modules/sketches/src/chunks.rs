@@ -1,18 +1,18 @@
-//! Long arrays of bytes in chunks, which copies share until one of them changes. A chunk of zeros takes no memory.
+//! Large byte arrays stored as copy-on-write chunks. An all-zero chunk needs no allocation.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use holdfast_engine::digest::ValueDigest;
 
-/// Bytes of a chunk.
+/// Size of a chunk in bytes.
 pub const CHUNK: usize = 1 << 16;
 
 static ZEROS: [u8; CHUNK] = [0; CHUNK];
 
 #[derive(Clone, Debug, Default)]
 pub struct Chunks {
-    /// `None` where all bytes are zero.
+    /// `None` represents an all-zero chunk.
     chunks: Vec<Option<Arc<[u8]>>>,
     len: usize,
 }
@@ -40,19 +40,19 @@ impl Chunks {
         self.len
     }
 
-    /// Bytes that are allocated.
+    /// Returns the number of bytes allocated.
     pub fn memory(&self) -> usize {
         let filled = self.chunks.iter().flatten();
         let filled: usize = filled.map(|chunk| chunk.len()).sum();
         filled + self.chunks.capacity() * size_of::<Option<Arc<[u8]>>>()
     }
 
-    /// Number of chunks.
+    /// Returns the number of chunks.
     pub fn count(&self) -> usize {
         self.chunks.len()
     }
 
-    /// The byte at an index; 0 behind the end.
+    /// Returns the byte at an index, or 0 past the end.
     #[inline]
     pub fn get(&self, at: usize) -> u8 {
         match self.chunks.get(at / CHUNK) {
@@ -61,20 +61,21 @@ impl Chunks {
         }
     }
 
-    /// A chunk to write to, with memory of its own. There must be one of that number.
+    /// Returns a chunk for writing, allocating or unsharing it if needed. Panics if `number` is out
+    /// of range.
     pub fn chunk_mut(&mut self, number: usize) -> &mut [u8] {
         let len = CHUNK.min(self.len - number * CHUNK);
         let chunk = self.chunks[number].get_or_insert_with(|| Arc::from(&ZEROS[..len]));
         Arc::make_mut(chunk)
     }
 
-    /// The byte at an index, to change. It must be there.
+    /// Returns a mutable reference to a byte. Panics if `at` is out of range.
     #[inline]
     pub fn byte_mut(&mut self, at: usize) -> &mut u8 {
         &mut self.chunk_mut(at / CHUNK)[at % CHUNK]
     }
 
-    /// The number at an index of an array of 32-bit numbers; 0 behind the end.
+    /// Treats the bytes as a `u32` array and returns the element at `index`, or 0 past the end.
     #[inline]
     pub fn number(&self, index: usize) -> u32 {
         let at = index * 4;
@@ -87,7 +88,7 @@ impl Chunks {
         }
     }
 
-    /// Changes such a number. It must be there.
+    /// Sets the `u32` element at `index`. Panics if it is out of range.
     #[inline]
     pub fn set_number(&mut self, index: usize, value: u32) {
         let at = index * 4;
@@ -95,7 +96,7 @@ impl Chunks {
         chunk[at % CHUNK..][..4].copy_from_slice(&value.to_le_bytes());
     }
 
-    /// A chunk to read.
+    /// Returns the contents of a chunk.
     pub fn chunk(&self, number: usize) -> &[u8] {
         match &self.chunks[number] {
             Some(chunk) => chunk,
@@ -103,19 +104,19 @@ impl Chunks {
         }
     }
 
-    /// A chunk to read, unless all of its bytes are zero and take no memory.
+    /// Returns the contents of a chunk, or `None` if it is an unallocated zero chunk.
     pub fn filled(&self, number: usize) -> Option<&[u8]> {
         self.chunks[number].as_deref()
     }
 
-    /// How many bytes are zero.
+    /// Returns the number of zero bytes.
     pub fn zeros_len(&self) -> usize {
         let filled = self.chunks.iter().flatten();
         let others = filled.map(|chunk| chunk.len() - memchr::memchr_iter(0, chunk).count());
         self.len - others.sum::<usize>()
     }
 
-    /// Where a byte is first found in a range, which must be within.
+    /// Returns the index of the first `wanted` byte in `range`, which must be in bounds.
     pub fn find(&self, range: Range<usize>, wanted: u8) -> Option<usize> {
         let mut at = range.start;
         for piece in self.pieces(range) {
@@ -127,7 +128,7 @@ impl Chunks {
         None
     }
 
-    /// The first byte that is not zero from an index on, and where it is.
+    /// Returns the index and value of the first non-zero byte at or after `from`.
     pub fn next_filled(&self, from: usize) -> Option<(usize, u8)> {
         let (first, skipped) = (from / CHUNK, from % CHUNK);
         for number in first..self.chunks.len() {
@@ -143,7 +144,7 @@ impl Chunks {
         None
     }
 
-    /// The bytes of a range, which must be within, in pieces.
+    /// Iterates over the bytes of `range` as one slice per chunk. The range must be in bounds.
     pub fn pieces(&self, range: Range<usize>) -> impl Iterator<Item = &[u8]> {
         let chunks = range.start / CHUNK..range.end.div_ceil(CHUNK);
         chunks.map(move |number| {
@@ -153,7 +154,7 @@ impl Chunks {
         })
     }
 
-    /// Writes bytes from an index on. There must be room for them.
+    /// Writes `bytes` starting at index `at`. They must fit in the array.
     pub fn write(&mut self, mut at: usize, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let chunk = &mut self.chunk_mut(at / CHUNK)[at % CHUNK..];
@@ -163,7 +164,8 @@ impl Chunks {
         }
     }
 
-    /// Frees chunks, at most so many. Returns how many that were. What is left is fit for nothing else.
+    /// Frees up to `chunks` chunks and returns how many were freed. Afterwards the array may only
+    /// be discarded further or dropped.
     pub fn discard(&mut self, chunks: usize) -> usize {
         let left = self.chunks.len().saturating_sub(chunks);
         let freed = self.chunks.len() - left;
@@ -171,7 +173,7 @@ impl Chunks {
         freed
     }
 
-    /// Zeros that take no memory give the same as others.
+    /// Adds the contents to a digest. Allocated and unallocated zero chunks hash identically.
     pub fn digest(&self, digest: &mut ValueDigest) {
         digest.mix(&self.len.to_le_bytes());
         for (number, chunk) in self.chunks.iter().enumerate() {

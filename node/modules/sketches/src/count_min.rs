@@ -1,4 +1,5 @@
-//! `CMS.*`: count-min sketches as RedisBloom has them. Each row of counters has one for each item, which it shares with others.
+//! `CMS.*`: count-min sketches, compatible with RedisBloom. Each item maps to one counter per row,
+//! which it may share with other items.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use crate::chunks::{CHUNK, Chunks};
 use crate::murmur;
 use crate::rows::{MERGE, READ, SLOW_ADD, check_counters, double, int, row};
 
-/// A sketch with so many rows can still be read from a file.
+/// Maximum number of rows in a sketch that is loaded from a file.
 const DEPTH_MAX: u64 = 1 << 16;
 
 #[derive(Clone, Debug)]
@@ -20,12 +21,12 @@ pub struct CountMin {
     depth: u64,
     /// The sum of all increments.
     count: u64,
-    /// Row after row.
+    /// The `u32` counters in row-major order.
     counters: Chunks,
 }
 
 impl CountMin {
-    /// An empty sketch, unless it would be too large.
+    /// Creates an empty sketch. Returns `None` if it would be too large.
     fn new(width: u64, depth: u64) -> Option<CountMin> {
         let len = CountMin::bytes_len(width, depth)?;
         Some(CountMin {
@@ -42,7 +43,7 @@ impl CountMin {
         (is_sound && len <= holdfast_engine::STR_BYTES_MAX).then_some(len)
     }
 
-    /// The item's counter in each row.
+    /// Iterates over the index of the item's counter in each row.
     fn places<'a>(&self, item: &'a [u8]) -> impl Iterator<Item = usize> + use<'a> {
         let width = self.width;
         let place = move |row: u64| {
@@ -52,13 +53,13 @@ impl CountMin {
         (0..self.depth).map(place)
     }
 
-    /// Returns the new estimate.
+    /// Increments an item's count and returns its new estimate.
     fn add(&mut self, item: &[u8], by: u64) -> u32 {
         let more = u32::try_from(by).unwrap_or(u32::MAX);
         let places = self.places(item);
         self.count = self.count.wrapping_add(by);
         let least = if self.counters.count() == 1 {
-            // Asks only once whether a copy shares them, as that waits for memory.
+            // Do the copy-on-write check only once, because it stalls on memory.
             let counters = self.counters.chunk_mut(0).as_chunks_mut::<4>().0;
             let add = |place: usize| {
                 let new = u32::from_le_bytes(counters[place]).saturating_add(more);
@@ -82,7 +83,8 @@ impl CountMin {
         counters.min().unwrap_or(0)
     }
 
-    /// The sum of weighted sketches, all of one size. `None` if a counter would be out of range.
+    /// Returns the weighted sum of sketches with equal dimensions, or `None` if a counter would be
+    /// out of range.
     fn merged(sources: &[(&CountMin, i64)]) -> Option<CountMin> {
         let (first, _) = sources.first()?;
         let mut merged = CountMin::new(first.width, first.depth)?;
@@ -217,7 +219,7 @@ fn init_by_prob(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let error = number(2, "CMS: invalid overestimation value")?;
     let probability = number(3, "CMS: invalid prob value")?;
     let width = (2.0 / error).ceil() as u64;
-    // RedisBloom computes it with 32 bits.
+    // RedisBloom computes this in single precision.
     let depth = libm::log10f(probability as f32) / libm::log10f(0.5);
     create(engine, call, width, depth.ceil() as u64)
 }
@@ -283,7 +285,7 @@ fn merge(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     for key in keys {
         engine.touch_key(call, key);
     }
-    // A key that is named again adds its weight.
+    // If a key is listed several times, its weights are summed.
     let mut sources = BTreeMap::new();
     for (at, key) in keys.iter().enumerate() {
         let weight = match weights {

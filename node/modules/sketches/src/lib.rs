@@ -1,7 +1,8 @@
-//! Values that say little in little memory: Bloom filters (`BF.*`), cuckoo filters (`CF.*`), count-min sketches (`CMS.*`), lists of the most frequent items (`TOPK.*`)
-//! and t-digests (`TDIGEST.*`).
+//! Probabilistic data types: Bloom filters (`BF.*`), cuckoo filters (`CF.*`), count-min sketches
+//! (`CMS.*`), top-k lists (`TOPK.*`) and t-digests (`TDIGEST.*`).
 //!
-//! All copies of a value compute the same. So chance, logarithms and powers are those of this crate, and not of the machine.
+//! All replicas of a value must compute identical results. This crate therefore uses deterministic
+//! randomness and portable logarithms and powers instead of the platform's.
 
 #![forbid(unsafe_code)]
 
@@ -15,7 +16,7 @@ mod scan;
 mod t_digest;
 mod top_k;
 
-/// `base` to the power of a whole number.
+/// Raises `base` to an integer power, with identical results on all platforms.
 fn power(mut base: f64, mut exponent: u32) -> f64 {
     let mut result = 1.0;
     loop {

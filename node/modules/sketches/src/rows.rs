@@ -1,4 +1,4 @@
-//! What the rows and the answers of all commands have in common.
+//! Helpers shared by the command table entries and replies of all sketch types.
 
 use holdfast_engine::boxed::{Module, TypeRow};
 use holdfast_engine::{
@@ -13,7 +13,7 @@ pub const READ: (Flags, &[KeySpec]) = (
     Flags::READONLY.and(Flags::FAST),
     &[KeySpec::range(Key::RO.and(Key::ACCESS), 1, 0, 1)],
 );
-/// May take long.
+/// A read that may be slow.
 pub const SLOW_READ: (Flags, &[KeySpec]) = (Flags::READONLY, READ.1);
 pub const ADD: (Flags, &[KeySpec]) = (
     Flags::WRITE.and(Flags::DENYOOM).and(Flags::FAST),
@@ -25,7 +25,7 @@ pub const REMOVE: (Flags, &[KeySpec]) = (
     &[KeySpec::range(Key::RW.and(Key::DELETE), 1, 0, 1)],
 );
 
-/// A key, and a number of others from which it is made.
+/// A destination key, followed by a count and that many source keys.
 pub const MERGE: (Flags, &[KeySpec]) = (
     SLOW_ADD.0,
     &[
@@ -42,7 +42,7 @@ pub const MERGE: (Flags, &[KeySpec]) = (
     ],
 );
 
-/// A command: its name and arity, its ACL category and complexity, and so on.
+/// Builds a command table entry.
 pub const fn row(
     (name, arity): (&'static str, i16),
     (category, complexity): (&'static str, &'static str),
@@ -67,17 +67,19 @@ pub const fn row(
     Command::new(spec, run)
 }
 
-/// Whether the answer is to be that of RedisBloom, where valkey-bloom gives another one.
+/// Returns whether to behave like RedisBloom where it differs from valkey-bloom.
 pub fn as_redis(engine: &Engine) -> bool {
     engine.config().names_redis
 }
 
-/// Whether another node has executed the command already: no setting of this one refuses it.
+/// Returns whether the command was already executed by another node. Local settings must not reject
+/// such a command.
 pub fn is_applied(call: &Call<'_>) -> bool {
     call.mode == Mode::Apply
 }
 
-/// Refuses to clients what would be too large or too slow: files have all counters, even if they are zero, and items are hashed once a row.
+/// Rejects client-requested dimensions that would be too large or too slow. Files store all
+/// counters, even zero ones, and each item is hashed once per row.
 pub fn check_counters(
     call: &Call<'_>,
     (width, depth): (u64, u64),
@@ -94,17 +96,17 @@ pub fn check_counters(
     }
 }
 
-/// Yes or no, as RedisBloom says it.
+/// Replies with a boolean, as RedisBloom does.
 pub fn reply_flag(call: &mut Call<'_>, value: bool) {
     write::boolean(call.reply, call.proto, value);
 }
 
-/// An integer as Redis reads it, or this error.
+/// Parses an integer with Redis' rules, failing with `error`.
 pub fn int(text: &[u8], error: &'static str) -> Result<i64, CmdError> {
     holdfast_resp::parse_i64(text).ok_or(CmdError::Static(error))
 }
 
-/// A number as Redis reads it, or this error.
+/// Parses a double with Redis' rules, failing with `error`.
 pub fn double(call: &Call<'_>, text: &[u8], error: &'static str) -> Result<f64, CmdError> {
     call.float(text).ok_or(CmdError::Static(error))
 }

@@ -1,6 +1,7 @@
-//! Filters in parts, as clients copy them with `BF.SCANDUMP` and `CF.SCANDUMP`.
+//! Incremental export of filters for `BF.SCANDUMP` and `CF.SCANDUMP`.
 //!
-//! The parts of all layers lie in one row. A client names the end of the part that it has.
+//! The bytes of all layers are treated as one concatenated sequence. The client's iterator is the
+//! end offset of the last part it received.
 
 use std::borrow::Borrow;
 
@@ -9,10 +10,10 @@ use holdfast_resp::write;
 
 use crate::chunks::Chunks;
 
-/// The longest part, as in RedisBloom.
+/// Maximum size of one part in bytes, as in RedisBloom.
 const PART_MAX: usize = 16 << 20;
 
-/// The layer in which a place of the row lies, and where in it.
+/// Maps an offset in the concatenated layers to a layer and an offset within it.
 pub fn find<T: Borrow<Chunks>>(layers: impl Iterator<Item = T>, at: i64) -> Option<(T, usize)> {
     let mut at = usize::try_from(at).ok()?;
     for layer in layers {
@@ -25,7 +26,8 @@ pub fn find<T: Borrow<Chunks>>(layers: impl Iterator<Item = T>, at: i64) -> Opti
     None
 }
 
-/// Answers with the part of a layer from there on. The client knows the place as `at`.
+/// Replies with the next iterator and the part of `layer` that starts at `from`. `at` is the
+/// client's current iterator.
 pub fn reply(call: &mut Call<'_>, layer: &Chunks, from: usize, at: i64) {
     let to = layer.len().min(from + PART_MAX);
     call.reply_int(at + (to - from) as i64);

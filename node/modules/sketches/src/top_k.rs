@@ -1,7 +1,8 @@
-//! `TOPK.*`: the most frequent items, as RedisBloom finds them (HeavyKeeper).
+//! `TOPK.*`: tracks the most frequent items with the HeavyKeeper algorithm, as RedisBloom does.
 //!
-//! An item has a bucket in each row. Where that belongs to another one, its count decays by chance, until the item takes it over. Chance comes from a number
-//! that the value keeps: so copies that execute the same commands stay equal.
+//! An item maps to one bucket per row. If that bucket belongs to another item, its count decays
+//! probabilistically until the new item takes it over. The random state is stored in the value, so
+//! replicas that execute the same commands stay identical.
 
 use holdfast_engine::boxed::{BoxedType, LoadItems, SaveItems};
 use holdfast_engine::digest::ValueDigest;
@@ -12,9 +13,9 @@ use crate::chunks::Chunks;
 use crate::rows::{READ, SLOW_ADD, check_counters, double, int, reply_flag, row};
 use crate::{murmur, power};
 
-/// Each item that is added is looked for among so many.
+/// Maximum k. Each added item may be searched for linearly among the k entries.
 const K_MAX: i64 = 100_000;
-/// A list with so many rows can still be read from a file.
+/// Maximum number of rows in a list that is loaded from a file.
 const DEPTH_MAX: u64 = 1 << 12;
 const INCREMENT_MAX: i64 = 100_000;
 
@@ -23,11 +24,11 @@ pub struct TopK {
     width: u32,
     depth: u32,
     decay: f64,
-    /// Row after row, a fingerprint and a count each.
+    /// The buckets in row-major order, each a `u32` fingerprint and a `u32` count.
     buckets: Chunks,
-    /// A heap with the lowest count first. Places without an item count 0.
+    /// A min-heap by count. Unused entries have count 0.
     heap: Vec<Entry>,
-    /// Where the next chance comes from.
+    /// The state of the random number generator.
     chance: u64,
 }
 
@@ -60,7 +61,8 @@ impl TopK {
         (is_sound && len <= holdfast_engine::STR_BYTES_MAX).then_some(len)
     }
 
-    /// The item's bucket in each row, as an index of its fingerprint; the count is behind it.
+    /// Iterates over the item's bucket in each row, as the index of the fingerprint. The count is
+    /// at the next index.
     fn places<'a>(&self, item: &'a [u8]) -> impl Iterator<Item = usize> + use<'a> {
         let width = self.width;
         let place = move |row: u32| {
@@ -70,9 +72,11 @@ impl TopK {
         (0..self.depth).map(place)
     }
 
-    /// What is left of a bucket's count after so many other items have come, and how many of them came after it was 0.
+    /// Decays a bucket's `count` for `others` occurrences of a different item. Returns the
+    /// remaining count and, if that is 0, the count with which the new item takes over.
     ///
-    /// High counts decay in steps, within which the chance hardly differs. So this takes a few hundred rounds at most.
+    /// High counts decay in steps, within which the probability is nearly constant, so this takes
+    /// at most a few hundred iterations.
     fn decayed(&mut self, mut count: u32, mut others: u32) -> (u32, u32) {
         while count > 0 {
             let chance = power(self.decay, count);
@@ -81,7 +85,9 @@ impl TopK {
             }
             let successes = f64::from(others) * chance;
             let step = (count / 32).min((successes / 2.0) as u32).max(1);
-            // How many it takes until one has its way: as if each had tried by itself. For several it is the average.
+            // The number of occurrences needed for the next decrement, drawn from a geometric
+            // distribution as if each were tried individually. For a step of several decrements,
+            // use the expected value.
             let tries = if step > 1 {
                 (f64::from(step) / power(self.decay, count - step / 2)).ceil()
             } else if chance >= 1.0 {
@@ -98,7 +104,7 @@ impl TopK {
             others -= tries as u32;
             count -= step;
         }
-        // The last one of them takes it over.
+        // The occurrence that caused the last decrement also counts for the new item.
         (0, others + 1)
     }
 
@@ -109,7 +115,7 @@ impl TopK {
         self.heap.iter().rposition(is_it)
     }
 
-    /// Counts an item. Returns the one that has to leave the list for it.
+    /// Counts an item. Returns the item that it displaces from the top k, if any.
     fn add(&mut self, item: &[u8], by: u32) -> Option<Box<[u8]>> {
         let fingerprint = fingerprint(item);
         let mut most = 0;
@@ -152,9 +158,9 @@ impl TopK {
         (old.count > 0).then_some(old.item)
     }
 
-    /// Brings an entry to its place whose count may be higher than those below it.
+    /// Restores the heap order after the count at index `at` has increased.
     fn sift_down(&mut self, mut at: usize) {
-        // First it changes places with an equal one, too. So lists have the order that RedisBloom gives them.
+        // The first swap also happens for equal counts, which reproduces RedisBloom's ordering.
         let mut passes_equal = true;
         loop {
             let below = 2 * at + 1..(2 * at + 3).min(self.heap.len());
@@ -182,7 +188,7 @@ impl TopK {
         counts.max().unwrap_or(0)
     }
 
-    /// The most frequent ones first.
+    /// Returns the entries, most frequent first.
     fn list(&self) -> Vec<&Entry> {
         let listed = self.heap.iter().filter(|entry| entry.count > 0);
         let mut list: Vec<&Entry> = listed.collect();
@@ -226,11 +232,12 @@ impl Content for TopK {
     }
 }
 
-/// RedisBloom writes its entries as they lie in memory: a fingerprint, the item's length, a pointer, the count, and a gap. The pointer means
-/// nothing to a reader. That of the first entry is where [`TopK::chance`] is kept.
+/// Size of a serialized heap entry. RedisBloom writes its in-memory struct: fingerprint, item
+/// length, pointer, count and padding. Readers ignore the pointer, so the first entry's pointer
+/// field stores [`TopK::chance`].
 const ENTRY: usize = 24;
 
-/// Entries in one part of a file.
+/// Number of items to write per save step.
 const PART: usize = 256;
 
 impl BoxedType for TopK {
@@ -266,7 +273,7 @@ impl BoxedType for TopK {
         let first = from - chunks - 1;
         let part = self.heap.iter().skip(first).take(PART);
         for entry in part {
-            // As C has them, with a zero behind them.
+            // Items are saved as NUL-terminated C strings.
             out.begin_string(entry.item.len() + 1);
             out.piece(&entry.item);
             out.piece(&[0]);
@@ -391,7 +398,7 @@ fn incr_by(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         let by = holdfast_resp::parse_i64(pair[1]);
         by.is_some_and(|by| (0..=INCREMENT_MAX).contains(&by))
     };
-    // What comes before a wrong increment counts.
+    // Pairs before the first invalid increment are still applied.
     let taken = pairs.clone().take_while(sound).count();
     call.reply_array(pairs.len().min(taken + 1));
     for pair in pairs.clone().take(taken) {
@@ -559,7 +566,7 @@ mod tests {
         }
     }
 
-    /// Many at once have the same effect as many one by one, on average.
+    /// On average, one large increment has the same effect as many single increments.
     #[test]
     fn counts_decay_by_chance() {
         let mut list = TopK::new(1, 1, 1, 0.9).expect("small");
@@ -583,7 +590,7 @@ mod tests {
         assert_eq!(list.decayed(5, 3), (2, 0));
         assert_eq!(list.decayed(5, 7), (0, 3));
         assert_eq!(list.decayed(90_000, 100_000), (0, 10_001));
-        // ln(e² - 5) / 0.0001
+        // Expected remaining count: ln(e² - 5) / 0.0001.
         list.decay = 0.9999;
         for _ in 0..100 {
             let (left, _) = list.decayed(20_000, 50_000);

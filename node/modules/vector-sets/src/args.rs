@@ -1,4 +1,4 @@
-//! Arguments and answers that several commands have.
+//! Argument parsing and reply helpers shared by several commands.
 
 use std::ops::RangeInclusive;
 
@@ -10,7 +10,7 @@ use crate::projection::Projection;
 
 pub const INVALID_VECTOR: CmdError = CmdError::Static("ERR invalid vector specification");
 
-/// An argument as a number in a range, or this error.
+/// Parses argument `at` as an integer in `range`, failing with `error`.
 pub fn number(
     call: &Call<'_>,
     at: usize,
@@ -21,12 +21,13 @@ pub fn number(
     number.filter(|it| range.contains(it)).ok_or(error)
 }
 
-/// The value of `EF`.
+/// Parses the value of `EF`.
 pub fn effort(call: &Call<'_>, at: usize) -> Result<usize, CmdError> {
     number(call, at, 1..=1_000_000, CmdError::Static("ERR invalid EF"))
 }
 
-/// `FP32 bytes` or `VALUES count number …`: the vector, and the index of the argument behind it.
+/// Parses `FP32 bytes` or `VALUES count number …`. Returns the vector and the index of the next
+/// argument.
 pub fn vector(call: &Call<'_>, at: usize) -> Result<(Vec<f32>, usize), CmdError> {
     if call.arg_is(at, "FP32") {
         let bytes = call.arg(at + 1);
@@ -50,7 +51,7 @@ pub fn other_dims(got: usize, dims: usize) -> CmdError {
     ))
 }
 
-/// The shorter vector that a projection makes of a client's.
+/// Applies a `REDUCE` projection to a client's vector, after checking its dimension.
 pub fn project(projection: &Projection, vector: &[f32]) -> Result<Vec<f32>, CmdError> {
     let (got, dims) = (vector.len(), projection.input_dims);
     if got != dims {
@@ -61,12 +62,12 @@ pub fn project(projection: &Projection, vector: &[f32]) -> Result<Vec<f32>, CmdE
     Ok(projection.apply(vector))
 }
 
-/// Yes or no, which is 1 or 0 in RESP2.
+/// Replies with a boolean, which is 1 or 0 in RESP2.
 pub fn reply_flag(call: &mut Call<'_>, value: bool) {
     write::boolean(call.reply, call.proto, value);
 }
 
-/// The attributes of an element, or null.
+/// Replies with an element's attributes, or with null if it has none.
 pub fn reply_attributes(call: &mut Call<'_>, attributes: &[u8]) {
     match attributes {
         [] => call.reply_null(),

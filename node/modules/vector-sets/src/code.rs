@@ -1,31 +1,32 @@
-//! How a set keeps a vector: as its length, and its direction in one of three quantizations.
+//! Vector encoding. A set stores each vector as its norm and its direction (the unit vector), in
+//! one of three quantizations.
 
 use std::borrow::Cow;
 
 use holdfast_vector::{Coded, Format};
 
-/// Numbers of a vector at most.
+/// Maximum number of dimensions.
 pub const DIMS_MAX: usize = 65_536;
 
-/// What becomes of each number of a direction. The discriminants are those in files.
+/// How each component of a direction is quantized. The discriminants are stored in RDB files.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Quantization {
     None = 0,
-    /// One of 255 steps between the largest number and its negative.
+    /// 255 evenly spaced levels between plus and minus the largest magnitude.
     Int8 = 1,
-    /// Its sign.
+    /// Only the sign.
     Binary = 2,
 }
 
 impl Quantization {
     pub const ALL: [Quantization; 3] = [Self::None, Self::Int8, Self::Binary];
 
-    /// The name in replies.
+    /// Returns the name used in replies.
     pub fn name(self) -> &'static str {
         ["f32", "int8", "bin"][self as usize]
     }
 
-    /// The option of `VADD`.
+    /// Returns the corresponding `VADD` option.
     pub fn option(self) -> &'static str {
         ["NOQUANT", "Q8", "BIN"][self as usize]
     }
@@ -35,18 +36,18 @@ impl Quantization {
     }
 }
 
-/// A vector as a set keeps it.
+/// An encoded vector.
 #[derive(Clone, Debug)]
 pub struct Code<'a> {
     /// The direction, in the graph's format.
     pub words: Cow<'a, [u32]>,
-    /// 1 for a vector of zeros.
+    /// The vector's norm, or 1 for the zero vector.
     pub length: f32,
-    /// The largest number of the direction with [`Quantization::Int8`], and 0 with the others.
+    /// The largest magnitude in the direction for [`Quantization::Int8`], and 0 otherwise.
     pub range: f32,
 }
 
-/// What all vectors of a set have in common.
+/// The encoding parameters shared by all vectors of a set.
 #[derive(Clone, Copy, Debug)]
 pub struct Coding {
     pub quantization: Quantization,
@@ -54,7 +55,7 @@ pub struct Coding {
 }
 
 impl Coding {
-    /// `None` if a number or the length is not finite.
+    /// Encodes a vector. Returns `None` if a component or the norm is not finite.
     pub fn encode(self, vector: &[f32]) -> Option<Code<'static>> {
         let length = length(vector)?;
         let direction = vector.iter().map(|number| number / length);
@@ -84,7 +85,8 @@ impl Coding {
         })
     }
 
-    /// The vector, as far as its code has it. Signs become 1 and -1.
+    /// Reconstructs a vector, up to quantization error. With binary quantization, the components
+    /// are 1 or -1.
     pub fn decode(self, code: &Code<'_>) -> Vec<f32> {
         let number = |at: usize| match self.quantization {
             Quantization::None => f32::from_bits(code.words[at]) * code.length,
@@ -97,7 +99,7 @@ impl Coding {
         (0..self.dims).map(number).collect()
     }
 
-    /// Bytes of a direction in files and replies.
+    /// Returns the size in bytes of a serialized direction.
     pub fn raw_len(self) -> usize {
         match self.quantization {
             Quantization::None => self.dims * 4,
@@ -106,7 +108,7 @@ impl Coding {
         }
     }
 
-    /// A direction as files and replies have it.
+    /// Serializes a direction as it appears in files and `RAW` replies.
     pub fn raw(self, code: &Code<'_>) -> Vec<u8> {
         let bytes = match self.quantization {
             Quantization::Int8 => u32::to_ne_bytes,
@@ -120,9 +122,10 @@ impl Coding {
         raw
     }
 
-    /// The code of what a file has. `None` if no vector has such a code.
+    /// Deserializes a vector from a file. Returns `None` if it is not a valid encoding.
     pub fn read(self, raw: &[u8], length: f32, range: f32) -> Option<Code<'static>> {
-        // The numbers of a direction are 1 at most, unless Redis has rounded the length of a tiny vector.
+        // Components are at most 1, but allow a margin because Redis may have rounded the norm of a
+        // tiny vector.
         let is_small = |number: f32| number.abs() <= 2.0;
         if raw.len() != self.raw_len() || !length.is_finite() || length <= 0.0 {
             return None;
@@ -151,7 +154,7 @@ impl Coding {
         })
     }
 
-    /// A direction as a node of the graph, which measures inner products.
+    /// Converts a direction into a node for the graph, which uses the inner product metric.
     pub fn node<'a>(self, code: &'a Code<'_>, level: usize) -> Coded<'a> {
         let scale = match self.quantization {
             Quantization::None => 1.0,
@@ -166,11 +169,13 @@ impl Coding {
         }
     }
 
-    /// The graph's distance as a score: 1 for the same direction, and 0 for the opposite one.
+    /// Converts a graph distance into a similarity score: 1 for the same direction, 0 for the
+    /// opposite.
     pub fn score(self, distance: f32) -> f64 {
         let mut distance = distance.clamp(0.0, 2.0);
         if self.quantization == Quantization::Binary {
-            // A whole number of signs differ. This undoes the rounding of the scale.
+            // The number of differing signs is an integer, so round to cancel the error of the
+            // scale factor.
             let half = self.dims as f32 / 2.0;
             distance = (distance * half).round() / half;
         }
@@ -178,9 +183,9 @@ impl Coding {
     }
 }
 
-/// The length of a vector, or 1 if it is all zeros. `None` if it is not finite.
+/// Returns a vector's norm, 1 for the zero vector, or `None` if the norm is not finite.
 fn length(vector: &[f32]) -> Option<f32> {
-    // Sums of four round as in Redis, so that both get the same codes.
+    // Sum in groups of four to reproduce Redis' rounding, so that both produce the same encoding.
     let (fours, rest) = vector.as_chunks::<4>();
     let fours = fours.iter().map(|it| it.iter().map(|x| x * x).sum::<f32>());
     let squares: f32 = fours.chain(rest.iter().map(|x| x * x)).sum();
@@ -192,7 +197,7 @@ fn length(vector: &[f32]) -> Option<f32> {
     length.is_finite().then_some(length)
 }
 
-/// Bytes as words, of which the last is filled with zeros.
+/// Packs bytes into 32-bit words, zero-padding the last one.
 fn words(bytes: &[u8], word: fn([u8; 4]) -> u32) -> Vec<u32> {
     let filled = |some: &[u8]| {
         let mut all = [0; 4];
@@ -202,13 +207,13 @@ fn words(bytes: &[u8], word: fn([u8; 4]) -> u32) -> Vec<u32> {
     bytes.chunks(4).map(filled).collect()
 }
 
-/// The little-endian floats in some bytes.
+/// Decodes little-endian `f32` values.
 pub fn floats(bytes: &[u8]) -> impl Iterator<Item = f32> {
     let fours = bytes.as_chunks::<4>().0.iter();
     fours.map(|four| f32::from_le_bytes(*four))
 }
 
-/// The reverse of [`floats`].
+/// The inverse of [`floats`].
 pub fn float_bytes(numbers: &[f32]) -> Vec<u8> {
     numbers.iter().flat_map(|it| it.to_le_bytes()).collect()
 }

@@ -1,7 +1,9 @@
-//! `VADD`, `VSIM` and the other commands of Redis 8's vector sets: named vectors, found by the cosine of their angles.
+//! Redis 8 vector sets (`VADD`, `VSIM` and related commands): named vectors, searched by cosine
+//! similarity.
 //!
-//! All copies of a set have the same names, vectors and attributes: vectors are coded with plain operations in a fixed
-//! order, which every processor rounds alike. Each copy links them into a graph of its own, which no write depends on.
+//! All replicas of a set have identical names, vectors and attributes, because vectors are encoded
+//! with basic operations in a fixed order, which round identically on every CPU. Each replica
+//! builds its own graph, and no write depends on the graph.
 
 #![forbid(unsafe_code)]
 

@@ -1,20 +1,22 @@
-//! `REDUCE`: the matrix that makes shorter vectors of those that clients send.
+//! `REDUCE`: the projection matrix that reduces the dimension of client vectors.
 
 use std::sync::Arc;
 
-/// Numbers of a matrix at most. Files have all of them, and each vector is multiplied with all of them.
+/// Maximum number of matrix entries. The whole matrix is stored in files and multiplied with every
+/// vector.
 pub const MATRIX_MAX: usize = 1 << 24;
 
 #[derive(Clone, Debug)]
 pub struct Projection {
-    /// Numbers of the vectors that clients send.
+    /// The dimension of the vectors that clients send.
     pub input_dims: usize,
-    /// A row for each number of the result.
+    /// The matrix in row-major order, with one row per output dimension.
     pub matrix: Arc<Vec<f32>>,
 }
 
 impl Projection {
-    /// The first rows and columns of Sylvester's Hadamard matrix, which Redis uses as well.
+    /// Builds the projection from the leading rows and columns of a Sylvester Hadamard matrix, as
+    /// Redis does.
     pub fn new(input_dims: usize, dims: usize) -> Projection {
         let size = (1.0 / (input_dims as f64).sqrt()) as f32;
         let mut matrix = Vec::with_capacity(input_dims * dims);

@@ -1,14 +1,16 @@
-//! The form of a set in files, which is Redis 8's. Strings are in brackets, and all else are integers:
+//! The RDB format of a vector set, which is that of Redis 8. Bracketed items are strings; all
+//! others are integers:
 //!
 //! ```text
 //! set      dims | elements | M << 8, quantization | flags | input dims, [matrix] | element …
-//! element  [name] | [attributes] | [direction] | how many integers follow | id | version << 24, level
+//! element  [name] | [attributes] | [direction] | integer count | id | version << 24, level
 //!          | level … | range << 32, length | one-way links …
-//! level    links | room for links | id … | from version 1 on: the worst link
+//! level    link count | link capacity | id … | version 1 and later: the worst link
 //! ```
 //!
-//! In Redis every link has one that leads back, and it refuses files with others or crashes later. Our graph also has links
-//! that lead one way. They come behind what Redis reads of an element: for each level their number, and the ids.
+//! Redis requires every link to be bidirectional; otherwise it rejects the file or crashes later.
+//! Holdfast's graph also has one-way links. They are stored after the part of an element that Redis
+//! reads, as a count and a list of ids per level.
 
 use std::sync::Arc;
 
@@ -22,20 +24,20 @@ use crate::set::{M_DEFAULT, M_RANGE, VectorSet};
 const HAS_PROJECTION: u64 = 1;
 const HAS_ATTRIBUTES: u64 = 2;
 
-/// Numbers of the matrix in one part.
+/// Number of matrix entries to write per save step.
 const MATRIX_PART: usize = 4096;
 
-/// A part ends with the element that brings it to about so many bytes.
+/// A save step ends with the element that brings it to about this many bytes.
 const PART_BYTES: usize = 4096;
 
-/// Redis has no more levels than these.
+/// The highest level that Redis uses.
 const LEVEL_MAX: u64 = 16;
 
 impl BoxedType for VectorSet {
     const NAME: &'static str = "vectorset";
     const VERSION: u16 = 0;
 
-    /// `from` counts the parts of the matrix, and then the elements.
+    /// The cursor `from` counts the parts of the matrix first, and then the elements.
     fn save(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize> {
         if from == 0 {
             save_head(self, out);
@@ -82,7 +84,7 @@ fn save_head(set: &VectorSet, out: &mut dyn SaveItems) {
     }
 }
 
-/// Returns about how many bytes the element takes. Its id is its index and 1.
+/// Saves one element, whose id is its index plus 1. Returns its approximate size in bytes.
 fn save_element(set: &VectorSet, index: usize, out: &mut dyn SaveItems) -> usize {
     let (element, graph) = (set.nth(index), set.graph());
     let (code, place) = (set.code(element), element.place);
@@ -90,7 +92,7 @@ fn save_element(set: &VectorSet, index: usize, out: &mut dyn SaveItems) -> usize
     if set.with_attributes() > 0 {
         out.string(&element.attributes);
     }
-    // Not as `string`, which would try in vain to compress it.
+    // Avoid `string`, which would waste time trying to compress the vector.
     let raw = set.coding.raw(&code);
     out.begin_string(raw.len());
     out.piece(&raw);
@@ -115,7 +117,8 @@ fn save_element(set: &VectorSet, index: usize, out: &mut dyn SaveItems) -> usize
     element.name.len() + element.attributes.len() + raw.len() + numbers.len() * 8
 }
 
-/// The set without elements, their number, and whether they have attributes.
+/// Loads the header. Returns the empty set, the element count, and whether the elements have
+/// attributes.
 fn load_head(items: &mut dyn LoadItems) -> Result<(VectorSet, u64, bool), String> {
     let dims = load_dims(items)?;
     let (len, config, flags) = (items.integer()?, items.integer()?, items.integer()?);
@@ -158,7 +161,7 @@ fn load_projection(dims: usize, items: &mut dyn LoadItems) -> Result<Projection,
     Ok(Projection { input_dims, matrix })
 }
 
-/// The integers of an element.
+/// Reads an element's integers, enforcing their declared count.
 struct Numbers<'a> {
     items: &'a mut dyn LoadItems,
     left: u64,
@@ -231,12 +234,13 @@ fn load_element(
     Ok(set.put((name, attributes), &code, levels.len() - 1)?)
 }
 
-/// The links of a set that is being loaded. They name elements that come later, too.
+/// Collects the links during loading. They are connected at the end, because they can refer to
+/// later elements.
 #[derive(Default)]
 struct Links {
-    /// The id of each element, and its place.
+    /// Each element's id in the file, and its node id in the graph.
     places: Vec<(u64, u32)>,
-    /// For each level of each element: a number of links, and their ids.
+    /// For each level of each element: a link count followed by the linked ids.
     lists: Vec<u64>,
 }
 
@@ -256,7 +260,7 @@ impl Links {
                 for id in ids {
                     links.push(self.place(*id).ok_or("a link to no element")?);
                 }
-                // The graph relies on having no loops, and no link twice.
+                // The graph requires that there are no self-links or duplicate links.
                 links.retain(|link| *link != place);
                 links.sort_unstable();
                 links.dedup();
@@ -267,7 +271,7 @@ impl Links {
     }
 
     fn place(&self, id: u64) -> Option<u32> {
-        // Ids mostly count from 1, without gaps.
+        // Fast path: ids usually count up from 1 without gaps.
         let at = match self.places.get(id.wrapping_sub(1) as usize) {
             Some((there, _)) if *there == id => id as usize - 1,
             _ => self.places.binary_search_by_key(&id, |it| it.0).ok()?,

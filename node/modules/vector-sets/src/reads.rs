@@ -1,4 +1,4 @@
-//! The commands that read a set, except `VSIM`.
+//! Read commands, except `VSIM`.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds};
@@ -10,12 +10,12 @@ use crate::args::{reply_attributes, reply_flag};
 use crate::code::Quantization;
 use crate::set::{Element, VectorSet};
 
-/// The set of the first argument.
+/// Looks up the set named by the first argument.
 fn set<'e>(engine: &'e mut Engine, call: &mut Call<'_>) -> Result<Option<&'e VectorSet>, CmdError> {
     engine.read(call, call.arg(1))
 }
 
-/// That set, with the element of the second argument.
+/// Looks up the set and the element named by the first two arguments.
 fn element<'e>(
     engine: &'e mut Engine,
     call: &mut Call<'_>,
@@ -94,7 +94,7 @@ pub fn vlinks(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         for link in links {
             call.reply_bulk(&set.at(link).name);
             if with_scores {
-                // These have the digits of a float in Redis, unlike those of `VSIM`.
+                // Redis reports these scores in single precision, unlike those of `VSIM`.
                 let score = set.coding.score(graph.between(place, link)) as f32;
                 call.reply_double(score.into());
             }
@@ -116,7 +116,7 @@ pub fn vinfo(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         ("size", set.len()),
         ("max-level", set.graph().height()),
         ("attributes-count", set.with_attributes()),
-        // Redis numbers its sets for the sake of its threads.
+        // Redis assigns each set an id for use by its threads. Holdfast has none.
         ("vset-uid", 0),
     ];
     call.reply_map(numbers.len() + 2);
@@ -162,7 +162,8 @@ fn reply_any(call: &mut Call<'_>, set: &VectorSet) {
     call.reply_bulk(&set.nth(index).name);
 }
 
-/// The first steps of a shuffle, which notes only the indexes that it has moved.
+/// Replies with `count` distinct random elements, using a partial Fisher-Yates shuffle that records
+/// only the displaced indexes.
 fn reply_distinct(call: &mut Call<'_>, set: &VectorSet, count: usize) {
     let mut moved: BTreeMap<usize, usize> = BTreeMap::new();
     call.reply_array(count);
@@ -174,7 +175,7 @@ fn reply_distinct(call: &mut Call<'_>, set: &VectorSet, count: usize) {
     }
 }
 
-/// An end of a range: `-`, `+`, `[name` or `(name`.
+/// Parses a range bound: `-`, `+`, `[name` or `(name`.
 fn bound<'a>(text: &'a [u8], error: &'static str) -> Result<Bound<&'a [u8]>, CmdError> {
     match text {
         b"-" | b"+" => Ok(Bound::Unbounded),

@@ -1,4 +1,4 @@
-//! The rows of the commands.
+//! The command table of the vector set commands.
 
 use holdfast_engine::boxed::{Module, TypeRow};
 use holdfast_engine::{

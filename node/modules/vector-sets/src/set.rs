@@ -1,4 +1,4 @@
-//! The value: elements with names and attributes, and the graph that has their vectors.
+//! The vector set value: named elements with attributes, and the graph that holds their vectors.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,58 +13,61 @@ use holdfast_vector::{Graph, Metric, Options, Query, Scratch};
 use crate::code::{Code, Coding, float_bytes};
 use crate::projection::Projection;
 
-/// The `M` that a set can have.
+/// The valid values of `M`.
 pub const M_RANGE: std::ops::RangeInclusive<usize> = 4..=4096;
 pub const M_DEFAULT: usize = 16;
 
-/// A larger `M` builds the same graph as this one: the time of a removal grows with its cube.
+/// Cap on the `M` used for the graph, because the cost of a removal grows with the cube of `M`.
 const LINKS_MAX: usize = 64;
 
-/// Candidates among which a new element's links are chosen, whatever its `EF`.
+/// Cap on the number of link candidates for a new element, regardless of `EF`.
 const EFFORT_MAX: usize = 4096;
 
-/// The search for the nodes with links to one that is removed has this width.
+/// Width of the search for nodes that link to a removed node.
 const REMOVAL_EFFORT: usize = 100;
 
-/// Up to this size a set is copied into a smaller graph when most of its places are free. That takes about a millisecond.
+/// A set up to this size is rebuilt with a smaller graph when most of its node ids are free. This
+/// takes about a millisecond.
 const COMPACTED_MAX: usize = 1024;
 
-/// Bytes that a name takes beside its text: its counts, and its entry in a tree that is two thirds full.
+/// Per-name overhead in bytes: the `Arc` counters, and an entry in a B-tree that is two thirds
+/// full.
 const NAME_BYTES: usize = 16 + 32;
 
 thread_local! {
-    /// Shared by all sets. Nothing in it outlasts a call of the graph.
+    /// Working memory shared by all sets. It holds no state between graph calls.
     static SCRATCH: RefCell<Scratch> = RefCell::default();
 }
 
 #[derive(Clone, Debug)]
 pub struct Element {
     pub name: Arc<[u8]>,
-    /// Any text, though filters only understand JSON objects. Empty if there are none.
+    /// Arbitrary text, although filters only understand JSON objects. Empty if the element has no
+    /// attributes.
     pub attributes: Box<[u8]>,
-    /// Where its node is in the graph.
+    /// The element's node id in the graph.
     pub place: u32,
     length: f32,
     range: f32,
 }
 
-/// Has at least one element while it is the value of a key.
+/// A vector set. It is never empty while it is the value of a key.
 #[derive(Clone, Debug)]
 pub struct VectorSet {
     pub coding: Coding,
-    /// The `M` that it was created with.
+    /// The `M` that the set was created with.
     pub m: usize,
     pub projection: Option<Projection>,
-    /// Vectors that were added or replaced.
+    /// The total number of vectors added or replaced.
     pub insertions: u64,
     graph: Graph,
-    /// Without gaps, so that one can be drawn at random.
+    /// The elements, stored densely so that one can be picked at random.
     elements: Chunked<Element>,
-    /// For each place that is taken, the index of its element.
+    /// Maps each node id in use to its index in `elements`.
     indexes: Chunked<u32>,
     places: BTreeMap<Arc<[u8]>, u32>,
     with_attributes: usize,
-    /// Of all names and attributes.
+    /// The total size of all names and attributes.
     text_bytes: usize,
 }
 
@@ -92,7 +95,7 @@ impl VectorSet {
         self.elements.len()
     }
 
-    /// How many elements have attributes.
+    /// Returns the number of elements that have attributes.
     pub fn with_attributes(&self) -> usize {
         self.with_attributes
     }
@@ -101,12 +104,12 @@ impl VectorSet {
         &self.graph
     }
 
-    /// The element with an index below [`len`](Self::len).
+    /// Returns the element at `index`, which must be less than [`len`](Self::len).
     pub fn nth(&self, index: usize) -> &Element {
         &self.elements[index]
     }
 
-    /// The index of the element at a place.
+    /// Returns the index of the element with the node id `place`.
     pub fn index(&self, place: u32) -> usize {
         self.indexes[place as usize] as usize
     }
@@ -119,7 +122,7 @@ impl VectorSet {
         Some(self.at(*self.places.get(name)?))
     }
 
-    /// The names from one on, in the order of their bytes.
+    /// Iterates over the names in byte order, starting at `first`.
     pub fn names_from(&self, first: Bound<&[u8]>) -> impl Iterator<Item = &[u8]> + Clone {
         let entries = self.places.range::<[u8], _>((first, Bound::Unbounded));
         entries.map(|(name, _)| &**name)
@@ -133,7 +136,7 @@ impl VectorSet {
         }
     }
 
-    /// The places of the nearest elements that are accepted, and their distances.
+    /// Returns the node ids and distances of the nearest elements that `accept` allows.
     pub fn search(
         &self,
         code: &Code<'_>,
@@ -146,7 +149,8 @@ impl VectorSet {
             .expect("a code of this set's coding")
     }
 
-    /// Adds an element or replaces its vector, and returns whether it is new. `chance` decides its level.
+    /// Adds an element or replaces its vector, and returns whether it is new. The random number
+    /// `chance` determines its graph level.
     pub fn insert(&mut self, name: &[u8], code: &Code<'_>, effort: usize, chance: u64) -> bool {
         let old = self.take(name);
         let node = self.coding.node(code, Graph::level_for(chance));
@@ -161,7 +165,7 @@ impl VectorSet {
         is_new
     }
 
-    /// Adds an element without links, at the place with the number of its index if none was removed before.
+    /// Adds an element without links. If no element has been removed, its node id equals its index.
     pub fn put(
         &mut self,
         (name, attributes): (Arc<[u8]>, Box<[u8]>),
@@ -176,12 +180,12 @@ impl VectorSet {
         Ok(())
     }
 
-    /// Gives an element that was [`put`](Self::put) its links on one level.
+    /// Sets the links on one level of an element that was added with [`put`](Self::put).
     pub fn connect(&mut self, place: u32, level: usize, links: &[u32]) -> Result<(), &'static str> {
         self.graph.connect(place, level, links)
     }
 
-    /// Makes an element of a new node.
+    /// Registers the element for a newly inserted graph node.
     fn enter(&mut self, name: Arc<[u8]>, attributes: Box<[u8]>, code: &Code<'_>, place: u32) {
         let index = self.len() as u32;
         match self.indexes.get_mut(place as usize) {
@@ -200,7 +204,7 @@ impl VectorSet {
         });
     }
 
-    /// Whether there was such an element.
+    /// Removes an element. Returns whether it existed.
     pub fn remove(&mut self, name: &[u8]) -> bool {
         if self.take(name).is_none() {
             return false;
@@ -225,7 +229,7 @@ impl VectorSet {
         Some(element)
     }
 
-    /// Moves the elements into a set without free places.
+    /// Moves the elements into a new set whose node ids have no gaps.
     fn compacted(&mut self) -> Result<VectorSet, &'static str> {
         let mut new = VectorSet::new(self.coding, self.m, self.projection.clone());
         new.insertions = self.insertions;
@@ -249,7 +253,7 @@ impl VectorSet {
         Ok(new)
     }
 
-    /// Replaces the attributes of an element, and returns whether there is one.
+    /// Replaces an element's attributes. Returns whether the element exists.
     pub fn set_attributes(&mut self, name: &[u8], new: &[u8]) -> bool {
         let Some(index) = self.places.get(name).map(|place| self.index(*place)) else {
             return false;
@@ -261,7 +265,7 @@ impl VectorSet {
         true
     }
 
-    /// The numbers of the projection, if there is one.
+    /// Returns the projection matrix, or an empty slice if there is none.
     pub fn matrix(&self) -> &[f32] {
         self.projection.as_ref().map_or(&[], |it| &it.matrix)
     }
@@ -293,7 +297,7 @@ impl Content for VectorSet {
         true
     }
 
-    /// Leaves out the links and the levels, which differ between copies.
+    /// Excludes the links and levels, which differ between replicas.
     fn digest(&self, digest: &mut ValueDigest) {
         let Coding { quantization, dims } = self.coding;
         for number in [quantization as usize, dims, self.m, self.matrix().len()] {

@@ -1,4 +1,4 @@
-//! `VSIM`: the elements whose vectors are nearest to a given one.
+//! `VSIM`: finds the elements most similar to a vector.
 
 use holdfast_engine::{Call, CmdError, CmdResult, DONE, Engine};
 use holdfast_resp::Proto;
@@ -10,10 +10,10 @@ use crate::filter::Filter;
 use crate::projection::Projection;
 use crate::set::VectorSet;
 
-/// Without `FILTER-EF`, a filtered search visits so many nodes for each result that is wanted.
+/// Default for `FILTER-EF`: the number of nodes that a filtered search visits per requested result.
 const VISITS_PER_RESULT: usize = 100;
 
-/// Visiting a node takes about as long as scanning so many.
+/// Visiting one node costs about as much as scanning this many.
 const SCANNED_PER_VISIT: usize = 16;
 
 /// The options of `VSIM`.
@@ -22,7 +22,7 @@ struct Options {
     with_attributes: bool,
     is_exact: bool,
     count: usize,
-    /// How far a score may be below 1.
+    /// `EPSILON`: the maximum amount by which a result's score may be below 1.
     epsilon: f64,
     width: usize,
     filter: Option<Filter>,
@@ -74,7 +74,7 @@ impl Options {
         Ok(it)
     }
 
-    /// The places of the results, and their distances.
+    /// Returns the node ids and distances of the results.
     fn search(&self, set: &VectorSet, code: &Code<'_>) -> Vec<(u32, f32)> {
         let count = self.count.min(set.len());
         let visits = match (&self.filter, self.filter_effort) {
@@ -91,9 +91,10 @@ impl Options {
             set.search(code, Query { count, width, most }, accept)
         };
         if !self.is_exact {
-            // The node that it begins at is the first visit.
+            // The start node counts as the first visit.
             let found = search(self.width, visits - 1);
-            // A walk that has found too few has used up its visits, or all that it can reach. A scan may be as cheap.
+            // Too few results mean that the search ran out of visits or reachable nodes. Fall back
+            // to a scan if that costs no more than the visit budget.
             if found.len() == count || set.len() > visits.saturating_mul(SCANNED_PER_VISIT) {
                 return found;
             }
@@ -102,7 +103,7 @@ impl Options {
     }
 }
 
-/// The vector that is searched for, and the index of the argument behind it.
+/// Parses the query vector. Returns it with the index of the next argument.
 fn target(call: &Call<'_>, set: &VectorSet) -> Result<(Code<'static>, usize), CmdError> {
     let (mut vector, next) = if call.arg_is(2, "ELE") {
         let element = set.get(call.arg(3));
@@ -112,7 +113,8 @@ fn target(call: &Call<'_>, set: &VectorSet) -> Result<(Code<'static>, usize), Cm
         args::vector(call, 2)?
     };
     let is_input = |it: &Projection| !call.arg_is(2, "ELE") && vector.len() == it.input_dims;
-    // Any other vector that has the length of the stored ones is taken as projected already.
+    // A vector with the stored dimension is assumed to be projected already, unless that is also
+    // the projection's input dimension.
     if vector.len() != set.coding.dims || set.projection.as_ref().is_some_and(is_input) {
         vector = match &set.projection {
             Some(projection) => args::project(projection, &vector)?,

@@ -1,4 +1,4 @@
-//! The commands that change a set: `VADD`, `VREM` and `VSETATTR`.
+//! Write commands: `VADD`, `VREM` and `VSETATTR`.
 
 use holdfast_engine::{Call, CmdError, CmdResult, DONE, Engine, EventClass};
 
@@ -62,7 +62,7 @@ impl<'a> Addition<'a> {
         Ok(it)
     }
 
-    /// The set that it creates, still empty.
+    /// Creates the empty set that this `VADD` would add to.
     fn new_set(&self) -> Result<VectorSet, CmdError> {
         let input_dims = self.vector.len();
         let projection = match self.reduce {
@@ -82,7 +82,7 @@ impl<'a> Addition<'a> {
         Ok(VectorSet::new(coding, self.m, projection))
     }
 
-    /// The vector as the set keeps it, if the options are those of the set.
+    /// Checks that the options match the set, and encodes the vector for it.
     fn code_for(&self, set: &VectorSet) -> Result<Code<'static>, CmdError> {
         let refuse = |text| Err(CmdError::Static(text));
         let Coding { quantization, dims } = set.coding;
@@ -105,7 +105,7 @@ impl<'a> Addition<'a> {
         code.ok_or(INVALID_VECTOR)
     }
 
-    /// Returns whether the element is new.
+    /// Adds the element. Returns whether it is new.
     fn add_to(&self, set: &mut VectorSet, code: &Code<'_>, chance: u64) -> bool {
         let is_new = set.insert(self.name, code, self.effort, chance);
         if let Some(attributes) = self.attributes {
@@ -114,7 +114,8 @@ impl<'a> Addition<'a> {
         is_new
     }
 
-    /// Propagates the numbers as bytes, which are shorter than their texts and need no parsing.
+    /// Propagates the command with the vector in `FP32` form, which is shorter than text and needs
+    /// no parsing.
     fn propagate(&self, call: &mut Call<'_>) {
         let reduce = self.reduce.map(|dims| dims.to_string());
         let (effort, m) = (self.effort.to_string(), self.m.to_string());

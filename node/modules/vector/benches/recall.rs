@@ -1,12 +1,14 @@
-//! How many of the ten nearest vectors are found, and how many searches a second one core does.
+//! Benchmarks recall@10 and single-core search throughput.
 //!
-//! `VECTORS=FILE` reads real vectors instead of artificial ones: in the `fvecs` format, of which the last 1,000 are searched
-//! for. `N=20000` takes fewer of them. `HOLDFAST_PYTHON=PROGRAM` names a Python whose hnswlib and faiss get the same task
-//! (`pip install numpy hnswlib faiss-cpu`). `benches/peers.py words FILE` writes 200,000 real vectors.
+//! `VECTORS=FILE` reads real vectors in `fvecs` format instead of generating synthetic ones; the
+//! last 1,000 serve as queries. `N=20000` limits the number of vectors. `HOLDFAST_PYTHON=PROGRAM`
+//! names a Python interpreter with which hnswlib and faiss run the same task
+//! (`pip install numpy hnswlib faiss-cpu`). `benches/peers.py words FILE` writes 200,000 real
+//! vectors.
 //!
-//! It writes a chart of the searches a second at three levels of recall.
+//! The benchmark writes a chart of searches per second at three recall levels.
 //!
-//! Times are processor times, and the shortest of several, because others may use the machine.
+//! Times are CPU times, and the best of several runs, because the machine may be shared.
 
 use std::error::Error;
 use std::process::{Command, Stdio};
@@ -17,12 +19,13 @@ use rustix::time::{ClockId, clock_gettime};
 
 const QUERIES: usize = 1000;
 const WIDTHS: [usize; 6] = [32, 64, 128, 256, 512, 1024];
-/// Vectors that a search returns for each that is wanted, to be ranked by their numbers.
+/// Oversampling factor: candidates fetched per requested result, which are then reranked by exact
+/// distance.
 const RANKED: usize = 3;
-/// The levels of recall in the chart.
+/// The recall levels shown in the chart.
 const LEVELS: [f64; 3] = [0.95, 0.97, 0.99];
 
-/// An index, with recall and searches a second for each width.
+/// An index's name, and its recall and searches per second at each search width.
 type Curve = (String, Vec<(f64, f64)>);
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -79,7 +82,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// The rate at a recall, between those of the two widths around it. 0 if it is never reached.
+/// Interpolates the throughput at a recall level from the two surrounding measurements. Returns 0
+/// if the level is never reached.
 fn rate_at(points: &[(f64, f64)], level: f64) -> f64 {
     match points.iter().position(|(recall, _)| *recall >= level) {
         None => 0.0,
@@ -91,7 +95,7 @@ fn rate_at(points: &[(f64, f64)], level: f64) -> f64 {
     }
 }
 
-/// Prints and returns the recall and the rate of searches.
+/// Measures, prints and returns the recall and the searches per second.
 fn measure(
     width: usize,
     queries: &[Vec<f32>],
@@ -120,9 +124,9 @@ fn measure(
     (recall, rate)
 }
 
-/// The ten nearest among some vectors.
+/// Returns the ten of `places` that are nearest to `target` by exact distance.
 fn nearest(base: &[Vec<f32>], target: &[f32], places: impl Iterator<Item = u32>) -> Vec<u32> {
-    // All vectors are of length 1.
+    // All vectors are normalized, so the inner product equals the cosine.
     let distance = |place| Metric::InnerProduct.distance(&base[place as usize], target);
     let mut all: Vec<(f32, u32)> = places.map(|place| (distance(place), place)).collect();
     if all.len() > 10 {
@@ -147,7 +151,7 @@ fn mix(number: u64) -> u64 {
 
 type Vectors = Vec<Vec<f32>>;
 
-/// Vectors of length 1, and others to be searched for.
+/// Returns the normalized base vectors and query vectors.
 fn vectors() -> Result<(Vectors, Vectors), Box<dyn Error>> {
     let most = std::env::var("N").map_or(Ok(usize::MAX), |n| n.parse())?;
     let mut all: Vectors = match std::env::var_os("VECTORS") {
@@ -185,7 +189,8 @@ fn vectors() -> Result<(Vectors, Vectors), Box<dyn Error>> {
     Ok((all, queries))
 }
 
-/// One of a thousand groups, and within it a mixture of 24 directions, with some noise.
+/// Generates a synthetic vector in one of a thousand clusters, as a mixture of 24 directions plus
+/// noise.
 fn artificial(number: u64) -> Vec<f32> {
     let random = |seed: u64| (mix(seed) >> 40) as f32 / (1 << 23) as f32 - 1.0;
     let group = mix(number) % 1000;
@@ -201,7 +206,7 @@ fn artificial(number: u64) -> Vec<f32> {
     (0..128).map(value).collect()
 }
 
-/// Others with the same vectors.
+/// Benchmarks hnswlib and faiss on the same vectors, if `HOLDFAST_PYTHON` is set.
 fn peers(base: &Vectors, queries: &Vectors) -> Result<Vec<Curve>, Box<dyn Error>> {
     let Some(python) = std::env::var_os("HOLDFAST_PYTHON") else {
         return Ok(Vec::new());

@@ -1,21 +1,24 @@
-//! How vectors are kept: as 32-bit words that hold numbers of a [`Format`], and a scale for all of them.
+//! Vector quantization. A vector is stored as a *code*, which packs its components in a [`Format`]
+//! into 32-bit words, and a scale factor.
 
-/// What one number of a vector becomes.
+/// The storage format of a vector's components.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Format {
     Float32,
-    /// Half as long, with three correct decimal digits.
+    /// Half precision, with about three significant decimal digits.
     Float16,
-    /// One of 255 steps between the largest number of the vector and its negative.
+    /// 255 evenly spaced levels between plus and minus the vector's largest magnitude.
     Int8,
-    /// One of 16 steps. For finding candidates among vectors of hundreds of numbers, which something better ranks.
+    /// 16 levels. Suitable for finding candidates among vectors with hundreds of dimensions, which
+    /// are then reranked at higher precision.
     Int4,
-    /// Only its sign. For vectors of hundreds of numbers, and for directions, not lengths.
+    /// Only the sign. Suitable for vectors with hundreds of dimensions, where only the direction
+    /// matters.
     Bits,
 }
 
 impl Format {
-    /// Words that a vector of so many numbers takes.
+    /// Returns the number of words in the code of a vector with `dims` dimensions.
     pub(crate) fn words(self, dims: usize) -> usize {
         match self {
             Format::Float32 => dims,
@@ -26,7 +29,8 @@ impl Format {
         }
     }
 
-    /// Words of a code that is compared with codes of this format.
+    /// Returns the number of words in a code of format `target` that is compared with codes of this
+    /// format.
     pub(crate) fn target_words(self, dims: usize, target: Format) -> usize {
         if self == Format::Int4 && target == Format::Int8 {
             dims.div_ceil(64) * 16
@@ -35,7 +39,7 @@ impl Format {
         }
     }
 
-    /// The format of the other side of a product.
+    /// Returns the format in which a query is encoded for comparison with codes of this format.
     pub(crate) fn target(self) -> Format {
         if self == Format::Int4 {
             Format::Int8
@@ -44,7 +48,7 @@ impl Format {
         }
     }
 
-    /// Writes a vector's code, and returns its scale.
+    /// Encodes a vector into `code` and returns its scale.
     pub(crate) fn encode(self, vector: &[f32], code: &mut [u32]) -> f32 {
         code.fill(0);
         match self {
@@ -55,7 +59,7 @@ impl Format {
                 1.0
             }
             Format::Float16 => {
-                // The largest number becomes 1, so that none is too large or needlessly small.
+                // Scale the largest magnitude to 1, to avoid both overflow and needless underflow.
                 let (largest, factor) = range(vector, 1.0);
                 for (word, values) in code.iter_mut().zip(vector.chunks(2)) {
                     for (at, value) in values.iter().enumerate() {
@@ -78,7 +82,8 @@ impl Format {
             Format::Int4 => {
                 let squares: f32 = vector.iter().map(|value| value * value).sum();
                 let (largest, _) = range(vector, 1.0);
-                // Few numbers are larger than three times the usual size. Without them the steps are finer.
+                // Clip at three times the RMS. Few components exceed that, and clipping makes the
+                // steps finer.
                 let largest = largest.min(3.0 * (squares / vector.len() as f32).sqrt());
                 let factor = 8.0 / largest;
                 if !factor.is_finite() {
@@ -107,7 +112,7 @@ impl Format {
         }
     }
 
-    /// What is to be taken from each product with this code as its target.
+    /// Returns the constant to subtract from every raw product with the query code `target`.
     pub(crate) fn offset(self, target: &[u32], dims: usize) -> f32 {
         match self {
             Format::Float32 | Format::Float16 | Format::Int8 => 0.0,
@@ -115,24 +120,25 @@ impl Format {
                 let bytes = target.iter().flat_map(|word| word.to_ne_bytes());
                 7.5 * bytes.map(|byte| i32::from(byte as i8)).sum::<i32>() as f32
             }
-            // The unused bits of the last word are equal.
+            // The padding bits of the last word always match, and must not count.
             Format::Bits => (target.len() * 32 - dims) as f32,
         }
     }
 
-    /// Makes a target of an [`Int4`](Format::Int4) code: twice its values, which are odd integers then.
+    /// Widens an [`Int4`](Format::Int4) code into an 8-bit query code. The values are doubled,
+    /// which makes them odd integers.
     #[inline(always)]
     pub(crate) fn widen(code: &[u32], dims: usize, target: &mut Vec<u32>) {
         target.clear();
         for block in code.as_chunks::<8>().0 {
             let step = |word: u32| {
-                // All four bytes at once: 2 * n - 15, where no byte borrows from the next.
+                // Computes 2 * n - 15 for all four bytes at once, without borrows between bytes.
                 ((((word & 0x0f0f_0f0f) * 2) | 0x8080_8080) - 0x0f0f_0f0f) ^ 0x8080_8080
             };
             target.extend(block.iter().map(|word| step(*word)));
             target.extend(block.iter().map(|word| step(word >> 4)));
         }
-        // Four bits cannot be 0, but what lies behind the last number has to be.
+        // The 4-bit format cannot represent 0, so zero the padding explicitly.
         for at in dims..target.len() * 4 {
             let mut bytes = target[at / 4].to_ne_bytes();
             bytes[at % 4] = 0;
@@ -140,7 +146,7 @@ impl Format {
         }
     }
 
-    /// The numbers that a code stands for.
+    /// Decodes a code into its approximate vector.
     pub(crate) fn decode(self, code: &[u32], scale: f32, dims: usize) -> Vec<f32> {
         let value = |at: usize| match self {
             Format::Float32 => f32::from_bits(code[at]),
@@ -157,34 +163,35 @@ impl Format {
     }
 }
 
-/// The largest absolute value, and the factor that makes it `becomes`.
+/// Returns the largest absolute value, and the factor that scales it to `becomes`.
 fn range(vector: &[f32], becomes: f32) -> (f32, f32) {
     let largest = vector
         .iter()
         .fold(0.0, |max: f32, value| max.max(value.abs()));
     let factor = becomes / largest;
-    // A vector whose factor overflows is as good as zero.
+    // If the factor overflows, treat the vector as zero.
     if !factor.is_finite() {
         return (0.0, 0.0);
     }
     (largest, factor)
 }
 
-/// 2^112, the ratio of the exponents' biases.
+/// 2^112, where 112 is the difference between the exponent biases of `f32` and `f16`.
 const HALF_BIAS: f32 = f32::from_bits((127 + 112) << 23);
 
-/// The value of a half-precision number, which must be finite.
+/// Converts a finite half-precision number to `f32`.
 #[inline(always)]
 pub(crate) fn half_to_single(half: u32) -> f32 {
     let magnitude = f32::from_bits((half & 0x7fff) << 13) * HALF_BIAS;
     f32::from_bits(magnitude.to_bits() | (half & 0x8000) << 16)
 }
 
-/// The nearest half-precision number, for values from -1 to 1.
+/// Converts a value in `-1..=1` to the nearest half-precision number.
 fn single_to_half(value: f32) -> u32 {
     let sign = value.to_bits() >> 16 & 0x8000;
-    // Dividing by the ratio of the biases puts the exponent in its place. Adding half of what is cut off, or a little less
-    // where the number is even, rounds. Numbers below 2^-14 lose some bits twice, which is far below the error of the others.
+    // Dividing by `HALF_BIAS` rebiases the exponent. Adding half of the dropped range, or one less
+    // if the result is even, rounds to nearest even. Values below 2^-14 are rounded twice, but that
+    // error is negligible compared with that of larger values.
     let bits = (value.abs() / HALF_BIAS).to_bits();
     sign | (bits + 0xfff + (bits >> 13 & 1)) >> 13
 }
@@ -206,11 +213,11 @@ mod tests {
             assert_eq!(half_to_single(half), single);
             assert_eq!(single_to_half(single), half);
         }
-        // All others up to 1 survive as well.
+        // Every half-precision value from 0 to 1 round-trips.
         for half in 0..=0x3c00 {
             assert_eq!(single_to_half(half_to_single(half)), half);
         }
-        // Halfway between two neighbours the even one is taken.
+        // Ties round to even.
         assert_eq!(single_to_half(1.0 - 2f32.powi(-12)), 0x3c00);
         assert_eq!(single_to_half(1.0 - 3.0 * 2f32.powi(-12)), 0x3bfe);
     }

@@ -1,4 +1,4 @@
-//! The graph: nodes that are linked with their neighbours, and how vectors join and leave it.
+//! The HNSW graph: its nodes and links, and insertion and removal of vectors.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -10,51 +10,55 @@ use crate::nodes::Nodes;
 use crate::search::{Near, Scratch};
 use crate::{Metric, Options, Query};
 
-/// An index of vectors, each at a place that insertion gives it. Names belong to the caller.
+/// An HNSW index. Each vector is identified by the node id (`place`) that insertion assigns to it.
+/// Mapping names to ids is up to the caller.
 ///
-/// Any number of threads can search at once, and none while it changes.
+/// Any number of threads can search concurrently, but not while the graph is being modified.
 #[derive(Clone)]
 pub struct Graph {
     options: Options,
     pub(crate) kernel: Kernel,
     pub(crate) nodes: Nodes,
-    /// The links of upper levels: for each level a number of links, and room for them.
+    /// The upper-level links of the nodes that have any. Each level has a link count followed by a
+    /// fixed number of link slots.
     uppers: Vec<Vec<u32>>,
     free_uppers: Vec<u32>,
-    /// Places to be used again.
+    /// Node ids available for reuse.
     free: Vec<u32>,
-    /// The nodes with upper levels, or any node if there are none. Searches begin at the last.
+    /// The nodes with upper levels as `(level, id)`, or an arbitrary node if there are none. The
+    /// last entry is the entry point of searches.
     tops: BTreeSet<(u8, u32)>,
 }
 
-/// A node as a graph keeps it.
+/// A quantized vector and its level, as stored in a graph node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Coded<'a> {
-    /// The vector in its format, in words of 32 bits.
+    /// The vector's code, in 32-bit words.
     pub numbers: Cow<'a, [u32]>,
-    /// What its numbers are multiplied with.
+    /// The factor by which the code's components are multiplied.
     pub scale: f32,
-    /// The square of its length in its format, if distances are calculated from it.
+    /// The squared norm of the quantized vector if the distance computation needs it, and otherwise
+    /// 0.
     pub norm: f32,
     pub level: usize,
 }
 
-/// Of a node without upper levels.
+/// The `upper` index of a node without upper levels.
 const NO_UPPER: u32 = u32::MAX;
 
-/// Sums of products of bytes fit into 32 bits.
+/// Maximum number of dimensions, chosen so that sums of byte products fit in 32 bits.
 const MOST_DIMS: usize = 65_536;
 
-/// Choosing among links compares them with each other.
+/// Maximum number of links. Link selection compares the candidates pairwise.
 const MOST_LINKS: usize = 512;
 
-/// No node is higher.
+/// The highest level that a node can have.
 const HIGHEST: u32 = 15;
 
-/// Links that a node gets at most instead of one to a node that leaves.
+/// Maximum number of links that a node gains to replace its link to a removed node.
 const REPAIRS: usize = 8;
 
-/// Vectors of a sample whose codes are looked at.
+/// Number of sample vectors that `blurs` checks for quantization error.
 const PROBES: usize = 16;
 
 impl fmt::Debug for Graph {
@@ -68,8 +72,11 @@ impl fmt::Debug for Graph {
 }
 
 impl Graph {
+    /// Creates an empty graph.
+    ///
     /// # Panics
-    /// Without dimensions or links, or with more than 65,536 dimensions or 512 links.
+    ///
+    /// Panics unless the graph has 1 to 65,536 dimensions and 1 to 512 links.
     pub fn new(mut options: Options) -> Graph {
         options.effort = options.effort.max(1);
         let Options {
@@ -96,12 +103,12 @@ impl Graph {
         &self.options
     }
 
-    /// Has later insertions look at more or fewer candidates, at least at one.
+    /// Sets the number of link candidates for subsequent insertions. The minimum is 1.
     pub fn set_effort(&mut self, effort: usize) {
         self.options.effort = effort.max(1);
     }
 
-    /// The highest level of all nodes.
+    /// Returns the highest level of any node.
     pub fn height(&self) -> usize {
         self.entry().map_or(0, |(level, _)| level)
     }
@@ -114,14 +121,15 @@ impl Graph {
         self.len() == 0
     }
 
-    /// Bytes that it takes.
+    /// Returns the memory usage in bytes.
     pub fn memory(&self) -> usize {
         let upper = size_of::<Vec<u32>>() + (self.options.links + 1) * size_of::<u32>();
         let free = (self.free.capacity() + self.free_uppers.capacity()) * size_of::<u32>();
         size_of::<Self>() + self.nodes.memory() + self.uppers.len() * upper + free
     }
 
-    /// The vector at a place, as exactly as the format allows. Its length is 1 where the metric is [`Metric::Cosine`].
+    /// Returns a node's vector, up to quantization error. With [`Metric::Cosine`], it is
+    /// normalized.
     pub fn vector(&self, place: u32) -> Vec<f32> {
         let node = self.nodes.get(place);
         self.options
@@ -129,8 +137,9 @@ impl Graph {
             .decode(node.code(), node.scale(), self.options.dims)
     }
 
-    /// Whether the format blurs the differences between such vectors, as a large offset or one very large number does.
-    /// That is so if the error of most codes is more than a tenth of the distance to the nearest other vector.
+    /// Returns whether quantization obscures the differences between the sample vectors, as happens
+    /// with a large common offset or one dominant component. This is the case if, for most probed
+    /// vectors, the quantization error exceeds a tenth of the distance to the nearest other vector.
     pub fn blurs<'a>(&self, sample: impl Iterator<Item = &'a [f32]>) -> bool {
         let (dims, format) = (self.options.dims, self.options.format);
         let sample: Vec<_> = sample.filter_map(|it| self.prepare(it).ok()).collect();
@@ -145,24 +154,24 @@ impl Graph {
         2 * probes.clone().filter(|it| is_blurred(it)).count() > probes.count()
     }
 
-    /// The highest level of the node at a place. The lowest is 0.
+    /// Returns a node's highest level. The base level is 0.
     pub fn level(&self, place: u32) -> usize {
         self.nodes.get(place).level()
     }
 
-    /// The distance of two nodes.
+    /// Returns the distance between two nodes.
     pub fn between(&self, a: u32, b: u32) -> f32 {
         let mut buffer = Vec::new();
         self.distance(self.target_of(a, &mut buffer), b)
     }
 
-    /// Whether a node that has this level has a link to another one there.
+    /// Returns whether `from` links to `to` on `level`. `from` must have that level.
     pub fn is_linked(&self, from: u32, to: u32, level: usize) -> bool {
         self.links(from, level).contains(&to)
     }
 
-    /// Frees a part of a graph that is good for nothing else afterwards: the upper links of so many nodes, or one block of
-    /// nodes. Whether there is more.
+    /// Frees part of the graph incrementally: the upper links of up to `nodes` nodes, or one block
+    /// of nodes. Returns whether more remains. The graph is unusable afterwards.
     pub fn discard(&mut self, nodes: usize) -> bool {
         if self.uppers.is_empty() {
             return self.nodes.discard();
@@ -174,7 +183,7 @@ impl Graph {
         true
     }
 
-    /// The neighbours of a node on one of its levels.
+    /// Iterates over a node's neighbours on one of its levels.
     pub fn neighbours(&self, place: u32, level: usize) -> impl Iterator<Item = u32> {
         let links = self.links(place, level).iter().copied();
         links.filter(move |link| self.nodes.get(*link).has_level(level))
@@ -185,7 +194,7 @@ impl Graph {
         Some((usize::from(level), place))
     }
 
-    /// The links of a node that has this level.
+    /// Returns a node's links on `level`, which the node must have.
     #[inline]
     pub(crate) fn links(&self, place: u32, level: usize) -> &[u32] {
         let node = self.nodes.get(place);
@@ -230,13 +239,13 @@ impl Graph {
         }
     }
 
-    /// A node as a target. `buffer` may get its code.
+    /// Prepares a stored node as a distance target. `buffer` holds the code if it must be widened.
     fn target_of<'a>(&'a self, place: u32, buffer: &'a mut Vec<u32>) -> Target<'a> {
         let node = self.nodes.get(place);
         self.coded_target((node.code(), node.scale(), node.bias()), buffer)
     }
 
-    /// The same for the code, the scale and the norm of a node.
+    /// Like `target_of`, for a node's code, scale and norm.
     #[inline]
     fn coded_target<'a>(
         &self,
@@ -250,7 +259,7 @@ impl Graph {
         self.target(code, scale, norm)
     }
 
-    /// The vector as the metric needs it.
+    /// Validates a vector, and normalizes it for the cosine metric.
     fn prepare<'a>(&self, vector: &'a [f32]) -> Result<Cow<'a, [f32]>, &'static str> {
         if vector.len() != self.options.dims {
             return Err("a vector with another number of dimensions");
@@ -266,7 +275,8 @@ impl Graph {
         Ok(vector.iter().map(|value| value * factor).collect())
     }
 
-    /// A vector's code, its scale, and the square of its length if distances are calculated from it.
+    /// Returns a vector's code, its scale, and its squared norm if the distance computation needs
+    /// it.
     fn encode(&self, format: Format, vector: &[f32]) -> (Vec<u32>, f32, f32) {
         let Options {
             dims,
@@ -276,13 +286,14 @@ impl Graph {
         } = self.options;
         let mut code = vec![0; own.target_words(dims, format)];
         let mut scale = format.encode(vector, &mut code);
-        // In a product, an error of the length would hide the small angles between similar vectors.
+        // Rescale to preserve the norm. In an inner product, a norm error would mask the small
+        // angles between similar vectors.
         if metric != Metric::L2 && own == Format::Int8 {
             let fitting = (squares(vector) / squares(&format.decode(&code, 1.0, dims))).sqrt();
             scale = if fitting.is_normal() { fitting } else { scale };
         }
-        // The length of what the code stands for: with the exact one, vectors far from the origin would seem to be far from
-        // themselves.
+        // Use the norm of the quantized vector. With the exact norm, a vector far from the origin
+        // would appear distant from itself.
         let norm = if metric == Metric::L2 && !Kernel::squares(own, metric) {
             squares(&format.decode(&code, scale, dims))
         } else {
@@ -291,10 +302,11 @@ impl Graph {
         (code, scale, norm)
     }
 
-    /// The nearest vectors and their distances, the nearest first.
+    /// Returns the node ids and distances of the nearest accepted vectors, nearest first.
     ///
     /// # Errors
-    /// The vector has another number of dimensions, or the square of its length is not finite.
+    ///
+    /// Fails if the vector has the wrong dimension or its squared norm is not finite.
     pub fn search(
         &self,
         scratch: &mut Scratch,
@@ -307,10 +319,11 @@ impl Graph {
         Ok(self.nearest(scratch, self.target(&code, scale, norm), query, accept))
     }
 
-    /// The `count` nearest of the vectors at these places, each of which is compared.
+    /// Returns the `count` nearest vectors among `places`, by comparing each of them.
     ///
     /// # Errors
-    /// As for [`search`](Self::search).
+    ///
+    /// Same as for [`search`](Self::search).
     pub fn search_among(
         &self,
         scratch: &mut Scratch,
@@ -326,10 +339,12 @@ impl Graph {
         Ok(found.map(|near| (near.place(), near.distance())).collect())
     }
 
-    /// As [`search`](Self::search), for a vector that the caller has coded. Its level does not matter.
+    /// Like [`search`](Self::search), for a vector that the caller has encoded. Its level is
+    /// ignored.
     ///
     /// # Errors
-    /// As for [`put`](Self::put).
+    ///
+    /// Same as for [`put`](Self::put).
     pub fn search_coded(
         &self,
         scratch: &mut Scratch,
@@ -354,7 +369,8 @@ impl Graph {
             return Vec::new();
         }
         let width = query.width.max(query.count);
-        // A search of this width would see so many nodes, at places all over the memory.
+        // A graph search of this width would visit most nodes anyway, with random memory access, so
+        // scan instead.
         let sees_all = self.nodes.len() / 32 <= width && self.nodes.len() <= query.most;
         if sees_all {
             self.scan(scratch, target, query.count, accept);
@@ -365,11 +381,13 @@ impl Graph {
         found.map(|near| (near.place(), near.distance())).collect()
     }
 
-    /// Adds a vector, and returns its place. The hash, such as one of its name, decides how high its node is. It has to be
-    /// keyed if clients choose the name, or they could put all nodes on upper levels.
+    /// Adds a vector and returns its node id. `hash`, for example a hash of the vector's name,
+    /// determines the node's level. If clients choose the names, the hash must be keyed; otherwise
+    /// they could force all nodes onto upper levels.
     ///
     /// # Errors
-    /// As for [`search`](Self::search).
+    ///
+    /// Same as for [`search`](Self::search).
     pub fn insert(
         &mut self,
         scratch: &mut Scratch,
@@ -386,10 +404,12 @@ impl Graph {
         Ok(place)
     }
 
-    /// As [`insert`](Self::insert), for a vector that the caller has coded. [`get`](Self::get) returns it unchanged.
+    /// Like [`insert`](Self::insert), for a vector that the caller has encoded. [`get`](Self::get)
+    /// returns it unchanged.
     ///
     /// # Errors
-    /// As for [`put`](Self::put).
+    ///
+    /// Same as for [`put`](Self::put).
     pub fn insert_coded(
         &mut self,
         scratch: &mut Scratch,
@@ -403,12 +423,13 @@ impl Graph {
         Ok(place)
     }
 
-    /// The level of a node with this hash. With 0 it is the highest that there is.
+    /// Returns the level of a node with this hash. A hash of 0 yields the maximum level.
     pub fn level_for(hash: u64) -> usize {
         (hash.leading_zeros() / 4).min(HIGHEST) as usize
     }
 
-    /// The links of a new node on each level that the graph has already, from the top.
+    /// Selects a new node's links on each of its levels that already exists in the graph, from the
+    /// top down.
     fn find_links(&self, scratch: &mut Scratch, target: Target<'_>, level: usize) -> Vec<Vec<u32>> {
         let mut chosen: Vec<Vec<u32>> = Vec::new();
         if let Some(mut start) = self.descend(scratch, target, level) {
@@ -424,7 +445,7 @@ impl Graph {
         chosen
     }
 
-    /// Links a new node with those that were chosen for it, and them with it.
+    /// Links a new node to its chosen neighbours, and links them back to it.
     fn join(&mut self, place: u32, chosen: &[Vec<u32>]) {
         for (level, links) in chosen.iter().rev().enumerate() {
             self.set_links(place, level, links);
@@ -434,7 +455,7 @@ impl Graph {
         }
     }
 
-    /// Takes a place for a node without links.
+    /// Stores a node without links, and returns its id.
     fn place(&mut self, (code, scale, norm): (&[u32], f32, f32), level: usize) -> u32 {
         let place = self.free.pop().unwrap_or_else(|| self.nodes.grow());
         let upper = self.new_upper(level);
@@ -445,7 +466,7 @@ impl Graph {
         place
     }
 
-    /// A node without its links, as [`put`](Self::put) takes it.
+    /// Returns a node without its links, in the form that [`put`](Self::put) accepts.
     pub fn get(&self, place: u32) -> Coded<'_> {
         let node = self.nodes.get(place);
         Coded {
@@ -456,11 +477,12 @@ impl Graph {
         }
     }
 
-    /// Adds a node that was in a graph with the same options, without links: for a graph that comes back from a file.
-    /// [`connect`](Self::connect) links it when all nodes are there.
+    /// Adds a node without links, to restore a saved graph with the same options. Once all nodes
+    /// are added, link them with [`connect`](Self::connect).
     ///
     /// # Errors
-    /// No such node can be in this graph.
+    ///
+    /// Fails if the node is not valid for this graph.
     pub fn put(&mut self, node: &Coded<'_>) -> Result<u32, &'static str> {
         self.check(node)?;
         Ok(self.place((&node.numbers, node.scale, node.norm), node.level))
@@ -479,10 +501,12 @@ impl Graph {
         Ok(())
     }
 
-    /// Replaces the links of a node on one of its levels. Those that cannot be are left out.
+    /// Replaces a node's links on one of its levels. Invalid links and those beyond the capacity
+    /// are dropped.
     ///
     /// # Errors
-    /// There is no such node, or it does not have this level.
+    ///
+    /// Fails if the node does not exist or does not have this level.
     pub fn connect(&mut self, place: u32, level: usize, links: &[u32]) -> Result<(), &'static str> {
         let is_there = |place: &u32| {
             (*place as usize) < self.nodes.len() && self.nodes.get(*place).has_level(level)
@@ -496,10 +520,11 @@ impl Graph {
         Ok(())
     }
 
-    /// Removes the vector at a place. The next vector that is added gets the place.
+    /// Removes a vector. Its node id is reused by the next insertion.
     ///
     /// # Panics
-    /// There is none.
+    ///
+    /// Panics if there is no vector with this id.
     pub fn remove(&mut self, scratch: &mut Scratch, place: u32) {
         let node = self.nodes.get(place);
         assert!(node.has_level(0), "no vector at place {place}");
@@ -521,10 +546,12 @@ impl Graph {
         }
     }
 
-    /// Takes a node out of its neighbours' links, and gives them some of its own instead.
+    /// Removes the links to a node on one level, and repairs the affected nodes with some of the
+    /// removed node's own neighbours.
     ///
-    /// Links lead one way. Most nodes with links to this one are near it, so a search finds them. A link that it misses is
-    /// ignored, or leads to the next node at this place, until its node gets new ones.
+    /// Links are directed. Most nodes that link to this one are nearby, so a search finds them. A
+    /// link that the search misses dangles until its node is relinked: it is ignored, or points to
+    /// the next node that reuses the id.
     fn unlink(&mut self, scratch: &mut Scratch, place: u32, level: usize) {
         let mut buffer = Vec::new();
         let target = self.target_of(place, &mut buffer);
@@ -559,7 +586,7 @@ impl Graph {
         }
     }
 
-    /// Nodes by their distances from another one.
+    /// Returns `places` sorted by their distance from the node `from`.
     fn sorted(&self, from: u32, places: &[u32]) -> Vec<Near> {
         let (mut buffer, mut distances) = (Vec::new(), Vec::new());
         let target = self.target_of(from, &mut buffer);
@@ -584,8 +611,9 @@ impl Graph {
         self.uppers.len() as u32 - 1
     }
 
-    /// Adds neighbours among candidates, the nearest first: those that no chosen one is nearer to. So the links lead into all
-    /// directions.
+    /// The HNSW neighbour selection heuristic. Extends `chosen` with candidates, nearest first,
+    /// skipping any that is closer to an already chosen neighbour than to the base node. This
+    /// spreads the links over all directions.
     fn choose(&self, mut chosen: Vec<u32>, candidates: &[Near], most: usize) -> Vec<u32> {
         let (mut buffer, mut distances) = (Vec::new(), Vec::new());
         for near in candidates {
@@ -602,10 +630,10 @@ impl Graph {
         chosen
     }
 
-    /// Adds a link. Where there is no room, the node's neighbours are chosen anew.
+    /// Adds a link. If the node is full, its neighbours are reselected.
     fn link(&mut self, from: u32, to: u32, level: usize) {
         let mut links = self.links(from, level).to_vec();
-        // A link that a removal has missed leads here.
+        // A dangling link left by a removal may already point to this id.
         if links.contains(&to) {
             return;
         }
@@ -618,7 +646,7 @@ impl Graph {
     }
 }
 
-/// The square of a vector's length.
+/// Returns the squared norm of a vector.
 fn squares(vector: &[f32]) -> f32 {
     vector.iter().map(|value| value * value).sum()
 }

@@ -1,17 +1,19 @@
-//! Inner products of coded vectors, or squares of their distances, with the widest instructions that the processor has.
+//! Distance kernels: inner products and squared distances of quantized vectors, using the widest
+//! SIMD instructions available.
 //!
-//! Each product is written once, as plain loops that the compiler turns into vector instructions. The same loops are
-//! compiled for several sets of instructions, and [`Kernel::new`] chooses among them at run time.
+//! Each kernel is written once as plain loops that the compiler vectorizes. The same loops are
+//! compiled for several instruction sets, and [`Kernel::new`] selects one at run time.
 
 use crate::Metric;
 use crate::codes::{Format, half_to_single};
 use crate::nodes::Nodes;
 use crate::pages::prefetch;
 
-/// Puts the distances of nodes from a target into a list, in their order.
+/// Computes the distance from a target to each of the given nodes, and stores the results in the
+/// same order.
 type Distances = unsafe fn(Target<'_>, &Nodes, &[u32], &mut Vec<f32>);
 
-/// A product for this processor.
+/// A distance function that this CPU supports.
 #[derive(Clone, Copy)]
 pub(crate) struct Kernel {
     distances: Distances,
@@ -23,7 +25,8 @@ impl Kernel {
         all.last().expect("there is a plain one").1
     }
 
-    /// All that this processor can execute, with the names of their instructions. The fastest is the last.
+    /// Returns all kernels that this CPU supports, with the names of their instruction sets. The
+    /// fastest is last.
     pub(crate) fn all(format: Format, metric: Metric) -> Vec<(&'static str, Kernel)> {
         let squares = Kernel::squares(format, metric);
         #[cfg_attr(
@@ -50,13 +53,14 @@ impl Kernel {
         all.into_iter().map(kernel).collect()
     }
 
-    /// Whether products are squares of Euclidean distances. Inner products, from which those can be calculated as well, lose
-    /// the digits in which near vectors differ if they are far from the origin. Shorter formats do not have these digits.
+    /// Returns whether the kernel computes squared Euclidean distances directly. Deriving them from
+    /// inner products loses precision for nearby vectors far from the origin. Quantized formats
+    /// lack that precision anyway.
     pub(crate) fn squares(format: Format, metric: Metric) -> bool {
         format == Format::Float32 && metric == Metric::L2
     }
 
-    /// The distances of nodes from a target, in their order.
+    /// Computes the distance from `target` to each node in `places`, in order.
     #[inline]
     pub(crate) fn distances(
         self,
@@ -65,22 +69,24 @@ impl Kernel {
         places: &[u32],
         distances: &mut Vec<f32>,
     ) {
-        // SAFETY: `all` has checked that the processor has the instructions. Nothing else makes these functions unsafe.
+        // SAFETY: `all` has checked that the CPU supports the required instructions, which is these
+        // functions' only safety requirement.
         unsafe { (self.distances)(target, nodes, places, distances) }
     }
 }
 
-/// What nodes are compared with: a code, and how its products become distances.
+/// A query vector prepared for comparison: its code, and the coefficients that convert a product
+/// into a distance.
 #[derive(Clone, Copy)]
 pub(crate) struct Target<'a> {
     pub(crate) code: &'a [u32],
-    /// Taken from each product.
+    /// Subtracted from each raw product.
     pub(crate) offset: f32,
     pub(crate) factor: f32,
     pub(crate) bias: f32,
 }
 
-/// Nodes whose memory is asked for before it is their turn.
+/// Prefetch distance, in nodes.
 const AHEAD: usize = 4;
 
 #[inline(always)]
@@ -105,7 +111,7 @@ fn each(
     }));
 }
 
-/// Compiles the loops for a set of instructions. With `$fused` it has one that multiplies and adds.
+/// Compiles the kernels for one instruction set. `$fused` indicates support for fused multiply-add.
 macro_rules! compile {
     ($name:ident, $fused:literal, $integers:ident $(, $features:literal)?) => {
         mod $name {
@@ -175,7 +181,7 @@ compile!(
     "avx2,fma,popcnt,avx512f,avx512bw,avx512vl"
 );
 
-/// Sums that are independent, so that the processor adds several at once.
+/// Number of independent accumulators, which lets the CPU perform additions in parallel.
 const LANES: usize = 32;
 
 #[inline(always)]
@@ -199,7 +205,7 @@ fn total(mut sums: [f32; LANES]) -> f32 {
     sums[0]
 }
 
-/// The sum of a term of each two numbers.
+/// Returns the sum of `term` over corresponding components of `a` and `b`.
 #[inline]
 pub(crate) fn sum(a: &[f32], b: &[f32], term: impl Fn(f32, f32) -> f32) -> f32 {
     let ((a, a_rest), (b, b_rest)) = (a.as_chunks::<LANES>(), b.as_chunks::<LANES>());
@@ -251,14 +257,14 @@ fn float16<const FUSED: bool>(a: &[u32], b: &[u32]) -> f32 {
     total(sums)
 }
 
-/// The bytes of a code, in memory's order.
+/// Reinterprets a code as bytes, in memory order.
 #[inline(always)]
 fn bytes(code: &[u32]) -> &[u8] {
-    // SAFETY: a `u32` is four initialised bytes, and a byte may lie anywhere.
+    // SAFETY: a `u32` consists of four initialized bytes, and `u8` has no alignment requirement.
     unsafe { std::slice::from_raw_parts(code.as_ptr().cast(), size_of_val(code)) }
 }
 
-/// Products of integers, for any processor.
+/// Portable integer dot products.
 mod loops {
     use super::bytes;
 
@@ -271,7 +277,8 @@ mod loops {
         sum as f32
     }
 
-    /// `a` has eight bits a number, `b` has four: see [`Format::Int4`](super::Format::Int4).
+    /// `a` has eight bits per component and `b` has four: see
+    /// [`Format::Int4`](super::Format::Int4).
     #[inline(always)]
     pub(super) fn int4(a: &[u32], b: &[u32]) -> f32 {
         let (a, b) = (bytes(a).as_chunks::<64>().0, bytes(b).as_chunks::<32>().0);
@@ -286,7 +293,8 @@ mod loops {
     }
 }
 
-/// The same with AVX2, whose instruction for bytes no compiler finds: it multiplies and adds pairs.
+/// Integer dot products with AVX2 intrinsics. Compilers do not emit the pairwise byte multiply-add
+/// instruction on their own.
 #[cfg(target_arch = "x86_64")]
 mod x86 {
     use std::arch::x86_64::*;
@@ -296,7 +304,7 @@ mod x86 {
     #[inline]
     #[target_feature(enable = "avx2")]
     fn load(bytes: &[u8; 32]) -> __m256i {
-        // SAFETY: this reads the 32 bytes, which may lie anywhere.
+        // SAFETY: this reads exactly the 32 referenced bytes, and the load permits any alignment.
         unsafe { _mm256_loadu_si256(bytes.as_ptr().cast()) }
     }
 
@@ -320,7 +328,8 @@ mod x86 {
         let mut sums = _mm256_setzero_si256();
         for (a, b) in a.iter().zip(b) {
             let (a, b) = (load(a), load(b));
-            // One side must not be negative, so `b` takes the signs of `a`. No byte is -128, so two products fit 16 bits.
+            // One operand must be unsigned, so move the signs of `a` to `b`. No byte is -128, so
+            // the sum of two products fits in 16 bits.
             let pairs = _mm256_maddubs_epi16(_mm256_abs_epi8(a), _mm256_sign_epi8(b, a));
             sums = _mm256_add_epi32(sums, _mm256_madd_epi16(pairs, ones));
         }
@@ -337,7 +346,7 @@ mod x86 {
         let (a, b) = (bytes(a).as_chunks::<64>().0, bytes(b).as_chunks::<32>().0);
         let (low, ones) = (_mm256_set1_epi8(15), _mm256_set1_epi16(1));
         let mut sums = _mm256_setzero_si256();
-        // A pair of products is 3,810 at most, so 16 bits hold eight of them.
+        // A pair of products is at most 3,810, so eight pairs fit in 16 bits.
         for (a, b) in a.chunks(4).zip(b.chunks(4)) {
             let mut pairs = _mm256_setzero_si256();
             for (a, b) in a.iter().zip(b) {
@@ -360,7 +369,8 @@ mod x86 {
     }
 }
 
-/// Each bit stands for 1 or -1. So the product is how many are equal, less how many differ.
+/// Each bit represents 1 or -1, so the dot product is the number of equal bits minus the number of
+/// differing bits.
 #[inline(always)]
 fn bits(a: &[u32], b: &[u32]) -> f32 {
     let differ: u32 = a.iter().zip(b).map(|(a, b)| (a ^ b).count_ones()).sum();
@@ -371,7 +381,7 @@ fn bits(a: &[u32], b: &[u32]) -> f32 {
 mod tests {
     use super::*;
 
-    /// Every set of instructions that this processor has gives the distance of the numbers that the codes stand for.
+    /// Every kernel that this CPU supports must compute the distance between the decoded vectors.
     #[test]
     fn all_instructions_agree() {
         for (format, metric) in [

@@ -1,11 +1,12 @@
-//! A graph index for the nearest neighbours of vectors (HNSW: Malkov and Yashunin, 2016).
+//! An approximate nearest-neighbour index (HNSW: Malkov and Yashunin, 2016).
 //!
-//! Each vector is a node with links to some near ones, so that a search walks towards its target. Few nodes are also on
-//! upper levels, where a step leads further. Nodes hold their vectors in one of several [`Format`]s. A search whose target
-//! the caller has in full should ask for more vectors than it needs, and rank them by [`Metric::distance`].
+//! Each vector is a node linked to some of its near neighbours, so that a search can move greedily
+//! towards its target. A few nodes also appear on upper levels, where links span greater distances.
+//! Nodes store their vectors in one of several [`Format`]s. A caller that has the full-precision
+//! vectors should request more results than it needs, and rerank them with [`Metric::distance`].
 //!
-//! Nothing here reads a clock, starts a thread or draws a random number: the same calls build the same graph on processors
-//! with the same instructions. Others round sums differently, which can change links.
+//! This crate uses no clock, threads or randomness: the same calls build the same graph on CPUs
+//! with the same instruction set. Other CPUs round sums differently, which can change the links.
 //!
 //! ```
 //! use holdfast_vector::{Format, Graph, Metric, Options, Query, Scratch};
@@ -31,22 +32,23 @@ pub use codes::Format;
 pub use graph::{Coded, Graph};
 pub use search::Scratch;
 
-/// How far two vectors are from each other.
+/// A distance metric.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Metric {
-    /// The square of the Euclidean distance.
+    /// The squared Euclidean distance.
     L2,
-    /// One less the inner product.
+    /// One minus the inner product.
     InnerProduct,
-    /// One less the cosine of the angle.
+    /// One minus the cosine of the angle.
     Cosine,
 }
 
 impl Metric {
-    /// The distance of two vectors, from all their digits.
+    /// Returns the distance between two vectors at full precision.
     ///
     /// # Panics
-    /// They have different numbers of dimensions.
+    ///
+    /// Panics if their dimensions differ.
     pub fn distance(self, a: &[f32], b: &[f32]) -> f32 {
         assert_eq!(a.len(), b.len(), "dimensions of two vectors");
         let sum = |term: fn(f32, f32) -> f32| kernels::sum(a, b, term);
@@ -54,7 +56,8 @@ impl Metric {
             Metric::L2 => sum(|a, b| (a - b) * (a - b)),
             Metric::InnerProduct => 1.0 - sum(|a, b| a * b),
             Metric::Cosine => {
-                // The product of the squares could overflow, or become 0.
+                // Take the square roots separately, because the product of the squared norms could
+                // overflow or underflow.
                 let lengths = sum(|a, _| a * a).sqrt() * sum(|_, b| b * b).sqrt();
                 if lengths > 0.0 {
                     1.0 - sum(|a, b| a * b) / lengths
@@ -66,16 +69,17 @@ impl Metric {
     }
 }
 
-/// How a graph is built. It stays the same.
+/// The construction parameters of a graph. Only `effort` can be changed later.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Numbers of each vector.
+    /// The number of dimensions.
     pub dims: usize,
     pub metric: Metric,
     pub format: Format,
-    /// Links of a new node on each level. On the lowest one it can get twice as many.
+    /// HNSW's `M`: the number of links of a new node on each level. On the base level, a node can
+    /// accumulate twice as many.
     pub links: usize,
-    /// Candidates among which a new node's links are chosen.
+    /// HNSW's `efConstruction`: the number of candidates from which a new node's links are chosen.
     pub effort: usize,
 }
 
@@ -91,14 +95,16 @@ impl Options {
     }
 }
 
-/// What a search is to find.
+/// The parameters of a search.
 #[derive(Clone, Copy, Debug)]
 pub struct Query {
-    /// Vectors wanted.
+    /// The number of results to return.
     pub count: usize,
-    /// The nearest nodes that the search keeps on its way. With more of them it is slower and misses less.
+    /// HNSW's `ef`: the number of nearest nodes tracked during the search. Larger values improve
+    /// recall but are slower.
     pub width: usize,
-    /// Nodes whose links it follows at most, whatever it has found. For filters that accept few.
+    /// The maximum number of nodes to expand, regardless of the results so far. Bounds the cost of
+    /// highly selective filters.
     pub most: usize,
 }
 

@@ -1,15 +1,16 @@
-//! The nodes of the graph, each in one piece of memory, so that a search touches few lines for each of them:
+//! Node storage. Each node is contiguous in memory, so that a search touches few cache lines per
+//! node:
 //!
 //! ```text
-//! code | scale | bias | state | upper | links of the lowest level …
+//! code | scale | bias | state | upper | base-level links …
 //! ```
 //!
-//! `state` has the number of links, the node's level and whether the place is taken. `upper` says where the links of its
-//! upper levels are, for one node in sixteen.
+//! `state` holds the link count, the node's level, and whether the node is in use. `upper` locates
+//! the upper-level links, which about one node in sixteen has.
 
 use crate::pages::{LINE, Pages};
 
-/// The part of a node's memory behind its code.
+/// Word offsets of the fields that follow a node's code.
 const SCALE: usize = 0;
 const BIAS: usize = 1;
 const STATE: usize = 2;
@@ -19,14 +20,15 @@ const LINKS: usize = 4;
 const LIVE: u32 = 1 << 31;
 const LEVEL: u32 = 16;
 
-/// Words of a full block, about 8 MiB.
+/// Size of a full block in words, about 8 MiB.
 const BLOCK: usize = 1 << 21;
 
 #[derive(Clone)]
 pub(crate) struct Nodes {
-    /// The first one grows by moving, until it is full. Others never move.
+    /// The first block grows by reallocation until it is full. The others are allocated at full
+    /// size and never move.
     blocks: Vec<Pages>,
-    /// Nodes in a full block, as a power of two.
+    /// The base-2 logarithm of the number of nodes in a full block.
     shift: u32,
     code: usize,
     stride: usize,
@@ -34,7 +36,7 @@ pub(crate) struct Nodes {
 }
 
 impl Nodes {
-    /// Rounds the number of links up to what fits into the last line.
+    /// Creates empty storage. The link capacity is rounded up to fill the node's last cache line.
     pub(crate) fn new(code: usize, links: usize) -> Nodes {
         let stride = (code + LINKS + links).next_multiple_of(LINE);
         Nodes {
@@ -46,7 +48,7 @@ impl Nodes {
         }
     }
 
-    /// Places that exist, taken or not.
+    /// Returns the number of allocated nodes, including free ones.
     pub(crate) fn len(&self) -> usize {
         self.len
     }
@@ -55,13 +57,13 @@ impl Nodes {
         self.len * self.stride * size_of::<u32>()
     }
 
-    /// Frees the last block, after which no node may be read. Whether there are more.
+    /// Frees the last block and returns whether more remain. No node may be read afterwards.
     pub(crate) fn discard(&mut self) -> bool {
         self.blocks.pop();
         !self.blocks.is_empty()
     }
 
-    /// Adds a place, and returns its number.
+    /// Allocates a node and returns its id.
     pub(crate) fn grow(&mut self) -> u32 {
         let full = self.stride << self.shift;
         if self.len == self.blocks.len() << self.shift {
@@ -70,7 +72,7 @@ impl Nodes {
         }
         let last = self.blocks.len() - 1;
         if !self.blocks[last].has_room(self.stride) {
-            // Only the first one begins smaller.
+            // Only the first block starts below its full size.
             let mut larger = Pages::with_capacity((self.blocks[last].len() * 2).min(full));
             larger.copy(&self.blocks[last]);
             self.blocks[last] = larger;
@@ -101,7 +103,7 @@ impl Nodes {
         &mut self.blocks[block][at + self.code..at + self.stride]
     }
 
-    /// Takes a place for a vector, without links.
+    /// Stores a vector in a node, without links, and marks the node as in use.
     pub(crate) fn fill(
         &mut self,
         place: u32,
@@ -118,7 +120,7 @@ impl Nodes {
         rest[UPPER] = upper;
     }
 
-    /// Gives a place back.
+    /// Marks a node as free.
     pub(crate) fn clear(&mut self, place: u32) {
         self.rest_mut(place)[STATE] = 0;
     }
@@ -129,7 +131,7 @@ impl Nodes {
         rest[STATE] = rest[STATE] & !0xffff | links.len() as u32;
     }
 
-    /// Links that a node can have on the lowest level.
+    /// Returns the maximum number of base-level links per node.
     pub(crate) fn capacity(&self) -> usize {
         self.stride - self.code - LINKS
     }
@@ -147,7 +149,7 @@ impl<'a> Node<'a> {
         &self.words[..self.code]
     }
 
-    /// The code with all that a distance needs.
+    /// Returns the words that a distance computation reads: the code, the scale and the bias.
     #[inline]
     pub(crate) fn coded(self) -> &'a [u32] {
         &self.words[..self.code + BIAS + 1]
@@ -163,13 +165,13 @@ impl<'a> Node<'a> {
         f32::from_bits(self.rest()[SCALE])
     }
 
-    /// What the node adds to all distances from it.
+    /// Returns the constant that this node adds to every distance.
     #[inline]
     pub(crate) fn bias(self) -> f32 {
         f32::from_bits(self.rest()[BIAS])
     }
 
-    /// Whether the place is taken by a node that has this level.
+    /// Returns whether the node is in use and has this level.
     #[inline]
     pub(crate) fn has_level(self, level: usize) -> bool {
         let state = self.rest()[STATE];
@@ -184,7 +186,7 @@ impl<'a> Node<'a> {
         self.rest()[UPPER]
     }
 
-    /// The links of the lowest level.
+    /// Returns the base-level links.
     #[inline]
     pub(crate) fn links(self) -> &'a [u32] {
         let rest = self.rest();

@@ -1,19 +1,19 @@
-//! Memory for the nodes: blocks that never move, in huge pages where they are large.
+//! Backing memory for nodes: blocks that never move, backed by huge pages if they are large enough.
 //!
-//! A search reads nodes at random places. With pages of 4 KiB nearly each of them costs a walk through the page table.
+//! A search accesses nodes at random. With 4 KiB pages, nearly every access would miss the TLB.
 
 use std::ops::{Deref, DerefMut};
 
 use rustix::mm::{Advice, madvise};
 
-/// A processor reads memory in pieces of so many words.
+/// Size of a cache line in 32-bit words.
 pub(crate) const LINE: usize = 16;
 
 #[derive(Clone)]
 #[repr(C, align(64))]
 struct Line([u32; LINE]);
 
-/// Words that begin at the start of a line.
+/// A cache-line-aligned buffer of words.
 #[derive(Clone)]
 pub(crate) struct Pages {
     lines: Vec<Line>,
@@ -22,7 +22,7 @@ pub(crate) struct Pages {
 const HUGE: usize = 2 << 20;
 
 impl Pages {
-    /// Room for so many words, without any.
+    /// Creates an empty buffer with capacity for `words` words.
     pub(crate) fn with_capacity(words: usize) -> Pages {
         let lines: Vec<Line> = Vec::with_capacity(words.div_ceil(LINE));
         let (start, len) = (
@@ -32,8 +32,8 @@ impl Pages {
         let (first, end) = (start.next_multiple_of(HUGE), (start + len) / HUGE * HUGE);
         if first < end {
             let first = lines.as_ptr().wrapping_byte_add(first - start);
-            // SAFETY: these pages belong to the vector, and the advice changes no content. Without huge pages it is refused,
-            // and all works as well.
+            // SAFETY: the pages belong to this allocation, and the advice does not change their
+            // contents. The call fails harmlessly if huge pages are unavailable.
             let _ = unsafe {
                 madvise(
                     first.cast_mut().cast(),
@@ -53,7 +53,7 @@ impl Pages {
         self.lines.extend_from_slice(&from.lines);
     }
 
-    /// Adds zeros, within the capacity.
+    /// Appends zeroed words. Panics if they exceed the capacity.
     pub(crate) fn extend(&mut self, words: usize) {
         let len = self.lines.len() + words.div_ceil(LINE);
         assert!(len <= self.lines.capacity(), "a block of nodes would move");
@@ -66,7 +66,8 @@ impl Deref for Pages {
 
     #[inline]
     fn deref(&self) -> &[u32] {
-        // SAFETY: a `Line` is an array of words and nothing else, so the lines are an array of all of them.
+        // SAFETY: a `Line` is just an array of words without padding, so a slice of lines is a
+        // valid slice of words.
         unsafe { std::slice::from_raw_parts(self.lines.as_ptr().cast(), self.lines.len() * LINE) }
     }
 }
@@ -74,20 +75,20 @@ impl Deref for Pages {
 impl DerefMut for Pages {
     #[inline]
     fn deref_mut(&mut self) -> &mut [u32] {
-        // SAFETY: as above, and `self` is borrowed for as long.
+        // SAFETY: as in `deref`. The returned slice holds the exclusive borrow of `self`.
         unsafe {
             std::slice::from_raw_parts_mut(self.lines.as_mut_ptr().cast(), self.lines.len() * LINE)
         }
     }
 }
 
-/// Asks the processor to fetch these words.
+/// Prefetches these words into the CPU cache.
 #[inline]
 pub(crate) fn prefetch(words: &[u32]) {
     #[cfg(target_arch = "x86_64")]
     for line in words.chunks(LINE) {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        // SAFETY: every x86-64 processor has the instruction, and it never fails.
+        // SAFETY: every x86-64 CPU supports this instruction, and it cannot fault.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(line.as_ptr().cast()) };
     }
     #[cfg(not(target_arch = "x86_64"))]

@@ -1,4 +1,4 @@
-//! Walking through the graph towards a vector.
+//! Graph traversal towards a target vector.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -7,17 +7,18 @@ use crate::graph::Graph;
 use crate::kernels::Target;
 use crate::visited::Visited;
 
-/// A node and its distance from what is searched for. Nearer ones are smaller. Of equal distances the later place is: so
-/// equal vectors are linked in a chain, and not all with the first.
+/// A node and its distance from the target, ordered by distance. On a tie, the higher node id sorts
+/// first, so that equal vectors link into a chain instead of all linking to the first.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct Near(u64);
 
 impl Near {
     #[inline]
     pub(crate) fn new(distance: f32, place: u32) -> Near {
-        // Not a number is as far away as infinity.
+        // Treat NaN as infinitely far.
         let distance = distance.min(f32::INFINITY);
-        // The bits of floats are ordered like integers, if those of negative ones are turned.
+        // Map the float to an integer with the same ordering: flip all bits if it is negative, and
+        // otherwise only the sign bit.
         let bits = distance.to_bits();
         let turn = (bits as i32 >> 31) as u32 | 1 << 31;
         Near(u64::from(bits ^ turn) << 32 | u64::from(!place))
@@ -36,13 +37,13 @@ impl Near {
     }
 }
 
-/// The memory of searches and changes. Each thread has one, and uses it again for all graphs.
+/// Reusable working memory for searches and updates. Each thread keeps one for all graphs.
 #[derive(Default)]
 pub struct Scratch {
     pub(crate) visited: Visited,
-    /// Nodes whose links have not been followed.
+    /// The candidates whose links have not been followed yet.
     open: BinaryHeap<Reverse<Near>>,
-    /// The nearest nodes, the worst of them on top.
+    /// The nearest nodes so far, as a max-heap with the farthest on top.
     found: BinaryHeap<Near>,
     sorted: Vec<Near>,
     links: Vec<u32>,
@@ -50,7 +51,7 @@ pub struct Scratch {
 }
 
 impl Scratch {
-    /// What the last search has found, the nearest first.
+    /// Takes up to `count` results of the last search, nearest first.
     pub(crate) fn found(&mut self, count: usize) -> &[Near] {
         self.sorted.clear();
         self.sorted.extend(self.found.drain());
@@ -59,7 +60,7 @@ impl Scratch {
     }
 }
 
-/// Adds a node, if it is one of the nearest.
+/// Adds a node to `found` if it is among the `width` nearest.
 fn keep(found: &mut BinaryHeap<Near>, near: Near, width: usize) {
     if found.len() < width {
         found.push(near);
@@ -78,7 +79,8 @@ impl Graph {
         distances[0]
     }
 
-    /// Goes down to a level, to the nearest node on each, and returns where it is.
+    /// Descends greedily from the entry point through the levels above `level`, and returns the
+    /// nearest node reached.
     pub(crate) fn descend(
         &self,
         scratch: &mut Scratch,
@@ -110,7 +112,8 @@ impl Graph {
         Some(best)
     }
 
-    /// Fills `found` with the nearest nodes that are accepted, as many as `width`, and follows the links of `most` nodes at most.
+    /// Runs a beam search on one level. Fills `found` with up to `width` nearest accepted nodes,
+    /// expanding at most `most` nodes.
     pub(crate) fn explore(
         &self,
         scratch: &mut Scratch,
@@ -153,7 +156,8 @@ impl Graph {
                 if found.len() >= width && found.peek().is_some_and(|worst| near > *worst) {
                     continue;
                 }
-                // Links to places that have been given back stay until their node gets new ones.
+                // Skip dangling links to removed nodes. They remain until their source node is
+                // relinked.
                 if !self.nodes.get(*link).has_level(level) {
                     continue;
                 }
@@ -165,7 +169,7 @@ impl Graph {
         }
     }
 
-    /// Fills `found` with the nearest of all nodes that are accepted.
+    /// Fills `found` with the nearest accepted nodes by scanning all nodes.
     pub(crate) fn scan(
         &self,
         scratch: &mut Scratch,
@@ -178,7 +182,7 @@ impl Graph {
         self.scan_places(scratch, target, count, taken, accept);
     }
 
-    /// The same for the nodes at some places, which are all taken.
+    /// Like `scan`, but only for the given nodes, which must all be in use.
     pub(crate) fn scan_places(
         &self,
         scratch: &mut Scratch,
@@ -212,7 +216,7 @@ impl Graph {
     }
 }
 
-/// Nodes that a scan compares at once.
+/// Number of nodes that a scan compares per batch.
 const SCANNED: usize = 256;
 
 #[cfg(test)]

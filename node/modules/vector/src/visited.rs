@@ -1,14 +1,14 @@
-//! Which places a search has seen.
+//! The set of nodes that a search has visited.
 
 #[derive(Default)]
 pub(crate) struct Visited {
     bits: Vec<u64>,
-    /// What has to be cleared: searches see few places.
+    /// The visited ids. A search visits few nodes, so only their bits need to be cleared.
     seen: Vec<u32>,
 }
 
 impl Visited {
-    /// Forgets all places, and makes room for so many.
+    /// Empties the set and ensures capacity for `places` nodes.
     pub(crate) fn clear(&mut self, places: usize) {
         for place in self.seen.drain(..) {
             self.bits[place as usize / 64] = 0;
@@ -23,7 +23,7 @@ impl Visited {
         &self.seen
     }
 
-    /// Adds a place. `false` if it was there.
+    /// Marks a node as visited. Returns `false` if it already was.
     #[inline]
     pub(crate) fn add(&mut self, place: u32) -> bool {
         let (word, bit) = (&mut self.bits[place as usize / 64], 1 << (place % 64));

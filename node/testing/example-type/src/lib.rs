@@ -1,4 +1,5 @@
-//! `TRAIL.*`: points in time with a label. An example of a value type in a crate of its own, which only tests link.
+//! `TRAIL.*`: a labelled list of timestamped points. An example of a value type in a separate
+//! crate; only tests link it.
 
 #![forbid(unsafe_code)]
 
@@ -11,15 +12,15 @@ use holdfast_engine::{
 };
 use holdfast_resp::number::format_shortest;
 
-/// A trail without points is one, too: its key stays.
+/// A trail. It may be empty, in which case its key still exists.
 #[derive(Clone, Debug, Default)]
 pub struct Trail {
     label: Vec<u8>,
-    /// Unix time in milliseconds, and a value.
+    /// Pairs of a Unix time in milliseconds and a value.
     points: Chunked<(i64, f64)>,
 }
 
-/// Points that one part of the form in files has.
+/// Number of points to write per save step.
 const PART: usize = 512;
 
 impl Content for Trail {
@@ -86,7 +87,7 @@ impl BoxedType for Trail {
     }
 }
 
-/// Adds points, and propagates them as they have become.
+/// Appends points, and propagates them with their resolved timestamps and values.
 fn append(
     engine: &mut Engine,
     call: &mut Call<'_>,

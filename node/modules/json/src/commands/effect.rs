@@ -1,21 +1,24 @@
-//! What copies get of a change: commands that name one value each, and that need no search.
+//! Effects: the commands that replicate a change to a JSON document. Each addresses a single value
+//! by a concrete path, so applying it needs no search.
 //!
-//! Copies execute them by [`apply`], which knows no limits and no dialects. A Valkey or a Redis with its module reads them as
-//! well, and comes to the same document. How their names and paths are written tells them from what clients of such a server
-//! have sent: see [`is_effect`].
+//! Replicas execute effects with [`apply`], which ignores limits and dialects. Valkey and Redis
+//! with their JSON modules can also execute them and arrive at the same document. The
+//! capitalization of the command name and the form of the path distinguish an effect from a client
+//! command forwarded by such a server: see [`is_effect`].
 //!
-//! | command | |
+//! | command | meaning |
 //! |---|---|
 //! | `Json.SET key path value` | sets a value, or adds a member |
 //! | `Json.DEL key [path]` | removes a value, or the key |
-//! | `Json.FORGET key path` | removes a member, whose place the last one takes |
+//! | `Json.FORGET key path` | removes a member and moves the last member into its position |
 //! | `Json.ARRINSERT key path index value...` | |
 //! | `Json.ARRTRIM key path first last` | |
 //! | `Json.STRAPPEND key path string` | |
 //!
-//! A path is `.`, or `$` with indexes and names: `$['a'][0]`. Backslashes stand before quotes and backslashes. valkey-json
-//! reads the name of a *new* member as a part of a JSON pointer. Where that matters, the name is in double quotes, and is
-//! written as such a part.
+//! A path is `.`, or `$` followed by indexes and names: `$['a'][0]`. Quotes and backslashes in
+//! names are escaped with a backslash. valkey-json interprets the name of a *new* member as a JSON
+//! Pointer token. Where that makes a difference, the name is escaped as such a token and written in
+//! double quotes.
 
 use std::borrow::Cow;
 
@@ -26,7 +29,7 @@ use crate::path::MAX_LEN;
 use crate::text::write_string;
 use crate::tree::{Document, Node, Value};
 
-/// A command that leads a copy of the document to the same state: its name, and its arguments without the key.
+/// A command that reproduces a change on a replica: its name, and its arguments after the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Effect<'a> {
     pub command: &'static str,
@@ -34,14 +37,15 @@ pub struct Effect<'a> {
 }
 
 impl Effect<'_> {
-    /// Deletes the key.
+    /// The effect that deletes the key.
     pub const DELETED: Effect<'static> = Effect {
         command: "Json.DEL",
         args: Vec::new(),
     };
 }
 
-/// Whether a command is an effect, and not what a client has sent. `args` are those behind the key.
+/// Returns whether a command is an effect, as opposed to a client's command. `args` are the
+/// arguments after the key.
 pub fn is_effect(name: &[u8], args: &[&[u8]]) -> bool {
     match (name, args) {
         (b"Json.DEL", []) => true,
@@ -59,7 +63,7 @@ fn is_number(arg: &[u8]) -> bool {
     !arg.is_empty() && arg.iter().all(u8::is_ascii_digit)
 }
 
-/// Whether a path is written as those of effects are.
+/// Returns whether `path` has the canonical form that effects use.
 fn is_path(path: &[u8]) -> bool {
     let Some(mut rest) = path.strip_prefix(b"$").filter(|steps| !steps.is_empty()) else {
         return path == b".";
@@ -77,7 +81,8 @@ fn number<'a>(number: usize) -> Cow<'a, [u8]> {
     number.to_string().into_bytes().into()
 }
 
-/// Writes a name with its quotes and brackets, if others read it as it is.
+/// Appends `['name']` to the path. Returns whether both JSON modules would parse the name
+/// correctly.
 fn write_name(path: &mut Vec<u8>, name: &[u8]) -> bool {
     path.extend(b"['");
     for &byte in name {
@@ -90,13 +95,15 @@ fn write_name(path: &mut Vec<u8>, name: &[u8]) -> bool {
     is_read_alike(name)
 }
 
-/// For valkey-json a zero ends the path, and a quote behind a backslash never ends a name. RedisJSON skips the blanks before a
+/// Returns whether both JSON modules parse a quoted name correctly. In valkey-json, a NUL byte ends
+/// the path, and a quote after a backslash never ends a name. RedisJSON skips leading spaces in a
 /// name.
 fn is_read_alike(name: &[u8]) -> bool {
     !name.contains(&0) && !name.ends_with(b"\\") && !name.starts_with(b" ")
 }
 
-/// The path to a place, and how many of its steps it has: it ends before one that others cannot read.
+/// Builds the path to `place`, and returns it with its number of steps. The path stops before any
+/// step that other servers could not parse.
 fn path(document: &Document, place: &[u32]) -> (Vec<u8>, usize) {
     let (mut path, mut node) = (b"$".to_vec(), document.root());
     for (level, &item) in place.iter().enumerate() {
@@ -120,7 +127,7 @@ fn path(document: &Document, place: &[u32]) -> (Vec<u8>, usize) {
     (path, place.len())
 }
 
-/// A name as a part of a JSON pointer.
+/// Escapes a name as a JSON Pointer token.
 fn in_pointer(name: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(name.len() + 8);
     for &byte in name {
@@ -133,7 +140,7 @@ fn in_pointer(name: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The name that stands for itself in a JSON pointer.
+/// Unescapes a JSON Pointer token.
 pub fn from_pointer(name: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(name.len());
     let mut bytes = name.iter().copied().peekable();
@@ -152,7 +159,8 @@ pub fn from_pointer(name: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Writes the name of a new member, if others read it as it is.
+/// Appends the name of a new member to the path. Returns whether both JSON modules would parse the
+/// name correctly.
 fn write_new_name(path: &mut Vec<u8>, object: Node<'_>, name: &[u8], dialect: Dialect) -> bool {
     if dialect == Dialect::Redis || !name.iter().any(|byte| matches!(byte, b'~' | b'/')) {
         return write_name(path, name);
@@ -167,10 +175,12 @@ fn write_new_name(path: &mut Vec<u8>, object: Node<'_>, name: &[u8], dialect: Di
     is_read_alike(name) && members.member(&escaped).is_none()
 }
 
-/// The effect of an edit that is about to be made.
+/// Builds the effect of an edit. Must be called before the edit is applied.
 ///
 /// # Errors
-/// Others could not read its path. The value at so many steps of the place has to be set afterwards.
+///
+/// Returns `Err(n)` if other servers could not parse the path. The caller must then replicate the
+/// entire value at the first `n` steps of `place`, after applying the edit.
 pub fn of<'a>(
     document: &Document,
     place: &[u32],
@@ -217,7 +227,7 @@ pub fn of<'a>(
     Ok(Effect { command, args })
 }
 
-/// The effect of a key's new value.
+/// Builds the effect that replaces a key's entire document.
 pub fn of_key<'a>(value: &Given<'a>) -> Effect<'a> {
     Effect {
         command: "Json.SET",
@@ -225,14 +235,15 @@ pub fn of_key<'a>(value: &Given<'a>) -> Effect<'a> {
     }
 }
 
-/// The effect of a value that has been set at the first steps of a place.
+/// Builds the effect that sets the entire current value at `place`. Used as the fallback when
+/// [`of`] fails.
 pub fn whole<'a>(document: &Document, place: &[u32]) -> Effect<'a> {
     let value = document.at(place).expect("a place leads to a value");
     let set = Edit::Set(value.to_document().into());
     of(document, place, &set, Dialect::Valkey).expect("this path was written before")
 }
 
-/// How a value is read that gets into so many containers.
+/// Returns the parsing rules for a value that will be nested inside `above` containers.
 fn rules(above: usize) -> Rules {
     Rules {
         source: Source::Copy,
@@ -240,7 +251,8 @@ fn rules(above: usize) -> Rules {
     }
 }
 
-/// The next step of a path, its text, and what is behind it.
+/// Splits off the first bracketed step of a path. Returns the text inside the brackets and the rest
+/// of the path.
 fn split_step(path: &[u8]) -> Option<(&[u8], &[u8])> {
     let inner = path.strip_prefix(b"[")?;
     let quote = inner
@@ -272,7 +284,7 @@ fn read_name(step: &[u8]) -> Option<Vec<u8>> {
     while let Some(&byte) = bytes.next() {
         name.push(match byte {
             b'\\' => *bytes.next()?,
-            // Several names, which are no effect's.
+            // An unescaped quote means a list of names, which effects never use.
             b'\'' => return None,
             _ => byte,
         });
@@ -280,7 +292,8 @@ fn read_name(step: &[u8]) -> Option<Vec<u8>> {
     Some(name)
 }
 
-/// Finds the value that a path names, or the object that is to get a member, with its name.
+/// Resolves an effect's path to a location. If only the last member is missing, returns its parent
+/// object's location and the member's name.
 fn find(document: &Document, path: &[u8]) -> Option<(Vec<u32>, Option<Vec<u8>>)> {
     let (mut place, mut node) = (Vec::new(), document.root());
     let mut rest = match path {
@@ -311,10 +324,12 @@ fn find(document: &Document, path: &[u8]) -> Option<(Vec<u32>, Option<Vec<u8>>)>
     Some((place, None))
 }
 
-/// Executes the effect of a name on a copy, which is `None` where there is no such key. `args` are those behind the key.
+/// Applies an effect to a replica's document, which is `None` if the key does not exist. `args` are
+/// the arguments after the key.
 ///
 /// # Errors
-/// The copy is not what the document was, or this is no effect.
+///
+/// Fails if the document has diverged from the primary's, or if the command is not a valid effect.
 pub fn apply(
     effect: &[u8],
     document: &mut Option<Document>,

@@ -1,4 +1,4 @@
-//! Patches of documents, as RFC 7396 has them.
+//! JSON Merge Patch (RFC 7396).
 
 use std::collections::HashMap;
 
@@ -6,7 +6,7 @@ use super::{Context, Dialect, Document, Edit, Editor, Node, Value};
 use crate::builder::Builder;
 use crate::tree::List;
 
-/// Merges a patch into the values at some places.
+/// Merges a patch into the values at `places`.
 pub fn merge<'a>(
     context: &Context,
     editor: &mut Editor<'_, 'a>,
@@ -40,9 +40,10 @@ fn make<'a>(editor: &mut Editor<'_, 'a>, edits: Edits<'a>) {
     editor.each(&places, |number, _| (Some(edits[number].clone()), ()));
 }
 
-/// The members that changes are for, in the order of the changes, with their numbers.
+/// For each member of the patch `changes`, returns the index and value of the target's member with
+/// the same name, if any.
 fn changed<'a>(members: List<'a>, changes: List<'_>) -> Vec<Option<(usize, Node<'a>)>> {
-    /// For more it takes less time to go through all members once.
+    /// With more changes than this, scanning all members once is faster than individual lookups.
     const FEW: usize = 1000;
     let names = changes.iter().map(|(name, _)| name);
     if changes.len() <= FEW {
@@ -58,7 +59,7 @@ fn changed<'a>(members: List<'a>, changes: List<'_>) -> Vec<Option<(usize, Node<
     found
 }
 
-/// What a patch does to a value at a place.
+/// Computes the edits that a patch makes to the value at `place`.
 fn edits<'a>(value: Node<'_>, patch: Node<'_>, place: &[u32], dialect: Dialect) -> Edits<'a> {
     fn collect<'a>(
         into: &mut Edits<'a>,
@@ -100,7 +101,7 @@ fn edits<'a>(value: Node<'_>, patch: Node<'_>, place: &[u32], dialect: Dialect) 
     all
 }
 
-/// What a patch leads to where nothing was.
+/// Returns the result of applying a patch to a missing value: the patch without its null members.
 fn without_nulls(patch: Node<'_>) -> Document {
     fn copy(builder: &mut Builder, patch: Node<'_>) {
         let Value::Object(members) = patch.value() else {

@@ -1,7 +1,8 @@
-//! The `JSON.` commands, as functions on one document.
+//! The `JSON.` commands, implemented as functions on a single document.
 //!
-//! `valkey.rs` answers as valkey-json does, `redis.rs` as RedisJSON. Both change documents through an [`Editor`], which notes
-//! for copies what has become of them. What it notes is explained in `effect.rs`.
+//! `valkey.rs` emulates valkey-json, and `redis.rs` emulates RedisJSON. Both modify documents
+//! through an [`Editor`], which records each change as an effect for replicas. Effects are
+//! described in `effect.rs`.
 
 mod edit;
 mod effect;
@@ -21,29 +22,32 @@ use crate::path::{Dialect, Fault};
 use crate::text::{Format, begin_line};
 use crate::tree::{Document, Node, Value};
 
-/// What commands depend on besides their arguments.
+/// The settings and client properties that affect a command, in addition to its arguments.
 #[derive(Clone, Copy, Debug)]
 pub struct Context {
     pub dialect: Dialect,
-    /// The client speaks RESP3.
+    /// Whether the client uses RESP3.
     pub resp3: bool,
-    /// Another server has executed the command: what it took is not asked again.
+    /// Whether another server has already executed the command. If so, the configured limits are
+    /// not enforced again.
     pub is_foreign: bool,
-    /// Someone wants to know what has become of a document.
+    /// Whether effects must be recorded, for example for replicas or a log.
     pub has_copies: bool,
-    /// `json.max-document-size`: bytes that a document may take in memory, or 0.
+    /// `json.max-document-size`: the maximum memory usage of a document in bytes, or 0 for no
+    /// limit.
     pub max_size: usize,
-    /// `json.max-path-limit`: containers inside each other.
+    /// `json.max-path-limit`: the maximum nesting depth.
     pub max_depth: usize,
-    /// `proto-max-bulk-len`: bytes of an answer.
+    /// `proto-max-bulk-len`: the maximum reply size in bytes.
     pub max_answer: usize,
 }
 
-/// The text of a document, which is one string in files. There is some room left for numbers that get longer.
+/// Maximum length of a document's text, which is saved as one string in files. Leaves headroom for
+/// numbers that grow longer.
 const MAX_TEXT: usize = (u32::MAX - (1 << 26)) as usize;
 
 impl Context {
-    /// Containers inside each other that a client's value may have.
+    /// Returns the maximum nesting depth of a client-supplied value.
     fn depth(&self) -> usize {
         match self.dialect {
             _ if self.is_foreign => MAX_DEPTH,
@@ -52,7 +56,7 @@ impl Context {
         }
     }
 
-    /// Reads a value that a client gives, and how deep it is nested.
+    /// Parses a client-supplied value, and returns it with its nesting depth.
     fn parse<'a>(&self, text: &'a [u8]) -> Result<(Given<'a>, usize), Fault> {
         let rules = Rules {
             source: match self.dialect {
@@ -73,7 +77,8 @@ impl Context {
         }
     }
 
-    /// Whether a value that is nested so deep may be inside so many containers. RedisJSON only limits each value.
+    /// Checks that a value of the given `depth` may be nested inside `above` containers. RedisJSON
+    /// applies its limit only to each supplied value.
     fn check_depth(&self, above: usize, depth: usize) -> Result<(), Fault> {
         let limit = match self.dialect {
             Dialect::Valkey => self.depth(),
@@ -85,7 +90,8 @@ impl Context {
         }
     }
 
-    /// Whether a document may grow by so many bytes in memory and of text.
+    /// Checks that a document may grow by `memory` bytes in memory and by `text` bytes of JSON
+    /// text.
     fn check_size(
         &self,
         document: Option<&Document>,
@@ -101,7 +107,7 @@ impl Context {
         }
     }
 
-    /// Begins a line of an answer in so many containers.
+    /// Starts a new line in a formatted reply, indented to `level`.
     fn begin_line(
         &self,
         out: &mut Vec<u8>,
@@ -114,7 +120,7 @@ impl Context {
         }
     }
 
-    /// Writes a value that is nested in so many containers into an answer.
+    /// Writes a value into a formatted reply, indented to `level`.
     fn write(
         &self,
         out: &mut Vec<u8>,
@@ -150,7 +156,7 @@ fn describe(text: &[u8], error: ParseError) -> String {
     format!("{what} at line {line} column {column}")
 }
 
-/// An answer, for any version of RESP.
+/// A reply, independent of the RESP version.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
     Null,
@@ -165,7 +171,7 @@ pub enum Reply {
     Map(Vec<(Vec<u8>, Reply)>),
 }
 
-/// Bytes that an answer of many values may still take in memory.
+/// The remaining memory budget, in bytes, of a reply with many values.
 struct Room(Cell<usize>);
 
 impl Room {
@@ -173,7 +179,7 @@ impl Room {
         Room(Cell::new(context.max_answer))
     }
 
-    /// For answers that take no more than a document's values once.
+    /// An unlimited budget, for replies that contain each value of a document at most once.
     fn endless() -> Room {
         Room(Cell::new(usize::MAX))
     }
@@ -184,12 +190,12 @@ impl Room {
         Ok(())
     }
 
-    /// Takes what each value needs besides its text.
+    /// Charges the fixed overhead of one value.
     fn value(&self) -> Result<(), Fault> {
         self.take(size_of::<Reply>())
     }
 
-    /// Takes what each list needs besides its values: it has room for four in any case.
+    /// Charges the fixed overhead of one list, whose `Vec` allocates at least four elements.
     fn list(&self) -> Result<(), Fault> {
         self.take(4 * size_of::<Reply>())
     }
@@ -204,15 +210,16 @@ impl Room {
 /// What a command did to its key.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change<'a> {
-    /// It only reads, or has found a reason to leave the key alone.
+    /// The command is read-only, or declined to modify the key.
     None,
-    /// It was executed, but the document is as it was.
+    /// The command ran as a write, but left the document unchanged.
     Unchanged,
-    /// The document is new or has changed. The effects lead any copy to the same.
+    /// The document was created or modified. The effects reproduce the change on a replica.
     Changed(Vec<Effect<'a>>),
-    /// The key has a new value in place of this one. For valkey-json it does not expire any more.
+    /// The whole document was replaced; holds the effects and the old document. In valkey-json this
+    /// also clears the TTL.
     Replaced(Vec<Effect<'a>>, Option<Document>),
-    /// The key is to be deleted.
+    /// The caller must delete the key.
     Deleted,
 }
 
@@ -236,8 +243,8 @@ impl<'a> Outcome<'a> {
     }
 }
 
-/// Commands on one key. `JSON.MGET` is [`get_for_many`] on each key, and `JSON.MSET` is [`ToSet::set`] on each, after
-/// [`ToSet::check`] on all.
+/// The single-key commands. `JSON.MGET` calls [`get_for_many`] for each key. `JSON.MSET` calls
+/// [`ToSet::check`] for all keys, then [`ToSet::set`] for each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Command {
     ArrAppend,
@@ -247,7 +254,8 @@ pub enum Command {
     ArrPop,
     ArrTrim,
     Clear,
-    /// `JSON.DEBUG` with `MEMORY`, `FIELDS` or `DEPTH`. These words come before the key, and are the first argument here.
+    /// `JSON.DEBUG` with `MEMORY`, `FIELDS` or `DEPTH`. The subcommand precedes the key on the
+    /// wire, and is passed as the first argument here.
     Debug,
     /// Also `JSON.FORGET`.
     Del,
@@ -266,10 +274,12 @@ pub enum Command {
     Type,
 }
 
-/// Executes a command on a key's document, which is `None` where there is no such key. `args` are those behind the key.
+/// Executes a command on a key's document, which is `None` if the key does not exist. `args` are
+/// the arguments after the key.
 ///
 /// # Errors
-/// The text for the client. The document is then as it was.
+///
+/// Returns the error to send to the client. The document is left unchanged.
 pub fn run<'a>(
     command: Command,
     context: &Context,
@@ -282,10 +292,12 @@ pub fn run<'a>(
     }
 }
 
-/// Whether arguments are as they should be, which matters more than the type of the key.
+/// Validates the arguments without a document. Argument errors take precedence over a wrong key
+/// type.
 ///
 /// # Errors
-/// As for [`run`].
+///
+/// Same as for [`run`].
 pub fn check_args(command: Command, context: &Context, args: &[&[u8]]) -> Result<(), Fault> {
     match context.dialect {
         Dialect::Valkey => valkey::Arguments::read(command, context, args).map(|_| ()),
@@ -293,10 +305,11 @@ pub fn check_args(command: Command, context: &Context, args: &[&[u8]]) -> Result
     }
 }
 
-/// What `JSON.MGET` answers for one of its keys.
+/// Returns the `JSON.MGET` reply element for one key.
 ///
 /// # Errors
-/// The whole command fails.
+///
+/// An error fails the entire command.
 pub fn get_for_many(
     context: &Context,
     document: Option<&Document>,
@@ -314,7 +327,7 @@ pub fn get_for_many(
     }
 }
 
-/// What `JSON.MSET` sets in one of its keys.
+/// One validated update of a `JSON.MSET`.
 #[derive(Debug)]
 pub struct ToSet<'a> {
     path: &'a [u8],
@@ -323,10 +336,11 @@ pub struct ToSet<'a> {
 }
 
 impl<'a> ToSet<'a> {
-    /// Reads the value, and looks whether it can be set in the state before the command.
+    /// Parses the value and checks that it can be set, based on the state before the command.
     ///
     /// # Errors
-    /// It cannot, so the command changes nothing.
+    ///
+    /// Fails if the value cannot be set. The command must then change nothing.
     pub fn check(
         context: &Context,
         document: Option<&Document>,
@@ -346,10 +360,11 @@ impl<'a> ToSet<'a> {
         Ok(ToSet { path, value, depth })
     }
 
-    /// Sets it.
+    /// Applies the update.
     ///
     /// # Errors
-    /// An earlier value of the same command has made it impossible.
+    ///
+    /// Fails if an earlier update of the same command has made this one invalid.
     pub fn set(
         self,
         context: &Context,
@@ -364,7 +379,7 @@ impl<'a> ToSet<'a> {
     }
 }
 
-/// How `JSON.GET` writes, and which paths it reads.
+/// Parses the arguments of `JSON.GET` into formatting options and paths.
 fn get_args<'a>(args: &[&'a [u8]]) -> Result<(Format<'a>, Vec<&'a [u8]>), Fault> {
     let (mut format, mut paths) = (Format::default(), Vec::new());
     let mut args = args.iter();
@@ -394,7 +409,7 @@ fn json(node: Node<'_>) -> Reply {
     Reply::Text(node.to_text())
 }
 
-/// The name of a value's type.
+/// Returns the name of a value's JSON type.
 fn type_name(value: Value<'_>) -> &'static str {
     match value {
         Value::Null => "null",
@@ -415,7 +430,8 @@ fn names(node: Node<'_>, room: &Room) -> Result<Option<Reply>, Fault> {
     Ok(Some(Reply::Array(names.collect::<Result<_, _>>()?)))
 }
 
-/// How many items a container of this kind has.
+/// Returns the length of an object (if `object` is set) or an array, or `None` for a value of
+/// another type.
 fn len(node: Node<'_>, object: bool) -> Option<i64> {
     match node.value() {
         Value::Array(items) if !object => Some(items.len() as i64),
@@ -435,7 +451,7 @@ fn int_or_null(value: Option<i64>) -> Reply {
     value.map_or(Reply::Null, Reply::Int)
 }
 
-/// Takes an element out of an array, and answers with what `show` makes of it.
+/// Plans the removal of an array element, and replies with the element as rendered by `show`.
 fn pop<'a>(
     node: Node<'_>,
     index: impl Fn(i64) -> i64,
@@ -452,7 +468,7 @@ fn pop<'a>(
     (Some(Edit::Cut(at)), show(element))
 }
 
-/// Keeps the elements of an array from one index up to before another one.
+/// Plans trimming an array to the half-open range that `keep` computes from its length.
 fn trim<'a>(node: Node<'_>, keep: impl Fn(i64) -> (i64, i64)) -> (Option<Edit<'a>>, Reply) {
     let Some(len) = len(node, false) else {
         return (None, Reply::Null);

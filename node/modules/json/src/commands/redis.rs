@@ -1,4 +1,4 @@
-//! The commands as RedisJSON has them.
+//! The commands with RedisJSON's semantics.
 
 mod values;
 
@@ -162,7 +162,7 @@ fn toggle<'a>(
     })
 }
 
-/// The commands that describe the values at a path.
+/// Executes the read-only commands that describe the values at a path.
 fn inspect<'a>(
     command: Command,
     context: &Context,
@@ -262,7 +262,7 @@ fn inspect<'a>(
     }
 }
 
-/// The path as RedisJSON's errors show it.
+/// Returns the normalized path that RedisJSON shows in error messages.
 fn fixed(path: &[u8]) -> Vec<u8> {
     whole(path).0
 }
@@ -286,13 +286,13 @@ fn expected(what: &str, found: &str) -> Fault {
 
 fn kind(node: Node<'_>) -> &'static str {
     match node.value() {
-        // An integer that fits into 64 bits without a sign.
+        // An integer that fits in a `u64` but not in an `i64`.
         Value::Number(Written::Text(text)) if text.iter().all(u8::is_ascii_digit) => "integer",
         value => type_name(value),
     }
 }
 
-/// What commands that read one value answer where there is no key.
+/// Returns the result of a read command for a missing key: an error for a `$` path, otherwise null.
 fn missing<'a>(path: &[u8]) -> Result<Outcome<'a>, Fault> {
     match Path::parse(path, Dialect::Redis)?.many {
         true => Err(MISSING_KEY.into()),
@@ -335,16 +335,19 @@ fn read<'a, 'o>(
     Ok(one(first.node)?.into())
 }
 
-/// Places of values that a command changes. One may come twice, and is changed twice.
+/// The locations of the values that a command will modify. A location that occurs twice is modified
+/// twice.
 struct ToChange<T> {
     many: bool,
     places: Vec<Vec<u32>>,
-    /// What the command needs to know of the value at each place, if the value fits.
+    /// For each location, the information that the command needs about the value, or `None` if the
+    /// value has the wrong type.
     fitting: Vec<Option<T>>,
 }
 
 impl<T> ToChange<T> {
-    /// Changes all, and answers with all results, or with the last.
+    /// Modifies all values. Replies with all results for a `$` path, and otherwise with the last
+    /// one.
     fn change<'a>(
         self,
         context: &Context,
@@ -363,7 +366,8 @@ impl<T> ToChange<T> {
     }
 }
 
-/// Finds the values of a path; without a `$` only those that fit, of which there has to be one.
+/// Finds the values to modify. For a legacy path (without `$`), keeps only values of the right
+/// type, and fails if there are none.
 fn find<T>(
     document: &Option<Document>,
     name: &[u8],
@@ -389,7 +393,7 @@ fn find<T>(
     })
 }
 
-/// Finds arrays, and how long they are.
+/// Finds the arrays at a path, with their lengths.
 fn arrays(
     document: &Option<Document>,
     name: &[u8],
@@ -399,10 +403,10 @@ fn arrays(
     find(document, name, len, "not an array", original)
 }
 
-/// Values for arrays.
+/// Values to insert into arrays.
 struct Values<'a> {
     all: Rc<[Given<'a>]>,
-    /// How deep the deepest is nested.
+    /// The greatest nesting depth among the values.
     depth: usize,
 }
 
@@ -418,7 +422,7 @@ fn parse_all<'a>(context: &Context, values: &[&'a [u8]]) -> Result<Values<'a>, F
 }
 
 impl<'a> Values<'a> {
-    /// Puts them into arrays, at an index that depends on the length.
+    /// Inserts the values into each array, at the index that `at` computes from the array's length.
     fn insert(
         &self,
         context: &Context,
@@ -426,7 +430,7 @@ impl<'a> Values<'a> {
         found: ToChange<i64>,
         at: impl Fn(usize) -> usize,
     ) -> Result<Outcome<'a>, Fault> {
-        // The array itself is a level, too.
+        // The array itself adds a nesting level.
         let above = 1 + found.places.iter().map(Vec::len).max().unwrap_or(0);
         context.check_depth(above, self.depth)?;
         let size = |size: fn(&Document) -> usize| {
@@ -445,7 +449,7 @@ impl<'a> Values<'a> {
     }
 }
 
-/// What stays of an array between two indexes.
+/// Converts the indexes of `JSON.ARRTRIM` into the half-open range of elements to keep.
 fn trimmed(start: i64, stop: i64, len: i64) -> (i64, i64) {
     let normal = |index: i64| match index {
         ..0 => (index.saturating_add(len)).max(0),
@@ -479,7 +483,7 @@ fn index_of(node: Node<'_>, wanted: Node<'_>, start: i64, end: i64) -> Option<i6
         .enumerate()
         .take(end as usize)
         .skip(start as usize);
-    // Unlike for valkey-json, 1 is not 1.0.
+    // Unlike in valkey-json, 1 does not equal 1.0.
     let same = |a: Node<'_>| kind(a) == kind(wanted) && a == wanted;
     Some(
         range
@@ -517,7 +521,7 @@ impl Number {
         }
     }
 
-    /// What a command makes of it.
+    /// Applies an arithmetic command to this number.
     fn calculate(self, command: Command, operand: Number) -> Number {
         if let (Number::Int(a), Number::Int(b)) = (self, operand) {
             match command {
@@ -547,7 +551,7 @@ fn arithmetic<'a>(
     name: &[u8],
     operand: &[u8],
 ) -> Result<Outcome<'a>, Fault> {
-    // With RESP3 any path may match many values.
+    // With RESP3, a legacy path is treated as a `$` path.
     let for_many = context.resp3.then(|| fixed(name));
     let name = for_many.as_deref().unwrap_or(name);
     let found = find(
@@ -563,7 +567,7 @@ fn arithmetic<'a>(
     };
     context.check_size(document.as_ref(), 0, 0)?;
     let (many, resp3) = (found.many, context.resp3);
-    // One that comes twice grows twice.
+    // Check all results before modifying anything. A value that is selected twice is updated twice.
     let mut results = HashMap::new();
     for (place, number) in found.places.iter().zip(&found.fitting) {
         let before = results.get(&place[..]).or(number.as_ref()).copied();
@@ -616,7 +620,7 @@ fn clear<'a>(
     };
     let found = search(document, &path, Purpose::Change)?.into_iter();
     let found = found.filter(|found| cleared(found.node).is_some());
-    // What is inside of a cleared container does not count.
+    // Values inside a cleared container are not counted.
     let places = outermost(found.map(|found| found.place).collect());
     let mut editor = Editor::new(context, document);
     editor.each(&places, |_, node| {
@@ -625,7 +629,7 @@ fn clear<'a>(
     Ok(Outcome::edited(Reply::Int(places.len() as i64), editor))
 }
 
-/// Places without those that lie in others.
+/// Removes the locations that are nested inside other locations.
 fn outermost(mut places: Vec<Vec<u32>>) -> Vec<Vec<u32>> {
     places.sort_unstable();
     places.dedup_by(|place, above| place.starts_with(above));
@@ -649,14 +653,14 @@ fn del<'a>(
             change: Change::Deleted,
         });
     }
-    // A value goes with that around it, and does not count then.
+    // Values inside a deleted container are not counted.
     let places = outermost(places);
     let mut editor = Editor::new(context, document);
     editor.each(&places, |_, _| (Some(Edit::Swap), ()));
     Ok(Outcome::edited(Reply::Int(places.len() as i64), editor))
 }
 
-/// Whether a value comes as BSON: the format argument of commands that set values.
+/// Parses the `FORMAT` argument of a command that sets values. Returns whether the value is BSON.
 fn is_bson(format: Option<&&[u8]>) -> Result<bool, Fault> {
     match format {
         Some(&(b"JSON" | b"STRING")) => Ok(false),
@@ -679,7 +683,8 @@ fn parse_as<'a>(
     Ok((document.into(), depth))
 }
 
-/// What a path sets: values that are there, if not only `new` ones, or new members, if not only `old` ones.
+/// Finds what a path would set: existing values, unless `new` (`NX`) is set, or else new members,
+/// unless `old` (`XX`) is set.
 pub fn targets(
     document: Option<&Document>,
     name: &[u8],
@@ -771,7 +776,7 @@ fn merge_patch<'a>(
     let (value, depth) = parse_as(context, args[1], bson)?;
     let mut targets = targets(document.as_ref(), args[0], false, false)?;
     if document.is_some() && targets.whole {
-        // The document stays, and grows by the patch.
+        // Merge into the existing root instead of replacing the document.
         (targets.whole, targets.places) = (false, vec![Vec::new()]);
     }
     targets.check(context, document.as_ref(), &value, depth)?;
@@ -869,7 +874,7 @@ fn get<'a>(
     Ok(Reply::Text(out).into())
 }
 
-/// Writes the values of a path as a list, or its first value.
+/// Writes all matches of a path as a JSON array, or only the first match for a legacy path.
 fn write_path(
     context: &Context,
     out: &mut Vec<u8>,
@@ -905,7 +910,7 @@ fn write_path(
     Ok(())
 }
 
-/// The text of a path's values, for `JSON.MGET`.
+/// Returns the matches of a path as JSON text, for `JSON.MGET`.
 pub fn get_text(context: &Context, document: &Document, name: &[u8]) -> Result<Reply, Fault> {
     let mut out = Vec::new();
     write_path(

@@ -1,4 +1,5 @@
-//! What commands that set values have found: places of values, and of objects that get a new member.
+//! The targets of a command that sets values: existing values to replace, and objects that gain a
+//! new member.
 
 use std::borrow::Cow;
 
@@ -6,19 +7,20 @@ use super::{Change, Context, Document, Edit, Editor, Fault, Given, Node, Outcome
 
 #[derive(Clone, Debug, Default)]
 pub struct Targets {
-    /// The key gets a new value, or its first.
+    /// Whether the entire document is created or replaced.
     pub whole: bool,
     pub places: Vec<Vec<u32>>,
-    /// Objects that get a member of this name.
+    /// The objects that gain a member called `name`.
     pub objects: Vec<Vec<u32>>,
     pub name: Vec<u8>,
 }
 
-/// Follows the names and indexes that lead to a place in one value through another.
+/// Translates a location in `from` to the location in `to` that has the same names and indexes, if
+/// it exists.
 fn same_way(from: Node<'_>, place: &[u32], to: Node<'_>) -> Option<Vec<u32>> {
     let (mut from, mut to, mut there) = (from, to, Vec::with_capacity(place.len()));
     for (level, &item) in place.iter().enumerate() {
-        // Most ways end here, and then nothing is searched.
+        // Fast path: most lookups end here, without searching for a member.
         if !matches!(to.value(), Value::Array(items) | Value::Object(items) if !items.is_empty()) {
             return None;
         }
@@ -44,7 +46,8 @@ fn same_way(from: Node<'_>, place: &[u32], to: Node<'_>) -> Option<Vec<u32>> {
     Some(there)
 }
 
-/// The places that lie in no other, and for each the ways from there to those inside, in the order that they came in.
+/// Returns the locations that are not nested in others. For each, also returns the relative
+/// locations nested in it, in their original order.
 fn outermost(mut places: Vec<Vec<u32>>) -> (Vec<Vec<u32>>, Vec<Vec<Vec<u32>>>) {
     let mut order: Vec<usize> = (0..places.len()).collect();
     order.sort_by(|a, b| places[*a].cmp(&places[*b]));
@@ -65,8 +68,8 @@ fn outermost(mut places: Vec<Vec<u32>>) -> (Vec<Vec<u32>>, Vec<Vec<Vec<u32>>>) {
     (outer, ways)
 }
 
-/// The new value in place of an old one of which values inside were to be set, too: they are, where the same names and indexes
-/// lead to something in the new one.
+/// Returns the replacement for `old` when values nested in it are also targets. Those are set as
+/// well, wherever the same names and indexes exist in the new value.
 fn renewed<'a>(old: Node<'_>, ways: &[Vec<u32>], value: &Given<'a>) -> Given<'a> {
     let mut new = value.clone();
     for way in ways {
@@ -91,14 +94,15 @@ impl Targets {
         !self.whole && self.places.is_empty() && self.objects.is_empty()
     }
 
-    /// The length of the longest way to a value that is set.
+    /// Returns the depth of the deepest target.
     fn deepest(&self) -> usize {
         let members = self.objects.iter().map(|object| object.len() + 1);
         let all = self.places.iter().map(Vec::len).chain(members);
         all.max().unwrap_or(0)
     }
 
-    /// Whether the document may have this value there, which is nested so deep.
+    /// Checks that setting `value`, with nesting depth `depth`, at all targets stays within the
+    /// size and depth limits.
     pub fn check(
         &self,
         context: &Context,
@@ -113,14 +117,14 @@ impl Targets {
         let text = value.value.text_len();
         context.check_depth(self.deepest(), depth)?;
         let times = self.places.len() + self.objects.len();
-        // Each byte of a name may be escaped.
+        // In the worst case, each byte of the name needs a six-byte escape.
         let name = 6 * self.name.len() * self.objects.len();
         let memory = memory.saturating_mul(times);
         let text = text.saturating_mul(times).saturating_add(name);
         context.check_size(document, memory, text)
     }
 
-    /// Sets the value at all of them.
+    /// Sets the value at all targets.
     pub fn set<'a>(
         self,
         context: &Context,

@@ -1,4 +1,4 @@
-//! The commands as valkey-json has them.
+//! The commands with valkey-json's semantics.
 
 use std::rc::Rc;
 
@@ -12,16 +12,16 @@ use crate::path::{Dialect, Fault, Found, Path, Purpose, select, unique};
 use crate::text::{Format, write_string};
 use crate::tree::{Document, Node, Value};
 
-/// Arguments that are read before the key.
+/// The arguments that are validated before the key is looked up.
 pub struct Arguments<'a> {
-    /// Numbers.
+    /// The integer arguments `first` and `second`, such as array indexes.
     first: i64,
     second: i64,
-    /// What numbers are added to, or multiplied with.
+    /// The operand of an arithmetic command.
     operand: Option<Document>,
     format: Format<'a>,
     paths: Vec<&'a [u8]>,
-    /// `NX` and `XX`
+    /// Whether `NX` and `XX` were given, in that order.
     only: (bool, bool),
 }
 
@@ -158,7 +158,7 @@ pub fn run<'a>(
     }
 }
 
-/// Finds values to read. Without a `$` there has to be one.
+/// Finds values to read. A legacy path (without `$`) must match at least one.
 fn read<'a>(document: &'a Document, path: &Path) -> Result<Vec<Found<'a>>, Fault> {
     let (selection, result) = select(document.root(), path, Purpose::Read);
     match result {
@@ -168,7 +168,7 @@ fn read<'a>(document: &'a Document, path: &Path) -> Result<Vec<Found<'a>>, Fault
     }
 }
 
-/// Finds values that a command may change. Without a `$` there has to be one of the right type.
+/// Finds values to modify. A legacy path (without `$`) must match at least one of the right type.
 fn find<'a>(
     document: &'a Document,
     path: &Path,
@@ -203,7 +203,7 @@ fn one_or_all<'a>(
     Ok(Reply::Array(all.collect::<Result<_, _>>()?).into())
 }
 
-/// All results, or the first that a path without a `$` has.
+/// Returns all results for a `$` path, or the first non-null result for a legacy path.
 fn results(path: &Path, mut all: Vec<Reply>) -> Reply {
     if path.many {
         return Reply::Array(all);
@@ -226,7 +226,7 @@ fn is_array(node: Node<'_>) -> bool {
     matches!(node.value(), Value::Array(_))
 }
 
-/// What a path sets in a document, or in a key that there is not.
+/// Finds what a path would set. `document` is `None` if the key does not exist.
 pub fn targets(document: Option<&Document>, path: &[u8]) -> Result<Targets, Fault> {
     if matches!(path, b"." | b"$") {
         return Ok(Targets::of_key());
@@ -238,7 +238,8 @@ pub fn targets(document: Option<&Document>, path: &[u8]) -> Result<Targets, Faul
     selection.missing.sort_unstable();
     selection.missing.dedup();
     let mut targets = Targets {
-        // As in a JSON pointer: there may be such a member.
+        // valkey-json unescapes the name as a JSON Pointer token, so the resulting member may
+        // already exist.
         name: super::effect::from_pointer(&selection.name),
         ..Targets::default()
     };
@@ -338,7 +339,7 @@ fn write_list(
         context.begin_line(out, format, level + 1)?;
         context.write(out, found.node, format, level + 1)?;
     }
-    // Of several paths, also one without a match has a line for its end.
+    // With several paths, even an empty list has its closing bracket on a new line.
     if !found.is_empty() || level > 0 {
         context.begin_line(out, format, level)?;
     }
@@ -356,7 +357,7 @@ fn del<'a>(context: &Context, document: &mut Document, path: &Path) -> Result<Ou
         return Ok(Reply::Int(0).into());
     }
     let found = unique(selection.found).into_iter().map(|found| found.place);
-    // The document itself stays: its key would have to go.
+    // Skip the root, because removing it would require deleting the key.
     let places: Vec<_> = found.filter(|place| !place.is_empty()).collect();
     let mut editor = Editor::new(context, document);
     editor.each(&places, |_, _| (Some(Edit::Remove), ()));
@@ -398,7 +399,7 @@ fn double(node: Node<'_>) -> f64 {
     }
 }
 
-/// The number that a command makes of another one.
+/// Applies an arithmetic command to a number.
 fn calculate(command: Command, number: Node<'_>, operand: Node<'_>) -> Result<Document, Fault> {
     if let (Command::NumIncrBy, Value::Int(a), Value::Int(b)) =
         (command, number.value(), operand.value())
@@ -573,7 +574,7 @@ fn obj_keys<'a>(context: &Context, document: &Document, path: &Path) -> Result<O
         .into())
 }
 
-/// `JSON.ARRAPPEND` where there is no index.
+/// Implements `JSON.ARRINSERT`, or `JSON.ARRAPPEND` if `index` is `None`.
 fn insert<'a>(
     context: &Context,
     document: &mut Document,
@@ -582,7 +583,7 @@ fn insert<'a>(
     values: &[&'a [u8]],
 ) -> Result<Outcome<'a>, Fault> {
     let found = find(document, path, is_array, Fault::NotArray)?;
-    // The array itself is a level, too.
+    // The array itself adds a nesting level.
     let above = 1 + found
         .iter()
         .map(|found| found.place.len())
@@ -618,7 +619,8 @@ fn insert<'a>(
     let mut editor = Editor::new(context, document);
     let all = editor.each(&places, |_, node| match array_len(node) {
         Some(len) => {
-            // What was in it may have changed since, but not how many there are.
+            // Nested edits may have changed the array's elements since the bounds check, but not
+            // its length.
             let at = at(len).unwrap_or(len);
             let reply = Reply::Int((len + new.len()) as i64);
             (Some(Edit::Insert(at, Rc::clone(&new))), reply)

@@ -1,4 +1,4 @@
-//! Filters: which items pass a test.
+//! Evaluation of filter expressions in paths.
 
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
@@ -9,29 +9,30 @@ use super::select::{Found, Search, items};
 use super::{Dialect, Fault, Operator, Step, Term, Test};
 use crate::tree::{Node, Value};
 
-/// What a search and those in its filters share.
+/// State shared between a search and the nested searches of its filters.
 #[derive(Debug, Default)]
 pub struct Shared<'a> {
-    /// Values that were looked at.
+    /// The number of values visited.
     pub work: usize,
-    /// Calls inside each other.
+    /// The current recursion depth.
     pub calls: usize,
-    /// Levels that `..` has gone down inside each other.
+    /// The current total depth of all nested `..` descents.
     pub descents: usize,
-    /// What paths from the root have led to, by the address of their steps.
+    /// Cached results of `$` paths, keyed by the address of their steps.
     roots: HashMap<usize, Option<Node<'a>>>,
-    /// The newest regular expression, if it is one, and its size.
+    /// The most recent regex pattern, its compiled form if valid, and its size.
     pattern: Option<(Vec<u8>, Option<Regex>, usize)>,
 }
 
-/// The size of the largest regular expressions.
+/// Maximum size of a compiled regex, in bytes.
 const MAX_PATTERN: usize = 1 << 18;
-/// The longest text of one. Reading it takes many times its length, which has no limit of its own.
+/// Maximum length of a regex pattern. Parsing uses many times the pattern's length, and is not
+/// covered by the size limit.
 const MAX_PATTERN_TEXT: usize = MAX_PATTERN / 8;
-/// What one of their states takes.
+/// Approximate size of one regex state, in bytes.
 const STATE: usize = 32;
 
-/// Makes a regular expression, and finds how large it is to a power of two.
+/// Compiles a regex, and returns it with its size rounded up to a power of two.
 fn compile(pattern: &[u8]) -> (Option<Regex>, usize) {
     let Ok(pattern) = std::str::from_utf8(pattern) else {
         return (None, 0);
@@ -47,7 +48,8 @@ fn compile(pattern: &[u8]) -> (Option<Regex>, usize) {
 }
 
 impl<'a> Search<'a, '_> {
-    /// The items that pass a test, in the order of the answer; `None` if the value itself does and is no list of items.
+    /// Returns the items of `node` that pass a test, in reply order. Returns `None` if the test
+    /// applies to `node` itself and it passes.
     pub fn filter(
         &mut self,
         node: Node<'a>,
@@ -68,7 +70,7 @@ impl<'a> Search<'a, '_> {
             }
             return Ok(Some(all));
         }
-        // valkey-json reads all of them, also where there is nothing to compare.
+        // valkey-json evaluates all `$` paths, even if there is nothing to compare them with.
         self.read_roots(test)?;
         if let Value::Array(elements) = node.value() {
             let elements: Vec<_> = elements.iter().map(|(_, element)| element).collect();
@@ -86,7 +88,8 @@ impl<'a> Search<'a, '_> {
         })
     }
 
-    /// The numbers that pass, in valkey-json's order: for `a || b` first those that pass `a`.
+    /// Returns the indices that pass, in valkey-json's order: for `a || b`, those that pass `a`
+    /// come first.
     fn choose(
         &mut self,
         len: usize,
@@ -155,7 +158,7 @@ impl<'a> Search<'a, '_> {
         }
     }
 
-    /// Whether an element of an array passes one of valkey-json's tests.
+    /// Returns whether an array element passes a test, with valkey-json's semantics.
     fn element_passes(&mut self, element: Node<'a>, test: &Test) -> Result<bool, Fault> {
         let steps = match test {
             Test::Compare(Term::Item(steps), ..) | Test::Exists(Term::Item(steps)) => &steps[..],
@@ -199,12 +202,12 @@ impl<'a> Search<'a, '_> {
         }
     }
 
-    /// The same for a value that is no array, and stands for itself.
+    /// Returns whether a non-array value itself passes a test, with valkey-json's semantics.
     fn value_passes(&mut self, value: Node<'a>, test: &Test) -> Result<bool, Fault> {
         match (value.value(), test) {
             (Value::Object(members), Test::Compare(Term::Item(steps), ..)) => {
                 let name = match &steps[..] {
-                    // valkey-json looks for a member without a name then.
+                    // For a bare `@`, valkey-json looks up the member with the empty name.
                     [] => &[][..],
                     [Step::Name(name)] => name,
                     _ => return Ok(false),
@@ -238,7 +241,7 @@ impl<'a> Search<'a, '_> {
         self.compare(Some(left), *operator, right)
     }
 
-    /// Whether an item passes one of RedisJSON's tests.
+    /// Returns whether an item passes a test, with RedisJSON's semantics.
     fn passes(&mut self, item: Node<'a>, test: &Test) -> Result<bool, Fault> {
         match test {
             Test::Any(tests) => {
@@ -269,7 +272,7 @@ impl<'a> Search<'a, '_> {
         }
     }
 
-    /// The only value that a term names.
+    /// Evaluates a term. Returns `None` unless it yields exactly one value.
     fn term<'t>(&mut self, item: Node<'a>, term: &'t Term) -> Result<Option<Node<'t>>, Fault>
     where
         'a: 't,
@@ -353,7 +356,8 @@ impl<'a> Search<'a, '_> {
                 (pattern.to_vec(), regex, size)
             }
         };
-        // At worst all states are tried at each byte. 64 of these steps take as long as a look at a value.
+        // In the worst case, every state is tried at every byte. 64 such steps cost as much as
+        // visiting one value.
         self.spend(text.len().saturating_mul(size / STATE) / 64)?;
         let matches = match (&regex, std::str::from_utf8(text)) {
             (Some(regex), Ok(text)) => regex.is_match(text),

@@ -1,8 +1,8 @@
-//! Paths to values inside documents.
+//! Paths that select values inside documents.
 //!
-//! There are two languages with much in common: that of valkey-json (`valkey.rs`) and that of RedisJSON (`redis.rs`). Both
-//! give the same [`Step`]s, and `select.rs` and `filter.rs` follow them. Where the same steps lead to other values, it asks for the
-//! [`Dialect`].
+//! There are two similar path languages: valkey-json's (`valkey.rs`) and RedisJSON's (`redis.rs`).
+//! Both parse into the same [`Step`]s, which `select.rs` and `filter.rs` evaluate. Where the
+//! modules' semantics differ, evaluation depends on the [`Dialect`].
 
 mod filter;
 pub mod redis;
@@ -15,7 +15,7 @@ pub use select::{Found, Purpose, Selection, select, unique};
 
 use crate::tree::Document;
 
-/// Whose answers are given.
+/// The JSON module whose behaviour is emulated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
     /// valkey-json
@@ -24,11 +24,12 @@ pub enum Dialect {
     Redis,
 }
 
-/// A path, ready to be followed.
+/// A parsed path.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Path {
     pub dialect: Dialect,
-    /// It begins with a `$`, so answers have a list of all values that match. Other paths name one value.
+    /// Whether the path starts with `$`, in which case replies list all matches. A legacy path
+    /// selects a single value.
     pub many: bool,
     pub(crate) steps: Vec<Step>,
 }
@@ -45,17 +46,19 @@ pub(crate) enum Step {
         step: i64,
     },
     All,
-    /// `..`: the value, and all below it.
+    /// `..`: the value and all its descendants.
     Descend,
     Filter {
         test: Test,
-        /// For valkey-json the path ends with an error where no array is.
+        /// Whether the value must be an array. If it is not, valkey-json fails the path.
         in_array: bool,
     },
-    /// valkey-json reads a path while it follows it: what is wrong with one only matters once it gets there.
+    /// A syntax error. valkey-json parses a path while evaluating it, so the error is reported only
+    /// if evaluation reaches this step.
     Wrong {
         fault: Fault,
-        /// One token stands here, which it overlooks where it adds a member.
+        /// Whether the invalid remainder is a single token, which valkey-json ignores when it adds
+        /// a member.
         overlooked: bool,
     },
 }
@@ -70,9 +73,9 @@ pub(crate) enum Test {
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Term {
-    /// `@` and what follows.
+    /// A path relative to the current item (`@`).
     Item(Vec<Step>),
-    /// `$` and what follows.
+    /// A path from the root (`$`).
     Root(Vec<Step>),
     Value(Document),
 }
@@ -85,12 +88,12 @@ pub(crate) enum Operator {
     GreaterOrEqual,
     Equal,
     NotEqual,
-    /// Regular expressions.
+    /// Regex match (`=~`).
     Matches,
 }
 
 impl Operator {
-    /// The operator for swapped sides.
+    /// Returns the equivalent operator for swapped operands.
     fn swapped(self) -> Operator {
         match self {
             Operator::Less => Operator::Greater,
@@ -104,16 +107,16 @@ impl Operator {
 
 macro_rules! faults {
     ($($name:ident $text:literal)*) => {
-        /// What can be wrong with a command, in valkey-json's words.
+        /// A command error. The named variants use valkey-json's messages.
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub enum Fault {
             $($name,)*
-            /// In other words.
+            /// An error with a custom message.
             Other(Cow<'static, str>),
         }
 
         impl Fault {
-            /// The error for the client.
+            /// Returns the error message for the client.
             pub fn text(&self) -> &str {
                 match self {
                     $(Fault::$name => $text,)*
@@ -177,7 +180,7 @@ impl From<&'static str> for Fault {
 }
 
 impl Fault {
-    /// Ends the whole search. Others end one of its branches.
+    /// Returns whether the error aborts the entire search, as opposed to only the current branch.
     pub(crate) fn is_fatal(&self) -> bool {
         matches!(
             self,
@@ -198,14 +201,18 @@ impl Fault {
     }
 }
 
-/// The longest path of a client.
+/// Maximum length of a client's path, in bytes.
 pub(crate) const MAX_LEN: usize = 128 * 1024;
-/// Parentheses and paths inside each other.
+/// Maximum nesting depth of parentheses and subpaths.
 const MAX_NESTED: usize = 100;
 
 impl Path {
+    /// Parses a path.
+    ///
     /// # Errors
-    /// RedisJSON's paths are checked at once, valkey-json's only for their length.
+    ///
+    /// RedisJSON paths are fully validated here. valkey-json paths are only checked for length;
+    /// their syntax errors surface during evaluation.
     pub fn parse(text: &[u8], dialect: Dialect) -> Result<Path, Fault> {
         if text.len() > MAX_LEN {
             return Err(Fault::PathTooLong);

@@ -1,10 +1,11 @@
-//! RedisJSON's paths. Those that do not begin with `$.` or `$[` name one value, and get a `$` before them.
+//! Parser for RedisJSON paths. A path that does not start with `$.` or `$[` is a legacy path: it
+//! selects one value, and is normalized by prepending `$`.
 
 use super::{Dialect, Fault, MAX_NESTED, Operator, Path, Step, Term, Test};
 use crate::builder::Builder;
 use crate::tree::Document;
 
-/// The path with its `$`, and whether that was there.
+/// Normalizes a path to start with `$`. Also returns whether it already did.
 pub fn whole(text: &[u8]) -> (Vec<u8>, bool) {
     match text {
         [b'$'] | [b'$', b'.' | b'[', ..] => (text.to_vec(), true),
@@ -47,7 +48,8 @@ pub fn parse(text: &[u8]) -> Result<Path, Fault> {
     })
 }
 
-/// Its functions return `None` where the text is wrong, and stay there.
+/// A recursive-descent parser. On a syntax error, its methods return `None` and leave `at` at the
+/// error.
 struct Reader<'a> {
     text: &'a [u8],
     at: usize,
@@ -69,7 +71,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Takes a token, and the spaces before it.
+    /// Consumes `token` and any spaces before it, if the token is next.
     fn take(&mut self, token: &[u8]) -> bool {
         let start = self.at;
         self.skip_spaces();
@@ -82,7 +84,7 @@ impl Reader<'_> {
         self.take(token).then_some(())
     }
 
-    /// The elements behind a `$` or `@`, up to what cannot be one.
+    /// Parses the steps after `$` or `@`, stopping at the first input that cannot start a step.
     fn steps(&mut self) -> Option<Vec<Step>> {
         self.nested += 1;
         if self.nested > MAX_NESTED {

@@ -1,45 +1,49 @@
-//! Finds what paths name.
+//! Path evaluation: finds the values that a path selects.
 
 use super::filter::Shared;
 use super::{Dialect, Fault, Path, Step};
 use crate::parse::MAX_DEPTH;
 use crate::tree::{List, Node, Value};
 
-/// Values that a search may look at, some of them often: a few seconds at most.
+/// Limit on the number of values a search may visit, counting repeats. It bounds a search to a few
+/// seconds.
 const MAX_WORK: usize = 10_000_000;
-/// Calls inside each other: one for each level of a document, and some for what stays on a level.
+/// Recursion limit: one call per document level, plus some for steps that stay on the same level.
 const MAX_CALLS: usize = MAX_DEPTH + 200;
-/// Levels that `..` may go down inside each other: a filter at the deepest place can begin at the root again.
+/// Limit on the total depth of nested `..` descents. A filter at the deepest level can start again
+/// from the root.
 const MAX_DESCENTS: usize = 2 * MAX_DEPTH;
-/// Values that a path may match.
+/// Maximum number of values that a path may match.
 const MAX_FOUND: usize = 2_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     Read,
-    /// Values will change: their places are wanted.
+    /// The values will be modified, so their locations are needed.
     Change,
-    /// They will also be removed. valkey-json then sees a fault in a name where no object is.
+    /// The values will be removed. valkey-json then reports an error for a name step on a
+    /// non-object.
     Delete,
-    /// Or set, which can add members.
+    /// The values will be set, which may add new members.
     Set,
 }
 
-/// A value that a path names.
+/// A value selected by a path.
 #[derive(Clone, Debug)]
 pub struct Found<'a> {
     pub node: Node<'a>,
-    /// The numbers of the items that lead to it. Those who only read need not have them.
+    /// The value's location: the item indices leading to it from the root. May be empty for a
+    /// read-only search.
     pub place: Vec<u32>,
 }
 
-/// What a path names.
+/// The result of evaluating a path.
 #[derive(Clone, Debug, Default)]
 pub struct Selection<'a> {
     pub found: Vec<Found<'a>>,
-    /// Places of objects that lack the path's last name, which can be added.
+    /// The locations of objects that lack the path's final member, to which it can be added.
     pub missing: Vec<Vec<u32>>,
-    /// That name.
+    /// The name of that missing member.
     pub name: Vec<u8>,
 }
 
@@ -55,10 +59,12 @@ pub(super) struct Search<'a, 's> {
     into: Selection<'a>,
 }
 
-/// Finds the values that a path names, in its order.
+/// Finds the values that a path selects, in path order.
 ///
 /// # Errors
-/// valkey-json's faults. A command decides which of them matter: see [`Fault`].
+///
+/// Returns valkey-json's errors along with the partial selection. Each command decides which errors
+/// to report: see [`Fault`].
 pub fn select<'a>(
     root: Node<'a>,
     path: &Path,
@@ -72,7 +78,8 @@ pub fn select<'a>(
     (search.into, result)
 }
 
-/// Each value once, in its first place. Equal ones may share their memory, so only places tell them apart.
+/// Removes duplicates, keeping each first occurrence. Compares locations, because distinct but
+/// equal values may share memory.
 pub fn unique(found: Vec<Found<'_>>) -> Vec<Found<'_>> {
     if found.is_sorted_by(|a, b| a.place < b.place) {
         return found;
@@ -95,7 +102,7 @@ pub(super) fn items(node: Node<'_>) -> Option<List<'_>> {
 }
 
 impl<'a, 's> Search<'a, 's> {
-    /// A search for reading, as filters have them.
+    /// Creates a read-only search, as used by filters.
     pub fn new(dialect: Dialect, root: Node<'a>, shared: &'s mut Shared<'a>) -> Search<'a, 's> {
         Search {
             dialect,
@@ -110,7 +117,7 @@ impl<'a, 's> Search<'a, 's> {
         }
     }
 
-    /// Follows a whole path.
+    /// Evaluates a whole path.
     fn run(&mut self, from: Node<'a>, steps: &[Step]) -> Result<(), Fault> {
         self.keeps_places |= self.valkey() && steps.contains(&Step::Descend);
         let result = self.follow(from, steps);
@@ -120,7 +127,7 @@ impl<'a, 's> Search<'a, 's> {
         result
     }
 
-    /// The values of a path in a filter.
+    /// Evaluates a path inside a filter.
     pub fn values(mut self, from: Node<'a>, steps: &[Step]) -> Result<Vec<Found<'a>>, Fault> {
         self.run(from, steps)?;
         Ok(self.into.found)
@@ -130,7 +137,7 @@ impl<'a, 's> Search<'a, 's> {
         self.dialect == Dialect::Valkey
     }
 
-    /// Counts what was looked at.
+    /// Charges `work` against the search's budget.
     pub fn spend(&mut self, work: usize) -> Result<(), Fault> {
         self.shared.work += work;
         if self.shared.work > MAX_WORK {
@@ -139,7 +146,7 @@ impl<'a, 's> Search<'a, 's> {
         Ok(())
     }
 
-    /// The member of a name.
+    /// Looks up a member by name, charging the cost of the lookup.
     pub fn member(
         &mut self,
         members: List<'a>,
@@ -168,7 +175,7 @@ impl<'a, 's> Search<'a, 's> {
         result
     }
 
-    /// One branch of several: only fatal faults end the others.
+    /// Evaluates one of several branches. Only fatal errors propagate and abort the other branches.
     fn branch(&mut self, number: usize, node: Node<'a>, steps: &[Step]) -> Result<(), Fault> {
         match self.item(number, node, steps) {
             Err(fault) if fault.is_fatal() => Err(fault),
@@ -304,10 +311,10 @@ impl<'a, 's> Search<'a, 's> {
                 let stride = usize::try_from(step.unsigned_abs()).unwrap_or(usize::MAX);
                 let (first, last) = match step {
                     1.. => (start, end),
-                    // Backwards from the start, which may lie behind the last element.
+                    // Go backwards from `start`, which may be past the last element.
                     _ => (end + 1, (start + 1).min(len)),
                 };
-                // Also those in front and in between are passed.
+                // Skipped elements also have to be traversed.
                 self.spend(last.max(0) as usize / 32)?;
                 let chosen = (elements.iter().enumerate())
                     .take(last.max(0) as usize)
@@ -318,7 +325,8 @@ impl<'a, 's> Search<'a, 's> {
                     }
                     return Ok(());
                 }
-                // The element behind the last is none, but steps are counted from it.
+                // If `start` is past the last element, it selects nothing, but strides still count
+                // from it.
                 let skipped = if start < len { 0 } else { stride - 1 };
                 let chosen: Vec<_> = chosen.collect();
                 for (number, (_, element)) in chosen.into_iter().rev().skip(skipped).step_by(stride)
@@ -331,7 +339,7 @@ impl<'a, 's> Search<'a, 's> {
         }
     }
 
-    /// An index counted from the start. RedisJSON takes the first element where one lies before the start.
+    /// Resolves a negative index. RedisJSON clamps an index before the start to the first element.
     fn index(&self, index: i64, len: i64) -> i64 {
         match index {
             0.. => index,

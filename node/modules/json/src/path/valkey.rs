@@ -1,7 +1,9 @@
-//! valkey-json's paths: `.a.b[0]` and `$`, with names in quotes, unions, slices, `*`, `..` and filters.
+//! Parser for valkey-json paths: `.a.b[0]` and `$` forms, with quoted names, unions, slices, `*`,
+//! `..` and filters.
 //!
-//! Its parser follows the path while it reads it, and never sees an error behind the place where the search ends. So the
-//! steps end with what is wrong, if anything is.
+//! valkey-json evaluates a path while parsing it, so it never reports a syntax error beyond the
+//! point where the search ends. To emulate this, a syntax error becomes the last step of the parsed
+//! path.
 
 use super::{Dialect, Fault, MAX_NESTED, Operator, Path, Step, Term, Test};
 use crate::builder::Builder;
@@ -10,7 +12,7 @@ use crate::tree::Document;
 
 const MAX_DESCENTS: usize = 20;
 
-/// What ends a name without quotes.
+/// Returns whether a byte terminates an unquoted name.
 fn ends_name(byte: u8) -> bool {
     matches!(
         byte,
@@ -31,7 +33,7 @@ fn ends_name(byte: u8) -> bool {
 }
 
 pub fn parse(text: &[u8]) -> Path {
-    // As for C, the text ends at a zero.
+    // Like a C string, the path ends at a NUL byte.
     let len = text.iter().position(|byte| *byte == 0);
     let text = &text[..len.unwrap_or(text.len())];
     Path {
@@ -41,7 +43,7 @@ pub fn parse(text: &[u8]) -> Path {
     }
 }
 
-/// Whether valkey-json reads this text as one token.
+/// Returns whether valkey-json lexes `text` as a single token.
 fn is_token(text: &[u8]) -> bool {
     const PAIRS: [&[u8]; 7] = [b"..", b"!=", b">=", b"<=", b"==", b"&&", b"||"];
     text.len() == 1 || PAIRS.contains(&text)
@@ -52,7 +54,8 @@ struct Reader<'a> {
     at: usize,
     nested: usize,
     descents: usize,
-    /// A `*` without brackets came just before: a filter behind it takes its place, and is for arrays.
+    /// Whether the previous token was an unbracketed `*`. A filter that follows replaces the `*`
+    /// and requires an array.
     behind_star: bool,
 }
 
@@ -143,7 +146,7 @@ impl<'a> Reader<'a> {
         if !self.rest().starts_with(b"..") {
             self.take(b".");
         }
-        // A filter looks at all items itself.
+        // A filter already iterates over all items.
         self.behind_star = self.rest().starts_with(b"[?");
         if !self.behind_star {
             steps.push(Step::All);
@@ -251,7 +254,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// An end or a step of a slice, if there is one.
+    /// Parses the optional end or step of a slice.
     fn bound(&mut self) -> Result<Option<i64>, Fault> {
         self.skip_spaces();
         if matches!(self.peek(), Some(b']' | b':')) {
@@ -281,7 +284,7 @@ impl<'a> Reader<'a> {
         Ok(if negative { -value } else { value })
     }
 
-    /// The place of the quote that ends a string.
+    /// Returns the offset of a string's closing quote.
     fn closing(&self, quote: u8) -> usize {
         let mut at = self.at + 1;
         while at < self.text.len() && self.text[at] != quote {
@@ -412,7 +415,7 @@ impl<'a> Reader<'a> {
         Ok(Test::Compare(Term::Item(steps), operator, value))
     }
 
-    /// `(@ == 1)]`, for the elements of a member.
+    /// Parses `(@ == 1)]`, a nested filter on the elements of a member.
     fn element_test(&mut self) -> Result<Test, Fault> {
         if !self.take(b"(") {
             return Err(Fault::Path);
@@ -522,7 +525,7 @@ impl<'a> Reader<'a> {
         Ok(Term::Value(document))
     }
 
-    /// `$` and what follows, outside of brackets up to what ends a term.
+    /// Parses a `$` path inside a filter. It extends to the first term delimiter outside brackets.
     fn other_path(&mut self) -> Result<Term, Fault> {
         let start = self.at;
         while let Some(byte) = self.peek() {
@@ -556,7 +559,7 @@ const RULES: Rules = Rules {
     depth: 1,
 };
 
-/// The text between single quotes, whose escapes are JSON's and `\'`.
+/// Unescapes the contents of a single-quoted string, which supports JSON's escapes plus `\'`.
 fn unescape_json(inner: &[u8]) -> Result<Vec<u8>, Fault> {
     let mut json = vec![b'"'];
     for (at, &byte) in inner.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! Commands on documents, with the answers of the real modules.
+//! Tests of the commands. The expected replies are those of the real JSON modules.
 
 use holdfast_json::{
     Change, Command, Context, Dialect, Document, MAX_DEPTH, Reply, Rules, Source, apply, is_effect,
@@ -72,7 +72,8 @@ fn show(reply: &Reply) -> String {
     }
 }
 
-/// Executes a command, and its effects on a copy, and on a replica that is a server with the real module.
+/// Executes a command, and checks that its effects reproduce the result both through `apply` and as
+/// ordinary commands, as on a replica that runs the real module.
 fn execute(
     context: &Context,
     document: &mut Option<Document>,
@@ -112,7 +113,8 @@ fn execute(
     show(&outcome.reply)
 }
 
-/// Each line is a command whose arguments are two spaces apart, and its answer.
+/// Runs a script. Each line is a command, with arguments separated by two spaces, followed by its
+/// expected reply.
 fn script(dialect: Dialect, lines: &str) {
     let (mut document, mut wrong) = (None, Vec::new());
     for line in lines.lines().map(str::trim).filter(|line| !line.is_empty()) {
@@ -352,7 +354,7 @@ fn redis_json_writes() {
     );
 }
 
-/// Several values may share their memory. Each is one all the same.
+/// Equal values may share memory, but must still be treated as distinct.
 #[test]
 fn equal_values_are_several() {
     let long = format!("[\"{}\"]", "x".repeat(5000));
@@ -396,7 +398,7 @@ fn names_are_kept_whatever_is_in_them() {
         GET => {"a~1b":1,"a/b":2}
         "#,
     );
-    // Longer than a path may be.
+    // A name that exceeds the maximum path length.
     let long = "x".repeat(131_100);
     for context in [context(Dialect::Valkey), context(Dialect::Redis)] {
         let mut document = None;
@@ -425,7 +427,7 @@ fn the_whole_document_is_a_dollar_or_a_dot() {
     );
 }
 
-/// What a value has replaced is not looked for by its number.
+/// After an outer value is replaced, nested targets are resolved by name, not by their old index.
 #[test]
 fn values_inside_each_other_are_set_by_name() {
     for dialect in [Dialect::Valkey, Dialect::Redis] {
@@ -448,7 +450,7 @@ fn values_inside_each_other_are_set_by_name() {
     }
 }
 
-/// RedisJSON changes a value as often as a path names it.
+/// RedisJSON modifies a value once for each time the path selects it.
 #[test]
 fn a_value_that_is_named_twice_changes_twice() {
     script(
@@ -491,7 +493,7 @@ fn valkey_json_answers_to_rare_questions() {
     );
 }
 
-/// As deep as a document may be, and no deeper.
+/// Inserting into an array at the depth limit must fail.
 #[test]
 fn elements_count_the_levels_around_them() {
     let nested = |depth: usize| ["[".repeat(depth), "]".repeat(depth)].concat();
@@ -508,7 +510,7 @@ fn elements_count_the_levels_around_them() {
         let answer = execute(&valkey, &mut document, command, args);
         assert!(answer.contains("nesting limit"), "{answer}");
     }
-    // RedisJSON only limits each value.
+    // RedisJSON applies the limit only to each supplied value.
     let redis = context(Dialect::Redis);
     let (text, path) = (nested(127), inner(127));
     let mut document = None;
@@ -519,7 +521,7 @@ fn elements_count_the_levels_around_them() {
     assert_eq!(answer, "(1)");
 }
 
-/// An object that several indexes name is one.
+/// An object selected by several indexes is patched only once.
 #[test]
 fn a_patch_adds_a_member_once() {
     script(
@@ -532,7 +534,7 @@ fn a_patch_adds_a_member_once() {
     );
 }
 
-/// The length of all notes for copies.
+/// Executes a command and returns the total size of its effects' arguments.
 fn noted(document: &mut Option<Document>, command: Command, args: &[&str]) -> usize {
     let args: Vec<_> = args.iter().map(|arg| arg.as_bytes()).collect();
     let outcome = run(command, &context(Dialect::Valkey), document, &args).unwrap();
@@ -543,7 +545,8 @@ fn noted(document: &mut Option<Document>, command: Command, args: &[&str]) -> us
     args.map(|arg| arg.len()).sum()
 }
 
-/// Others cannot read names that begin with a blank. So copies get the object that has them.
+/// Other servers cannot parse a name with a leading space in a path, so the effect carries the
+/// whole parent object. That must not be repeated for every member.
 #[test]
 fn notes_are_no_longer_than_a_few_documents() {
     let long = "x".repeat(1000);
@@ -563,14 +566,14 @@ fn notes_are_no_longer_than_a_few_documents() {
         let noted = noted(document, command, &args);
         assert!(noted < 3 * text.len(), "{command:?}: {noted}");
     }
-    // What lies in a value that is replaced is not noted.
+    // Values nested in a replaced value produce no effects of their own.
     let document = &mut None;
     let text = format!("[{}]", vec!["[0]"; 1000].join(","));
     noted(document, Command::Set, &[".", &text]);
     assert!(noted(document, Command::Set, &["$..*", "[]"]) < text.len());
 }
 
-/// Files and other servers may have anything that looks like an effect.
+/// Files and other servers can contain arbitrary commands that look like effects.
 #[test]
 fn impossible_effects_are_refused() {
     let path = ["$".to_owned(), "[0]".repeat(MAX_DEPTH - 1)].concat();
@@ -620,7 +623,7 @@ fn effects_are_told_from_what_clients_have_sent() {
     }
 }
 
-/// Each of these would take minutes, all memory or the whole stack.
+/// Without limits, each of these commands would take minutes, exhaust memory or overflow the stack.
 #[test]
 fn small_commands_end_soon() {
     let valkey = context(Dialect::Valkey);
@@ -728,7 +731,8 @@ fn small_commands_end_soon() {
     assert_eq!(answer, list("1", 4_000));
 }
 
-/// A value often takes more memory in an answer than in the document, and a path can name it many times.
+/// A value often needs more memory in a reply than in the document, and a path can select it many
+/// times.
 #[test]
 fn answers_of_many_values_have_a_limit() {
     let members: Vec<_> = (0..1000).map(|at| format!("\"{at}\":0")).collect();
@@ -798,7 +802,8 @@ fn patches_grow_no_document_past_its_limit() {
     }
 }
 
-/// Whatever comes, and in any order: documents that fail stay as they were, and effects lead copies to the same.
+/// For any command sequence, a failed command leaves the document unchanged, and the effects
+/// reproduce every change on a replica.
 #[test]
 fn random_commands() {
     let paths = [
@@ -855,7 +860,7 @@ fn random_commands() {
         "[{}]",
         vec!["{\"a\":[1,2,3],\"b\":\"some text\"}"; 300].join(",")
     );
-    // What a Valkey with its module has in its files.
+    // Data that valkey-json may have in its RDB files, but that clients cannot set here.
     let name = [&b"long"[..], &[b'x'; 131_100]].concat();
     let foreign = [
         &b"{\"\xff/~\":[1e999,{\"\xfe'\":\"\xfd\"}],\"a\":{\"b\":-1e400,\"a\":{\"\xff\":[1]}},\"b\":[1,\"\xff\"],\""[..],

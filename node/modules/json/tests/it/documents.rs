@@ -1,4 +1,4 @@
-//! Documents against a simple model.
+//! Model-based tests of documents.
 
 use holdfast_json::{
     Dialect, Document, MAX_DEPTH, NewItem, Node, ParseErrorKind, Parser, Path, Purpose, Rules,
@@ -18,7 +18,7 @@ fn read(text: &[u8]) -> Document {
         .0
 }
 
-/// A document as others would write it.
+/// A naive tree representation of JSON, used as the reference model.
 #[derive(Clone, Debug, PartialEq)]
 enum Model {
     Null,
@@ -145,7 +145,7 @@ fn model(random: &mut Random, depth: usize) -> Model {
     }
 }
 
-/// All that can be asked of a value, by all ways to ask.
+/// Checks every accessor of `node` against the model.
 fn check(node: Node<'_>, model: &Model) {
     match (node.value(), model) {
         (Value::Null, Model::Null) => {}
@@ -179,7 +179,8 @@ fn check(node: Node<'_>, model: &Model) {
     }
 }
 
-/// Also that its lengths are those of its text, and that it is as good as new.
+/// Checks a document against the model, including its cached text length and its incremental
+/// serialization.
 fn check_document(document: &Document, model: &Model) {
     let text = model.text();
     check(document.root(), model);
@@ -211,7 +212,7 @@ fn texts_come_back() {
     }
 }
 
-/// Also that copies stay as they were.
+/// Also checks that earlier clones are unaffected.
 #[test]
 fn splices_change_what_they_should() {
     for seed in 0..60 {
@@ -396,7 +397,7 @@ fn repeated_names_of_large_objects_keep_the_last_value() {
     );
 }
 
-/// An update of a large document copies a piece of it and no more.
+/// A document's memory usage must not exceed the length of its JSON text.
 #[test]
 fn documents_take_no_more_than_their_text() {
     let user = |id: usize| {
@@ -424,7 +425,7 @@ fn documents_take_no_more_than_their_text() {
     }
 }
 
-/// Functions call themselves for each container in a container.
+/// Several functions recurse once per nesting level.
 #[test]
 fn the_deepest_documents_fit_the_stack() {
     let rules = Rules {

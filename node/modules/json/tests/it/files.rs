@@ -1,4 +1,4 @@
-//! The forms in files.
+//! Tests of the RDB encodings.
 
 use holdfast_json::rdb::{FileItem, FileItems, load};
 
@@ -55,7 +55,7 @@ fn all_versions_are_read() {
     assert_eq!(read(0, values).unwrap(), json);
 }
 
-/// valkey-json looks at neither bytes nor the size of numbers.
+/// valkey-json validates neither UTF-8 nor the magnitude of numbers.
 #[test]
 fn files_may_have_what_clients_may_not_set() {
     let json = b"[\"\xff\",1.5e309,-1e999,0e999,{\"\xfe\":1}]";

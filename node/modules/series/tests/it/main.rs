@@ -1,4 +1,5 @@
-//! What RedisTimeSeries 1.12.2 of Redis Stack 7.4.1 answers, and the form that it gives a series.
+//! Compatibility tests against the replies and `DUMP` payloads of RedisTimeSeries 1.12.2 (Redis
+//! Stack 7.4.1).
 
 use holdfast_engine::{Call, Engine, Mode};
 use holdfast_fixtures::Node;
@@ -7,7 +8,7 @@ use holdfast_rdb::DumpCodec;
 use holdfast_resp::Proto;
 use holdfast_resp::reply::{self, Reply};
 
-/// Takes payloads of Redis' versions.
+/// Returns a codec that accepts payloads with Redis' RDB versions.
 fn codec() -> DumpCodec {
     DumpCodec {
         compress: false,
@@ -34,7 +35,8 @@ fn dump(node: &mut Node, key: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Two packed chunks, one of them with a sample that came late; labels, a policy, a retention.
+/// A series with two compressed chunks (one with an out-of-order sample), labels, a duplicate
+/// policy and a retention period.
 const PACKED: &str = "07814d20c1f9360f100805065041434b45440280000186a0024080020202800008aa50040000000000001040022a02050200020304000000\
     000000f83f02020505706c616365050663656c6c61720504756e69740501430200020202408002160243dd02814003333333333334028000\
     055fa3028000089e28020a0281403480000000000002020200054080ad855e8d66761fae69fc4bcfa03feb001079c87b7c75d60120f290f7\
@@ -44,13 +46,13 @@ const PACKED: &str = "07814d20c1f9360f100805065041434b45440280000186a00240800202
     2d80b3709a99999999995b0056743333333333e3c4623feb001079c8067ca94633bb0fd722be9a99999999d910a03d80fa005618f4671d00\
     220f798f6fbfb30e0091877cc4a77c600a60e3c09f7500883ce437fe5b4c671d00220ff98ddf22f9df41f9bf19d02b18000000000000000c\
     000be0733ccdc0ccac";
-/// Two plain ones.
+/// A series with two uncompressed chunks.
 const PLAIN: &str = "07814d20c1f9360f10080505504c41494e020002404002010205040000000000001e40020602000200020004000000000000000002000200\
     020202000204024040054040000000000000000000000000000000000100000000000000000000000000f83f020000000000000000000000\
     0000084003000000000000000000000000001240020402020240400540400400000000000000000000000000184005000000000000000000\
     000000001e400000000000000000000000000000000000000000000000000000000000000000000c0058ade19146a26338";
 
-/// A version and a checksum end a payload.
+/// Length of a payload's trailer: the RDB version and the checksum.
 const END: usize = 10;
 
 #[test]
@@ -82,7 +84,7 @@ fn payloads_that_lie_are_refused() {
         for bit in [1, 16, 128] {
             let mut lie = payload.clone();
             lie[at] ^= bit;
-            // What is taken can be used.
+            // Any corrupted payload that loads must be safe to use.
             let mut node = node();
             match codec().decode(&lie) {
                 Ok(value) => {
@@ -167,7 +169,8 @@ fn aggregations() {
     );
 }
 
-/// 1.12 has 72 and 44 between the first and the last bucket: the line there goes through the sample that the filter leaves out.
+/// RedisTimeSeries 1.12 differs here: it returns 72 and 44 for the middle buckets, because it
+/// interpolates through the filtered-out sample.
 #[test]
 fn filters_also_count_for_empty_buckets() {
     node().script(
@@ -201,7 +204,8 @@ fn commands_that_were_renamed() {
     node.script("TS.GET a => [2 7]");
 }
 
-/// Otherwise a node that has loaded the series would drop old samples at other times than the rest.
+/// Otherwise a node that loaded the series would drop old samples at different times than the other
+/// nodes.
 #[test]
 fn chunks_end_at_the_same_samples_after_a_load() {
     let (mut node, mut copy) = (node(), node());
@@ -267,7 +271,7 @@ fn groups() {
     );
 }
 
-/// More samples than are read at once.
+/// Uses more samples than fit in one read batch.
 #[test]
 fn long_groups() {
     let mut node = node();
@@ -353,7 +357,7 @@ fn a_target_takes_the_place_of_another() {
     );
 }
 
-/// They come with data of servers without slots.
+/// Cross-slot rules can arrive with data from a standalone server.
 #[test]
 fn rules_between_slots_are_dead() {
     Node::new(true, 1).script(
@@ -368,7 +372,7 @@ fn rules_between_slots_are_dead() {
     );
 }
 
-/// Labels may have the names of options.
+/// A label may have the same name as an option.
 #[test]
 fn copies_tell_labels_from_options() {
     let (mut node, mut copy) = (node(), node());
@@ -391,7 +395,7 @@ fn copies_tell_labels_from_options() {
     }
 }
 
-/// Copies get results, whatever their configuration is.
+/// Replicas receive explicit results that do not depend on their own configuration.
 #[test]
 fn effects() {
     let mut node = node();
@@ -427,7 +431,7 @@ fn effects() {
     assert_eq!(node.effects(), effects);
 }
 
-/// A copy takes what another node has taken, whatever the settings of both are.
+/// A replica accepts whatever its primary accepted, regardless of the settings of either.
 #[test]
 fn nothing_is_refused_twice() {
     let mut node = node();

@@ -1,4 +1,4 @@
-//! Commands that read filters, and those that move them between servers.
+//! Bloom filter commands that read a filter or transfer it between servers.
 
 use holdfast_engine::{Call, CmdError, CmdResult, DONE, Engine, EventClass};
 use holdfast_resp::Proto;
@@ -12,7 +12,7 @@ fn exist(engine: &mut Engine, call: &mut Call<'_>, several: bool) -> CmdResult {
     let (key, items) = (call.arg(1), &call.argv[2..]);
     let filter = match engine.read::<Filter>(call, key) {
         Ok(filter) => filter,
-        // To RedisBloom another value is an empty filter.
+        // RedisBloom treats a key of another type as an empty filter.
         Err(_) if is_redis => None,
         Err(error) => return Err(error),
     };
@@ -45,7 +45,7 @@ pub fn card(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 
 const NOT_FOUND: CmdError = CmdError::Static("ERR not found");
 
-/// A fact that `BF.INFO` gives.
+/// One value of a `BF.INFO` reply.
 #[derive(Clone, Copy)]
 enum Fact {
     Int(u64),
@@ -61,7 +61,8 @@ fn reply_fact(call: &mut Call<'_>, fact: Fact) {
     }
 }
 
-/// The word that asks for a fact, its name, and the fact. RedisBloom has the first five.
+/// Returns the `BF.INFO` fields as (selector keyword, reply name, value). RedisBloom has only the
+/// first five.
 fn facts(filter: &Filter, bytes_max: usize) -> Vec<(&'static str, &'static str, Fact)> {
     let growth = filter.growth();
     let with = filter.as_valkey();
@@ -115,7 +116,7 @@ pub fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     if is_redis {
         facts.truncate(5);
     } else {
-        // There the error comes before the expansion.
+        // valkey-bloom lists the error rate before the expansion rate.
         facts.swap(4, 5);
     }
     if let Some(wanted) = call.argv.get(2) {
@@ -136,7 +137,8 @@ pub fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         reply_fact(call, *fact);
         return DONE;
     }
-    // valkey-bloom has a list with RESP3, too, but valkey-py and redis-py cannot read that.
+    // valkey-bloom replies with an array even in RESP3, but valkey-py and redis-py cannot parse
+    // that, so use a map.
     call.reply_map(facts.len());
     for (_, name, fact) in facts {
         call.reply_simple(name);
@@ -145,7 +147,7 @@ pub fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// As `%g` of C prints it.
+/// Formats a number like C's `%g`.
 fn short(value: f64) -> String {
     let scientific = format!("{value:.5e}");
     let (digits, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
@@ -206,7 +208,7 @@ pub fn scan_dump(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// Refuses a client's filter in valkey-bloom's form that is above that module's limit.
+/// Rejects a client-supplied valkey-bloom filter that exceeds the configured memory limit.
 fn check_size(engine: &Engine, call: &Call<'_>, filter: &Filter) -> Result<(), CmdError> {
     let is_limited = matches!(filter.form, Form::Valkey(_)) && !is_applied(call);
     if is_limited && filter.size() > engine.config().bloom.bytes_max {
@@ -229,7 +231,7 @@ pub fn load_chunk(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         }
         None => return Err(NOT_FOUND),
         Some(filter) => {
-            // It says where the chunk ends.
+            // The iterator argument gives the end offset of the chunk.
             let from = at.checked_sub(bytes.len() as i64).filter(|from| *from >= 0);
             let from = from.filter(|_| at > 0).ok_or(BAD)?;
             let has_seed = matches!(filter.form, Form::Valkey(_));
@@ -241,7 +243,8 @@ pub fn load_chunk(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
                     "ERR invalid chunk - Too big for current filter",
                 ));
             }
-            // Bits of a filter with another seed would make this one forget its items, and bring none.
+            // Refuse to clear bits. Data from a filter with a different seed would erase this
+            // filter's items without adding any.
             let mut old = part.pieces(from..from + bytes.len()).flatten().zip(bytes);
             if has_seed && old.any(|(old, new)| old & !new != 0) {
                 return Err(CmdError::Static("ERR item exists"));

@@ -1,6 +1,7 @@
-//! Filters in files, in the two modules' forms, and as RedisBloom and valkey-bloom hand them over in commands.
+//! Serialization of Bloom filters: the RDB formats of valkey-bloom and RedisBloom, and the formats
+//! of `BF.SCANDUMP` and `BF.LOAD`.
 //!
-//! What comes from there may be made up: each count is checked before anything is made of it.
+//! The input is untrusted, so every count is validated before it is used.
 
 use holdfast_engine::boxed::{LoadItems, SaveItems};
 
@@ -14,7 +15,8 @@ use crate::chunks::{CHUNK, Chunks};
 pub const VALKEY_VERSION: u16 = 1;
 pub const REDIS_VERSION: u16 = 4;
 
-/// Bytes before the bits of a layer of valkey-bloom: a version, the number of bytes and of hashes, and the seed.
+/// Size of the header that precedes a valkey-bloom layer's bits: a version, the byte count, the
+/// hash count and the seed.
 pub const HEADER: usize = 1 + 8 + 4 + 32;
 
 fn header(layer: &Layer, with: &Valkey) -> [u8; HEADER] {
@@ -26,10 +28,11 @@ fn header(layer: &Layer, with: &Valkey) -> [u8; HEADER] {
     header
 }
 
-/// Layers are numbered from this bit on, their chunks below.
+/// A save cursor holds the layer index from this bit up, and the chunk index below it.
 const LAYER: u32 = 32;
 
-/// Gives the items of a part, of about a chunk. Returns where the next one begins.
+/// Saves about one chunk of the filter, starting at the cursor `from`. Returns the next cursor, or
+/// `None` when done.
 pub fn save(filter: &Filter, from: usize, out: &mut dyn SaveItems) -> Option<usize> {
     let layers = &filter.layers;
     if from == 0 {
@@ -76,7 +79,7 @@ fn begin_layer(filter: &Filter, layer: &Layer, is_last: bool, out: &mut dyn Save
     out.integer(layer.capacity);
     match &filter.form {
         Form::Valkey(with) => {
-            // All others are full.
+            // Only the last layer's item count is stored, because all earlier layers are full.
             if is_last {
                 out.integer(layer.items);
             }
@@ -94,7 +97,7 @@ fn begin_layer(filter: &Filter, layer: &Layer, is_last: bool, out: &mut dyn Save
     }
 }
 
-/// The number of bits, whether they are used or not.
+/// Returns the bit count that RedisBloom stores, which includes unused bits.
 fn bits_in_redis(layer: &Layer) -> u64 {
     match layer.extra.used_log2 {
         0 => layer.bits(),
@@ -106,7 +109,7 @@ fn is_share(number: f64) -> bool {
     number > 0.0 && number < 1.0
 }
 
-/// A layer of valkey-bloom and its seed, of the bytes that the module keeps.
+/// Decodes a valkey-bloom layer and its seed from the module's serialized bytes.
 fn valkey_layer(
     bytes: &[u8],
     (capacity, items): (u64, Option<u64>),
@@ -128,8 +131,9 @@ fn valkey_layer(
     Some((layer, *header[13..].first_chunk()?))
 }
 
-/// A filter of valkey-bloom that has layers, if they have one seed. Files have the number of items of the last layer only,
-/// so all others must be full, and none more than that.
+/// Assembles a valkey-bloom filter from at least one layer, all with the same seed. Files store
+/// only the last layer's item count, so all other layers must be exactly full, and the last must
+/// not be overfull.
 fn valkey_filter(with: Valkey, layers: Vec<(Layer, [u8; 32])>) -> Option<Filter> {
     let ((last, seed), others) = layers.split_last()?;
     let is_full = |(layer, other): &(Layer, _)| layer.items == layer.capacity && other == seed;
@@ -231,7 +235,7 @@ fn redis_layer(
     layer.filter(|_| is_sound)
 }
 
-/// Takes numbers from the front of bytes.
+/// A cursor that reads little-endian numbers from a byte slice.
 struct Numbers<'a>(&'a [u8]);
 
 impl<'a> Numbers<'a> {
@@ -258,10 +262,12 @@ impl<'a> Numbers<'a> {
     }
 }
 
-/// What the head of a filter of valkey-bloom begins with. RedisBloom has the number of items there.
+/// Magic bytes that start the `BF.SCANDUMP` header of a valkey-bloom filter. A RedisBloom header
+/// has the item count at this position.
 const VALKEY_HEAD: &[u8; 8] = b"bloomflt";
 
-/// The numbers of all layers, without their bits: what `BF.SCANDUMP` begins with.
+/// Encodes the header that `BF.SCANDUMP` returns first: the parameters of all layers, without their
+/// bits.
 pub fn head(filter: &Filter) -> Vec<u8> {
     match &filter.form {
         Form::Valkey(with) => valkey_head(filter, with),
@@ -269,7 +275,7 @@ pub fn head(filter: &Filter) -> Vec<u8> {
     }
 }
 
-/// An empty filter of such numbers, for the bits to follow.
+/// Creates an empty filter from a `BF.SCANDUMP` header. The bits are loaded afterwards.
 pub fn of_head(head: &[u8]) -> Option<Filter> {
     match head.strip_prefix(VALKEY_HEAD) {
         Some(rest) => of_valkey_head(rest),
@@ -277,7 +283,8 @@ pub fn of_head(head: &[u8]) -> Option<Filter> {
     }
 }
 
-/// valkey-bloom has no `BF.SCANDUMP`, so only Holdfast reads this.
+/// Encodes the header of a valkey-bloom filter. valkey-bloom has no `BF.SCANDUMP`, so only Holdfast
+/// reads this format.
 fn valkey_head(filter: &Filter, with: &Valkey) -> Vec<u8> {
     let mut head = [&VALKEY_HEAD[..], &with.seed].concat();
     head.extend_from_slice(&with.error.to_le_bytes());
@@ -363,7 +370,7 @@ fn of_redis_head(head: &[u8]) -> Option<Filter> {
     (sum == items && head.0.is_empty()).then(|| Filter::of(form, layers))
 }
 
-/// A filter as `BF.LOAD` of valkey-bloom takes it.
+/// Decodes the payload of valkey-bloom's `BF.LOAD`.
 pub fn of_valkey_dump(dump: &[u8]) -> Result<Filter, &'static str> {
     const FAILED: &str = "ERR bloom object decoding failed";
     match dump.first() {
@@ -410,7 +417,7 @@ mod tests {
     use super::*;
     use holdfast_engine::Rng;
 
-    /// What is made up is refused, or makes a filter that can be used.
+    /// Corrupted input must either be rejected or yield a usable filter.
     #[test]
     fn heads_and_dumps_that_lie() {
         let mut filter = Filter::redis(20, 0.01, Some(2)).expect("a small filter");

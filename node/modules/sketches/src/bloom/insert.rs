@@ -1,4 +1,4 @@
-//! Commands that make filters and add to them.
+//! Commands that create Bloom filters and add items to them.
 
 use std::str::FromStr;
 
@@ -8,12 +8,12 @@ use holdfast_resp::Proto;
 use super::{FIXED_SEED, Filter, Form, Refusal, Valkey};
 use crate::rows::{as_redis, is_applied, reply_flag};
 
-/// What a filter is to be like if there is none.
+/// The parameters for creating the filter if it does not exist.
 struct Plan {
     capacity: u64,
     error: f64,
     tightening: f64,
-    /// How much more a layer takes than the one before; 0 if there is to be one only.
+    /// The capacity ratio between consecutive layers, or 0 for a non-scaling filter.
     growth: u32,
     seed: Option<[u8; 32]>,
     may_create: bool,
@@ -21,7 +21,8 @@ struct Plan {
 
 impl Plan {
     fn new(engine: &Engine, call: &Call<'_>) -> Plan {
-        // Effects name all that depends on settings. RedisBloom's say nothing where they mean its defaults.
+        // Ignore local settings for replicated commands. Holdfast's effects specify all parameters,
+        // and RedisBloom omits those that have its built-in defaults.
         let defaults = match is_applied(call) {
             true => Default::default(),
             false => engine.config().bloom,
@@ -57,10 +58,10 @@ impl Plan {
         filter.map_err(|refusal| CmdError::Static(text_of(engine, refusal)))
     }
 
-    /// The command that makes this very filter on any node, and adds items.
+    /// Builds the command that creates an identical filter on any node and adds `items`.
     fn effect(&self, form: &Form, key: &[u8], items: &[&[u8]]) -> Vec<Vec<u8>> {
         let (capacity, error) = (self.capacity.to_string(), self.error.to_string());
-        // RedisBloom's `BF.INSERT` does not do without items.
+        // RedisBloom's `BF.INSERT` requires at least one item.
         let is_reserve = items.is_empty() && matches!(form, Form::Redis { .. });
         let mut words: Vec<Vec<u8>> = match is_reserve {
             true => vec![
@@ -106,7 +107,7 @@ fn new_seed(engine: &Engine, call: &mut Call<'_>) -> [u8; 32] {
     seed
 }
 
-/// What a filter of valkey-bloom may take. Effects are never refused.
+/// Returns the memory limit for a valkey-bloom filter. Replicated commands are exempt.
 fn bytes_max(engine: &Engine, call: &Call<'_>) -> usize {
     match is_applied(call) {
         true => usize::MAX,
@@ -131,7 +132,7 @@ fn propagate(call: &mut Call<'_>, words: &[Vec<u8>]) {
     call.rewrite(&words);
 }
 
-/// Adds items to a filter, which is made if need be. The answer is an array if it is for `several`.
+/// Adds items to a filter, creating it if needed. The reply is an array if `several` is set.
 fn insert(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -187,7 +188,7 @@ fn insert(
     if added == 0 && made.is_none() {
         return DONE;
     }
-    // What has been refused here, others might take.
+    // Do not propagate items that were rejected here, because a replica might accept them.
     let tried = if error.is_some() {
         &items[..answers.len()]
     } else {
@@ -218,7 +219,7 @@ pub fn add_several(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     insert(engine, call, &plan, &call.argv[2..], true)
 }
 
-/// What is said of numbers that are none, or out of range.
+/// Error messages for unparsable or out-of-range numeric arguments.
 struct Texts {
     error: &'static str,
     error_range: &'static str,
@@ -239,7 +240,7 @@ const VALKEY: Texts = Texts {
     expansion_zero: "ERR bad expansion",
 };
 
-/// Of `BF.RESERVE`.
+/// RedisBloom's messages for `BF.RESERVE`.
 const REDIS: Texts = Texts {
     capacity_negative: VALKEY.capacity_zero,
     expansion_zero: "ERR expansion should be greater or equal to 1",
@@ -260,7 +261,7 @@ fn parse<T: FromStr>(text: &[u8]) -> Option<T> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// A number between 0 and 1.
+/// Parses a number strictly between 0 and 1.
 fn share(text: &[u8], [none, range]: [&'static str; 2]) -> Result<f64, CmdError> {
     match parse(text) {
         Some(number) if number > 0.0 && number < 1.0 => Ok(number),
@@ -348,7 +349,7 @@ enum Choice {
 }
 
 impl Choice {
-    /// The option of `BF.INSERT` that a word means.
+    /// Maps an argument to a `BF.INSERT` option.
     fn of(word: &[u8], for_redis: bool, for_valkey: bool) -> Option<Choice> {
         let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
         let letter = |at: usize| word.get(at).map(u8::to_ascii_lowercase);
@@ -363,7 +364,7 @@ impl Choice {
             _ if is("NOCREATE") => Choice::NoCreate,
             _ if is("ITEMS") => Choice::Items,
             _ if !for_redis => return None,
-            // RedisBloom looks at so much of them.
+            // RedisBloom identifies options by only these letters.
             (Some(b'e'), Some(b'r'), _) => Choice::Error,
             (Some(b'e'), ..) => Choice::Expansion,
             (Some(b'c'), ..) => Choice::Capacity,
@@ -439,7 +440,7 @@ pub fn insert_with_options(engine: &mut Engine, call: &mut Call<'_>) -> CmdResul
     insert(engine, call, &plan, items.unwrap_or_default(), true)
 }
 
-/// Whether a filter can grow as far as a client wants it to.
+/// Implements `VALIDATESCALETO`: checks that the filter can grow to `wanted` items.
 fn check_scaling(plan: &Plan, bytes_max: usize, wanted: u64) -> Result<(), CmdError> {
     if plan.growth == 0 {
         return Err(CmdError::Static(

@@ -1,14 +1,14 @@
-//! One bit array of a Bloom filter.
+//! One layer of a scalable Bloom filter: a single bit array.
 
 use std::f64::consts::LN_2;
 
 use crate::chunks::Chunks;
 
-/// Divides by the same number again and again.
+/// Fast remainder by a fixed divisor, using a precomputed reciprocal.
 #[derive(Clone, Copy, Debug)]
 struct Modulus {
     by: u64,
-    /// Rounded down, so that a quotient is too small by at most one.
+    /// The fixed-point reciprocal. It is rounded down, so a quotient is too small by at most one.
     inverse: u64,
 }
 
@@ -33,14 +33,14 @@ impl Modulus {
     }
 }
 
-/// What places of bits are computed from.
+/// The two base hashes from which an item's bit positions are derived.
 #[derive(Clone, Copy, Debug)]
 pub enum Hashes {
     Valkey(u64, u64),
     Redis(u64, u64),
 }
 
-/// valkey-bloom divides sums by it, the largest prime of 64 bits.
+/// The largest 64-bit prime. valkey-bloom reduces combined hashes modulo this value.
 const PRIME: u64 = 0xffff_ffff_ffff_ffc5;
 
 impl Hashes {
@@ -57,40 +57,40 @@ impl Hashes {
 
 #[derive(Clone, Debug)]
 pub struct Layer {
-    /// Items that it takes.
+    /// The number of items the layer is sized for.
     pub capacity: u64,
-    /// Items that it has.
+    /// The number of items added.
     pub items: u64,
-    /// Of its items.
+    /// The false positive rate at full capacity.
     pub error: f64,
     pub hashes: u32,
-    /// Only in RedisBloom's form.
+    /// Used only by RedisBloom filters.
     pub extra: Extra,
     modulus: Modulus,
     pub bytes: Chunks,
 }
 
-/// Numbers that RedisBloom keeps with a layer.
+/// Additional layer parameters that RedisBloom stores.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Extra {
-    /// Bits an item.
+    /// Bits per item.
     pub bits_an_item: f64,
-    /// So many bits are used, as a power of two; 0 if all are.
+    /// The base-2 logarithm of the number of bits in use, or 0 if all bits are used.
     pub used_log2: u8,
 }
 
-/// ln(2)², as RedisBloom has it.
+/// ln(2)², with RedisBloom's precision.
 const REDIS_LN_2_SQUARED: f64 = 0.480453013918201;
-/// ln(2), as RedisBloom has it.
+/// ln(2), with RedisBloom's precision.
 #[expect(clippy::approx_constant, reason = "sizes are those of RedisBloom")]
 const REDIS_LN_2: f64 = 0.693147180559945;
 
-/// Bytes of a layer of valkey-bloom.
+/// Returns the size in bytes of a valkey-bloom layer's bit array.
 pub fn valkey_bytes(capacity: u64, error: f64) -> usize {
     (capacity as f64 * libm::log(error) / (-8.0 * (LN_2 * LN_2))).ceil() as usize
 }
 
-/// Bits an item and bytes of a layer of RedisBloom.
+/// Returns the bits per item and the size in bytes of a RedisBloom layer.
 fn redis_size(capacity: u64, error: f64) -> (f64, usize) {
     let bits_an_item = (libm::log(error) / REDIS_LN_2_SQUARED).abs();
     let bits = (capacity as f64 * bits_an_item) as u64;
@@ -103,7 +103,7 @@ pub fn redis_hashes(bits_an_item: f64) -> u32 {
 }
 
 impl Layer {
-    /// An empty layer of valkey-bloom. The size has been checked.
+    /// Creates an empty valkey-bloom layer. The caller must have checked its size.
     pub fn valkey(capacity: u64, error: f64) -> Layer {
         let bytes = valkey_bytes(capacity, error);
         let bits = bytes as u64 * 8;
@@ -119,7 +119,8 @@ impl Layer {
         }
     }
 
-    /// An empty layer of RedisBloom, unless it takes more than so many bytes.
+    /// Creates an empty RedisBloom layer. Returns `None` if it would exceed `bytes_max` or the
+    /// error rate is not positive.
     pub fn redis(capacity: u64, error: f64, bytes_max: usize) -> Option<Layer> {
         if error <= 0.0 {
             return None;
@@ -142,7 +143,8 @@ impl Layer {
         })
     }
 
-    /// A layer whose numbers are known. `None` if there are fewer bits than are to be used, or none.
+    /// Creates a layer from stored parameters. Returns `None` if `bits` is zero or exceeds the size
+    /// of `bytes`.
     pub fn of(
         (capacity, items): (u64, u64),
         (error, hashes, extra): (f64, u32, Extra),
@@ -161,7 +163,7 @@ impl Layer {
         })
     }
 
-    /// Number of bits that are used.
+    /// Returns the number of bits in use.
     pub fn bits(&self) -> u64 {
         self.modulus.by
     }
@@ -185,10 +187,10 @@ impl Layer {
             .all(|(at, bit)| self.bytes.get(at) & bit != 0)
     }
 
-    /// Adds an item, unless it seems to be there. Whether it was added.
+    /// Adds an item. Returns `false` if it already appears to be present.
     #[inline]
     pub fn add(&mut self, item: Hashes) -> bool {
-        // No branches where bits may be set or not: nobody can foretell it.
+        // Avoid branching on individual bits, whose values are unpredictable.
         let is_new = if self.bytes.count() == 1 {
             let (mut missing, places) = (0, self.places(item));
             let bytes = self.bytes.chunk_mut(0);
@@ -202,7 +204,8 @@ impl Layer {
             let missing = places.fold(0, |sum, (at, bit)| sum | (bit & !self.bytes.get(at)));
             if missing != 0 {
                 for (at, bit) in self.places(item) {
-                    // What a copy shares stays shared if it can.
+                    // Write only unset bits, so that copy-on-write chunks stay shared where
+                    // possible.
                     if self.bytes.get(at) & bit == 0 {
                         *self.bytes.byte_mut(at) |= bit;
                     }
@@ -234,7 +237,7 @@ mod tests {
         }
     }
 
-    /// As `BF.DEBUG` of RedisBloom, and valkey-bloom's `BF.INFO`, say.
+    /// The expected values come from RedisBloom's `BF.DEBUG` and valkey-bloom's `BF.INFO`.
     #[test]
     fn sizes_are_those_of_the_modules() {
         for (capacity, error, bytes, hashes) in [

@@ -1,7 +1,8 @@
-//! Bloom filters: one or more layers, each of which takes over when the one before is full.
+//! Scalable Bloom filters: a stack of layers, where a new layer is added when the last one is full.
 //!
-//! There are two forms, valkey-bloom's and RedisBloom's. They differ in hashes, sizes and files. A filter keeps the form in which it was made, so that the
-//! module that it came from can read it again, and answers to the same commands in either.
+//! There are two formats, valkey-bloom's and RedisBloom's, which differ in hashing, sizing and
+//! serialization. A filter keeps the format in which it was created, so that its original module
+//! can load it again. Both formats support the same commands.
 
 mod commands;
 mod files;
@@ -21,10 +22,10 @@ use layer::{Hashes, Layer, valkey_bytes};
 pub use rows::COMMANDS;
 pub use value::{REDIS_TYPE, VALKEY_TYPE};
 
-/// A layer of this size can still be read from a file.
+/// Maximum size of a layer in bytes, so that it can still be loaded from a file.
 pub const BYTES_MAX: usize = holdfast_engine::STR_BYTES_MAX;
 
-/// The seed of filters that are not to have one of their own.
+/// The seed used when random seeds are disabled.
 pub const FIXED_SEED: [u8; 32] = [
     89, 15, 245, 34, 234, 120, 17, 218, 167, 20, 216, 9, 59, 62, 123, 217, 29, 137, 138, 115, 62,
     152, 136, 135, 48, 127, 151, 205, 40, 7, 51, 131,
@@ -41,60 +42,61 @@ pub struct Filter {
 pub enum Form {
     Valkey(Valkey),
     Redis {
-        /// What its files say of it, see [`redis_option`].
+        /// The option flags stored in RDB files. See [`redis_option`].
         options: u32,
-        /// How much more the next layer takes.
+        /// The capacity ratio between consecutive layers.
         growth: u32,
     },
 }
 
-/// What a filter of valkey-bloom is made with.
+/// The parameters of a valkey-bloom filter.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Valkey {
     pub seed: [u8; 32],
-    /// Of the first layer.
+    /// The false positive rate of the first layer.
     pub error: f64,
-    /// The error of a layer by that of the layer before.
+    /// The ratio of each layer's false positive rate to that of the previous layer.
     pub tightening: f64,
-    /// How much more the next layer takes; 0 if there is to be none.
+    /// The capacity ratio between consecutive layers, or 0 for a non-scaling filter.
     pub expansion: u32,
 }
 
-/// Bits of the options in RedisBloom's form.
+/// The option flags of a RedisBloom filter.
 pub mod redis_option {
-    /// All bits are used, and not only a power of two of them.
+    /// Use all bits, instead of rounding their number to a power of two.
     pub const NO_ROUND: u32 = 1;
     pub const ENTRIES_ARE_BITS: u32 = 2;
-    /// Hashes have 64 bits, and not 32.
+    /// Use 64-bit instead of 32-bit hashes.
     pub const HASH_64: u32 = 4;
     pub const NO_SCALING: u32 = 8;
     pub const ALL: u32 = NO_ROUND | ENTRIES_ARE_BITS | HASH_64 | NO_SCALING;
 }
 
-/// Why an item, or a whole filter, does not fit.
+/// The reason why an item cannot be added or a filter cannot be created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// There may be no further layer.
+    /// The filter is full and non-scaling.
     Full,
-    /// It would take too much memory.
+    /// The filter would exceed its memory limit.
     TooLarge,
-    /// The next layer's error would be none.
+    /// The next layer's false positive rate would underflow to zero.
     NoError,
-    /// The next layer's capacity is no number.
+    /// The next layer's capacity would overflow.
     Capacity,
-    /// There are too many layers.
+    /// The layer limit has been reached.
     Layers,
 }
 
-/// Each layer is looked at for each item.
+/// Layer limit for valkey-bloom filters. Every lookup checks all layers.
 const VALKEY_LAYERS_MAX: usize = 1 << 16;
-/// RedisBloom stops where a file has more.
+/// Layer limit for RedisBloom filters. RedisBloom refuses to load more.
 const REDIS_LAYERS_MAX: usize = 999;
-/// Hashes of a layer with the smallest error that there is.
+/// Limit on a layer's hash count, sufficient for the smallest representable false positive rate.
 const HASHES_MAX: u32 = 1100;
 
 impl Valkey {
-    /// The error of a layer by its number. The first one has any that a filter was made with.
+    /// Returns the false positive rate of a layer. Fails on underflow, except that the first layer
+    /// may have any positive rate.
     fn error_at(&self, layer: usize) -> Result<f64, Refusal> {
         let error = self.error * power(self.tightening, layer as u32);
         (error > f64::MIN_POSITIVE || layer == 0 && error > 0.0)
@@ -102,7 +104,9 @@ impl Valkey {
             .ok_or(Refusal::NoError)
     }
 
-    /// The most items that a filter can take within so many bytes, its first layer taking `capacity`. With `wanted`: whether it can take so many.
+    /// Returns the maximum total capacity that a filter can reach within `bytes_max`, given a first
+    /// layer of `capacity`. If `wanted` is set, stops once that capacity is reached, and fails if
+    /// it cannot be.
     pub fn capacity_within(
         &self,
         capacity: u64,
@@ -135,12 +139,12 @@ impl Valkey {
     }
 }
 
-/// What valkey-bloom says that a layer with so many bytes takes.
+/// Returns the memory usage that valkey-bloom reports for a layer with a bit array of `bytes`.
 fn size_in_valkey(bytes: usize) -> usize {
     bytes.saturating_add(208)
 }
 
-/// What valkey-bloom says that a filter takes beside its layers.
+/// Returns the overhead that valkey-bloom reports for a filter, excluding its layers.
 fn object_in_valkey(layers: usize) -> usize {
     let places = match layers {
         0 | 1 => 1,
@@ -150,7 +154,8 @@ fn object_in_valkey(layers: usize) -> usize {
 }
 
 impl Filter {
-    /// An empty filter of valkey-bloom that takes at most so many bytes, as the module counts them.
+    /// Creates an empty valkey-bloom filter. Fails if its size, as that module computes it, exceeds
+    /// `bytes_max`.
     pub fn valkey(with: Valkey, capacity: u64, bytes_max: usize) -> Result<Filter, Refusal> {
         let bytes = valkey_bytes(capacity, with.error);
         let size = object_in_valkey(1).saturating_add(size_in_valkey(bytes));
@@ -161,7 +166,7 @@ impl Filter {
         Ok(Filter::of(Form::Valkey(with), layers))
     }
 
-    /// An empty filter of RedisBloom, without a `growth` if it is not to grow.
+    /// Creates an empty RedisBloom filter. It is non-scaling if `growth` is `None`.
     pub fn redis(capacity: u64, error: f64, growth: Option<u32>) -> Result<Filter, Refusal> {
         let (scaling, error) = match growth {
             Some(_) => (0, error * 0.5),
@@ -207,13 +212,13 @@ impl Filter {
         }
     }
 
-    /// Whether an item is there, or seems to be.
+    /// Returns whether an item may be present. False positives are possible.
     pub fn has(&self, item: &[u8]) -> bool {
         let item = self.hashes(item);
         self.layers.iter().rev().any(|layer| layer.has(item))
     }
 
-    /// Adds an item unless it seems to be there. Whether it was added.
+    /// Adds an item. Returns `false` if it already appears to be present.
     pub fn add(&mut self, item: &[u8], bytes_max: usize) -> Result<bool, Refusal> {
         let item = self.hashes(item);
         let Some((last, others)) = self.layers.split_last_mut() else {
@@ -237,7 +242,7 @@ impl Filter {
         Ok(is_new)
     }
 
-    /// The layer that comes when the last one is full.
+    /// Creates the layer to append when the last one is full.
     fn next_layer(&self, bytes_max: usize) -> Result<Layer, Refusal> {
         let last = self.layers.last().ok_or(Refusal::Full)?;
         let next = |by: u32| {
@@ -267,26 +272,26 @@ impl Filter {
             }
             Form::Redis { .. } if self.layers.len() >= REDIS_LAYERS_MAX => Err(Refusal::Layers),
             Form::Redis { growth, .. } => {
-                // All that this server makes use all of their bits.
+                // Layers created here always use all of their bits.
                 let layer = Layer::redis(next(*growth)?, last.error * 0.5, BYTES_MAX);
                 layer.ok_or(Refusal::TooLarge)
             }
         }
     }
 
-    /// Number of items.
+    /// Returns the number of items added.
     pub fn items(&self) -> u64 {
         let items = self.layers.iter().map(|layer| layer.items);
         items.fold(0, u64::saturating_add)
     }
 
-    /// Items that it takes before it grows.
+    /// Returns the number of items the filter can hold before it must grow.
     pub fn capacity(&self) -> u64 {
         let capacities = self.layers.iter().map(|layer| layer.capacity);
         capacities.fold(0, u64::saturating_add)
     }
 
-    /// What the module whose form it has says that it takes.
+    /// Returns the memory usage as the filter's original module reports it.
     pub fn size(&self) -> usize {
         let bytes = self.layers.iter().map(|layer| layer.bytes.len());
         match self.form {
@@ -297,7 +302,7 @@ impl Filter {
         }
     }
 
-    /// How much more the next layer takes. `None` if there is to be none.
+    /// Returns the capacity ratio between consecutive layers, or `None` for a non-scaling filter.
     pub fn growth(&self) -> Option<u32> {
         match &self.form {
             Form::Valkey(with) => Some(with.expansion).filter(|by| *by > 0),
@@ -307,7 +312,7 @@ impl Filter {
         }
     }
 
-    /// What a filter of valkey-bloom would have to be made with, to be like this one.
+    /// Returns the equivalent valkey-bloom parameters for this filter.
     pub fn as_valkey(&self) -> Valkey {
         match &self.form {
             Form::Valkey(with) => with.clone(),
@@ -331,7 +336,7 @@ static BYTES: AtomicU64 = AtomicU64::new(0);
 static ITEMS: AtomicU64 = AtomicU64::new(0);
 static CAPACITY: AtomicU64 = AtomicU64::new(0);
 
-/// A filter counts in `INFO` as long as this exists.
+/// A guard that counts a filter in the `INFO` metrics until it is dropped.
 #[derive(Debug, Default)]
 struct Counted {
     layers: u64,
@@ -391,10 +396,10 @@ impl Drop for Counted {
     }
 }
 
-/// The title of the section of `INFO`.
+/// The title of the `INFO` section.
 pub const FIGURES: &str = "bloom_core_metrics";
 
-/// Its lines, by the names that valkey-bloom has for them.
+/// Returns the body of the `INFO` section, using valkey-bloom's field names.
 pub fn figures() -> String {
     [
         ("bloom_total_memory_bytes", &BYTES),
@@ -420,7 +425,7 @@ mod tests {
         }
     }
 
-    /// What valkey-bloom's own tests expect.
+    /// The expected values come from valkey-bloom's own tests.
     #[test]
     fn how_far_a_filter_can_grow() {
         let within =

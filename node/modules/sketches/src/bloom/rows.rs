@@ -1,4 +1,4 @@
-//! The rows of `BF.*`.
+//! The command table of the `BF.*` commands.
 
 use holdfast_engine::Command;
 

@@ -1,4 +1,4 @@
-//! Filters as values of keys: one type in memory, with two names and forms in files.
+//! The Bloom filter value type: one in-memory type with two module type names and RDB formats.
 
 use std::any::Any;
 

@@ -1,4 +1,4 @@
-//! `CF.*`
+//! The `CF.*` commands.
 
 use holdfast_engine::{Call, CmdError, CmdResult, Command, CuckooConfig, DONE, Engine, EventClass};
 use holdfast_resp::Proto;
@@ -12,13 +12,14 @@ const NOT_FOUND: CmdError = CmdError::Static("ERR not found");
 const EXISTS: CmdError = CmdError::Static("ERR item exists");
 const NO_MEMORY: CmdError = CmdError::Static("ERR Insufficient memory to create filter");
 
-/// What a new filter is like where the command does not say it.
+/// Returns the default parameters for a new filter.
 fn defaults(engine: &Engine, call: &Call<'_>) -> CuckooConfig {
     let with = engine.config().cuckoo;
     match is_applied(call) {
-        // Effects name all that depends on settings. RedisBloom's say nothing where they mean its defaults.
+        // Ignore local settings for replicated commands. Holdfast's effects specify all parameters,
+        // and RedisBloom omits those that have its built-in defaults.
         true => CuckooConfig {
-            // What another node has added has room here.
+            // Items that another node accepted must fit here too.
             layers_max: usize::from(u16::MAX),
             ..CuckooConfig::default()
         },
@@ -40,7 +41,7 @@ fn make(with: CuckooConfig) -> Result<Cuckoo, CmdError> {
     .ok_or(NO_MEMORY)
 }
 
-/// Propagates the command that makes such a filter on any node.
+/// Propagates the `CF.RESERVE` that creates an identical filter on any node.
 fn propagate_new(call: &mut Call<'_>, with: CuckooConfig) {
     let [bucket_size, iterations, expansion] =
         [with.bucket_size, with.iterations, with.expansion].map(|number| number.to_string());
@@ -122,15 +123,15 @@ fn reserve(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// How items are added.
+/// Options for adding items.
 #[derive(Clone, Copy)]
 struct How {
-    /// To a filter like this one, if there is none.
+    /// The parameters for creating the filter if it does not exist.
     with: CuckooConfig,
     may_create: bool,
-    /// Only those that do not seem to be there.
+    /// Whether to skip items that already appear to be present.
     unique: bool,
-    /// The answer is an array.
+    /// Whether the reply is an array.
     several: bool,
 }
 
@@ -147,7 +148,7 @@ fn insert(engine: &mut Engine, call: &mut Call<'_>, how: How, items: &[&[u8]]) -
     let mut is_made = false;
     let filter = match engine.write::<Cuckoo>(call, key)? {
         None if !how.may_create => return Err(NOT_FOUND),
-        // A new one has a layer, too.
+        // A filter that is about to be created counts as having one layer.
         found if found.as_ref().map_or(1, |it| it.layers.len()) >= layers_max => {
             return Err(CmdError::Static("Maximum expansions reached"));
         }
@@ -191,7 +192,7 @@ fn insert(engine: &mut Engine, call: &mut Call<'_>, how: How, items: &[&[u8]]) -
     if is_made {
         propagate_new(call, how.with);
     }
-    // Others might have room for what has been refused here.
+    // Propagate only the items that were added, because a replica might accept those rejected here.
     if is_made || results.contains(&Added::NoRoom) {
         let mut words = vec![&b"CF.INSERT"[..], key, b"ITEMS"];
         let pairs = items.iter().zip(&results);
@@ -241,13 +242,14 @@ fn insert_several(engine: &mut Engine, call: &mut Call<'_>, unique: bool) -> Cmd
     let mut rest = &call.argv[2..];
     while let [word, behind @ ..] = rest {
         rest = behind;
-        // RedisBloom looks at the first letter only.
+        // RedisBloom checks only the first letter.
         match word.first().map(u8::to_ascii_lowercase) {
             Some(b'c') => {
                 let (capacity, behind) = rest.split_first().ok_or_else(wrong_arity)?;
                 rest = behind;
                 let capacity = int(capacity, "Bad capacity")?;
-                // The node that has executed it may have smaller buckets.
+                // Skip the check for a replicated command: the originating node may have a smaller
+                // bucket size.
                 if capacity < 2 * i64::from(how.with.bucket_size) && !is_applied(call) {
                     return Err(CmdError::Static(
                         "Capacity must be at least (BucketSize * 2)",
@@ -272,7 +274,7 @@ fn insert_unique(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     insert_several(engine, call, true)
 }
 
-/// To RedisBloom another value is an empty filter, for reads.
+/// Looks up a filter for reading. Like RedisBloom, treats a key of another type as an empty filter.
 fn read<'a>(engine: &'a mut Engine, call: &mut Call<'_>) -> Option<&'a Cuckoo> {
     engine.read::<Cuckoo>(call, call.arg(1)).ok().flatten()
 }
@@ -413,7 +415,7 @@ fn load_chunk(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         }
         (_, None) => return Err(NOT_FOUND),
         (_, Some(filter)) => {
-            // It says where the chunk ends.
+            // The iterator argument gives the end offset of the chunk.
             let from = at.checked_sub(bytes.len() as i64 + 1);
             let layers = filter.layers.iter_mut().map(|layer| &mut layer.bytes);
             let found = from.and_then(|from| scan::find(layers, from));

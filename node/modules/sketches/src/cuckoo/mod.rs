@@ -1,6 +1,8 @@
-//! Cuckoo filters as RedisBloom has them: of each item one byte, its fingerprint, lies in one of two buckets.
+//! Cuckoo filters, compatible with RedisBloom. Each item is stored as a one-byte fingerprint in one
+//! of two buckets.
 //!
-//! When there is no room, fingerprints are moved to their other bucket, and at last a further layer is added.
+//! If both buckets are full, existing fingerprints are relocated to their alternate buckets. If
+//! that fails too, a new layer is added.
 
 mod commands;
 mod value;
@@ -10,25 +12,26 @@ use crate::murmur;
 
 pub use commands::COMMANDS;
 
-/// A layer of this size can still be read from a file.
+/// Maximum size of a layer in bytes, so that it can still be loaded from a file.
 const BYTES_MAX: u64 = holdfast_engine::STR_BYTES_MAX as u64;
-/// The most layers that clients can ask for, or bring along: each is searched for each item.
+/// Maximum number of layers that clients can configure or load. Every lookup checks all layers.
 const LAYERS_BROUGHT_MAX: usize = 512;
-/// The most iterations that clients can ask for: an item for which there is no room takes them all.
+/// Maximum `MAXITERATIONS` that clients can request. An insertion into a full filter uses all
+/// iterations.
 const ITERATIONS_MAX: u16 = 5000;
 
 #[derive(Clone, Debug)]
 pub struct Cuckoo {
     layers: Vec<Layer>,
-    /// Of the first layer; a power of two.
+    /// The number of buckets in the first layer; a power of two.
     buckets: u64,
     bucket_size: u16,
-    /// How many fingerprints are moved to make room for one.
+    /// The maximum number of relocations per insertion.
     iterations: u16,
-    /// How much larger a layer is than the one before: a power of two, or 0 if there is to be one only.
+    /// The size ratio between consecutive layers: a power of two, or 0 for a non-scaling filter.
     growth: u16,
     items: u64,
-    /// Since the last time that layers were merged.
+    /// The number of deletions since the last compaction.
     deleted: u64,
 }
 
@@ -38,15 +41,15 @@ struct Layer {
     bytes: Chunks,
 }
 
-/// Where an item may lie.
+/// An item's fingerprint and candidate buckets.
 #[derive(Clone, Copy, Debug)]
 pub struct Place {
     fingerprint: u8,
-    /// Of its two buckets.
+    /// The hashes that select the two buckets.
     hashes: [u64; 2],
 }
 
-/// The other bucket of a fingerprint, in layers of any size.
+/// Returns the hash of a fingerprint's alternate bucket, valid for layers of any size.
 fn other(fingerprint: u8, hash: u64) -> u64 {
     hash ^ u64::from(fingerprint).wrapping_mul(0x5bd1_e995)
 }
@@ -71,7 +74,7 @@ impl Layer {
         at..at + usize::from(size)
     }
 
-    /// Where a byte is first found in the buckets of a place.
+    /// Returns the index of the first `wanted` byte in the two buckets of `place`.
     fn find(&self, place: Place, size: u16, wanted: u8) -> Option<usize> {
         let mut buckets = place.hashes.into_iter();
         buckets.find_map(|hash| self.bytes.find(self.bucket(hash, size), wanted))
@@ -85,7 +88,8 @@ impl Layer {
         free.is_some()
     }
 
-    /// Makes room by moving fingerprints. If that takes too many steps, all is as it was.
+    /// Inserts by relocating other fingerprints. If `iterations` relocations are not enough, undoes
+    /// them and returns `false`.
     fn put_with_force(&mut self, place: Place, size: u16, iterations: u16) -> bool {
         let (mut fingerprint, mut hash) = (place.fingerprint, place.hashes[0] % self.buckets);
         let mut moved = Vec::new();
@@ -107,7 +111,7 @@ impl Layer {
 }
 
 impl Cuckoo {
-    /// An empty filter, unless it would be too large.
+    /// Creates an empty filter. Returns `None` if it would be too large.
     fn new(capacity: u64, bucket_size: u16, iterations: u16, growth: u16) -> Option<Cuckoo> {
         let buckets = (capacity / u64::from(bucket_size)).checked_next_power_of_two()?;
         let mut filter = Cuckoo {
@@ -125,7 +129,7 @@ impl Cuckoo {
         filter.grow().then_some(filter)
     }
 
-    /// Buckets of a layer by its number.
+    /// Returns the bucket count of the given layer, or `None` if the layer would be too large.
     fn buckets_of(&self, layer: usize) -> Option<u64> {
         let growth = u64::from(self.growth).checked_pow(layer as u32)?;
         let buckets = self.buckets.checked_mul(growth)?;
@@ -147,7 +151,7 @@ impl Cuckoo {
         self.layers.iter().any(|layer| has(layer).is_some())
     }
 
-    /// How often an item may have been added.
+    /// Returns an estimate of how many times an item has been added.
     pub fn count(&self, place: Place) -> u64 {
         let buckets = |layer: &Layer| {
             let buckets = place.hashes.into_iter();
@@ -161,7 +165,8 @@ impl Cuckoo {
         self.layers.iter().map(buckets).sum()
     }
 
-    /// Adds an item, if need be in a further layer, of which there are `layers_max` at most. Whether there was room.
+    /// Adds an item, creating a new layer if needed, up to `layers_max`. Returns `false` if the
+    /// filter is full.
     pub fn add(&mut self, place: Place, layers_max: usize) -> bool {
         let size = self.bucket_size;
         let mut there = self
@@ -182,7 +187,7 @@ impl Cuckoo {
         there
     }
 
-    /// Removes an item that was added. Whether it was found.
+    /// Removes one occurrence of an item. Returns whether it was found.
     pub fn remove(&mut self, place: Place) -> bool {
         let size = self.bucket_size;
         let mut layers = self.layers.iter_mut().rev();
@@ -203,9 +208,11 @@ impl Cuckoo {
         found
     }
 
-    /// Moves items into earlier layers. A last layer that is empty then goes. With `all`, it goes on where one does not become empty.
+    /// Moves items into earlier layers, and drops the last layer if it becomes empty. Stops at the
+    /// first layer that cannot be emptied, unless `all` is set.
     pub fn compact(&mut self, all: bool) {
-        // Most layers are full, and need not be searched for each item.
+        // Count free slots up front, so that full layers, the common case, are not searched for
+        // each item.
         let layers = self.layers.iter();
         let mut free: Vec<usize> = layers.map(|layer| layer.bytes.zeros_len()).collect();
         for number in (1..self.layers.len()).rev() {
@@ -220,7 +227,8 @@ impl Cuckoo {
         self.deleted = 0;
     }
 
-    /// Moves the items of a layer into earlier ones, which have so many free places. Whether all have left it.
+    /// Moves a layer's items into earlier layers, whose free slot counts are in `free`. Returns
+    /// whether the layer is now empty.
     fn empty_layer(&mut self, number: usize, free: &mut [usize]) -> bool {
         let size = self.bucket_size;
         let (earlier, layer) = self.layers.split_at_mut(number);
@@ -231,7 +239,7 @@ impl Cuckoo {
         let mut at = 0;
         while let Some((slot, fingerprint)) = layer.bytes.next_filled(at) {
             at = slot + 1;
-            // Earlier layers are no larger, so that the bucket's number says enough.
+            // Earlier layers are no larger, so the bucket index can stand in for the hash.
             let place = Place::new(fingerprint, (slot / usize::from(size)) as u64);
             let mut layers = earlier.iter_mut().zip(free.iter_mut());
             let has_moved = layers.any(|(layer, free)| {
@@ -248,7 +256,7 @@ impl Cuckoo {
         is_empty
     }
 
-    /// What RedisBloom says that it takes.
+    /// Returns the memory usage as RedisBloom reports it.
     fn size(&self) -> usize {
         let layers = self.layers.iter().map(|layer| 16 + layer.bytes.len());
         40 + layers.sum::<usize>()
@@ -261,7 +269,7 @@ mod tests {
 
     const LAYERS_MAX: usize = 32;
 
-    /// The figures are those of RedisBloom.
+    /// The expected values come from RedisBloom.
     #[test]
     fn grows_as_redisbloom_does() {
         for (capacity, size, growth, iterations, layers) in [

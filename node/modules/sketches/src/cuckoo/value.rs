@@ -1,4 +1,4 @@
-//! Cuckoo filters as values of keys, in files, and in parts.
+//! The cuckoo filter value type, its RDB format, and the header of `CF.SCANDUMP`.
 
 use holdfast_engine::Content;
 use holdfast_engine::boxed::{BoxedType, LoadItems, SaveItems};
@@ -40,7 +40,7 @@ impl Content for Cuckoo {
     }
 }
 
-/// Layers are numbered from this bit on, their chunks below.
+/// A save cursor holds the layer index from this bit up, and the chunk index below it.
 const LAYER: u32 = 32;
 
 impl BoxedType for Cuckoo {
@@ -118,7 +118,7 @@ impl BoxedType for Cuckoo {
 pub const HEAD: usize = 4 * 8 + 3 * 2;
 
 impl Cuckoo {
-    /// A filter without layers, if it can have any.
+    /// Creates a filter without layers. Returns `None` if the parameters are invalid.
     fn of(
         [items, buckets, deleted]: [u64; 3],
         [bucket_size, iterations, growth]: [u64; 3],
@@ -140,7 +140,7 @@ impl Cuckoo {
         .filter(|_| is_sound)
     }
 
-    /// All numbers: what `CF.SCANDUMP` begins with.
+    /// Encodes the filter's parameters as the header that `CF.SCANDUMP` returns first.
     pub fn head(&self) -> [u8; HEAD] {
         let mut head = [0; HEAD];
         let (long, short) = head.split_at_mut(32);
@@ -160,7 +160,7 @@ impl Cuckoo {
         head
     }
 
-    /// A filter with these numbers, whose fingerprints are to follow.
+    /// Creates an empty filter from a `CF.SCANDUMP` header. The fingerprints are loaded afterwards.
     pub fn of_head(head: &[u8; HEAD]) -> Option<Cuckoo> {
         let (long, short) = head.split_at(32);
         let long = |at: usize| u64::from_le_bytes(long.as_chunks::<8>().0[at]);

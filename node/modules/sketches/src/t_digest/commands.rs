@@ -1,4 +1,4 @@
-//! `TDIGEST.*`, as RedisBloom has them.
+//! The `TDIGEST.*` commands, compatible with RedisBloom.
 
 use holdfast_engine::{Call, CmdError, CmdResult, Command, DONE, Engine, EventClass};
 
@@ -155,7 +155,7 @@ fn max(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// The arguments behind the key as numbers.
+/// Parses the arguments after the key as numbers.
 fn numbers(call: &Call<'_>, error: &'static str) -> Result<Vec<f64>, CmdError> {
     let texts = call.argv[2..].iter();
     texts.map(|text| double(call, text, error)).collect()
@@ -178,7 +178,7 @@ fn cdf(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     reply_doubles(call, values.iter().map(|value| digest.share_up_to(*value)))
 }
 
-/// Rounds, and a half down.
+/// Rounds to the nearest integer, with halves rounded down.
 fn half_down(number: f64) -> f64 {
     let whole = number.trunc();
     whole + f64::from(number - whole > 0.5)
@@ -276,7 +276,7 @@ fn info(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         ("Unmerged weight", 0),
         ("Observations", digest.size),
         ("Total compressions", digest.merges as i64),
-        // What RedisBloom takes.
+        // The memory that RedisBloom would use.
         ("Memory usage", 8 + 16 * capacity as i64),
     ];
     call.reply_map(facts.len());

@@ -1,7 +1,9 @@
-//! t-digests (merging digests by Ted Dunning): quantiles of numbers, from few centroids.
+//! t-digests (Ted Dunning's merging digest), which estimate quantiles from a small number of
+//! centroids.
 //!
-//! Each write merges its samples at once. RedisBloom lets them gather, merges when it has to answer or is saved, and so has other
-//! centroids on each copy. Here a file has all that there is, and reads change nothing.
+//! Each write merges its samples immediately. RedisBloom instead buffers samples and merges them on
+//! a read or save, so its replicas can end up with different centroids. Here a saved digest
+//! contains the complete state, and reads never modify it.
 
 mod commands;
 
@@ -13,16 +15,16 @@ use holdfast_engine::digest::ValueDigest;
 
 pub use commands::COMMANDS;
 
-/// The highest compression that clients can ask for: each write looks at all centroids.
+/// Maximum compression that clients can request. Every write processes all centroids.
 const COMPRESSION_MAX: i64 = 100_000;
 
-/// The most centroids that clients can merge at once.
+/// Maximum number of centroids that clients can merge in one command.
 const MERGED_MAX: usize = 4_000_000;
 
-/// The most samples: files have their number as a double.
+/// Maximum number of samples, because files store the count as a double.
 const SIZE_MAX: i64 = 1 << f64::MANTISSA_DIGITS;
 
-/// Samples, or centroids of several: their mean, and how many they are.
+/// A centroid: the mean and the count of one or more samples.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Node {
     mean: f64,
@@ -31,18 +33,18 @@ struct Node {
 
 #[derive(Clone, Debug)]
 pub struct Digest {
-    /// About half as many centroids are kept at least.
+    /// The compression parameter. At least about half this many centroids are kept.
     compression: f64,
     min: f64,
     max: f64,
-    /// In order.
+    /// The centroids, sorted by mean.
     nodes: Vec<Node>,
-    /// Number of samples.
+    /// The total number of samples.
     size: i64,
     merges: u64,
 }
 
-/// There are more samples than [`SIZE_MAX`].
+/// The sample count would exceed [`SIZE_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Overflow;
 
@@ -63,7 +65,7 @@ impl Digest {
         }
     }
 
-    /// Nodes for which RedisBloom has room.
+    /// Returns the node capacity that RedisBloom would allocate.
     fn capacity(&self) -> usize {
         (self.compression as usize)
             .saturating_mul(6)
@@ -81,7 +83,7 @@ impl Digest {
         self.merge(samples.iter().map(node), ends)
     }
 
-    /// Adds all that others have.
+    /// Merges other digests into this one.
     fn add_all(&mut self, others: &[&Digest]) -> Result<(), Overflow> {
         let ends = others.iter().fold((self.min, self.max), |(min, max), it| {
             (it.min.min(min), it.max.max(max))
@@ -90,7 +92,8 @@ impl Digest {
         self.merge(nodes, ends)
     }
 
-    /// Adds nodes, and merges neighbours as long as their centroid stays small, and smaller the nearer it is to an end.
+    /// Adds nodes, then merges adjacent centroids while they stay within a size bound that tightens
+    /// towards both tails.
     fn merge(
         &mut self,
         nodes: impl Iterator<Item = Node> + Clone,
@@ -103,7 +106,7 @@ impl Digest {
         (self.min, self.max) = (min, max);
         self.merges += 1;
         self.nodes.extend(nodes);
-        // Most are in order already, which this notices.
+        // The existing nodes are already sorted, which the stable sort exploits.
         self.nodes.sort_by(|a, b| a.mean.total_cmp(&b.mean));
         let total = self.size as f64;
         let scale = self.compression / (2.0 * PI * total * libm::log(total));
@@ -118,7 +121,7 @@ impl Digest {
             let weight = centroid.weight + node.weight;
             if is_small(before, weight as f64) {
                 let step = (node.mean - centroid.mean) * node.weight as f64 / weight as f64;
-                // No rounding may bring them out of order.
+                // Clamp, so that rounding cannot break the ordering.
                 let mean = (centroid.mean + step).min(node.mean);
                 self.nodes[last] = Node { mean, weight };
             } else {
@@ -131,7 +134,7 @@ impl Digest {
         Ok(())
     }
 
-    /// The share of samples up to a value.
+    /// Returns the estimated fraction of samples up to `value` (the CDF).
     fn share_up_to(&self, value: f64) -> f64 {
         let (Some(first), Some(last)) = (self.nodes.first(), self.nodes.last()) else {
             return f64::NAN;
@@ -146,7 +149,8 @@ impl Digest {
             return 0.5;
         }
         let total = self.size as f64;
-        // One sample lies at either end, the rest of that centroid between it and the mean.
+        // In a tail, one sample lies at the extreme, and the rest of the centroid is spread between
+        // it and the mean.
         if value < first.mean {
             let share = (value - self.min) / (first.mean - self.min);
             return match value == self.min {
@@ -178,7 +182,7 @@ impl Digest {
         }
         let (left, right) = (self.nodes[start - 1], self.nodes[start]);
         let before = before(start - 1);
-        // A sample by itself lies at its mean, with all of its weight.
+        // A single-sample centroid has all of its weight at its mean.
         let excluded = |node: Node, other: Node| match node.weight == 1 && other.weight > 1 {
             true => 0.5,
             false => 0.0,
@@ -192,7 +196,7 @@ impl Digest {
         (before + left.weight as f64 / 2.0 + left_out + step) / total
     }
 
-    /// The value below which this share of samples lies.
+    /// Returns the estimated value below which the fraction `share` of the samples lies.
     fn quantile(&self, share: f64) -> f64 {
         let (Some(first), Some(last)) = (self.nodes.first(), self.nodes.last()) else {
             return f64::NAN;
@@ -222,7 +226,7 @@ impl Digest {
             let (left, right) = (pair[0], pair[1]);
             let step = (left.weight as f64 + right.weight as f64) / 2.0;
             if before + step > index {
-                // A sample by itself has half of a place on either side.
+                // A single-sample centroid covers half a rank on either side.
                 let (from_left, to_right) = (index - before, before + step - index);
                 if left.weight == 1 && from_left < 0.5 {
                     return left.mean;
@@ -240,7 +244,7 @@ impl Digest {
         between(last.mean, near, self.max, last_weight / 2.0 - near)
     }
 
-    /// The mean of what lies between two shares.
+    /// Returns the estimated mean of the samples between two quantiles.
     fn trimmed_mean(&self, low: f64, high: f64) -> f64 {
         if let [only] = self.nodes[..] {
             return only.mean;
@@ -272,7 +276,7 @@ impl Content for Digest {
         1 + self.nodes.len() / 256
     }
 
-    /// Without the room that is left, so that it is the same after a file was loaded.
+    /// Excludes unused capacity, so that the result is the same after a reload.
     fn memory(&self) -> usize {
         size_of::<Self>() + self.nodes.len() * size_of::<Node>()
     }
@@ -293,7 +297,7 @@ impl Content for Digest {
     }
 }
 
-/// Numbers in one part of a file.
+/// Number of doubles to write per save step.
 const PART: usize = 4096;
 
 impl BoxedType for Digest {
@@ -306,7 +310,7 @@ impl BoxedType for Digest {
             for number in [self.compression, self.min, self.max] {
                 out.double(number);
             }
-            // Nothing has gathered that would have to be merged.
+            // The count of unmerged nodes is always 0.
             for number in [self.capacity() as u64, len as u64, 0, self.merges] {
                 out.integer(number);
             }

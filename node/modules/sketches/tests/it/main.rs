@@ -1,4 +1,4 @@
-//! Filters and sketches as the values of keys.
+//! Tests of filters and sketches as key values.
 
 use holdfast_engine::boxed::module_in;
 use holdfast_engine::{CuckooConfig, Mode, Rng};
@@ -107,7 +107,8 @@ fn bloom_filters_as_redis_has_them() {
     );
 }
 
-/// What a setting decides is in the effect: the other form and seed, and what has been refused.
+/// Effects must not depend on the replica's settings: they specify the format and the seed, and
+/// omit rejected items.
 #[test]
 fn effects_say_what_filters_are_made_with() {
     let mut node = node();
@@ -133,7 +134,7 @@ fn effects_say_what_filters_are_made_with() {
         "BF.INSERT i CAPACITY 100 ERROR 0.01 EXPANSION 2 ITEMS a",
     ];
     assert_eq!(node.effects(), effects);
-    // Copies have other settings.
+    // The replica has different settings.
     let mut copy = self::node();
     copy.mode = Mode::Apply;
     copy.engine.config_mut().bloom.bytes_max = 0;
@@ -146,7 +147,7 @@ fn effects_say_what_filters_are_made_with() {
     }
 }
 
-/// Without what makes one of several.
+/// Returns the `CF.*` effects, without wrappers such as `MULTI` and `EXEC`.
 fn cuckoo_effects(node: &mut Node) -> Vec<String> {
     let effects = node.effects().into_iter();
     effects.filter(|it| it.starts_with("CF.")).collect()
@@ -188,7 +189,7 @@ fn cuckoo_filters() {
         node.run("CF.ADD grown x"),
         "(error) Maximum expansions reached"
     );
-    // A copy has room for the others.
+    // A replica must be able to add all items that the primary accepted.
     let mut copy = self::node();
     copy.mode = Mode::Apply;
     let effects = cuckoo_effects(&mut node);
@@ -228,7 +229,7 @@ fn settings_decide_what_cuckoo_filters_are_like_and_effects_name_it() {
             "CF.RESERVE r 8 BUCKETSIZE 1 MAXITERATIONS 5000 EXPANSION 0",
         ]
     );
-    // Its settings are others.
+    // The replica has different settings.
     let mut copy = self::node();
     copy.mode = Mode::Apply;
     for effect in effects {
@@ -285,7 +286,7 @@ fn sketches() {
     );
 }
 
-/// What clients make can be loaded again, and so can what others have made.
+/// Extreme values must survive a dump and restore, whether a client or another node created them.
 #[test]
 fn extremes_can_be_loaded_again() {
     let mut node = node();
@@ -312,7 +313,7 @@ fn extremes_can_be_loaded_again() {
     }
 }
 
-/// Only clients are refused what would take long, or much memory.
+/// Time and memory limits apply only to clients, not to replicated commands.
 #[test]
 fn limits_are_for_clients() {
     let mut node = node();
@@ -360,7 +361,7 @@ fn limits_are_for_clients() {
     assert!(load(&mut node, 513));
 }
 
-/// Configuration files load what is built in.
+/// A configuration file that loads one of these module libraries resolves to the built-in module.
 #[test]
 fn the_module_has_other_names_in_files() {
     for file in ["libvalkey_bloom.so", "redisbloom.so", "bf.so"] {
@@ -370,7 +371,7 @@ fn the_module_has_other_names_in_files() {
     assert!(module_in("/opt/lib/redisgears.so").is_none());
 }
 
-/// A value of each type, with more than one layer where it has layers.
+/// Creates one value of each type, with several layers where applicable.
 fn fill(node: &mut Node) -> Vec<String> {
     let items: String = (0..300).map(|n| format!(" {n}")).collect();
     for line in [
@@ -394,7 +395,7 @@ fn fill(node: &mut Node) -> Vec<String> {
     ["bf", "cf", "cms", "topk", "td"].map(String::from).into()
 }
 
-/// A key that was loaded goes on as the one that it was saved from.
+/// A restored key must behave exactly like the original under further commands.
 #[test]
 fn what_was_loaded_stays_equal() {
     for mut node in [node(), redis()] {
@@ -421,7 +422,7 @@ fn what_was_loaded_stays_equal() {
     }
 }
 
-/// What is made up is refused, or can be used as any other value.
+/// A corrupted payload must either be rejected or yield a usable value.
 #[test]
 fn payloads_that_lie() {
     let mut rng = Rng::new(1);
@@ -432,7 +433,7 @@ fn payloads_that_lie() {
             for _ in 0..3000 {
                 let mut other = payload.clone();
                 for _ in 0..=rng.below(3) {
-                    // Most numbers are in front.
+                    // Bias towards the start, where most of the parameters are.
                     let within = [60, 200, other.len() - 10][rng.index(3)].min(other.len() - 10);
                     let at = 10 + rng.index(within - 10);
                     other[at] = [0, 1, 0x81, 255, rng.below(256) as u8][rng.index(5)];
@@ -489,7 +490,7 @@ fn large_filters_take_no_memory_before_they_are_used_and_are_freed_in_steps() {
     assert!(steps > 30, "{steps}");
 }
 
-/// As clients copy them.
+/// Copies filters with `SCANDUMP` and `LOADCHUNK`, as clients do.
 #[test]
 fn filters_in_parts() {
     let mut node = redis();
@@ -524,7 +525,7 @@ fn filters_in_parts() {
     assert!(dump(&mut node, "valkey") == before);
 }
 
-/// Payloads that Redis Stack 7.4 has made, and what it answers for them: wrong answers are the same, too.
+/// Uses payloads and replies recorded from Redis Stack 7.4. Even the false positives must match.
 #[test]
 fn values_of_redis_stack() {
     let mut node = redis();

@@ -1,8 +1,10 @@
-//! Reads some fields of attributes in one pass, without building a document. What is passed over is hardly checked.
+//! Extracts selected fields from JSON attributes in one pass, without building a document. Skipped
+//! values are barely validated.
 
 use super::value::{Value, parse_number};
 
-/// Gives each name the value of the first member that has it. `None` if one is missing, an object or malformed.
+/// Sets each entry of `fields` to the value of the first member with the corresponding name.
+/// Returns `None` if a field is missing, is an object, or is malformed.
 pub fn read_fields<'a>(
     object: &'a [u8],
     names: &[Vec<u8>],
@@ -27,7 +29,8 @@ pub fn read_fields<'a>(
     Some(())
 }
 
-/// Whether an array has such an item. Objects in it are passed over.
+/// Returns whether a JSON array has an item that satisfies `is_it`. Objects in the array are
+/// skipped.
 pub fn has_item(array: &[u8], is_it: impl Fn(&Value<'_>) -> bool) -> bool {
     let (mut rest, mut before) = (array, b'[');
     while let Some(text) = expect(&mut rest, before).and_then(|()| next_value(&mut rest)) {
@@ -44,7 +47,7 @@ fn expect(rest: &mut &[u8], byte: u8) -> Option<()> {
     Some(())
 }
 
-/// Takes the text of a value of any type.
+/// Consumes the next value, of any type, and returns its text.
 fn next_value<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let text = rest.trim_ascii_start();
     let len = match text.first()? {
@@ -59,7 +62,8 @@ fn next_value<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     (len > 0).then(|| &text[..len])
 }
 
-/// Bytes up to the end of the string that a text begins with. Its first byte is the quote.
+/// Returns the length of the quoted string at the start of `text`, including quotes. The first byte
+/// determines the quote character.
 pub fn quoted_len(text: &[u8]) -> Option<usize> {
     let (quote, mut at) = (*text.first()?, 1);
     loop {
@@ -71,7 +75,7 @@ pub fn quoted_len(text: &[u8]) -> Option<usize> {
     }
 }
 
-/// Bytes up to the end of the array or object that a text begins with.
+/// Returns the length of the array or object at the start of `text`.
 fn nested_len(text: &[u8]) -> Option<usize> {
     let (mut at, mut depth) = (1, 1_usize);
     while depth > 0 {
@@ -99,7 +103,7 @@ fn value(text: &[u8]) -> Option<Value<'_>> {
     })
 }
 
-/// Resolves the escapes of JSON. Any other byte behind a backslash stands for itself.
+/// Resolves JSON escapes. An unknown escape yields the byte after the backslash.
 pub fn unescape(mut text: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(text.len());
     loop {
@@ -123,7 +127,7 @@ pub fn unescape(mut text: &[u8]) -> Vec<u8> {
     }
 }
 
-/// The number in the `\u0000` that a text begins with.
+/// Parses a `\uXXXX` escape at the start of `text`.
 fn utf16_unit(text: &[u8]) -> Option<u16> {
     let mut digits = text.strip_prefix(b"\\u")?.get(..4)?.iter();
     digits.try_fold(0, |unit, digit| {

@@ -1,4 +1,5 @@
-//! `FILTER` expressions, such as `.year >= 1980 and .genre in ["action", "drama"]`, and whether attributes match them.
+//! Evaluates `FILTER` expressions, such as `.year >= 1980 and .genre in ["action", "drama"]`,
+//! against an element's attributes.
 
 mod json;
 mod parse;
@@ -47,22 +48,23 @@ impl Operator {
     }
 }
 
-/// Pushes a value on a stack, or replaces those on its top with a result.
+/// A stack machine instruction, which pushes a value or replaces the topmost operands with a
+/// result.
 #[derive(Debug)]
 enum Step {
     Literal(Value<'static>),
     List(List),
-    /// The index of its name.
+    /// Pushes a field, identified by its index in `names`.
     Field(usize),
     Not,
     Binary(Operator),
 }
 
-/// An expression, with operators behind their operands.
+/// A compiled expression in postfix order.
 #[derive(Debug, Default)]
 pub struct Filter {
     steps: Vec<Step>,
-    /// The fields that it reads, each once.
+    /// The distinct field names that the expression reads.
     names: Vec<Vec<u8>>,
 }
 
@@ -76,7 +78,7 @@ impl Filter {
     }
 }
 
-/// A filter with the memory that it needs for each element.
+/// Evaluates a filter, reusing its buffers across elements.
 pub struct Matcher<'a> {
     filter: &'a Filter,
     fields: Vec<Option<Value<'a>>>,
@@ -84,7 +86,8 @@ pub struct Matcher<'a> {
 }
 
 impl<'a> Matcher<'a> {
-    /// Attributes that lack any field of the expression never match, and neither do empty ones.
+    /// Returns whether `attributes` match. They never match if they are empty or lack a field that
+    /// the expression uses.
     pub fn accepts(&mut self, attributes: &'a [u8]) -> bool {
         !attributes.is_empty() && self.evaluate(attributes).is_some_and(|it| it.is_true())
     }

@@ -1,4 +1,4 @@
-//! The syntax of expressions.
+//! Parser for `FILTER` expressions.
 
 use holdfast_engine::CmdError;
 
@@ -6,19 +6,21 @@ use super::json::{quoted_len, unescape};
 use super::value::{List, Value, parse_number};
 use super::{Filter, Operator, Step};
 
-/// Limits of an expression, which is parsed by recursion and evaluated for each element that a search meets.
+/// Size limits, needed because an expression is parsed recursively and evaluated for every element
+/// that a search visits.
 const BYTES_MAX: usize = 256 << 10;
 const STEPS_MAX: usize = 1024;
 const DEPTH_MAX: usize = 128;
-/// Of one text: two of them may be compared for each element.
+/// Maximum length of a string literal. Two literals may be compared once per element.
 const TEXT_BYTES_MAX: usize = 8 << 10;
 
 const TOO_LARGE: CmdError = CmdError::Static("ERR FILTER expression is too large");
 
-/// Bytes of an expression that an error shows.
+/// Maximum number of bytes of the expression to quote in an error message.
 const SHOWN: usize = 128;
 
-/// With their precedences. An operator comes before those that it begins with.
+/// The binary operators with their precedences. An operator is listed before any that is a prefix
+/// of it.
 const OPERATORS: &[(&str, Operator, u8)] = &[
     ("or", Operator::Or, 0),
     ("||", Operator::Or, 0),
@@ -39,7 +41,7 @@ const OPERATORS: &[(&str, Operator, u8)] = &[
     ("%", Operator::Remainder, 4),
 ];
 
-/// The precedence of `not`, which is above all others.
+/// The precedence of `not`, which binds tighter than all binary operators.
 const NOT: u8 = 6;
 
 impl Filter {
@@ -62,7 +64,7 @@ impl Filter {
 
 struct Parser<'a> {
     whole: &'a [u8],
-    /// Never begins with white space.
+    /// The unparsed input, with leading whitespace removed.
     rest: &'a [u8],
     filter: Filter,
 }
@@ -86,7 +88,7 @@ impl<'a> Parser<'a> {
         taken
     }
 
-    /// Takes a word if it comes next.
+    /// Consumes `word` if it comes next.
     fn eat(&mut self, word: &str) -> bool {
         let is_next = self.rest.starts_with(word.as_bytes());
         if is_next {
@@ -111,7 +113,7 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
-    /// Reads an operand, and the operators behind it that have at least this precedence.
+    /// Parses an operand and the following operators whose precedence is at least `least`.
     fn expression(&mut self, least: u8, depth: usize) -> Result<(), CmdError> {
         if depth > DEPTH_MAX {
             return Err(TOO_LARGE);
@@ -124,7 +126,7 @@ impl<'a> Parser<'a> {
                 return Ok(());
             };
             self.take(word.len());
-            // Only powers are grouped from the right.
+            // Only `**` is right-associative.
             let least = precedence + u8::from(operator != Operator::Power);
             self.expression(least, depth + 1)?;
             self.push(Step::Binary(operator))?;
@@ -151,7 +153,7 @@ impl<'a> Parser<'a> {
         self.push(step)
     }
 
-    /// Reads `.name`, and returns the index of the name.
+    /// Parses `.name` and returns the index of the name.
     fn field(&mut self) -> Result<usize, CmdError> {
         let is_part = |it: &&u8| it.is_ascii_alphanumeric() || b"_-".contains(it);
         let name = match self.rest[1..].iter().take_while(is_part).count() {
@@ -166,7 +168,7 @@ impl<'a> Parser<'a> {
         }))
     }
 
-    /// Reads what follows the opening bracket.
+    /// Parses a list literal after its opening bracket.
     fn list(&mut self) -> Result<List, CmdError> {
         let mut items = Vec::new();
         while !self.eat("]") {
@@ -188,7 +190,7 @@ impl<'a> Parser<'a> {
                 Ok(Value::Owned(unescape(&self.take(len)[1..len - 1]).into()))
             }
             [b'0'..=b'9', ..] | [b'-', b'0'..=b'9', ..] => {
-                // A sign belongs to a number only before its exponent.
+                // Inside a number, a sign is valid only at the start of the exponent.
                 let is_part = |two: &&[u8]| {
                     matches!(
                         two,

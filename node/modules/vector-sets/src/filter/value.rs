@@ -1,23 +1,23 @@
-//! What an expression computes with, and how its types mix.
+//! Values of filter expressions, and the conversions between their types.
 
 use std::rc::Rc;
 
 use super::json;
 
-/// Longer texts are no numbers.
+/// Strings longer than this are not parsed as numbers.
 const NUMBER_BYTES_MAX: usize = 255;
 
-/// Cheap to clone. `true` and `false` are the numbers 1 and 0.
+/// An expression value. Cheap to clone. `true` and `false` are the numbers 1 and 0.
 #[derive(Clone, Debug)]
 pub enum Value<'a> {
     Null,
     Number(f64),
     Text(&'a [u8]),
-    /// A text that is written differently in its source.
+    /// A string that cannot borrow from its source, for example because it was unescaped.
     Owned(Rc<[u8]>),
-    /// An array of attributes, as its JSON text.
+    /// An array in the attributes, as unparsed JSON text.
     Array(&'a [u8]),
-    /// A list in the expression.
+    /// A list literal in the expression.
     List(&'a List),
 }
 
@@ -28,7 +28,7 @@ impl From<bool> for Value<'_> {
 }
 
 impl Value<'_> {
-    /// The same value, without a copy of its text.
+    /// Returns an equal value that borrows this value's string.
     pub fn borrowed(&self) -> Value<'_> {
         self.text().map_or_else(|| self.clone(), Value::Text)
     }
@@ -41,7 +41,7 @@ impl Value<'_> {
         }
     }
 
-    /// What is neither a number nor the text of one counts as 0.
+    /// Converts to a number. Anything other than a number or a numeric string is 0.
     pub fn number(&self) -> f64 {
         match self {
             Value::Number(number) => *number,
@@ -57,7 +57,8 @@ impl Value<'_> {
         }
     }
 
-    /// Two texts are compared by their bytes, null equals only null, and all else is compared as numbers.
+    /// Tests for equality. Two strings are compared bytewise, null equals only null, and everything
+    /// else is compared numerically.
     pub fn equals(&self, other: &Value<'_>) -> bool {
         if let (Some(a), Some(b)) = (self.text(), other.text()) {
             return a == b;
@@ -69,7 +70,8 @@ impl Value<'_> {
         }
     }
 
-    /// Whether a list has an item that equals a value, or a text has it as a part.
+    /// Implements `in`: returns whether this list or array has an item equal to `wanted`, or this
+    /// string contains it as a substring.
     pub fn contains(&self, wanted: &Value<'_>) -> bool {
         match (self, self.text(), wanted.text()) {
             (Value::List(list), ..) => list.contains(wanted),
@@ -89,18 +91,20 @@ pub fn parse_number(text: &[u8]) -> Option<f64> {
     str::from_utf8(text.trim_ascii_start()).ok()?.parse().ok()
 }
 
-/// The items of a list in the expression. They are sorted, so that a long list takes little longer than a short one.
+/// The items of a list literal, sorted for binary search.
 #[derive(Debug, Default)]
 pub struct List {
     texts: Vec<Box<[u8]>>,
-    /// The [`key`]s of the numbers, and of the numbers that the texts count as.
+    /// The [`key`]s of the numeric items. `text_numbers` has those of the string items, converted
+    /// to numbers.
     numbers: Vec<u64>,
     text_numbers: Vec<u64>,
 }
 
-/// Equal for equal numbers. `None` for what is not a number, which equals nothing.
+/// Returns a key that is equal for numerically equal values, or `None` for NaN, which equals
+/// nothing.
 fn key(value: &Value<'_>) -> Option<u64> {
-    // This makes 0 of -0.
+    // Adding zero turns -0 into 0.
     let number = value.number() + 0.0;
     (!number.is_nan()).then(|| number.to_bits())
 }
@@ -123,7 +127,7 @@ impl List {
         list
     }
 
-    /// Whether an item [equals](Value::equals) the value.
+    /// Returns whether any item [equals](Value::equals) `wanted`.
     fn contains(&self, wanted: &Value<'_>) -> bool {
         let is_among = |keys: &[u64]| {
             !keys.is_empty() && key(wanted).is_some_and(|it| keys.binary_search(&it).is_ok())

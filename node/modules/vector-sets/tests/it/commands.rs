@@ -1,4 +1,4 @@
-//! Answers, effects and searches.
+//! Tests of replies, effects and searches.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use holdfast_resp::Proto;
 use crate::{fill, names, node, vector};
 use holdfast_fixtures::Node;
 
-/// The numbers are those of Redis 8.8.
+/// The expected values come from Redis 8.8.
 #[test]
 fn answers_as_redis_gives_them() {
     let mut node = node(1);
@@ -174,7 +174,7 @@ fn effects_and_events() {
     assert_eq!(events, ["vadd", "vsetattr", "vrem", "del"]);
 }
 
-/// The copy draws other levels, and so has another graph.
+/// The replica draws different random levels, so its graph differs.
 #[test]
 fn copies_are_equal_whatever_their_graphs() {
     for options in ["Q8", "NOQUANT M 4", "BIN M 4096"] {
@@ -216,7 +216,7 @@ fn the_digest_has_all_that_users_have_set() {
     assert_eq!(BTreeSet::from(all.map(digest)).len(), all.len());
 }
 
-/// The share of the exact results that searches find.
+/// Returns the fraction of the exact results that approximate searches find.
 fn recall(node: &mut Node, rng: &mut Rng, options: &str) -> f64 {
     let mut found = 0;
     for _ in 0..50 {
@@ -240,7 +240,7 @@ fn searches_find_the_nearest_after_removals_and_with_filters() {
         let moved = format!("VADD k {} e{} EF 60", vector(&mut rng, 16), n * 3 + 1);
         assert_eq!(node.run(&moved), "0");
     }
-    // With this width the graph is walked, not scanned.
+    // This `EF` is small enough to search the graph instead of scanning it.
     for options in ["EF 40", "EF 40 FILTER '.n % 10 == 0'"] {
         let recall = recall(&mut node, &mut rng, options);
         assert!(recall > 0.95, "{options}: {recall}");
@@ -251,7 +251,7 @@ fn searches_find_the_nearest_after_removals_and_with_filters() {
     );
 }
 
-/// What `MEMORY USAGE` counts of the set `k`.
+/// Returns the size that `MEMORY USAGE` counts for the set `k`.
 fn memory(node: &mut Node) -> usize {
     let call = Call {
         argv: &[],
@@ -291,7 +291,8 @@ fn memory_follows_the_elements_and_is_freed_in_steps() {
     }
     assert!((20..30).contains(&steps), "{steps}");
 
-    // What is left moves into a smaller graph, with its attributes and links.
+    // The remaining elements are compacted into a smaller graph, keeping their attributes and
+    // links.
     for n in 100..2000 {
         node.run(&format!("VREM k e{n}"));
     }

@@ -1,4 +1,4 @@
-//! The form in files and in payloads of `DUMP`.
+//! Tests of the RDB and `DUMP` format.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use holdfast_resp::reply::Reply;
 use crate::{ask, fill, node, vector};
 use holdfast_fixtures::Node;
 
-/// Made by Redis 8.0.2 and 8.8.0 with the commands of [`add`].
+/// Payloads dumped by Redis 8.0.2 and 8.8.0 after the commands in [`add`].
 const PAYLOADS: [(&str, &str, &str); 3] = [
     (
         "",
@@ -58,7 +58,7 @@ fn dump(node: &mut Node, key: &str) -> Vec<u8> {
     }
 }
 
-/// Whether the payload has become the set `k`.
+/// Restores the payload as the set `k`. Returns whether it succeeded.
 fn restore(node: &mut Node, payload: &[u8]) -> bool {
     node.raw(&[b"RESTORE", b"k", b"0", payload, b"REPLACE"]) == b"+OK\r\n"
 }
@@ -82,7 +82,7 @@ fn sets_of_redis_are_those_that_the_same_commands_make_here() {
     }
 }
 
-/// A set of 700 elements, with free places and links that lead one way.
+/// Builds a set of 700 elements that has free node ids and one-way links.
 fn worn() -> Node {
     let (mut node, mut rng) = (node(1), Rng::new(2));
     fill(&mut node, &mut rng, (1000, 24), "M 4 EF 30");
@@ -118,7 +118,7 @@ fn a_large_projection_comes_back() {
     assert!(before.engine.digest() == after.engine.digest());
 }
 
-/// Keeps the integers of a form.
+/// Collects the integers of a serialized value.
 #[derive(Default)]
 struct Integers(Vec<u64>);
 
@@ -133,7 +133,7 @@ impl SaveItems for Integers {
     fn piece(&mut self, _: &[u8]) {}
 }
 
-/// Redis refuses others, or crashes when it removes their elements.
+/// Redis rejects one-way links, or crashes when it removes their elements.
 #[test]
 fn the_links_that_redis_reads_lead_both_ways() {
     let value = DumpCodec::default()

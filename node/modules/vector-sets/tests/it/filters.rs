@@ -1,4 +1,4 @@
-//! `FILTER` expressions.
+//! Tests of `FILTER` expressions.
 
 use holdfast_engine::Rng;
 
@@ -9,7 +9,7 @@ const FILM: &str = r#" {"skip": {"year": 1, "a": ["]}\"", {}]}, "year": 1984, "y
     "title": "K\u00f6ln \"\ud83c\udfac\"", "code": "12", "empty": "", "seen": true, "new": false,
     "none": null, "tags": ["a", 3, [4], "b\n"], "no-tags": [], "cast": {"lead": 1}, "bad": 1.2.3}"#;
 
-/// Whether attributes match, or the error.
+/// Returns whether `attributes` match `filter`, or the error reply.
 fn matches(node: &mut Node, attributes: &[u8], filter: &[u8]) -> Result<bool, String> {
     node.raw(&[
         b"VADD", b"k", b"VALUES", b"1", b"1", b"a", b"SETATTR", attributes,

@@ -1,4 +1,4 @@
-//! Vector sets as the values of keys.
+//! Integration tests of vector sets as key values.
 
 mod commands;
 mod files;
@@ -25,7 +25,7 @@ fn ask(node: &mut Node, line: &str) -> Reply {
     reply::parse(&raw).expect(line).expect(line).0
 }
 
-/// The strings that a command answers with.
+/// Runs a command and returns the strings in its array reply.
 fn names(node: &mut Node, line: &str) -> Vec<String> {
     let Reply::Array(items) = ask(node, line) else {
         panic!("{line}: no array");
@@ -34,13 +34,14 @@ fn names(node: &mut Node, line: &str) -> Vec<String> {
     items.iter().map(text).collect()
 }
 
-/// A vector as arguments.
+/// Returns a random vector as `VALUES` arguments.
 fn vector(rng: &mut Rng, dims: usize) -> String {
     let numbers = (0..dims).map(|_| format!(" {:.3}", rng.unit() - 0.5));
     format!("VALUES {dims}{}", numbers.collect::<String>())
 }
 
-/// Adds the elements `e0`, `e1` and so on to the set `k`, with their numbers as the attribute `n`.
+/// Adds the elements `e0`, `e1` and so on to the set `k`, each with its number as the attribute
+/// `n`.
 fn fill(node: &mut Node, rng: &mut Rng, (len, dims): (usize, usize), options: &str) {
     for n in 0..len {
         let vector = vector(rng, dims);

@@ -1,4 +1,4 @@
-//! What searches find, compared with looking at all vectors.
+//! Tests of graph searches against brute force.
 
 use holdfast_vector::{Format, Graph, Metric, Options, Query, Scratch};
 
@@ -13,13 +13,13 @@ impl Random {
         mixed ^ mixed >> 31
     }
 
-    /// From -1 to 1, mostly near 0.
+    /// Returns a random number with a bell-shaped distribution around 0.
     fn number(&mut self) -> f32 {
         let mut one = || (self.next() >> 40) as f32 / (1 << 24) as f32;
         one() + one() - one() - one()
     }
 
-    /// A vector of one of some groups.
+    /// Returns a random vector from one of 50 clusters.
     fn vector(&mut self, dims: usize) -> Vec<f32> {
         let mut group = Random(self.next() % 50);
         (0..dims)
@@ -32,7 +32,7 @@ struct Index {
     graph: Graph,
     scratch: Scratch,
     random: Random,
-    /// The vectors by their places.
+    /// The vectors, indexed by node id.
     vectors: Vec<Option<Vec<f32>>>,
 }
 
@@ -68,7 +68,7 @@ impl Index {
         assert!(self.vectors[place].take().is_some());
     }
 
-    /// The part of the ten nearest vectors that searches find, after ranking as many again.
+    /// Returns recall@10, after fetching 20 candidates and reranking them by exact distance.
     fn recall(&mut self, accept: impl Fn(u32) -> bool) -> f32 {
         let metric = self.graph.options().metric;
         let (queries, mut hits, mut wanted) = (100, 0, 0);
@@ -210,7 +210,7 @@ fn an_empty_graph_fills_again() {
             index.remove(place);
         }
         assert!(index.graph.is_empty());
-        // The first query follows links, the second compares all places.
+        // The first query searches the graph; the second scans all nodes.
         for most in [10, usize::MAX] {
             let query = Query {
                 most,
@@ -448,7 +448,7 @@ fn coded_vectors_stay_as_they_are_and_are_found() {
                 Ok(place)
             );
         }
-        // Narrow enough to follow links.
+        // Use a width small enough to search the graph instead of scanning it.
         let query = Query {
             width: 8,
             ..Query::new(1)

@@ -1,4 +1,4 @@
-//! What holds for all keys holds for those with values of a type in a crate of its own.
+//! Tests that a value type from a separate crate behaves like any other key.
 
 use holdfast_engine::{BadPayload, EventClass, Rng};
 use holdfast_fixtures::Node;
@@ -40,7 +40,8 @@ fn commands_on_keys_of_any_type() {
     assert_eq!(node.run("EXISTS t"), "0");
 }
 
-/// Copies do not look at a clock, and do not add.
+/// Effects carry the resolved time and value, so replicas neither read a clock nor repeat the
+/// addition.
 #[test]
 fn effects_are_results() {
     let mut node = node();
@@ -97,7 +98,7 @@ fn a_payload_is_read_or_refused_with_a_reason() {
     };
     let value = codec.decode(&payload).expect("a sound payload");
     assert!(codec.encode(value.as_ref()) == payload);
-    // The letters of the type's name come first, then its version, and an opcode.
+    // The payload starts with the encoded type name, followed by the version and an opcode.
     for (at, byte, reason) in [
         (2, 0, "no matching module type 'AIldtrail' (at offset 1)"),
         (9, 2, "a trail of version 2 (at offset 10)"),
@@ -117,6 +118,6 @@ fn a_payload_is_read_or_refused_with_a_reason() {
         other[at] = rng.below(256) as u8;
         read += usize::from(codec.decode(&other).is_ok());
     }
-    // Most of it is numbers.
+    // Most of the payload is numbers, which remain valid when corrupted.
     assert!(read > 500, "{read}");
 }

@@ -1,15 +1,15 @@
-//! Values as answers of their own kinds, and not as JSON text.
+//! Converts JSON values to native RESP types instead of JSON text.
 
 use crate::commands::{Reply, Room};
 use crate::path::Fault;
 use crate::text::Format;
 use crate::tree::{Node, Value};
 
-/// How values are written for RESP3.
+/// The RESP3 reply format selected by `FORMAT`.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Expand {
     No,
-    /// Scalars as such, containers as text.
+    /// `EXPAND1`: numbers, booleans and null as native types, other values as JSON text.
     One,
     All,
 }
@@ -64,7 +64,7 @@ pub fn reply_format(format: Option<&&[u8]>) -> Result<Expand, Fault> {
     }
 }
 
-/// The answer of `JSON.RESP`.
+/// Builds the reply of `JSON.RESP`.
 pub fn resp(node: Node<'_>, room: &Room) -> Result<Reply, Fault> {
     room.value()?;
     Ok(match node.value() {

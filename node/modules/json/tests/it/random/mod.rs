@@ -1,4 +1,4 @@
-//! Numbers that look random, the same in each run.
+//! A deterministic pseudo-random number generator for tests.
 
 pub struct Random(u64);
 
