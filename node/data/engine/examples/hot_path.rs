@@ -1,4 +1,4 @@
-//! How long parsing and executing GET and SET takes, without any network.
+//! Benchmarks parsing and executing `GET`, `SET` and `INCR`, without networking.
 //!
 //! `cargo run --release -p holdfast-engine --example hot_path [keys]`
 

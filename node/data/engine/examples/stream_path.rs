@@ -1,4 +1,4 @@
-//! How much processor time the commands of streams take, parsing included, without any network.
+//! Measures the CPU time of stream commands, including parsing, without networking.
 //!
 //! `cargo run --release -p holdfast-engine --example stream_path`
 
@@ -19,7 +19,8 @@ impl ValueCodec for NoCodec {
     }
 }
 
-/// Processor time of this process in nanoseconds; what others do on the machine does not count.
+/// Returns the CPU time of this process in nanoseconds, so that other load on the machine is not
+/// counted.
 fn cpu_ns() -> u64 {
     let text = std::fs::read_to_string("/proc/self/schedstat").unwrap_or_default();
     let first = text.split(' ').next().and_then(|n| n.parse().ok());

@@ -1,4 +1,7 @@
-//! Applying effects: what a follower does with a journal entry, and every node with its log after a restart.
+//! Applies effects, the deterministic commands that a primary propagates for its writes.
+//!
+//! Followers use this module for journal entries, and every node uses it to replay its log after a
+//! restart.
 
 use std::fmt;
 
@@ -12,12 +15,12 @@ use crate::load::KEYS_EFFECT;
 use crate::rng::Rng;
 use crate::spec::Command;
 
-/// What applying a stream of effects must remember from one piece to the next.
+/// State that carries over from one chunk of an effect stream to the next.
 #[derive(Debug)]
 pub struct ApplyState {
-    /// The database that the stream has selected.
+    /// The database currently selected by the stream.
     pub db: u16,
-    /// Collects touched and ready keys, if its owner has it track them. Never encodes.
+    /// Collects touched and ready keys if the caller enables tracking. Never encodes effects.
     pub fx: Effects,
     rng: Rng,
     parser: RequestParser,
@@ -29,7 +32,8 @@ impl Default for ApplyState {
         ApplyState {
             db: 0,
             fx: Effects::new(),
-            // Effects leave nothing to chance; a command that draws all the same draws the same everywhere.
+            // Effects are deterministic. If a command draws a random number anyway, the fixed seed
+            // gives every node the same result.
             rng: Rng::new(0),
             parser: RequestParser::new(),
             reply: Vec::new(),
@@ -37,12 +41,12 @@ impl Default for ApplyState {
     }
 }
 
-/// A command that another node has executed, and what this one needs to do the same.
+/// A command that another node has executed, with the context needed to execute it locally.
 pub struct Foreign<'a> {
-    /// The arguments, the command's name first.
+    /// The arguments, starting with the command name.
     pub argv: &'a [&'a [u8]],
     pub db: u16,
-    /// The protocol of the reply, which only a script may read.
+    /// The reply protocol. Only scripts read the reply.
     pub proto: Proto,
     /// Unix time in milliseconds.
     pub now_ms: u64,
@@ -51,15 +55,16 @@ pub struct Foreign<'a> {
     pub fx: &'a mut Effects,
 }
 
-/// Effects that cannot be applied: this copy is not what the primary's was, or the bytes are not effects. The copy must
-/// not be used any further.
+/// Error applying effects: either this replica has diverged from the primary, or the input is not a
+/// valid effect stream. The engine must not be used afterwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ApplyError {
-    /// Not a sequence of whole commands. At this offset of the piece.
+    /// The input is not a sequence of complete commands. Holds the byte offset of the error in the
+    /// chunk.
     Malformed(usize),
-    /// A command that is not a data command.
+    /// The command is not a data command.
     UnknownCommand(String),
-    /// A command that this copy refused, with its error.
+    /// The command failed on this replica with the given error.
     Refused { command: String, error: String },
 }
 
@@ -79,17 +84,17 @@ impl fmt::Display for ApplyError {
 
 impl std::error::Error for ApplyError {}
 
-/// Commands of the stream itself that change nothing.
+/// Control commands in the replication stream that have no effect on the data.
 const IGNORED: [&str; 4] = ["MULTI", "EXEC", "PING", "REPLCONF"];
 
-/// And one that does.
+/// The only control command that changes the apply state.
 const SELECT: &str = "SELECT";
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Calls `each` with every command of effects.
+/// Calls `each` for every command in `effects`.
 fn each_command(
     parser: &mut RequestParser,
     effects: &[u8],
@@ -109,7 +114,8 @@ fn each_command(
             }
             Ok(Parse::Command { consumed }) => {
                 argv.clear();
-                // Inline commands are no effects; their arguments would not lie in `effects`.
+                // Effects are never inline commands, whose arguments would not be slices of
+                // `effects`.
                 if rest.first() != Some(&b'*') {
                     return Err(ApplyError::Malformed(at));
                 }
@@ -122,11 +128,12 @@ fn each_command(
     Ok(())
 }
 
-/// Effects apply whatever the configuration of this engine is: what the node that executed them was
-/// allowed to do is not asked again ([`Mode::Apply`]).
+/// Effects are applied regardless of this engine's configuration: the originating node's checks are
+/// not repeated ([`Mode::Apply`]).
 impl Engine {
-    /// Executes what another node has executed: an entry of a log, a command of a primary's stream
-    /// or of a file, data of a slot that comes in. This is the one way in for all of these.
+    /// Executes a command that another node has already executed. This is the single entry point
+    /// for log entries, a primary's replication stream, commands from a file, and the data of an
+    /// imported slot.
     pub fn execute_foreign(&mut self, command: &'static Command, it: Foreign<'_>) -> Outcome {
         let mut call = Call {
             argv: it.argv,
@@ -144,18 +151,22 @@ impl Engine {
         self.execute(command, &mut call)
     }
 
-    /// Applies effects: whole commands, as [`Effects::bytes`] has gathered them. `SELECT` selects for good, `MULTI` and `EXEC` are
-    /// passed over (the piece is applied as one anyway), `PING` and `REPLCONF` are ignored.
+    /// Applies a sequence of complete commands, as produced by [`Effects::bytes`].
+    ///
+    /// `SELECT` stays in force across calls. `MULTI` and `EXEC` are skipped because the chunk is
+    /// applied atomically anyway. `PING` and `REPLCONF` are ignored.
     ///
     /// # Errors
-    /// See [`ApplyError`]. What came before the error has been applied.
+    ///
+    /// See [`ApplyError`]. The commands before the error have been applied.
     pub fn apply(
         &mut self,
         effects: &[u8],
         state: &mut ApplyState,
         now_ms: u64,
     ) -> Result<(), ApplyError> {
-        // Taken out so that arguments can be borrowed while the rest of the state is in use.
+        // Move the parser out so that the arguments can be borrowed while the rest of `state` is in
+        // use.
         let mut parser = std::mem::take(&mut state.parser);
         each_command(&mut parser, effects, |argv| {
             self.apply_one(argv, state, now_ms)
@@ -164,10 +175,11 @@ impl Engine {
         Ok(())
     }
 
-    /// Whether effects are commands that copies know, by the names that copies know, with as many
-    /// arguments as they take. Executes nothing: this is for assertions.
+    /// Checks that every command in `effects` has a name that replicas know and a valid arity.
+    /// Executes nothing; intended for assertions.
     ///
     /// # Errors
+    ///
     /// See [`ApplyError`].
     pub fn check_effects(effects: &[u8]) -> Result<(), ApplyError> {
         each_command(&mut RequestParser::new(), effects, |argv| {

@@ -1,4 +1,5 @@
-//! Arguments that several commands share: ranges of integers, timeouts, the options of `HSCAN` and its kin.
+//! Argument parsing shared by several commands: integer ranges, timeouts, and the options of the
+//! `HSCAN` family.
 
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ use crate::number::parse_f64;
 pub use crate::rng::distinct_below;
 use crate::value::DataType;
 
-/// An integer within a range, or this error (whether it is no integer or outside).
+/// Parses an argument as an integer within `range`. Returns `error` if it is not an integer or is
+/// out of range.
 pub fn int_in(
     call: &Call<'_>,
     index: usize,
@@ -21,7 +23,7 @@ pub fn int_in(
     }
 }
 
-/// An integer that is not negative.
+/// Parses an argument as a non-negative integer.
 pub fn count(call: &Call<'_>, index: usize) -> Result<usize, CmdError> {
     let v = int_in(
         call,
@@ -32,7 +34,7 @@ pub fn count(call: &Call<'_>, index: usize) -> Result<usize, CmdError> {
     Ok(usize::try_from(v).unwrap_or(usize::MAX))
 }
 
-/// An integer whose negation is one, too.
+/// Parses an argument as an integer that can be negated without overflow.
 pub fn negatable_int(call: &Call<'_>, index: usize) -> Result<i64, CmdError> {
     match call.int_arg(index)? {
         i64::MIN => Err(CmdError::Static(
@@ -42,10 +44,10 @@ pub fn negatable_int(call: &Call<'_>, index: usize) -> Result<i64, CmdError> {
     }
 }
 
-/// The timeout of a blocking command in seconds; `None` for ever.
+/// Parses the timeout of a blocking command, given in seconds. `None` means no timeout.
 pub fn timeout(call: &Call<'_>, index: usize) -> Result<Option<Duration>, CmdError> {
     let text = call.arg(index);
-    // Hexadecimal integers are numbers to Valkey here.
+    // Valkey accepts hexadecimal integers here.
     let hex = || {
         let digits = std::str::from_utf8(text).ok()?.strip_prefix("0x")?;
         u64::from_str_radix(digits, 16).ok().map(|v| v as f64)
@@ -64,7 +66,8 @@ pub fn timeout(call: &Call<'_>, index: usize) -> Result<Option<Duration>, CmdErr
     Ok((ms > 0.0).then(|| Duration::from_millis(ms as u64)))
 }
 
-/// Waits for a value of type `T` in any of the keys if the call allows it; otherwise answers as if the time were over.
+/// Blocks until one of `keys` holds a value of type `T`. If the call may not block, replies as if
+/// the timeout had elapsed.
 pub fn block<T: DataType>(
     call: &mut Call<'_>,
     keys: &[&[u8]],
@@ -83,10 +86,12 @@ pub fn block<T: DataType>(
     DONE
 }
 
-/// The arguments `numkeys key …` from `index` on: the keys, and the index behind them.
+/// Parses `numkeys key …` starting at `index`. Returns the keys and the index of the next argument.
 ///
 /// # Errors
-/// `error` unless the number is an integer of at least 1, a syntax error when there are fewer arguments.
+///
+/// Returns `error` unless `numkeys` is a positive integer, and a syntax error if there are too few
+/// arguments.
 pub fn keys_of<'a>(
     call: &Call<'a>,
     index: usize,
@@ -104,11 +109,11 @@ pub fn keys_of<'a>(
 /// The options of `HSCAN`, `SSCAN` and `ZSCAN`.
 #[derive(Debug)]
 pub struct ScanArgs<'a> {
-    /// Elements that a step should report.
+    /// `COUNT`: the number of elements to examine per call.
     pub count: usize,
-    /// Only elements that match.
+    /// `MATCH`: the glob pattern that returned elements must match.
     pub pattern: Option<&'a [u8]>,
-    /// Leave values or scores out.
+    /// Whether to omit values or scores from the reply.
     pub keys_only: bool,
 }
 
@@ -122,7 +127,8 @@ pub fn scan_cursor(call: &Call<'_>, index: usize) -> Result<u64, CmdError> {
 }
 
 impl<'a> ScanArgs<'a> {
-    /// Reads the options from argument 3 on; `keys_only` is the word of that option, if the command has it.
+    /// Parses the options, starting at argument 3. `keys_only` is the command's name for that
+    /// option (`NOVALUES` or `NOSCORES`), if it has one.
     pub fn parse(call: &Call<'a>, keys_only: Option<&str>) -> Result<Self, CmdError> {
         let mut args = ScanArgs {
             count: 10,
@@ -160,13 +166,15 @@ impl<'a> ScanArgs<'a> {
         Ok(args)
     }
 
-    /// Whether an element is to be reported.
+    /// Returns whether `element` passes the `MATCH` filter.
     pub fn wants(&self, element: &[u8]) -> bool {
         self.pattern.is_none_or(|p| glob::matches(p, element))
     }
 
-    /// Runs steps until enough elements were looked at, and writes the reply. `step` scans from a cursor, hands the
-    /// parts of each element (one, or two) to its argument, and returns the next cursor.
+    /// Scans until `count` elements have been examined, then writes the reply.
+    ///
+    /// `step` scans from the given cursor, passes each element and its optional value to the
+    /// callback, and returns the next cursor.
     pub fn run(
         &self,
         call: &mut Call<'_>,
@@ -176,7 +184,8 @@ impl<'a> ScanArgs<'a> {
         let mut body = Vec::new();
         let mut parts = 0;
         let mut looked_at = 0;
-        // A sparse table has many empty buckets: give up after some, the client comes again.
+        // A sparse table has many empty buckets, so limit the steps. The client resumes from the
+        // returned cursor.
         let mut steps = self.count.saturating_mul(10);
         loop {
             cursor = step(cursor, &mut |element, value| {
@@ -203,17 +212,19 @@ impl<'a> ScanArgs<'a> {
     }
 }
 
-/// The reply of a scan of a key that is not there.
+/// Writes the scan reply for a missing key.
 pub fn reply_empty_scan(call: &mut Call<'_>) {
     call.reply_array(2);
     call.reply_bulk(b"0");
     call.reply_array(0);
 }
 
-/// Most draws of one `HRANDFIELD`, `SRANDMEMBER` or `ZRANDMEMBER` with repetition: what a reply can hold at all.
+/// Maximum count for `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER` when repeats are allowed. More
+/// elements would not fit in a reply.
 const DRAWS_MAX: usize = 1 << 27;
 
-/// The count of a random pick: how many, and whether with repetition (negative).
+/// Parses the count of a random selection. Returns the number of elements and whether repeats are
+/// allowed (a negative count).
 pub fn draws(call: &Call<'_>, index: usize) -> Result<(usize, bool), CmdError> {
     let count = negatable_int(call, index)?;
     let n = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
@@ -226,7 +237,8 @@ pub fn draws(call: &Call<'_>, index: usize) -> Result<(usize, bool), CmdError> {
     Ok((n, count < 0))
 }
 
-/// A range of indexes as `LRANGE` and its kin mean it (negative: from the end), cut to `len` elements.
+/// Converts inclusive `LRANGE`-style indexes, where negative values count from the end, to a range
+/// clamped to `len` elements.
 pub fn index_range(start: i64, stop: i64, len: usize) -> std::ops::Range<usize> {
     let n = len as i64;
     let from_end = |i: i64| if i < 0 { n + i } else { i };
@@ -238,12 +250,14 @@ pub fn index_range(start: i64, stop: i64, len: usize) -> std::ops::Range<usize> 
     start as usize..stop as usize + 1
 }
 
-/// `count` distinct indexes below `len` (at most `len` of them), in ascending order, drawn evenly.
+/// Samples `min(count, len)` distinct indexes below `len` uniformly and returns them in ascending
+/// order.
 pub fn distinct_indexes(call: &mut Call<'_>, len: usize, count: usize) -> Vec<usize> {
     distinct_below(call.rng, len, count)
 }
 
-/// The arguments of `SINTERCARD` and `ZINTERCARD`: the keys, and the limit (0 for none).
+/// Parses the arguments of `SINTERCARD` and `ZINTERCARD`. Returns the keys and the limit (0 for no
+/// limit).
 pub fn intercard<'a>(call: &Call<'a>) -> Result<(&'a [&'a [u8]], usize), CmdError> {
     let n = int_in(
         call,

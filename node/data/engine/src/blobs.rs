@@ -1,30 +1,34 @@
-//! Long strings that are sent without being copied into the replies that contain them.
+//! Zero-copy replies: long strings (blobs) are sent by reference instead of being copied into the
+//! reply buffer.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// A string that belongs between two bytes of a buffer of replies.
+/// A string to be sent at a given offset in a reply buffer.
 #[derive(Debug, Clone)]
 struct Blob {
-    /// How many bytes of the buffer come before it.
+    /// The buffer offset at which the string is inserted.
     at: usize,
     bytes: Arc<Vec<u8>>,
 }
 
-/// The strings that belong into a buffer of replies, in order. None is empty, and each is followed by bytes of the buffer: the end of its reply.
+/// The blobs of one reply buffer, ordered by offset. No blob is empty, and each is followed in the
+/// buffer by the end of its reply.
 ///
-/// The keyspace and several of these hold the same bytes, which nobody changes while another holds them.
+/// The keyspace and several `Blobs` may share the same bytes, which are never modified while
+/// shared.
 #[derive(Debug, Default)]
 pub struct Blobs {
     queue: VecDeque<Blob>,
-    /// Bytes of all of them, without what has been written of the first.
+    /// Total unwritten bytes of all blobs.
     bytes: usize,
-    /// What has been written of the first.
+    /// Bytes of the first blob that have already been written.
     written: usize,
 }
 
 impl Blobs {
-    /// Adds a string behind the first `at` bytes of the buffer, to which the end of its reply is still to be added.
+    /// Inserts a blob at buffer offset `at`. The caller must then append the end of the reply to
+    /// the buffer.
     pub fn push(&mut self, at: usize, bytes: Arc<Vec<u8>>) {
         debug_assert!(self.queue.back().is_none_or(|last| last.at < at));
         if !bytes.is_empty() {
@@ -33,19 +37,18 @@ impl Blobs {
         }
     }
 
-    /// Whether there are none.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
 
-    /// Bytes that are still to be written, of all of them.
+    /// Returns the total unwritten bytes of all blobs.
     #[inline]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The same of those behind the first `at` bytes of the buffer.
+    /// Returns the unwritten bytes of the blobs at or after buffer offset `at`.
     #[inline]
     pub fn bytes_since(&self, at: usize) -> usize {
         if self.queue.is_empty() {
@@ -64,7 +67,7 @@ impl Blobs {
         bytes
     }
 
-    /// The same of those before them.
+    /// Returns the unwritten bytes of the blobs before buffer offset `at`.
     pub fn bytes_before(&self, at: usize) -> usize {
         match self.queue.back() {
             None => 0,
@@ -73,7 +76,8 @@ impl Blobs {
         }
     }
 
-    /// What is to be written from byte `from` of the buffer up to byte `to`: parts of it, and the strings between them.
+    /// Returns the slices to write for `buf[from..to]`: buffer segments interleaved with their
+    /// blobs.
     pub fn parts<'a>(
         &'a self,
         buf: &'a [u8],
@@ -97,7 +101,8 @@ impl Blobs {
             .filter(|part| !part.is_empty())
     }
 
-    /// Takes the news that `n` bytes of the parts from byte `from` of the buffer on are written. Returns how far that is in the buffer.
+    /// Records that `n` bytes of the output starting at buffer offset `from` have been written.
+    /// Returns the buffer offset reached.
     #[inline]
     pub fn on_written(&mut self, from: usize, mut n: usize) -> usize {
         let mut at = from;
@@ -120,7 +125,7 @@ impl Blobs {
         at + n
     }
 
-    /// Drops those behind the first `at` bytes of the buffer.
+    /// Drops the blobs at or after buffer offset `at`.
     pub fn truncate(&mut self, at: usize) {
         while self.queue.back().is_some_and(|last| last.at >= at) {
             self.pop_back();
@@ -137,14 +142,15 @@ impl Blobs {
         }
     }
 
-    /// The first `n` bytes of the buffer are gone; no string was among them.
+    /// Adjusts the offsets after the first `n` bytes of the buffer were removed. That range must
+    /// not contain a blob.
     pub fn shift(&mut self, n: usize) {
         for blob in &mut self.queue {
             blob.at -= n;
         }
     }
 
-    /// Takes those out that are behind the first `at` bytes of the buffer, whose positions are counted from there.
+    /// Splits off the blobs at or after buffer offset `at`, making their offsets relative to `at`.
     pub fn split_off(&mut self, at: usize) -> Blobs {
         if self.queue.is_empty() {
             return Blobs::default();
@@ -166,7 +172,8 @@ impl Blobs {
         }
     }
 
-    /// Adds others, whose buffer was added behind `at` bytes of this one's. Nothing of them may have been written, unless there are none here.
+    /// Appends the blobs of another buffer that was appended at offset `at`. `other` may be
+    /// partially written only if `self` is empty.
     pub fn append(&mut self, at: usize, other: Blobs) {
         debug_assert!(other.written == 0 || self.queue.is_empty());
         if self.queue.is_empty() {
@@ -177,7 +184,7 @@ impl Blobs {
         self.queue.extend(moved);
     }
 
-    /// Gives room back that is not needed.
+    /// Frees the queue's allocation if the queue is empty.
     pub fn shrink(&mut self) {
         if self.queue.is_empty() {
             self.queue = VecDeque::new();

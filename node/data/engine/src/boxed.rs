@@ -1,12 +1,15 @@
-//! Value types that live in crates of their own, with their commands.
+//! Support for value types that are defined, with their commands, in separate crates.
 //!
-//! Such a crate implements [`Content`] and [`BoxedType`] for its type, and registers a [`Module`] with
-//! [`register_module!`](crate::register_module). Then every program that links the crate has the type and the commands,
-//! from its first instruction on: `use holdfast_example_type as _;` does that. To the keyspace, files, copies and tests they are
-//! like those of the engine. `node/testing/example-type` is a small example, which only tests link.
+//! Such a crate implements [`Content`] and [`BoxedType`] for its type and registers a [`Module`]
+//! with [`register_module!`](crate::register_module). Registration happens at link time, so
+//! `use holdfast_trail as _;` is enough to make the type and its commands available from startup.
+//! The keyspace, persistence, replication and tests treat them like built-in types.
+//! `node/types/trail` is a small example that only tests link.
 //!
-//! Names that users see are those of Valkey's and Redis' modules: of the type in `TYPE` and in files, of the module in
-//! `MODULE LIST`. [`CommandSpec::module_category`](crate::CommandSpec::module_category) is what rules of users call the commands.
+//! User-visible names match those of the Valkey and Redis modules: the type name in `TYPE` and in
+//! RDB files, and the module name in `MODULE LIST`.
+//! [`CommandSpec::module_category`](crate::CommandSpec::module_category) is the ACL category of the
+//! commands.
 
 use std::any::Any;
 use std::borrow::Cow;
@@ -19,38 +22,46 @@ use crate::engine::Engine;
 use crate::spec::Command;
 use crate::value::{Content, DataType, Type, Value, ValueMut, ValueRef};
 
-/// A type of values that lives elsewhere. Copies are made with `clone`.
+/// A value type defined outside the engine. Values are copied with `clone`.
 pub trait BoxedType: Content + Clone + Debug + Send + Sync + 'static {
-    /// The name of the type, as the module's has it that others use for such values: nine letters, digits, `-` or `_`.
+    /// The type name, matching that of the equivalent Valkey or Redis module type. Exactly nine
+    /// letters, digits, `-` or `_`.
     const NAME: &'static str;
 
-    /// The version of the form that [`save`](Self::save) gives, below 1024.
+    /// The version of the encoding that [`save`](Self::save) produces. Must be below 1024.
     const VERSION: u16;
 
-    /// Gives the items of the value's form in files from a place on: 0, or what the part before returned. `None` when that
-    /// was the last part. Between two parts the value is the same, and others are served. So a part should take some ten µs.
+    /// Serializes one part of the value. `from` is 0 or the position returned by the previous call.
+    /// Returns `None` after the last part.
+    ///
+    /// The value does not change between calls. Clients are served between parts, so each part
+    /// should take only tens of microseconds.
     fn save(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize>;
 
-    /// Makes the value of all items of such a form, which may come from a module, and from anybody.
+    /// Deserializes a value from its items. The input is untrusted and may have been written by a
+    /// Valkey or Redis module.
     ///
     /// # Errors
-    /// What is wrong with them.
+    ///
+    /// Returns a description of the problem if the items are invalid.
     fn load(version: u16, items: &mut dyn LoadItems) -> Result<Self, String>;
 
-    /// What keys with such a value are found by, beside their names ([`Engine::each_with`]). It changes only in
-    /// [`Engine::write_indexed`].
+    /// Calls the closure with each secondary index term under which the key can be found
+    /// ([`Engine::each_with`]). The terms may change only inside [`Engine::write_indexed`].
     fn terms(&self, _each: &mut dyn FnMut(&[u8])) {}
 
-    /// The value as `COPY` and `DUMP` give it to other keys, if something in it ties it to its own.
+    /// Returns the value for `COPY` and `DUMP` to use, stripped of anything that ties it to its
+    /// current key. `None` means that the value can be used as is.
     fn detached(&self) -> Option<Self> {
         None
     }
 
-    /// Such a value has come to this key by `RENAME`, `MOVE`, `COPY` or `RESTORE`.
+    /// Called after a value of this type is stored at a key by `RENAME`, `MOVE`, `COPY` or
+    /// `RESTORE`.
     fn placed(_engine: &mut Engine, _call: &mut Call<'_>, _key: &[u8]) {}
 }
 
-/// An item of a value in a file.
+/// One item of a serialized module value.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Item<'a> {
     Integer(u64),
@@ -59,16 +70,18 @@ pub enum Item<'a> {
     String(Cow<'a, [u8]>),
 }
 
-/// Gives the items of a value in a file.
+/// A source of the items of a serialized value.
 pub trait LoadItems {
-    /// The next item; `None` behind the last one.
+    /// Returns the next item, or `None` after the last one.
     ///
     /// # Errors
-    /// It cannot be unpacked.
+    ///
+    /// Fails if the item cannot be decoded.
     fn next(&mut self) -> Result<Option<Item<'_>>, String>;
 
     /// # Errors
-    /// What comes is no integer.
+    ///
+    /// Fails if the next item is not an integer.
     fn integer(&mut self) -> Result<u64, String> {
         match self.next()? {
             Some(Item::Integer(value)) => Ok(value),
@@ -77,7 +90,8 @@ pub trait LoadItems {
     }
 
     /// # Errors
-    /// What comes is no double.
+    ///
+    /// Fails if the next item is not a double.
     fn double(&mut self) -> Result<f64, String> {
         match self.next()? {
             Some(Item::Double(value)) => Ok(value),
@@ -86,7 +100,8 @@ pub trait LoadItems {
     }
 
     /// # Errors
-    /// What comes is no string.
+    ///
+    /// Fails if the next item is not a string.
     fn string(&mut self) -> Result<Cow<'_, [u8]>, String> {
         match self.next()? {
             Some(Item::String(bytes)) => Ok(bytes),
@@ -106,7 +121,7 @@ fn unexpected(wanted: &str, found: Option<Item<'_>>) -> String {
     format!("{found} where {wanted} is expected")
 }
 
-/// [`BoxedType::placed`]
+/// The signature of [`BoxedType::placed`].
 pub type OnPlace = fn(&mut Engine, &mut Call<'_>, &[u8]);
 
 impl<T: BoxedType> BoxedValue for T {
@@ -157,16 +172,16 @@ impl<T: BoxedType> DataType for T {
     }
 }
 
-/// A [`BoxedType`], to be found by its name.
+/// Registry entry for looking up a [`BoxedType`] by name.
 #[derive(Debug)]
 pub struct TypeRow {
     pub name: &'static str,
-    /// [`BoxedType::load`]
+    /// See [`BoxedType::load`].
     pub load: fn(u16, &mut dyn LoadItems) -> Result<Value, String>,
     pub placed: Option<OnPlace>,
 }
 
-/// Letters of a type's name in files, where each takes six bits.
+/// The alphabet of type names in RDB files, where each character is encoded in six bits.
 pub const NAME_LETTERS: &[u8; 64] =
     b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
@@ -194,7 +209,7 @@ impl TypeRow {
 }
 
 impl Type {
-    /// The type of that name, in any case.
+    /// Looks up a type by name, ignoring case.
     pub fn named(name: &[u8]) -> Option<Type> {
         let of_modules = types().map(|row| Type::Boxed(row.name));
         let mut all = Type::BUILT_IN.iter().copied().chain(of_modules);
@@ -202,25 +217,27 @@ impl Type {
     }
 }
 
-/// A title, and what gives the lines below it.
+/// The title of an `INFO` section and the function that generates its lines.
 pub type InfoSection = (&'static str, fn() -> String);
 
-/// Types and commands that belong together.
+/// A set of related types and commands.
 #[derive(Debug)]
 pub struct Module {
-    /// What clients look for in `MODULE LIST`: the names of the modules whose place it takes, and their versions.
+    /// Names and versions of the Valkey or Redis modules that this module replaces, as reported by
+    /// `MODULE LIST`.
     pub names: &'static [(&'static str, u32)],
-    /// A section of `INFO`: its title, and what gives its lines.
+    /// The module's `INFO` section, if any.
     pub info: Option<InfoSection>,
     pub types: &'static [TypeRow],
     pub commands: &'static [&'static [Command]],
 }
 
-/// What [`register_module!`](crate::register_module) has registered, in the linker's order.
+/// The modules registered with [`register_module!`](crate::register_module), in link order.
 #[linkme::distributed_slice]
 pub static REGISTERED: [&'static Module];
 
-/// A directive of a module, and what judges its values where their kind does not say all.
+/// The name of a module's directive and a validator for constraints that the directive's kind does
+/// not express.
 pub type Check = (&'static str, fn(&str) -> Result<(), String>);
 
 #[linkme::distributed_slice]
@@ -238,7 +255,7 @@ macro_rules! register_module {
     };
 }
 
-/// All modules, by name.
+/// Returns all modules, sorted by name.
 pub fn modules() -> &'static [&'static Module] {
     static MODULES: OnceLock<Vec<&'static Module>> = OnceLock::new();
     MODULES.get_or_init(|| {
@@ -248,12 +265,13 @@ pub fn modules() -> &'static [&'static Module] {
     })
 }
 
-/// The module that others load from this file, such as `/usr/lib/valkey/libjson.so`. Some are called by the ACL category of
-/// their commands: `libvalkey_bloom.so`, `redisbloom.so`.
+/// Returns the built-in module that replaces the shared library at `path`, such as
+/// `/usr/lib/valkey/libjson.so`. Some libraries are named after the ACL category of their commands:
+/// `libvalkey_bloom.so`, `redisbloom.so`.
 pub fn module_in(path: &str) -> Option<&'static Module> {
     let file = path.rsplit('/').next()?.strip_suffix(".so")?;
     let wanted = match file.strip_prefix("lib").unwrap_or(file) {
-        // Its maker and its category share a letter.
+        // The vendor prefix `redis` and the category `search` share the `s`.
         "redisearch" => "search",
         other => other,
     };
@@ -268,7 +286,7 @@ pub fn module_in(path: &str) -> Option<&'static Module> {
     modules().iter().copied().find(is_it)
 }
 
-/// The types of all modules.
+/// Returns the types of all modules.
 pub fn types() -> impl Iterator<Item = &'static TypeRow> {
     modules().iter().flat_map(|module| module.types)
 }

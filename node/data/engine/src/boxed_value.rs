@@ -1,4 +1,5 @@
-//! What the keyspace knows of values whose types live in other crates ([`crate::boxed`]).
+//! The keyspace's type-erased interface to values whose types are defined in other crates
+//! ([`crate::boxed`]).
 
 use std::any::Any;
 use std::fmt::Debug;
@@ -7,21 +8,21 @@ use crate::types::content::Content;
 
 /// A value of any [`BoxedType`](crate::boxed::BoxedType).
 pub trait BoxedValue: Content + Any + Debug + Send + Sync {
-    /// [`BoxedType::NAME`](crate::boxed::BoxedType::NAME)
+    /// See [`BoxedType::NAME`](crate::boxed::BoxedType::NAME).
     fn name(&self) -> &'static str;
 
-    /// [`BoxedType::VERSION`](crate::boxed::BoxedType::VERSION)
+    /// See [`BoxedType::VERSION`](crate::boxed::BoxedType::VERSION).
     fn version(&self) -> u16;
 
     fn copy(&self) -> Box<dyn BoxedValue>;
 
-    /// [`BoxedType::save`](crate::boxed::BoxedType::save)
+    /// See [`BoxedType::save`](crate::boxed::BoxedType::save).
     fn save_part(&self, from: usize, out: &mut dyn SaveItems) -> Option<usize>;
 
-    /// [`BoxedType::terms`](crate::boxed::BoxedType::terms)
+    /// See [`BoxedType::terms`](crate::boxed::BoxedType::terms).
     fn each_term(&self, _: &mut dyn FnMut(&[u8])) {}
 
-    /// [`BoxedType::detached`](crate::boxed::BoxedType::detached)
+    /// See [`BoxedType::detached`](crate::boxed::BoxedType::detached).
     fn for_others(&self) -> Option<Box<dyn BoxedValue>> {
         None
     }
@@ -33,9 +34,9 @@ impl Clone for Box<dyn BoxedValue> {
     }
 }
 
-/// Takes the items of a value, for a file.
+/// A sink for the items of a value being serialized.
 pub trait SaveItems {
-    /// Signed ones are cast.
+    /// Writes an integer. Signed integers are cast to `u64`.
     fn integer(&mut self, value: u64);
 
     fn float(&mut self, value: f32);
@@ -44,7 +45,7 @@ pub trait SaveItems {
 
     fn string(&mut self, bytes: &[u8]);
 
-    /// Begins a string of so many bytes. They follow in pieces.
+    /// Starts a string of `len` bytes, whose contents follow in calls to `piece`.
     fn begin_string(&mut self, len: usize);
 
     fn piece(&mut self, bytes: &[u8]);

@@ -1,4 +1,5 @@
-//! One execution of one command: what goes in, and what comes out beside the change of the keyspace.
+//! The context of one command execution: its inputs, its reply and its effects (the commands
+//! propagated to replicas and logs).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,30 +14,31 @@ use crate::number::{has_vanished, parse_f64};
 use crate::rng::Rng;
 use crate::value::Type;
 
-/// What a command's function returns.
+/// The return type of a command handler.
 pub type CmdResult = Result<Outcome, CmdError>;
 
 /// The result of a command that has written its reply.
 pub const DONE: CmdResult = Ok(Outcome::Done);
 
-/// How the engine treats keys whose time has passed, and whether there are effects.
+/// Determines how the engine treats expired keys and whether it generates effects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// An expired key is deleted when met, and the deletion is an effect.
+    /// An expired key is deleted on access, and the deletion is propagated as an effect.
     #[default]
     Primary,
-    /// An expired key looks absent but stays until its deletion arrives. Only reads run in this mode.
+    /// An expired key appears absent but is kept until the primary's deletion arrives. Only reads
+    /// run in this mode.
     Replica,
-    /// Effects of a primary are being applied: an expired key is as good as any other. What was
-    /// taken there is taken here.
+    /// A primary's effects are being applied. Expiry is ignored, and anything that the primary
+    /// accepted is accepted.
     Apply,
-    /// A client brings in the data of another server (`import-mode`): an expired key is as good as
-    /// any other, too. But the client's commands are checked as those of all clients.
+    /// A client is importing another server's data (`import-mode`). Expiry is ignored as in
+    /// `Apply`, but commands are validated as for any other client.
     Import,
 }
 
 impl Mode {
-    /// Whether keys and fields are gone for the caller once their time has passed.
+    /// Returns whether expired keys and fields are treated as absent in this mode.
     #[inline]
     pub(crate) fn heeds_time(self) -> bool {
         matches!(self, Mode::Primary | Mode::Replica)
@@ -45,146 +47,158 @@ impl Mode {
 
 /// A command to execute.
 pub struct Call<'a> {
-    /// The arguments, the command's name first.
+    /// The arguments, starting with the command name.
     pub argv: &'a [&'a [u8]],
     pub db: u16,
-    /// The slot of all keys of the command, when the caller has computed it already.
+    /// The slot of the command's keys, if the caller has already computed it.
     pub slot: Option<u16>,
     /// The protocol of the reply.
     pub proto: Proto,
     /// Unix time in milliseconds.
     pub now_ms: u64,
-    /// Whose rules hold for expired keys.
+    /// How expired keys are treated.
     pub mode: Mode,
-    /// Whether a blocking command may ask to wait. Not in transactions and scripts.
+    /// Whether a blocking command may block. False in transactions and scripts.
     pub may_block: bool,
     /// The source of randomness.
     pub rng: &'a mut Rng,
     /// The reply is appended here.
     pub reply: &'a mut Vec<u8>,
-    /// Long strings need not be copied into the reply, but can be put here.
+    /// If set, long strings may be referenced here instead of being copied into `reply`.
     pub blobs: Option<&'a mut Blobs>,
-    /// The effects are added here.
+    /// Collects the command's effects.
     pub fx: &'a mut Effects,
 }
 
-/// What came of a command.
+/// The outcome of executing a command.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The reply has been written.
     Done,
-    /// An error reply has been written. What was changed before (nothing, as a rule) has its effects.
+    /// An error reply has been written. Usually nothing has changed; any change made before the
+    /// error has its effects recorded.
     Failed,
-    /// No reply has been written: execute the same command again when one of the keys is reported ready, or answer the
-    /// timeout. As a rule nothing has changed; what has (`XREADGROUP` creates its consumer) has its effects.
+    /// The command blocked and wrote no reply. The caller re-executes it when one of the keys is
+    /// signaled as ready, or replies on timeout. Usually nothing has changed; any change
+    /// (`XREADGROUP` creates its consumer) has its effects recorded.
     Block(Box<Block>),
 }
 
 /// What a blocked client waits for.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Block {
-    /// Any of these keys, in the call's database.
+    /// The keys to wait on, in the call's database. Any one of them can wake the client.
     pub keys: Vec<Box<[u8]>>,
-    /// How long; `None` for ever. Who has waited in vain is answered with a null array.
+    /// How long to wait, or `None` to wait forever. On timeout the client receives a null array.
     pub timeout: Option<Duration>,
-    /// Arguments to be replaced when the command is executed anew.
+    /// Arguments to replace, by index, when the command is re-executed.
     pub replaced: Vec<(usize, Box<[u8]>)>,
-    /// The type that the command is for.
+    /// The value type that the command waits for.
     pub wanted: Type,
-    /// What of its keys it is executed anew for.
+    /// The condition under which the command is re-executed.
     pub wakes: Wakes,
 }
 
-/// What a blocked command is executed anew for.
+/// The condition under which a blocked command is re-executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wakes {
-    /// One of its keys has a value of [`Block::wanted`].
+    /// One of the keys holds a value of type [`Block::wanted`].
     OnValue,
-    /// That, and also when one of its keys is gone or is no stream any more: the command fails then.
+    /// Like `OnValue`, but also when one of the keys is deleted or is no longer a stream, in which
+    /// case the command fails.
     OnAnyChange,
 }
 
 impl<'a> Call<'a> {
-    /// An argument. Arity guarantees the first ones; beyond that look at `argv.len()` or use `argv.get`.
+    /// Returns the argument at `index`, or an empty slice if there is none. The arity check only
+    /// guarantees the required arguments; for optional ones, check `argv.len()` or use `argv.get`.
     #[inline]
     pub fn arg(&self, index: usize) -> &'a [u8] {
         self.argv.get(index).copied().unwrap_or_default()
     }
 
-    /// An argument as an integer, or Valkey's error.
+    /// Parses an argument as an integer, failing with Valkey's error message.
     pub fn int_arg(&self, index: usize) -> Result<i64, CmdError> {
         holdfast_resp::parse_i64(self.arg(index)).ok_or(CmdError::NOT_INTEGER)
     }
 
-    /// An argument as a double (`inf` allowed, `nan` not), or Valkey's error.
+    /// Parses an argument as a double (`inf` is allowed, `nan` is not), failing with Valkey's error
+    /// message.
     pub fn float_arg(&self, index: usize) -> Result<f64, CmdError> {
         self.float(self.arg(index)).ok_or(CmdError::NOT_FLOAT)
     }
 
-    /// A text as a double that copies take as well. What is applied was taken already.
+    /// Parses `text` as a double, rejecting values that underflow to zero, which a Valkey replica
+    /// would refuse. The check is skipped when applying effects, since the primary has already
+    /// accepted the value.
     pub fn float(&self, text: &[u8]) -> Option<f64> {
         let taken = |value: &f64| self.mode == Mode::Apply || !has_vanished(text, *value);
         parse_f64(text).filter(taken)
     }
 
-    /// Whether an argument is this word, in any case.
+    /// Returns whether the argument at `index` equals `word`, ignoring case.
     #[inline]
     pub fn arg_is(&self, index: usize, word: &str) -> bool {
         self.arg(index).eq_ignore_ascii_case(word.as_bytes())
     }
 
-    /// Reports that `key` of the selected database was changed, with so many changes. Call it for every key that
-    /// changed: the command is propagated as it was sent unless [`rewrite`](Self::rewrite) replaces it, `WATCH`
-    /// and the gate learn of the key. Without a change, call nothing.
+    /// Reports that `key` in the selected database was modified, and adds `changes` to the dirty
+    /// count.
+    ///
+    /// Call this for every modified key, and only if something changed. It causes the command to be
+    /// propagated verbatim, unless [`rewrite`](Self::rewrite) replaces it, and it reports the key
+    /// to `WATCH` and to the tracking of uncommitted writes.
     #[inline]
     pub fn modified(&mut self, key: &[u8], changes: u64) {
         self.fx.add_dirty(changes);
         self.fx.touch(self.db, key);
     }
 
-    /// As [`modified`](Self::modified), for what is beside a key's content, as the groups of a stream: a `WATCH` stays whole.
+    /// Like [`modified`](Self::modified), but for metadata such as a stream's consumer groups. Does
+    /// not invalidate a `WATCH`.
     pub fn modified_within(&mut self, key: &[u8], changes: u64) {
         self.fx.add_dirty(changes);
         self.fx.touch_within(self.db, key);
     }
 
-    /// Reports an event of a key of the selected database to those who listen for keyspace events. Report it where it
-    /// happens: the order of reports is the order of the messages.
+    /// Emits a keyspace event for a key in the selected database. Call this at the point of the
+    /// change: subscribers receive events in call order.
     #[inline]
     pub fn notify(&mut self, class: EventClass, event: &'static str, key: &[u8]) {
         self.fx.notify(class, event, self.db, key);
     }
 
-    /// Reports that a key of the selected database was deleted.
+    /// Emits the `del` keyspace event for a key in the selected database.
     #[inline]
     pub fn notify_del(&mut self, key: &[u8]) {
         self.notify(EventClass::GENERIC, "del", key);
     }
 
-    /// Propagates `argv` instead of the command as it was sent. May be called several times; all of them are then
-    /// applied as one.
+    /// Propagates `argv` instead of the original command. If called several times, the commands are
+    /// applied atomically.
     pub fn rewrite(&mut self, argv: &[&[u8]]) {
         self.fx.explicit = true;
         self.fx.propagate(self.db, argv);
     }
 
-    /// Propagates the command as it was sent, with some arguments replaced.
+    /// Propagates the original command with some arguments replaced.
     pub fn rewrite_args(&mut self, replaced: &[(usize, &[u8])]) {
         self.fx.explicit = true;
         self.fx.propagate_replaced(self.db, self.argv, replaced);
     }
 
-    /// Propagates nothing for this command beyond what was rewritten so far.
+    /// Suppresses propagation of the original command. Earlier rewrites are still propagated.
     pub fn rewrite_as_nothing(&mut self) {
         self.fx.explicit = true;
     }
 
-    /// Reports that a client blocked on the key may go on. Keys created with a list or sorted set are reported by the engine.
+    /// Signals that clients blocked on `key` may proceed. The engine does this itself when a list
+    /// or sorted set is created.
     pub fn signal_ready(&mut self, key: &[u8]) {
         self.fx.signal_ready(self.db, key);
     }
 
-    /// `+OK`
+    /// Replies with `+OK`.
     pub fn reply_ok(&mut self) {
         write::ok(self.reply);
     }
@@ -198,7 +212,7 @@ impl<'a> Call<'a> {
         write::int(self.reply, value);
     }
 
-    /// A length or count.
+    /// Replies with a length or count as an integer.
     #[inline]
     pub fn reply_len(&mut self, value: usize) {
         write::int(self.reply, value as i64);
@@ -209,7 +223,8 @@ impl<'a> Call<'a> {
         write::bulk(self.reply, bytes);
     }
 
-    /// A string that the keyspace may hold as well; without a copy if the caller can do with that.
+    /// Replies with a string that may be shared with the keyspace. Avoids the copy if the caller
+    /// supplied `blobs`.
     pub(crate) fn reply_shared(&mut self, bytes: Arc<Vec<u8>>) {
         let Some(blobs) = &mut self.blobs else {
             return self.reply_bulk(&bytes);
@@ -219,32 +234,32 @@ impl<'a> Call<'a> {
         self.reply.extend_from_slice(b"\r\n");
     }
 
-    /// An integer as a string.
+    /// Replies with an integer formatted as a bulk string.
     pub fn reply_bulk_int(&mut self, value: i64) {
         write::bulk_int(self.reply, value);
     }
 
-    /// Null in place of a value.
+    /// Replies with a null value.
     pub fn reply_null(&mut self) {
         write::null(self.reply, self.proto);
     }
 
-    /// Null in place of an array.
+    /// Replies with a null array.
     pub fn reply_null_array(&mut self) {
         write::null_array(self.reply, self.proto);
     }
 
-    /// The header of an array.
+    /// Writes an array header.
     pub fn reply_array(&mut self, len: usize) {
         write::array(self.reply, len);
     }
 
-    /// The header of a map of so many pairs.
+    /// Writes the header of a map with `pairs` entries.
     pub fn reply_map(&mut self, pairs: usize) {
         write::map(self.reply, self.proto, pairs);
     }
 
-    /// The header of a set.
+    /// Writes a set header.
     pub fn reply_set(&mut self, len: usize) {
         write::set(self.reply, self.proto, len);
     }

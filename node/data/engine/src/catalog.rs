@@ -1,27 +1,32 @@
-//! Named definitions beside keys, as text, such as libraries of functions. They are data: in every file and snapshot,
-//! and in the stream of effects. Who runs them compiles them.
+//! The catalog: named definitions, such as function libraries, that are stored next to the keys.
 //!
-//! A new kind is a variant of [`Kind`] and its row. Files need a record for it: see `RdbWriter::definition`.
+//! Definitions are part of the data set, so they appear in every file, snapshot and effect stream.
+//! The catalog stores only their text; the component that uses a definition compiles it.
+//!
+//! To add a kind, add a [`Kind`] variant and its row, plus an RDB record (see
+//! `RdbWriter::definition`).
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// What definitions there are.
+/// The kind of a definition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Of functions. The first line names it: `#!lua name=mylib`.
+    /// A function library. Its first line holds the name: `#!lua name=mylib`.
     Library,
-    /// Of search: an index, an alias, a synonym or a word of a dictionary. The text is a [`Scoped`].
+    /// A search definition: an index, alias, synonym or dictionary word. The text is an encoded
+    /// [`Scoped`].
     Search,
 }
 
 struct Row {
     title: &'static str,
-    /// Has the effects `LOAD REPLACE text`, `DELETE name` and `FLUSH`.
+    /// The command used in effects, with the subcommands `LOAD REPLACE text`, `DELETE name` and
+    /// `FLUSH`.
     command: &'static str,
-    /// Its texts are [`Scoped`].
+    /// Whether definitions of this kind are encoded as [`Scoped`].
     is_scoped: bool,
-    /// The name in a text.
+    /// Extracts the name from a definition's text.
     name_of: fn(&[u8]) -> Option<Vec<u8>>,
 }
 
@@ -45,47 +50,47 @@ impl Kind {
         }
     }
 
-    /// What messages call it.
+    /// Returns the name of this kind for use in messages.
     pub fn title(self) -> &'static str {
         self.row().title
     }
 
-    /// The kinds that belong to a database.
+    /// Returns the kinds whose definitions belong to a database.
     fn scoped() -> impl Iterator<Item = Kind> {
         Kind::ALL.into_iter().filter(|kind| kind.row().is_scoped)
     }
 
-    /// The name in a definition's text.
+    /// Extracts the name from a definition's text.
     pub fn name_of(self, text: &[u8]) -> Option<Vec<u8>> {
         (self.row().name_of)(text)
     }
 
-    /// The effect that makes a definition, in place of one of the same name.
+    /// Returns the effect that creates a definition, replacing any with the same name.
     pub fn load(self, text: &[u8]) -> [&[u8]; 4] {
         [self.row().command.as_bytes(), b"LOAD", b"REPLACE", text]
     }
 
-    /// The effect that removes a definition.
+    /// Returns the effect that removes a definition.
     pub fn delete(self, name: &[u8]) -> [&[u8]; 3] {
         [self.row().command.as_bytes(), b"DELETE", name]
     }
 
-    /// The effect that removes all.
+    /// Returns the effect that removes all definitions of this kind.
     pub fn flush(self) -> [&'static [u8]; 2] {
         [self.row().command.as_bytes(), b"FLUSH"]
     }
 
-    /// The kind that effects of this command change.
+    /// Returns the kind of definition that the command `name` modifies.
     pub(crate) fn of_command(name: &[u8]) -> Option<Kind> {
         let is_it = |kind: &Kind| name.eq_ignore_ascii_case(kind.row().command.as_bytes());
         Kind::ALL.into_iter().find(is_it)
     }
 }
 
-/// A definition that belongs to a database: it goes with `FLUSHDB`, and moves with `SWAPDB`.
+/// A definition that belongs to a database: `FLUSHDB` removes it and `SWAPDB` moves it.
 ///
-/// Its text is the database in two bytes and the name's length in four, both big-endian, then the
-/// name and the body.
+/// Encoded as the database number (`u16`) and the name length (`u32`), both big-endian, followed by
+/// the name and the body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scoped<'a> {
     pub db: u16,
@@ -107,12 +112,12 @@ impl<'a> Scoped<'a> {
         [&self.db.to_be_bytes()[..], &len, self.name, self.body].concat()
     }
 
-    /// The name under which the catalog lists it.
+    /// Returns the catalog key for `name` in database `db`.
     pub fn full_name(db: u16, name: &[u8]) -> Vec<u8> {
         [&db.to_be_bytes()[..], name].concat()
     }
 
-    /// The database and the name in such a name.
+    /// Splits a catalog key into the database number and the name.
     pub fn split_name(full_name: &[u8]) -> Option<(u16, &[u8])> {
         let (db, name) = full_name.split_first_chunk()?;
         Some((u16::from_be_bytes(*db), name))
@@ -125,16 +130,16 @@ pub struct Catalog {
     all: [Definitions; Kind::ALL.len()],
 }
 
-/// Those of one kind.
+/// The definitions of one kind.
 #[derive(Clone, Debug, Default)]
 pub struct Definitions {
     texts: BTreeMap<Box<[u8]>, Box<[u8]>>,
     changes: u64,
-    /// The names that the last changes have put in, one for each.
+    /// The names inserted by the most recent changes, one per change.
     last_put: Vec<Box<[u8]>>,
 }
 
-/// So many names are remembered, of up to so many bytes.
+/// Limits for `last_put`: the number of names, and the length of a name in bytes.
 const LAST_PUT_MAX: usize = 4096;
 const LAST_PUT_NAME_MAX: usize = 256;
 
@@ -150,10 +155,11 @@ impl Catalog {
         &mut definitions.texts
     }
 
-    /// Puts a definition in, in place of one of the same name.
+    /// Inserts a definition, replacing any with the same name.
     ///
     /// # Errors
-    /// It has no name.
+    ///
+    /// Fails if the text contains no name.
     pub fn put(&mut self, kind: Kind, text: &[u8]) -> Result<(), Nameless> {
         let name = kind.name_of(text).ok_or(Nameless)?;
         let definitions = &mut self.all[kind as usize];
@@ -169,7 +175,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Removes a definition. Whether there was one.
+    /// Removes a definition and returns whether it existed.
     pub fn remove(&mut self, kind: Kind, name: &[u8]) -> bool {
         self.change(kind).remove(name).is_some()
     }
@@ -182,7 +188,7 @@ impl Catalog {
         Kind::ALL.into_iter().for_each(|kind| self.clear(kind));
     }
 
-    /// Takes out the texts of a database's definitions.
+    /// Removes the definitions of database `db` and returns their texts.
     fn take_database(&mut self, kind: Kind, db: u16) -> Vec<Box<[u8]>> {
         let found = self.of(kind).with_prefix(db.to_be_bytes());
         let names: Vec<Box<[u8]>> = found.map(|(name, _)| name.into()).collect();
@@ -192,7 +198,7 @@ impl Catalog {
             .collect()
     }
 
-    /// Removes the definitions that belong to a database. `None`: to any.
+    /// Removes the definitions of database `db`, or of all databases if `db` is `None`.
     pub(crate) fn clear_database(&mut self, db: Option<u16>) {
         for kind in Kind::scoped() {
             match db {
@@ -215,12 +221,12 @@ impl Catalog {
         }
     }
 
-    /// Whether there are definitions that `FLUSHALL` removes.
+    /// Returns whether there are any definitions that `FLUSHALL` would remove.
     pub fn has_scoped(&self) -> bool {
         Kind::scoped().any(|kind| !self.of(kind).is_empty())
     }
 
-    /// How often any definitions have been changed.
+    /// Returns the total number of changes across all kinds.
     #[inline]
     pub fn changes(&self) -> u64 {
         self.all.iter().map(Definitions::changes).sum()
@@ -230,13 +236,13 @@ impl Catalog {
         self.iter().next().is_none()
     }
 
-    /// The texts of all kinds, in the order of their names.
+    /// Iterates over all definitions, ordered by kind and then by name.
     pub fn iter(&self) -> impl Iterator<Item = (Kind, &[u8])> {
         let all = Kind::ALL.into_iter();
         all.flat_map(|kind| self.of(kind).iter().map(move |text| (kind, text)))
     }
 
-    /// Applies an effect. `None` if it is none that changes definitions, or malformed.
+    /// Applies an effect. Returns `None` if it is not a catalog effect or is malformed.
     pub fn apply(&mut self, argv: &[&[u8]]) -> Option<()> {
         let kind = Kind::of_command(argv.first()?)?;
         let is = |at: usize, word: &str| {
@@ -262,17 +268,18 @@ impl Definitions {
         self.texts.is_empty()
     }
 
-    /// Whether there is one of this name.
+    /// Returns whether a definition with this name exists.
     pub fn has(&self, name: &[u8]) -> bool {
         self.texts.contains_key(name)
     }
 
-    /// The text of the one with this name.
+    /// Returns the text of the named definition.
     pub fn get(&self, name: &[u8]) -> Option<&[u8]> {
         self.texts.get(name).map(|text| &**text)
     }
 
-    /// Names and texts of those whose names begin so, in order.
+    /// Iterates in order over the names and texts of the definitions whose names start with
+    /// `prefix`.
     pub fn with_prefix<P: AsRef<[u8]>>(&self, prefix: P) -> impl Iterator<Item = (&[u8], &[u8])> {
         let from = (Bound::Included(prefix.as_ref()), Bound::Unbounded);
         let all = self.texts.range::<[u8], _>(from);
@@ -280,29 +287,29 @@ impl Definitions {
         all.take_while(move |(name, _)| name.starts_with(prefix.as_ref()))
     }
 
-    /// Their texts, in the order of their names.
+    /// Iterates over the texts in name order.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
         self.texts.values().map(|text| &**text)
     }
 
-    /// How often they have been changed.
+    /// Returns the number of changes made to these definitions.
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// The names that have been put in since there were so many changes. `None` if they are many
-    /// or long, or if anything else has changed.
+    /// Returns the names inserted since the change counter was `changes`. Returns `None` if there
+    /// were too many, a name was too long, or any change was not an insertion.
     pub fn put_since(&self, changes: u64) -> Option<&[Box<[u8]>]> {
         let count = usize::try_from(self.changes.checked_sub(changes)?).ok()?;
         self.last_put.get(self.last_put.len().checked_sub(count)?..)
     }
 }
 
-/// A definition without a name.
+/// Error returned for a definition that has no name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Nameless;
 
-/// Quotes do not belong to the name.
+/// Extracts the library name from the shebang line, ignoring quotes.
 fn name_of_library(code: &[u8]) -> Option<Vec<u8>> {
     let line = code.strip_prefix(b"#!")?.split(|c| *c == b'\n').next()?;
     let line: Vec<u8> = line

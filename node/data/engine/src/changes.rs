@@ -1,16 +1,18 @@
-//! The change feed: which keys have changed, whatever the cause.
+//! The change feed, which records modified keys regardless of the cause.
 //!
-//! The engine lists them, on every node: keys that a client's command has changed, an entry of the
-//! log, a primary's stream, a file, expiry, eviction, or a slot that comes or goes. Listeners such
-//! as `WATCH` take the list after each command and each step of the engine ([`Engine::take_changes`]).
+//! On every node, the engine records the keys changed by client commands, log entries, a primary's
+//! stream, file loading, expiry, eviction and slot migration. Listeners such as `WATCH` take the
+//! list after each command and each engine step ([`Engine::take_changes`]).
 //!
-//! - A command's keys are those that it reports ([`Call::modified`](crate::Call::modified)): it may
-//!   look at a key to change it, and find that there is nothing to change.
-//! - Outside of commands a key is listed where it is removed or put in, as snapshots are given its
-//!   old value there.
-//! - What concerns many keys is one entry: a database, some slots, or all. An entry of this kind
-//!   also takes the place of a list that has grown too long.
-//! - [Derived state](crate::derived) gets each change at once, and needs no list.
+//! - During a command, only the keys that the command reports are recorded
+//!   ([`Call::modified`](crate::Call::modified)), because it may look up a key for writing and then
+//!   leave it unchanged.
+//! - Outside commands, a key is recorded at the point where it is removed or inserted, which is
+//!   also where snapshots receive its old value.
+//! - A bulk change is a single entry for a database, a set of slots, or everything. Such entries
+//!   also replace a key list that has grown too long.
+//! - [Derived state](crate::derived) is notified of each change immediately and does not use the
+//!   list.
 
 use crate::derived::States;
 use crate::effects::{Effects, KeyList};
@@ -19,22 +21,22 @@ use crate::planted::planted;
 use crate::slots::key_slot;
 use holdfast_ids::SlotSet;
 
-/// More keys than this are not listed one by one.
+/// Maximum number of individually listed keys.
 const KEYS_MAX: usize = 1 << 20;
-/// Nor are keys with more bytes.
+/// Maximum total size of the individually listed keys.
 const KEY_BYTES_MAX: usize = 64 << 20;
 
-/// Which changes are listed.
+/// Selects which changes are recorded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Listening {
     #[default]
     Nothing,
-    /// Only those that concern many keys.
+    /// Only bulk changes: databases, slots, or the whole data set.
     Spans,
     All,
 }
 
-/// What has changed since the list was taken last.
+/// The changes recorded since the list was last taken.
 #[derive(Debug, Default)]
 pub struct Changes {
     keys: KeyList,
@@ -43,43 +45,45 @@ pub struct Changes {
     databases: Vec<Option<u16>>,
     slots: Option<SlotSet>,
     is_replaced: bool,
-    /// Databases of which keys are not listed any more.
+    /// Databases whose keys are no longer listed individually because the list overflowed.
     too_many_in: Vec<u16>,
 }
 
 impl Changes {
-    /// Keys with another value or expiry than before, and keys that have come or gone, with their
-    /// databases. In the order of the changes; a key that has changed twice comes twice.
+    /// Returns the keys that were created or deleted, or whose value or expiry changed, with their
+    /// databases. Keys appear in order, once per change.
     pub fn keys(&self) -> impl Iterator<Item = (u16, &[u8])> {
         self.keys.iter()
     }
 
-    /// Keys that were put in from a file, or from the node that had their slot.
+    /// Returns the keys that were loaded from a file or imported from their slot's previous owner.
     pub fn loaded(&self) -> impl Iterator<Item = (u16, &[u8])> {
         self.loaded.iter()
     }
 
-    /// Those of [`Changes::keys`] whose time had passed when a command looked for them. It may have put in others since.
+    /// Returns the subset of [`Changes::keys`] that a command found expired on lookup. The command
+    /// may have recreated them since.
     pub fn expired(&self) -> impl Iterator<Item = (u16, &[u8])> {
         self.expired.iter()
     }
 
-    /// Databases of which any key may have changed: emptied ones, for example. `None` is all.
+    /// Returns the databases in which any key may have changed, for example by a flush. A `None`
+    /// entry means all databases.
     pub fn databases(&self) -> &[Option<u16>] {
         &self.databases
     }
 
-    /// Slots whose keys have gone, or may be changed by others from now on.
+    /// Returns the slots whose keys were removed or may now be modified by other nodes.
     pub fn slots(&self) -> Option<&SlotSet> {
         self.slots.as_ref()
     }
 
-    /// Whether these are other data altogether, such as those of a new snapshot.
+    /// Returns whether the entire data set was replaced, for example by a new snapshot.
     pub fn is_replaced(&self) -> bool {
         self.is_replaced
     }
 
-    /// Whether the key may have changed.
+    /// Returns whether the key may have changed.
     pub fn concern(&self, db: u16, key: &[u8]) -> bool {
         self.is_replaced
             || self.databases.iter().any(|it| it.is_none_or(|it| it == db))
@@ -121,7 +125,7 @@ impl Changes {
         }
     }
 
-    /// Lists databases in place of their keys.
+    /// Replaces the listed keys with one entry per database.
     #[cold]
     fn widen(&mut self, db: u16) {
         let (keys, loaded) = (
@@ -138,14 +142,14 @@ impl Changes {
     }
 }
 
-/// Where the engine lists changes until somebody takes them.
+/// Accumulates changes until the listeners take them.
 #[derive(Debug, Default)]
 pub(crate) struct Feed {
     listening: Listening,
     pub derived: States,
-    /// Listeners or derived state need each key.
+    /// Whether listeners or derived state need individual keys.
     lists_keys: bool,
-    /// A command is being executed. It reports what it changes.
+    /// Whether a command is executing, in which case the command reports its own changes.
     in_command: bool,
     has_any: bool,
     list: Changes,
@@ -157,26 +161,26 @@ impl Feed {
         self.lists_keys
     }
 
-    /// To be called when listeners or derived state have changed.
+    /// Recomputes `lists_keys`. Must be called whenever the listeners or the derived states change.
     pub fn update(&mut self) {
         self.lists_keys = self.listening == Listening::All || self.derived.is_active();
     }
 
-    /// A command begins. To be called if keys are listed.
+    /// Marks the start of a command. Only needed if `lists_keys` is true.
     #[cold]
     pub fn begin_command(&mut self, fx: &mut Effects) {
         self.in_command = true;
         fx.begin_report();
     }
 
-    /// The command has ended: lists what it has reported.
+    /// Marks the end of a command and records the keys that it reported.
     #[cold]
     pub fn end_command(&mut self, fx: &mut Effects) {
         self.in_command = false;
         fx.end_report(|db, key| self.add_key(db, key, false));
     }
 
-    /// A key has changed or gone.
+    /// Records that a key was modified or removed outside a command.
     #[inline]
     pub fn changed(&mut self, db: u16, key: &[u8]) {
         if self.lists_keys() && !self.in_command && !planted("index_misses_expiry") {
@@ -184,7 +188,7 @@ impl Feed {
         }
     }
 
-    /// The time of a key has passed, which is noted while a command looks for it.
+    /// Records that a command found a key expired on lookup.
     #[inline]
     pub fn expired(&mut self, db: u16, key: &[u8]) {
         if self.in_command && self.listening == Listening::All && self.list.expired.len() < KEYS_MAX
@@ -193,7 +197,7 @@ impl Feed {
         }
     }
 
-    /// A key was put in.
+    /// Records that a key was loaded.
     #[inline]
     pub fn loaded(&mut self, db: u16, key: &[u8]) {
         if self.lists_keys() {
@@ -217,7 +221,7 @@ impl Feed {
         }
     }
 
-    /// Any key of a database may have changed. `None`: of all.
+    /// Records that any key in `db` may have changed. `None` means all databases.
     pub fn database(&mut self, db: Option<u16>) {
         self.derived.on_database(db);
         self.add_span(|list| list.add_database(db));
@@ -235,7 +239,7 @@ impl Feed {
 }
 
 impl Engine {
-    /// Says which changes are to be listed from now on.
+    /// Selects which changes are recorded from now on.
     pub fn listen(&mut self, to: Listening) {
         self.feed.listening = to;
         if to == Listening::Nothing && self.feed.has_any {
@@ -245,25 +249,25 @@ impl Engine {
         self.feed.update();
     }
 
-    /// Whether changed keys are listed.
+    /// Returns whether individual keys are being recorded.
     #[inline]
     pub fn lists_keys(&self) -> bool {
         self.feed.lists_keys()
     }
 
-    /// Whether anything has changed since the changes were taken last, as far as they are listed.
+    /// Returns whether any change has been recorded since the list was last taken.
     #[inline]
     pub fn has_changes(&self) -> bool {
         self.feed.has_any
     }
 
-    /// Takes the list of what has changed.
+    /// Takes the recorded changes, leaving the list empty.
     pub fn take_changes(&mut self) -> Changes {
         self.feed.has_any = false;
         std::mem::take(&mut self.feed.list)
     }
 
-    /// Gives back the memory of a list that all listeners have read.
+    /// Hands back a list that all listeners have processed, so that its allocation can be reused.
     pub fn reuse_changes(&mut self, mut changes: Changes) {
         if !self.feed.has_any {
             changes.clear();
@@ -271,18 +275,19 @@ impl Engine {
         }
     }
 
-    /// All keys may be others now.
+    /// Records that the entire data set was replaced.
     pub fn note_replaced(&mut self) {
         self.feed.replaced();
     }
 
-    /// Other nodes may change the keys of these slots from now on, and nothing here tells of it.
+    /// Records that other nodes may now modify the keys of `slots`. This feed will not see those
+    /// changes.
     pub fn note_lost_slots(&mut self, slots: &SlotSet) {
         self.feed.slots(slots);
     }
 
-    /// Takes the place of another engine: goes on with what that one has counted, and lists what
-    /// it has listed. All keys may be others for those who listen.
+    /// Takes over from the engine `before`, inheriting its statistics and its change feed settings.
+    /// Listeners are notified that the entire data set was replaced.
     pub fn succeed(&mut self, before: &Engine) {
         self.stats = before.stats;
         self.feed.listening = before.feed.listening;

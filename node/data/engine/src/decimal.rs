@@ -1,15 +1,15 @@
-//! Adding numbers as `INCRBYFLOAT` and `HINCRBYFLOAT` do.
+//! Floating-point addition for `INCRBYFLOAT` and `HINCRBYFLOAT`.
 //!
-//! Valkey computes in the 80-bit format of the x87 (a significand of 64 bits) and prints 17 digits behind the point. To give
-//! the same text on every machine, the same is done here in integers: parse to the nearest such number, add, round to
-//! the nearest (ties to even), print exactly.
+//! Valkey computes in the x87 80-bit format (64-bit significand) and prints 17 decimal places. To
+//! produce the same text on every platform, this module emulates that with integers: it parses to
+//! the nearest representable number, adds, rounds to nearest (ties to even), and prints exactly.
 
-/// Why a sum was not made.
+/// Error returned when two numbers cannot be added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DecimalError {
-    /// The first number is none.
+    /// The stored value is not a number.
     BadValue,
-    /// The increment is none.
+    /// The increment is not a number.
     BadIncrement,
     /// The increment is infinite.
     InfiniteIncrement,
@@ -17,14 +17,15 @@ pub enum DecimalError {
     InfiniteSum,
 }
 
-/// Digits behind the point that are printed.
+/// Number of decimal places printed.
 const DIGITS: usize = 17;
-/// Longest text that is looked at: bounds the time. Valkey takes up to 5 KiB.
+/// Maximum input length, which bounds the parsing time. Valkey accepts up to 5 KiB.
 const TEXT_MAX: usize = 1024;
-/// Largest decimal exponent of the format; beyond it numbers overflow or vanish.
+/// Largest decimal exponent of the 80-bit format. Beyond it, numbers overflow or underflow.
 const EXPONENT_MAX: i64 = 4932;
 
-/// A natural number, 32 bits a limb, the least first, without leading zeros.
+/// An arbitrary-precision natural number: 32-bit limbs, least significant first, without leading
+/// zeros.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Natural(Vec<u32>);
 
@@ -52,7 +53,7 @@ impl Natural {
         }
     }
 
-    /// `self × factor + more`
+    /// Sets `self` to `self × factor + more`.
     fn mul_add(&mut self, factor: u32, more: u32) {
         let mut carry = u64::from(more);
         for limb in &mut self.0 {
@@ -75,7 +76,7 @@ impl Natural {
         self
     }
 
-    /// Divides by `divisor`, giving the remainder.
+    /// Divides `self` by `divisor` in place and returns the remainder.
     fn div_rem(&mut self, divisor: u32) -> u32 {
         let mut rest = 0u64;
         for limb in self.0.iter_mut().rev() {
@@ -102,7 +103,8 @@ impl Natural {
         out
     }
 
-    /// `self / 2^n`, rounded to the nearest, ties to even. `sticky`: a little more than `self` is meant.
+    /// Returns `self / 2^n`, rounded to nearest with ties to even. `sticky` means that the exact
+    /// value is slightly greater than `self`.
     fn shr_rounded(&self, n: u64, sticky: bool) -> Self {
         if n == 0 {
             return self.clone();
@@ -140,7 +142,7 @@ impl Natural {
         }
     }
 
-    /// `self - other`, which is not larger.
+    /// Subtracts `other`, which must not exceed `self`.
     fn minus(&mut self, other: &Natural) {
         let mut borrow = 0i64;
         for (i, limb) in self.0.iter_mut().enumerate() {
@@ -176,7 +178,8 @@ impl Natural {
     }
 }
 
-/// A number of the format: `±significand × 2^exponent`, the significand of at most 64 bits.
+/// An extended-precision number: `±significand × 2^exponent`, with a significand of at most 64
+/// bits.
 #[derive(Clone, Debug)]
 enum Extended {
     Finite {
@@ -190,12 +193,14 @@ enum Extended {
 }
 
 impl Extended {
-    /// The nearest number to `n × 2^exponent`, or a little more if `sticky`.
+    /// Rounds `n × 2^exponent` to the nearest representable number. `sticky` means that the exact
+    /// value is slightly greater.
     fn round(negative: bool, n: Natural, exponent: i64, sticky: bool) -> Self {
         let excess = n.bits().saturating_sub(64);
         let significand = n.shr_rounded(excess, sticky);
         let exponent = exponent + excess as i64;
-        // Rounding up may have made 65 bits, which are then a power of two: as exact as 64.
+        // Rounding up may yield 65 bits, but then the value is a power of two and is still
+        // representable.
         if significand.bits() as i64 + exponent > 16384 {
             return Extended::Infinite { negative };
         }
@@ -255,7 +260,8 @@ impl Extended {
             let parsed = Extended::round(negative, n.times_power_of_ten(tens), 0, false);
             return matches!(parsed, Extended::Finite { .. }).then_some(parsed);
         }
-        // A quotient of 65 or 66 bits, and whether it leaves a remainder.
+        // Long division to a quotient of more than 64 bits. A nonzero remainder becomes the sticky
+        // bit.
         let divisor = Natural::from_u64(1).times_power_of_ten(tens);
         let shift = (divisor.bits() + 66).saturating_sub(n.bits());
         let mut rest = n.shl(shift);
@@ -357,10 +363,11 @@ impl Extended {
     }
 }
 
-/// Whether a text is a finite number to add.
+/// Checks that `increment` is a finite number.
 ///
 /// # Errors
-/// [`DecimalError::BadIncrement`] or [`DecimalError::InfiniteIncrement`].
+///
+/// Returns [`DecimalError::BadIncrement`] or [`DecimalError::InfiniteIncrement`].
 pub fn check_increment(increment: &[u8]) -> Result<(), DecimalError> {
     match Extended::parse(increment) {
         None => Err(DecimalError::BadIncrement),
@@ -369,10 +376,11 @@ pub fn check_increment(increment: &[u8]) -> Result<(), DecimalError> {
     }
 }
 
-/// The sum of two numbers in decimal or scientific notation, printed without exponent.
+/// Adds two numbers in decimal or scientific notation and formats the sum without an exponent.
 ///
 /// # Errors
-/// See [`DecimalError`]; the increment is looked at first.
+///
+/// See [`DecimalError`]. The increment is validated first.
 pub fn add(value: &[u8], increment: &[u8]) -> Result<String, DecimalError> {
     check_increment(increment)?;
     let b = Extended::parse(increment).ok_or(DecimalError::BadIncrement)?;
@@ -384,7 +392,7 @@ pub fn add(value: &[u8], increment: &[u8]) -> Result<String, DecimalError> {
 mod tests {
     use super::*;
 
-    /// The sums are what `valkey-server` 8.0.1 answers on x86-64.
+    /// The expected sums are the replies of `valkey-server` 8.0.1 on x86-64.
     #[test]
     fn sums() {
         let check = |a: &str, b: &str, want: &str| {

@@ -1,18 +1,21 @@
-//! Active defragmentation: what lies in nearly empty pages is moved together, in small steps, and the pages go back to the system.
+//! Active defragmentation: incrementally moves allocations out of nearly empty pages and returns
+//! those pages to the OS.
 //!
-//! Only what lies in the slabs is moved, which is the many small pieces: entries, with strings up to a kilobyte in them, and the groups of the tables.
+//! Only slab allocations are moved. These are the many small objects: entries, including inline
+//! strings of up to 1 KiB, and hash table groups.
 
 use crate::keyspace::Db;
 use crate::keyspace::slabs::{Clearing, Slabs};
 
-/// Chunks of pages (1 MiB each) that are looked at in a step: some ten µs.
+/// Number of 1 MiB page chunks examined per step, which takes tens of microseconds.
 const CHUNKS_A_STEP: usize = 64;
-/// Pieces looked at in a step, about.
+/// Approximate number of allocations examined per step.
 const PIECES_A_STEP: u64 = 600;
-/// To move one costs as much as to look at so many, the pages included that go back to the system.
+/// Cost of moving an allocation relative to examining one, including the cost of releasing pages to
+/// the OS.
 const COST_OF_MOVE: u64 = 4;
 
-/// A run under way.
+/// The state of a defragmentation run in progress.
 #[derive(Default)]
 pub(crate) struct Run {
     clearing: Clearing,
@@ -31,7 +34,7 @@ enum Stage {
 }
 
 impl Run {
-    /// Moves nothing more, and releases the pages.
+    /// Stops moving allocations and skips to releasing pages.
     pub fn end(&mut self) {
         if self.stage != Stage::Releasing {
             self.stage = Stage::Releasing;
@@ -39,7 +42,8 @@ impl Run {
         }
     }
 
-    /// Takes a step, and counts the pieces that it has moved and left. Whether there is more to do.
+    /// Performs one step, counting the moved and skipped allocations in `moved`. Returns whether
+    /// work remains.
     pub fn step(&mut self, dbs: &mut [Db], slabs: &mut Slabs, moved: &mut (u64, u64)) -> bool {
         match self.stage {
             Stage::Choosing => {

@@ -1,8 +1,8 @@
 //! State that a module derives from the keyspace, such as search indexes.
 //!
-//! It is local: no file or log has it, and a new engine starts without it. What it is built from
-//! is in the [catalog](crate::catalog) and the keys. The [change feed](crate::changes) reports
-//! each change to it at once, and it catches up in small steps between commands.
+//! Derived state is local to the node: it is never written to a file or log, and a new engine
+//! rebuilds it from the [catalog](crate::catalog) and the keys. The [change feed](crate::changes)
+//! notifies it of each change immediately, and it catches up incrementally between commands.
 
 use std::any::Any;
 use std::sync::{Arc, Mutex};
@@ -19,44 +19,47 @@ use crate::rng::Rng;
 use crate::spec::CommandSpec;
 use crate::value::{Content, Value, ValueRef};
 
-/// A command's row and its arguments.
+/// A command's spec and arguments.
 pub type Request<'a> = (&'a CommandSpec, &'a [&'a [u8]]);
 
-/// See the module's description. A module registers a constructor in [`DERIVED`].
+/// State derived from the keyspace; see the module documentation. Implementors register a
+/// constructor in [`DERIVED`].
 pub trait Derived: Any + Send {
-    /// Whether it needs changes and steps. While no state is active, writes cost nothing extra.
-    /// After a change of the catalog it gets a step in any case.
+    /// Returns whether this state needs change notifications and steps. Writes have no overhead
+    /// while all states are inactive. An inactive state still gets a step after each catalog
+    /// change.
     fn is_active(&self) -> bool;
 
-    /// A key may have changed, come or gone.
+    /// Called when a key may have been created, modified or deleted.
     fn on_key(&mut self, db: u16, key: &[u8]);
 
-    /// Any key of a database may have changed. `None`: of all.
+    /// Called when any key in `db` may have changed. `None` means all databases.
     fn on_database(&mut self, db: Option<u16>);
 
-    /// A command has ended. This is the place to keep a backlog within its limit.
+    /// Called after a command. Implementations should enforce their backlog limit here.
     fn after_command(&mut self, engine: &Engine, now_ms: u64);
 
-    /// Works for about 100 µs, and changes no key. Returns whether more is left.
+    /// Does about 100 µs of work without modifying any key. Returns whether work remains.
     fn step(&mut self, engine: &mut Engine, now_ms: u64) -> bool;
 
-    /// Whether a command should wait for further steps.
+    /// Returns whether `command` should be delayed until more steps have run.
     fn holds_back(&mut self, engine: &Engine, command: Request<'_>, db: u16, now_ms: u64) -> bool;
 
-    /// Whether any command would have to wait for further steps.
+    /// Returns whether some command could still be delayed until more steps have run.
     fn is_building(&self, now_ms: u64) -> bool;
 
-    /// On a primary: the next command that deletes something whose time has passed, and its database.
+    /// Returns the next command that deletes an expired item, with its database. Only called on a
+    /// primary.
     fn expired(&mut self, engine: &Engine, now_ms: u64) -> Option<(u16, Vec<Vec<u8>>)>;
 
-    /// Its sections of `INFO`: titles and lines.
+    /// Returns the titles and contents of this state's `INFO` sections.
     fn sections(&self) -> Vec<(&'static str, String)>;
 
-    /// The state with which the engine begins that replaces this one.
+    /// Returns the initial state for the engine that replaces the current one.
     fn successor(&self) -> Box<dyn Derived>;
 }
 
-/// Constructors of the state that each engine has.
+/// Constructors of the derived states. Every engine instantiates all of them.
 #[linkme::distributed_slice]
 pub static DERIVED: [fn() -> Box<dyn Derived>];
 
@@ -109,17 +112,19 @@ impl States {
     }
 }
 
-/// What the executor tells a command that finds keys which it does not name.
+/// Context that the executor provides to a command that accesses keys not named in its arguments,
+/// such as a search query.
 #[derive(Default)]
 pub struct Finding {
-    /// The name of the caller's user.
+    /// The name of the calling user.
     pub user: Vec<u8>,
-    /// The keys that this user may delete, unless that is all.
+    /// The keys that the user may delete. `None` means all keys.
     pub deletable: Option<KeyFilter>,
     pub clock: Clock,
-    /// The command is executed for a shard of a cluster. It takes this.
+    /// Set if the command runs as one shard's part of a cluster-wide command. The command takes the
+    /// value.
     pub part: Option<Part>,
-    /// The keys that such a part answers for, while the engine has others, too.
+    /// The keys that this part is responsible for, if the engine also holds other keys.
     pub served: Option<KeyFilter>,
 }
 
@@ -129,23 +134,24 @@ impl std::fmt::Debug for Finding {
     }
 }
 
-/// Tells the time within a command, for time-outs and profiles. The default stands still.
+/// A clock that can be read during a command, for timeouts and profiling. The default clock always
+/// reads zero.
 #[derive(Clone, Copy, Default)]
 pub struct Clock(pub Option<&'static (dyn Fn() -> u64 + Sync)>);
 
 impl Clock {
-    /// Nanoseconds since some moment.
+    /// Returns nanoseconds since an arbitrary epoch.
     pub fn now_ns(self) -> u64 {
         self.0.map_or(0, |read| read())
     }
 
-    /// Milliseconds since an earlier reading, to the microsecond.
+    /// Returns the milliseconds elapsed since `then_ns`, with microsecond resolution.
     pub fn ms_since(self, then_ns: u64) -> f64 {
         (self.now_ns().saturating_sub(then_ns) / 1000) as f64 / 1000.0
     }
 }
 
-/// Where a walk through the keys of a database continues.
+/// The position at which an iteration over a database's keys resumes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WalkCursor {
     slot: usize,
@@ -153,7 +159,7 @@ pub struct WalkCursor {
 }
 
 impl Engine {
-    /// Lends out all states beside the engine.
+    /// Moves the derived states out of the engine so that `f` can borrow both mutably.
     fn with_states<R>(&mut self, f: impl FnOnce(&mut [Box<dyn Derived>], &mut Engine) -> R) -> R {
         let mut all = std::mem::take(&mut self.feed.derived.all);
         let result = f(&mut all, self);
@@ -163,10 +169,12 @@ impl Engine {
         result
     }
 
-    /// Lends a command its module's state. Keys that it changes meanwhile are reported when it ends.
+    /// Calls `f` with the derived state of type `T`. Keys that the command modifies meanwhile are
+    /// reported to the state when the command ends.
     ///
     /// # Panics
-    /// If the type is not in [`DERIVED`], or is lent out already.
+    ///
+    /// Panics if `T` is not registered in [`DERIVED`] or the states are already borrowed.
     pub fn with_derived<T: Derived, R>(&mut self, f: impl FnOnce(&mut T, &mut Engine) -> R) -> R {
         self.with_states(|all, engine| {
             let mut all = all.iter_mut();
@@ -183,14 +191,14 @@ impl Engine {
         });
     }
 
-    /// Whether [`derive_step`](Self::derive_step) may have something to do.
+    /// Returns whether [`derive_step`](Self::derive_step) may have work to do.
     #[inline]
     pub fn derives(&self) -> bool {
         let states = &self.feed.derived;
         states.is_active || states.catalog_seen != self.catalog.changes()
     }
 
-    /// Gives each state a [step](Derived::step). Returns whether more is left.
+    /// Runs one [step](Derived::step) of each derived state. Returns whether work remains.
     pub fn derive_step(&mut self, now_ms: u64) -> bool {
         self.feed.derived.catalog_seen = self.catalog.changes();
         self.with_states(|all, engine| {
@@ -199,7 +207,8 @@ impl Engine {
         })
     }
 
-    /// Executes at most `budget` commands of [`Derived::expired`]. Returns whether there may be more.
+    /// Executes up to `budget` commands returned by [`Derived::expired`]. Returns whether there may
+    /// be more.
     pub(crate) fn expire_derived_step(
         &mut self,
         now_ms: u64,
@@ -214,7 +223,7 @@ impl Engine {
                 let Some((db, words)) = due else {
                     return false;
                 };
-                // It is no user's command.
+                // This command is internal, so no user's key permissions apply.
                 self.show_only(None);
                 let argv: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
                 let mut call = Call {
@@ -235,18 +244,18 @@ impl Engine {
             })
     }
 
-    /// [`Derived::sections`]
+    /// Returns the [`Derived::sections`] of all states.
     pub fn derived_sections(&self) -> impl Iterator<Item = (&'static str, String)> {
         self.feed.derived.all.iter().flat_map(|it| it.sections())
     }
 
-    /// [`Derived::is_building`]
+    /// Returns whether [`Derived::is_building`] is true for any state.
     pub fn derived_is_building(&self, now_ms: u64) -> bool {
         let mut all = self.feed.derived.all.iter();
         all.any(|it| it.is_building(now_ms))
     }
 
-    /// [`Derived::holds_back`]
+    /// Returns whether [`Derived::holds_back`] is true for any state.
     pub fn derived_holds_back(&mut self, command: Request<'_>, db: u16, now_ms: u64) -> bool {
         self.with_states(|all, engine| {
             all.iter_mut()
@@ -254,15 +263,17 @@ impl Engine {
         })
     }
 
-    /// The value of a key and its expiry, even if it has expired or is hidden. It is no access.
+    /// Returns a key's value and expiry, even if the key is expired or hidden. Does not count as an
+    /// access.
     pub fn stored(&self, db: u16, key: &[u8]) -> Option<(ValueRef<'_>, Option<u64>)> {
         let place = place(self.hasher, self.config.cluster, None, key);
         let entry = self.dbs.get(usize::from(db))?.find(place, key)?;
         Some((entry.value(), entry.expiry()))
     }
 
-    /// Reports a few keys, also expired and hidden ones. Returns where to continue, or `None` at the
-    /// end. A key that exists during the whole walk is reported at least once.
+    /// Calls `each` for the next few keys, including expired and hidden ones. Returns the cursor to
+    /// resume from, or `None` at the end. A key that exists for the whole iteration is visited at
+    /// least once.
     pub fn walk_stored(
         &self,
         db: u16,
@@ -280,29 +291,30 @@ impl Engine {
         }
     }
 
-    /// Whether [`may_show`](Self::may_show) can refuse a key.
+    /// Returns whether [`may_show`](Self::may_show) can reject any key.
     pub fn restricts_keys(&self) -> bool {
         self.shown.is_some() || self.hidden.is_some() || self.finding.served.is_some()
     }
 
-    /// Whether the command under way may use a key that it does not name: it is served, and its
-    /// user has the right.
+    /// Returns whether the current command may use a key that it did not name. The key must be
+    /// served by this node and permitted for the user.
     pub fn may_show(&self, key: &[u8]) -> bool {
         self.serves(key) && self.user_may_use(key)
     }
 
-    /// Whether a key's slot is not hidden, and the command under way answers for the key.
+    /// Returns whether the key's slot is visible and the current command is responsible for the
+    /// key.
     pub fn serves(&self, key: &[u8]) -> bool {
         let is_hidden = self.hidden.is_some() && self.is_hidden(crate::key_slot(key));
         !is_hidden && self.finding.served.as_ref().is_none_or(|it| it(key))
     }
 
-    /// What [`show_only`](Self::show_only) says of a key.
+    /// Returns whether the key passes the filter set by [`show_only`](Self::show_only).
     pub fn user_may_use(&self, key: &[u8]) -> bool {
         self.shown.as_ref().is_none_or(|shown| shown(key))
     }
 
-    /// Whether a database may hold keys that have expired.
+    /// Returns whether the database may contain expired keys.
     pub fn may_have_expired(&self, db: u16, now_ms: u64) -> bool {
         let next_ms = self
             .dbs
@@ -311,7 +323,7 @@ impl Engine {
         next_ms.is_some_and(|at_ms| at_ms <= now_ms)
     }
 
-    /// Drops something large on the thread that frees large values, if there is one.
+    /// Drops a large object on the background thread that frees large values, if there is one.
     pub fn free_elsewhere(&mut self, garbage: impl Send + 'static) {
         let garbage = Discarded(Arc::new(Mutex::new(garbage)));
         self.garbage.values.push(Value::Boxed(Box::new(garbage)));
@@ -319,7 +331,7 @@ impl Engine {
     }
 }
 
-/// Wraps anything as a value, which is only ever dropped.
+/// Wraps an arbitrary object as a value, solely so that it can be queued for freeing.
 #[derive(Clone)]
 struct Discarded(#[expect(dead_code, reason = "it is only dropped")] Arc<Mutex<dyn Send>>);
 

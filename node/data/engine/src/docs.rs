@@ -1,19 +1,19 @@
-//! What `COMMAND INFO` and `COMMAND DOCS` say of a command, from its row.
+//! Generates `COMMAND INFO` and `COMMAND DOCS` replies from a command's spec.
 //!
-//! The row's `args` describe the arguments in one line:
+//! The spec's `args` field describes the arguments in a one-line notation:
 //!
 //! ```text
 //! key:key value [(NX | XX | IFEQ=comparison-value)<condition>] [GET] {score:double member}<data>...
 //!
-//! name            a string; name:int, name:double, name:key, name:pattern, name:time are other types
-//! name:key#1      a key (or pattern) of the second key rule; without #, keys are of the first
-//! WORD            a word to be typed as it is, named like itself in lower case; WORD<name> names it otherwise
-//! WORD=argument   an argument introduced by a word
-//! name~text       shown as this text in a synopsis
-//! (a | b)<name>   one of them           {a b}<name>   all of them together
-//! […]             optional              …...          several; ...+ with the word repeated each time
-//! …@1.2.3         since this version    …!1.2.3       deprecated since          …'text'  a summary of its own
-//! ""<name>        a word that does not look like one stands in quotes
+//! name            a string; other types are name:int, name:double, name:key, name:pattern, name:time
+//! name:key#1      a key (or pattern) of the second key spec; keys default to the first
+//! WORD            a literal token, named by its lowercase form; WORD<name> overrides the name
+//! WORD=argument   an argument preceded by a token
+//! name~text       displayed as `text` in the synopsis
+//! (a | b)<name>   one of a or b         {a b}<name>   a block of a and b
+//! […]             optional              …...          repeatable; ...+ also repeats the token
+//! …@1.2.3         since this version    …!1.2.3       deprecated since          …'text'  summary
+//! ""<name>        a token that would not parse as one is quoted
 //! ```
 
 use holdfast_resp::{Proto, write};
@@ -26,37 +26,36 @@ use crate::spec::{Begin, Command, CommandSpec, Find, Flags, KeySpec};
 pub struct Arg {
     pub name: String,
     pub kind: ArgKind,
-    /// The word that introduces it, or that it is.
+    /// The token that precedes the value, or the argument itself for a pure token.
     pub token: Option<String>,
-    /// The key rule that it belongs to.
+    /// The index of the key spec that the argument belongs to.
     pub key_spec: Option<i64>,
-    /// It may be left out.
     pub optional: bool,
-    /// It may come several times.
+    /// Whether the argument may be repeated.
     pub multiple: bool,
-    /// Its word is repeated each time.
+    /// Whether the token is repeated with each occurrence.
     pub multiple_token: bool,
-    /// What a synopsis shows in place of the name.
+    /// Text shown instead of the name in a synopsis.
     pub display: Option<String>,
-    /// The version that brought it, where that is later than the command.
+    /// The version that added the argument, if later than the command.
     pub since: Option<String>,
-    /// The version from which it should not be used any more.
+    /// The version that deprecated the argument.
     pub deprecated_since: Option<String>,
-    /// What it is for.
+    /// A short description of the argument.
     pub summary: Option<String>,
 }
 
-/// What an argument is.
+/// The type of an argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ArgKind {
-    /// A value of this type, as `COMMAND DOCS` calls it.
+    /// A value, with its type name as reported by `COMMAND DOCS`.
     Value(&'static str),
     Token,
     OneOf(Vec<Arg>),
     Block(Vec<Arg>),
 }
 
-/// Parses the `args` of a row. `None` if they do not follow the notation.
+/// Parses the `args` notation of a command spec. Returns `None` if it is malformed.
 pub fn arguments(text: &str) -> Option<Vec<Arg>> {
     let mut parser = Parser { rest: text };
     let args = parser.sequence()?;
@@ -85,7 +84,7 @@ impl<'a> Parser<'a> {
         head
     }
 
-    /// Arguments up to a closing bracket or the end.
+    /// Parses arguments up to a closing bracket or the end of input.
     fn sequence(&mut self) -> Option<Vec<Arg>> {
         let mut args = Vec::new();
         loop {
@@ -116,7 +115,7 @@ impl<'a> Parser<'a> {
             arg.deprecated_since = Some(self.until(version).to_string());
         }
         if self.skip("'") {
-            // An apostrophe inside is one that a letter follows.
+            // A quote followed by a letter is an apostrophe, not the end of the summary.
             let end =
                 self.rest.match_indices('\'').map(|(at, _)| at).find(|at| {
                     !self.rest[at + 1..].starts_with(|c: char| c.is_ascii_alphabetic())
@@ -225,7 +224,7 @@ fn status_set<'a>(out: &mut Vec<u8>, proto: Proto, names: impl Iterator<Item = &
     names.iter().for_each(|name| write::simple(out, name));
 }
 
-/// The name in full: `container|subcommand` for a subcommand.
+/// Returns the command's full name, which is `container|subcommand` for a subcommand.
 pub fn full_name(parent: Option<&CommandSpec>, spec: &CommandSpec) -> String {
     match parent {
         Some(parent) => format!("{}|{}", parent.name, spec.name),
@@ -233,7 +232,7 @@ pub fn full_name(parent: Option<&CommandSpec>, spec: &CommandSpec) -> String {
     }
 }
 
-/// Writes a command as `COMMAND INFO` does.
+/// Writes the `COMMAND INFO` entry for a command.
 pub fn write_info<F>(
     out: &mut Vec<u8>,
     proto: Proto,
@@ -254,7 +253,8 @@ pub fn write_info<F>(
         .for_each(|sub| write_info(out, proto, Some(spec), sub));
 }
 
-/// Writes a command as `COMMAND INFO` does, up to its subcommands: as many have to be written behind it.
+/// Writes a `COMMAND INFO` entry up to the subcommand list. The caller must then write
+/// `subcommands` entries.
 pub fn begin_info(
     out: &mut Vec<u8>,
     proto: Proto,
@@ -262,7 +262,7 @@ pub fn begin_info(
     spec: &CommandSpec,
     subcommands: usize,
 ) {
-    /// Flags that are for ourselves.
+    /// Internal flags that are not reported to clients.
     const HIDDEN: Flags = Flags::MAY_REPLICATE
         .and(Flags::SENTINEL)
         .and(Flags::ONLY_SENTINEL)
@@ -353,7 +353,7 @@ fn write_key_spec(out: &mut Vec<u8>, proto: Proto, keys: &KeySpec) {
     }
 }
 
-/// Writes the reply of `CONTAINER HELP`: each subcommand with its arguments, and what it does.
+/// Writes the reply to `<CONTAINER> HELP`: the synopsis and summary of each subcommand.
 pub fn write_help<'a>(
     out: &mut Vec<u8>,
     container: &CommandSpec,
@@ -371,7 +371,7 @@ pub fn write_help<'a>(
     }
 }
 
-/// `<CONTAINER> HELP` of the engine's own containers.
+/// Implements the `HELP` subcommand of the engine's container commands.
 pub(crate) fn help(_: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let name = call.arg(0);
     let named = |c: &&&Command| c.spec.name.as_bytes().eq_ignore_ascii_case(name);
@@ -382,7 +382,7 @@ pub(crate) fn help(_: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// Arguments as a manual shows them: `<key> [<count>] (ASC | DESC)`.
+/// Formats arguments as a synopsis: `<key> [<count>] (ASC | DESC)`.
 fn synopsis(args: &[Arg]) -> String {
     let parts: Vec<String> = args.iter().map(shown).collect();
     parts.join(" ")
@@ -412,7 +412,7 @@ fn shown(arg: &Arg) -> String {
     }
 }
 
-/// Writes what `COMMAND DOCS` says of a command: its name, then a map.
+/// Writes the `COMMAND DOCS` entry for a command: its name, then a map.
 pub fn write_docs<F>(
     out: &mut Vec<u8>,
     proto: Proto,
@@ -433,7 +433,8 @@ pub fn write_docs<F>(
         .for_each(|sub| write_docs(out, proto, Some(spec), sub));
 }
 
-/// Writes what `COMMAND DOCS` says of a command, up to its subcommands: as many have to be written behind it.
+/// Writes a `COMMAND DOCS` entry up to the subcommand map. The caller must then write `subcommands`
+/// entries.
 pub fn begin_docs(
     out: &mut Vec<u8>,
     proto: Proto,
@@ -547,7 +548,7 @@ mod tests {
     use super::*;
     use crate::Engine;
 
-    /// Writes an argument in the notation again.
+    /// Formats an argument back into the `args` notation.
     fn unparse(arg: &Arg) -> String {
         let list = |parts: &[Arg], by: &str| parts.iter().map(unparse).collect::<Vec<_>>().join(by);
         let mut s = match &arg.kind {

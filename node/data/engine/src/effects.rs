@@ -1,7 +1,9 @@
-//! What executing commands did: the bytes for the journal and the replicas, and what the server must know of it.
+//! Collects the results of executing commands: the effects for the journal and replicas, and the
+//! touched keys, ready keys and keyspace events for the server.
 //!
-//! Effects are commands in RESP, the very bytes that a replica is sent: a `SELECT` where the database changes, and
-//! `MULTI`/`EXEC` around whatever must be applied as one. Applied in order they lead any copy to the same state.
+//! Effects are RESP commands, byte for byte what a replica receives. A `SELECT` is inserted when
+//! the database changes, and `MULTI`/`EXEC` wrap commands that must be applied atomically. Applied
+//! in order, they bring any replica to the same state.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -11,38 +13,39 @@ use holdfast_resp::write;
 use crate::events::{EventClass, EventList};
 use crate::planted::planted;
 
-/// A buffer that one command has made larger than this is not kept.
+/// Maximum capacity of the effect buffer that is retained between turns.
 const KEEP_BYTES: usize = 1 << 20;
-/// The same for a list of keys. It grows where many keys are evicted, just when memory is short.
+/// Maximum retained capacity of a key list. The list grows during mass eviction, exactly when
+/// memory is scarce.
 const KEEP_LIST_BYTES: usize = 16 << 10;
 
-/// Collects the effects of a turn of the executor. The server owns one, passes it to every call, and takes what has
-/// gathered at the end of the turn.
+/// Collects the effects of one turn (an iteration of the executor's event loop). The server passes
+/// a single instance to every call and drains it at the end of the turn.
 #[derive(Debug, Default)]
 pub struct Effects {
     bytes: Vec<u8>,
     logged: Vec<LoggedArgument>,
     omitted: Vec<Omitted>,
     omitted_bytes: usize,
-    /// Where the append-only file differs from `bytes`, in order.
+    /// The places where the append-only file differs from `bytes`, in order.
     edits: Vec<Edit>,
-    /// How many of them there were when the open unit began.
+    /// The length of `edits` when the open unit began.
     unit_edits: usize,
     sinks: Sinks,
     enabled: bool,
-    /// The database that the stream has selected; survives turns, since the stream goes on.
+    /// The database selected in the stream. Persists across turns, as the stream does.
     selected_db: Option<u16>,
     dirty: u64,
     depth: u32,
     unit_start: Option<usize>,
-    /// What the stream had selected when the open unit began.
+    /// The database that was selected when the open unit began.
     unit_db: Option<u16>,
     unit_ops: u32,
     pub(crate) explicit: bool,
     track_touched: bool,
-    /// What that was when the command under way began, which reports its keys in any case.
+    /// The value of `track_touched` before `begin_report` forced it on for the current command.
     is_touched_kept: bool,
-    /// How many keys were touched before it.
+    /// The length of `touched` when the current command began.
     reported: usize,
     touched: KeyList,
     touched_within: KeyList,
@@ -53,7 +56,8 @@ pub struct Effects {
     events: EventList,
 }
 
-/// An argument of the command under way whose bytes the journal has already. See [`Effects::set_logged`].
+/// An argument of the current command that has already been written to the journal. See
+/// [`Effects::set_logged`].
 #[derive(Clone, Copy, Debug)]
 pub struct LoggedArgument {
     address: usize,
@@ -62,7 +66,7 @@ pub struct LoggedArgument {
 }
 
 impl LoggedArgument {
-    /// An argument, and where its RESP begins in what was logged.
+    /// Describes `argument`, whose RESP encoding starts at offset `from` in the logged data.
     pub fn new(argument: &[u8], from: u64) -> Self {
         LoggedArgument {
             address: argument.as_ptr() as usize,
@@ -72,22 +76,22 @@ impl LoggedArgument {
     }
 }
 
-/// A logged argument in the effects.
+/// A reference to an already logged argument that was left out of the encoded effects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Omitted {
-    /// Where it belongs in [`Effects::bytes`], which do not have it.
+    /// The offset in [`Effects::bytes`] at which the argument belongs.
     pub at: usize,
-    /// Where its RESP begins in what was logged.
+    /// The offset of the argument's RESP encoding in the logged data.
     pub from: u64,
-    /// How long that is.
+    /// The length of the RESP encoding.
     pub len: usize,
 }
 
-/// Who is sent an effect. A shard's log has them all.
+/// The destinations of an effect. A shard's log receives all effects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sinks {
     pub file: bool,
-    /// Replicas, and whoever else reads the stream.
+    /// Replicas and any other consumer of the replication stream.
     pub replicas: bool,
 }
 
@@ -104,28 +108,28 @@ impl Default for Sinks {
     }
 }
 
-/// The append-only file has something else than the stream, or nothing, in one place.
+/// A place where the append-only file omits or replaces part of the replication stream.
 #[derive(Debug)]
 struct Edit {
-    /// Of the stream, what the file does not have.
+    /// The range of the stream that the file omits.
     stream: Range<usize>,
-    /// What it has there.
+    /// The bytes that the file contains instead.
     file: Vec<u8>,
 }
 
 impl Edit {
-    /// The stream's bytes that were behind `from` are behind `to` now.
+    /// Adjusts the range after the stream bytes at offset `from` moved to offset `to`.
     fn shift(&mut self, from: usize, to: usize) {
         let Range { start, end } = self.stream;
         self.stream = start - from + to..end - from + to;
     }
 }
 
-/// Keys of databases, stored back to back: a list that costs no allocation an element.
+/// A list of `(database, key)` pairs, stored contiguously to avoid an allocation per key.
 #[derive(Debug, Default)]
 pub struct KeyList {
     bytes: Vec<u8>,
-    /// Database, and the end of the key in `bytes`.
+    /// For each key, its database and its end offset in `bytes`.
     ends: Vec<(u16, usize)>,
 }
 
@@ -135,7 +139,7 @@ impl KeyList {
         self.ends.push((db, self.bytes.len()));
     }
 
-    /// The keys in the order of their addition; the same key may come several times.
+    /// Iterates over the keys in insertion order. Keys may repeat.
     pub fn iter(&self) -> impl Iterator<Item = (u16, &[u8])> {
         let starts = std::iter::once(0).chain(self.ends.iter().map(|(_, end)| *end));
         self.ends
@@ -144,7 +148,7 @@ impl KeyList {
             .map(|((db, end), start)| (*db, &self.bytes[start..*end]))
     }
 
-    /// The keys behind the first `n`.
+    /// Iterates over the keys, skipping the first `n`.
     fn iter_from(&self, n: usize) -> impl Iterator<Item = (u16, &[u8])> {
         let ends = self.ends.get(n..).unwrap_or_default();
         let first = n.checked_sub(1).and_then(|i| self.ends.get(i));
@@ -156,17 +160,15 @@ impl KeyList {
         })
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// Bytes of all keys.
+    /// Returns the total size of all keys in bytes.
     pub(crate) fn bytes_len(&self) -> usize {
         self.bytes.len()
     }
@@ -189,39 +191,40 @@ impl KeyList {
 }
 
 impl Effects {
-    /// A collector that gathers nothing yet but the count of changes.
+    /// Creates a collector that only counts changes, with encoding and tracking disabled.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Whether effects are encoded. Without journal and replicas they need not be.
+    /// Enables or disables encoding of effects, which is unnecessary without a journal or replicas.
     pub fn set_enabled(&mut self, enabled: bool) {
         self.enabled = enabled;
     }
 
-    /// Whether effects are encoded.
+    /// Returns whether effects are encoded.
     pub fn enabled(&self) -> bool {
         self.enabled
     }
 
-    /// Who is sent what is executed from now on. Deletions of keys whose time has passed, or that
-    /// were evicted, are sent to all the same: copies wait for them.
+    /// Selects the destinations of subsequent effects. Deletions caused by expiry or eviction
+    /// always go to all sinks, because replicas rely on them.
     pub fn set_sinks(&mut self, sinks: Sinks) {
         self.sinks = sinks;
     }
 
-    /// Whether the keys that effects change are listed, for replies that depend on these effects.
-    /// Others who want to know what has changed ask [`Engine::listen`](crate::Engine::listen).
+    /// Enables tracking of the keys that effects modify, so that replies that depend on those
+    /// effects can be held. Other consumers of changes use
+    /// [`Engine::listen`](crate::Engine::listen).
     pub fn set_track_touched(&mut self, on: bool) {
         self.track_touched = on;
     }
 
-    /// Whether keys that may unblock a client are listed.
+    /// Enables tracking of keys that may unblock a client.
     pub fn set_track_ready(&mut self, on: bool) {
         self.track_ready = on;
     }
 
-    /// Which keyspace events are listed.
+    /// Selects which classes of keyspace events are recorded.
     pub fn set_wanted_events(&mut self, classes: EventClass) {
         self.wanted_events = classes;
     }
@@ -230,7 +233,7 @@ impl Effects {
         self.wanted_events
     }
 
-    /// Whether there are keyspace events that nobody has taken.
+    /// Returns whether there are pending keyspace events.
     #[inline]
     pub fn has_events(&self) -> bool {
         !self.events.is_empty()
@@ -249,14 +252,14 @@ impl Effects {
         }
     }
 
-    /// The encoded effects since the last [`clear_turn`](Self::clear_turn), as the stream has them,
-    /// without what is [`omitted`](Self::omitted).
+    /// Returns the replication stream bytes encoded since the last
+    /// [`clear_turn`](Self::clear_turn), excluding [`omitted`](Self::omitted) arguments.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The [`bytes`](Self::bytes) with an empty argument in the place of each
-    /// [`omitted`](Self::omitted) one. That is enough to see whether they are whole commands.
+    /// Returns [`bytes`](Self::bytes) with an empty placeholder for each [`omitted`](Self::omitted)
+    /// argument, which is enough to validate the command framing.
     pub fn outline(&self) -> Cow<'_, [u8]> {
         if self.omitted.is_empty() {
             return Cow::Borrowed(&self.bytes);
@@ -272,8 +275,8 @@ impl Effects {
         Cow::Owned(outline)
     }
 
-    /// What the append-only file gets of these effects. It needs no messages, and a script may have
-    /// chosen who gets what it writes ([`set_sinks`](Self::set_sinks)).
+    /// Returns the effects to write to the append-only file. They exclude pub/sub messages and
+    /// respect the destinations that a script selected ([`set_sinks`](Self::set_sinks)).
     pub fn for_file(&self) -> Cow<'_, [u8]> {
         if self.edits.is_empty() {
             return Cow::Borrowed(&self.bytes);
@@ -289,26 +292,30 @@ impl Effects {
         Cow::Owned(file)
     }
 
-    /// The length of all effects since the last [`clear_turn`](Self::clear_turn): so far they advance the stream.
+    /// Returns the length of the effects since the last [`clear_turn`](Self::clear_turn), including
+    /// omitted arguments. The replication offset advances by this amount.
     #[inline]
     pub fn len(&self) -> usize {
         self.bytes.len() + self.omitted_bytes
     }
 
-    /// Whether there are none, neither for the stream nor for the file.
+    /// Returns whether there are no effects for either the stream or the append-only file.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty() && self.edits.is_empty()
     }
 
-    /// Says which arguments of the next command the journal has already, in memory that stays as it is until this is called again. Where
-    /// they are part of an effect they are not copied, but [`omitted`](Self::omitted).
+    /// Declares which arguments of the next command are already in the journal. Effects reference
+    /// them as [`omitted`](Self::omitted) instead of copying them.
+    ///
+    /// Arguments are matched by address, so their memory must stay unchanged until this method is
+    /// called again.
     pub fn set_logged(&mut self, mut arguments: Vec<LoggedArgument>) {
         arguments.sort_unstable_by_key(|logged| logged.address);
         self.logged = arguments;
     }
 
-    /// Arguments that are not in [`bytes`](Self::bytes), in order.
+    /// Returns the arguments left out of [`bytes`](Self::bytes), in order.
     pub fn omitted(&self) -> &[Omitted] {
         &self.omitted
     }
@@ -337,45 +344,47 @@ impl Effects {
         std::mem::take(&mut self.bytes)
     }
 
-    /// Number of changes since the start, as `rdb_changes_since_last_save` counts them.
+    /// Returns the total number of changes, counted as for `rdb_changes_since_last_save`.
     pub fn dirty(&self) -> u64 {
         self.dirty
     }
 
-    /// Counts changes. Commands use `Call::modified`.
+    /// Adds to the change count. Commands use `Call::modified`.
     pub fn add_dirty(&mut self, changes: u64) {
         self.dirty += changes;
     }
 
-    /// Keys changed since the last [`clear_touched`](Self::clear_touched), if tracked. After a flush of a whole database see
-    /// also [`flushed`](Self::flushed).
+    /// Returns the keys modified since the last [`clear_touched`](Self::clear_touched), if tracking
+    /// is enabled. Whole-database changes are in [`flushed`](Self::flushed) instead.
     pub fn touched(&self) -> &KeyList {
         &self.touched
     }
 
-    /// Keys whose content is what it was, though what lies beside it is not: replies depend on them, `WATCH` does not.
+    /// Returns the keys whose metadata changed but whose content did not. Replies depend on these
+    /// changes, but `WATCH` ignores them.
     pub fn touched_within(&self) -> &KeyList {
         &self.touched_within
     }
 
-    /// Keys that got a value that a blocked client may wait for.
+    /// Returns the keys that received a value that a blocked client may be waiting for.
     pub fn ready(&self) -> &KeyList {
         &self.ready
     }
 
-    /// Databases flushed or exchanged as a whole, `None` for all of them, if touched keys are tracked.
+    /// Returns the databases that were flushed or swapped, if tracking of touched keys is enabled.
+    /// A `None` entry means all databases.
     pub fn flushed(&self) -> &[Option<u16>] {
         &self.flushed
     }
 
-    /// Forgets the touched keys and the flushes: after the server has looked at them, for example after each command.
+    /// Clears the touched keys and flushed databases. The server calls this once it has processed
+    /// them, typically after each command.
     pub fn clear_touched(&mut self) {
         self.touched.clear();
         self.touched_within.clear();
         self.flushed.clear();
     }
 
-    /// Forgets the ready keys.
     pub fn clear_ready(&mut self) {
         self.ready.clear();
     }
@@ -385,7 +394,8 @@ impl Effects {
         std::mem::take(&mut self.ready)
     }
 
-    /// The end of a turn: the bytes have been journaled. The stream's selected database stays.
+    /// Clears the effects at the end of a turn, after they have been journaled. Keeps the selected
+    /// database.
     pub fn clear_turn(&mut self) {
         debug_assert_eq!(self.depth, 0, "a turn ended inside a transaction");
         self.bytes.clear();
@@ -397,19 +407,23 @@ impl Effects {
         }
     }
 
-    /// The database that the stream has selected. `None`: the next effect selects its own.
+    /// Returns the database selected in the stream. If `None`, the next effect is preceded by a
+    /// `SELECT`.
     pub fn selected_db(&self) -> Option<u16> {
         self.selected_db
     }
 
-    /// The stream begins anew (a new replica attaches, a new journal): the next effect selects its database again.
+    /// Forces a `SELECT` before the next effect. Used when the stream restarts for a new replica or
+    /// journal.
     pub fn reset_stream(&mut self) {
         self.selected_db = None;
     }
 
-    /// Opens a unit: all effects until the matching [`end_unit`](Self::end_unit) are applied as one. When more than one
-    /// comes together, they are wrapped in `MULTI` and `EXEC`. Units nest; the outermost counts. The engine opens one
-    /// for each command, the server one for each transaction or script.
+    /// Opens a unit: the effects up to the matching [`end_unit`](Self::end_unit) are applied
+    /// atomically. A unit with more than one effect is wrapped in `MULTI` and `EXEC`.
+    ///
+    /// Units nest, and only the outermost one is wrapped. The engine opens a unit for each command,
+    /// and the server for each transaction or script.
     #[inline]
     pub fn begin_unit(&mut self) {
         if self.depth == 0 {
@@ -421,12 +435,13 @@ impl Effects {
         self.depth += 1;
     }
 
-    /// Whether a unit is open.
+    /// Returns whether a unit is open.
     pub fn is_in_unit(&self) -> bool {
         self.depth > 0
     }
 
-    /// Takes the open unit out, to go on with it later. What came before it stays, and can be journaled meanwhile.
+    /// Detaches the open unit so that it can be continued later. Earlier effects remain and can be
+    /// journaled in the meantime.
     #[must_use]
     pub fn set_aside(&mut self) -> Effects {
         debug_assert!(
@@ -450,7 +465,8 @@ impl Effects {
             ..Effects::default()
         };
         if let Some(start) = self.unit_start.take() {
-            // Nobody knows what will be selected when it comes back.
+            // Another database may be selected by the time the unit is reattached, so give it its
+            // own `SELECT`.
             if let Some(db) = self.unit_db {
                 unit.select(db);
             }
@@ -464,7 +480,7 @@ impl Effects {
         unit
     }
 
-    /// Adds a unit that was set aside and is closed now.
+    /// Appends a unit that was detached by `set_aside` and has since been closed.
     pub fn take_back(&mut self, mut unit: Effects) {
         debug_assert_eq!((self.depth, unit.depth), (0, 0), "units are closed");
         if !unit.is_empty() {
@@ -495,8 +511,8 @@ impl Effects {
         {
             const MULTI: [u8; 15] = *b"*1\r\n$5\r\nMULTI\r\n";
             self.bytes.splice(start..start, MULTI);
-            // One that stands at `start` ends the unit before: within this one a command's first
-            // line comes before all arguments.
+            // An omitted argument exactly at `start` belongs to the previous unit, because this
+            // unit's first command starts with an array header.
             let is_within = |at: usize| at > start || at == start && planted("long_word_moved");
             for omitted in self.omitted.iter_mut().filter(|o| is_within(o.at)) {
                 omitted.at += MULTI.len();
@@ -512,12 +528,13 @@ impl Effects {
         self.propagate_replaced(db, argv, &[]);
     }
 
-    /// Appends one effect, with some of these arguments replaced.
+    /// Appends one effect, substituting the arguments listed in `replaced`.
     pub fn propagate_replaced(&mut self, db: u16, argv: &[&[u8]], replaced: &[(usize, &[u8])]) {
         self.encode(self.sinks, db, argv, replaced);
     }
 
-    /// Appends a message to clients. Copies pass it on. See [`for_file`](Self::for_file).
+    /// Appends a pub/sub message for replicas to deliver to their clients. The append-only file
+    /// omits it; see [`for_file`](Self::for_file).
     pub fn propagate_message(&mut self, db: u16, argv: &[&[u8]]) {
         let sinks = Sinks {
             file: false,
@@ -526,7 +543,7 @@ impl Effects {
         self.encode(sinks, db, argv, &[]);
     }
 
-    /// Appends a deletion that copies wait for, whoever gets what is being executed.
+    /// Appends a deletion that replicas rely on. It goes to all sinks regardless of `set_sinks`.
     pub(crate) fn propagate_deletion(&mut self, db: u16, argv: &[&[u8]]) {
         self.encode(Sinks::ALL, db, argv, &[]);
     }
@@ -549,7 +566,7 @@ impl Effects {
         if to == Sinks::ALL {
             return;
         }
-        // `SELECT` and what holds a unit together are for both.
+        // The edit covers only the command: `SELECT`, `MULTI` and `EXEC` go to both sinks.
         let file = match to.replicas {
             true => Vec::new(),
             false => self.bytes.split_off(start),
@@ -560,7 +577,7 @@ impl Effects {
 
     #[inline]
     fn begin_effect(&mut self, db: u16) {
-        // As in Valkey, a unit's `SELECT` stands behind its `MULTI`.
+        // As in Valkey, a unit's `SELECT` comes after its `MULTI`.
         if self.unit_start.is_none() {
             self.unit_start = Some(self.bytes.len());
         }
@@ -576,8 +593,8 @@ impl Effects {
         write::command(&mut self.bytes, &[b"SELECT", text.as_bytes()]);
     }
 
-    /// Appends a command of the stream itself, which belongs to no database and to no unit: `PING`, `REPLCONF GETACK`. Only
-    /// between units.
+    /// Appends a replication control command, such as `PING` or `REPLCONF GETACK`, which belongs to
+    /// no database or unit. Must only be called between units.
     pub fn propagate_bare(&mut self, argv: &[&[u8]]) {
         if self.enabled {
             write::command(&mut self.bytes, argv);
@@ -596,7 +613,7 @@ impl Effects {
         }
     }
 
-    /// Everything was replaced: what is read from now on depends on that.
+    /// Records a change to the whole data set, so that all later reads depend on it.
     pub fn note_flush_all(&mut self) {
         self.touch_all(None);
     }
@@ -607,13 +624,13 @@ impl Effects {
         }
     }
 
-    /// A command begins of which all keys are wanted that it reports.
+    /// Starts capturing the keys that a command reports, even if tracking is disabled.
     pub(crate) fn begin_report(&mut self) {
         self.reported = self.touched.len();
         self.is_touched_kept = std::mem::replace(&mut self.track_touched, true);
     }
 
-    /// It has ended: calls `each` with the keys.
+    /// Ends the capture started by `begin_report` and calls `each` for every reported key.
     pub(crate) fn end_report(&mut self, mut each: impl FnMut(u16, &[u8])) {
         let reported = self.touched.iter_from(self.reported);
         reported.for_each(|(db, key)| each(db, key));
@@ -670,7 +687,7 @@ mod tests {
         let del = |key: &str| format!("*2\r\n$3\r\nDEL\r\n$1\r\n{key}\r\n");
         let before = select("2") + &del("a");
         assert_eq!(fx.take_bytes(), before.as_bytes());
-        // What comes in between selects what it wants.
+        // An effect in the meantime selects a different database.
         fx.propagate(0, &[b"DEL", b"x"]);
         fx.take_bytes();
         unit.propagate(3, &[b"DEL", b"c"]);
@@ -682,7 +699,7 @@ mod tests {
         let after = "*1\r\n$4\r\nEXEC\r\n".to_string() + &del("d");
         assert_eq!(fx.take_bytes(), (unit + &after).as_bytes());
 
-        // Nothing of it is there yet.
+        // Set aside a unit that has no effects yet.
         fx.begin_unit();
         let mut unit = fx.set_aside();
         unit.propagate(3, &[b"DEL", b"e"]);
@@ -691,7 +708,8 @@ mod tests {
         assert_eq!(fx.take_bytes(), (select("3") + &del("e")).as_bytes());
     }
 
-    /// A command may have others go on, and their units come right behind its last argument.
+    /// A command may unblock other clients, whose units then start right after its last, omitted
+    /// argument.
     #[test]
     fn a_unit_leaves_what_the_one_before_has_omitted() {
         let mut fx = Effects::new();
@@ -720,7 +738,7 @@ mod tests {
         String::from_utf8_lossy(bytes).into_owned()
     }
 
-    /// Wherever they stand: alone, and in a unit that was set aside.
+    /// Covers both a standalone message and messages in a unit that was set aside.
     #[test]
     fn the_file_has_no_messages() {
         let mut fx = Effects::new();
@@ -744,7 +762,7 @@ mod tests {
         assert_eq!(*fx.for_file(), *fx.bytes());
     }
 
-    /// A script chooses them. Units stay whole for each of them, also one that is set aside.
+    /// Scripts can select the sinks. Units stay atomic for each sink, even when set aside.
     #[test]
     fn each_sink_gets_what_is_for_it() {
         let words = |bytes: &[u8]| {
@@ -776,7 +794,7 @@ mod tests {
         let file = "SELECT 0 DEL before DEL alone MULTI SELECT 0 DEL a DEL expired EXEC";
         assert_eq!(words(&fx.for_file()), file);
 
-        // What only the file has does not advance the stream.
+        // Effects that go only to the append-only file do not advance the replication offset.
         fx.clear_turn();
         fx.set_sinks(to(true, false));
         fx.propagate(0, &[b"DEL", b"d"]);

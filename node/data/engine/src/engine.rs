@@ -1,4 +1,4 @@
-//! The engine: looking keys up, changing them, executing commands.
+//! The [`Engine`] type: its configuration, key lookup and modification, and command execution.
 
 use std::ptr::NonNull;
 use std::sync::Arc;
@@ -29,18 +29,18 @@ use crate::value::{DataType, StrRef, Value, ValueRef};
 /// Compares two strings by the rules of a locale, as `strcoll` does.
 pub type Collate = fn(&std::ffi::CStr, &std::ffi::CStr) -> std::cmp::Ordering;
 
-/// How an engine is set up. `cluster`, `databases`, `hash_seed` and `shares_cursors` are fixed for
-/// its life, the rest may be changed with [`Engine::config_mut`].
+/// Engine configuration. `cluster`, `databases`, `hash_seed` and `shares_cursors` are fixed at
+/// construction; the other fields may be changed with [`Engine::config_mut`].
 #[derive(Clone, Debug)]
 pub struct EngineConfig {
-    /// Keys are kept by slot.
+    /// Whether keys are partitioned by slot.
     pub cluster: bool,
     pub databases: u16,
     /// Secret seed of the key hash, so that unauthenticated peers cannot make keys collide.
     pub hash_seed: [u64; 2],
-    /// A cursor of `SCAN` is good on every node that has this `hash_seed`, too.
+    /// Whether `SCAN` cursors are also valid on other nodes with the same `hash_seed`.
     pub shares_cursors: bool,
-    /// The longest string (`proto-max-bulk-len`).
+    /// Maximum string length in bytes (`proto-max-bulk-len`).
     pub bulk_bytes_max: usize,
     /// Expired keys are propagated as `UNLINK` instead of `DEL` (`lazyfree-lazy-expire`).
     pub lazyfree_lazy_expire: bool,
@@ -48,37 +48,40 @@ pub struct EngineConfig {
     pub lazyfree_lazy_user_del: bool,
     /// A key that is deleted because it has become empty is propagated as `UNLINK` instead of `DEL` (`lazyfree-lazy-server-del`).
     pub lazyfree_lazy_server_del: bool,
-    /// The longest reply of a command that repeats what it draws (`HRANDFIELD h -1000000000`), in bytes: beyond it
-    /// the command fails.
+    /// Maximum reply size in bytes for commands that can repeat elements
+    /// (`HRANDFIELD h -1000000000`). The command fails if its reply would be larger.
     pub reply_bytes_max: usize,
-    /// Strings from so many bytes on are sent without a copy, where that is possible (`min-string-size-avoid-copy-reply`). Those that lie in their
-    /// key's entry are copied whatever this says.
+    /// Minimum size of a string that is sent zero-copy where possible
+    /// (`min-string-size-avoid-copy-reply`). Strings stored inline in their entry are always
+    /// copied.
     pub shared_bytes_min: usize,
-    /// The longest HyperLogLog in the sparse form, its header included (`hll-sparse-max-bytes`).
+    /// Maximum size of a sparse HyperLogLog, including its header (`hll-sparse-max-bytes`).
     pub hll_sparse_bytes_max: usize,
-    /// The most bytes that the members of a sorted set take: see [`ZsetValue::bytes`]. Holes
-    /// between them may take a third more, and not the same on all nodes.
+    /// Maximum total size of a sorted set's members; see [`ZsetValue::bytes`]. Fragmentation can
+    /// add up to a third more and varies between nodes.
     pub zset_bytes_max: usize,
     /// The order of `SORT … ALPHA` replies (`locale-collate`). `None` compares bytes.
     pub collate: Option<Collate>,
-    /// Encodings of small values.
+    /// Size limits for the compact encodings of small values.
     pub limits: TypeLimits,
-    /// Which keys go when memory is full, and how accesses are noted for that.
+    /// The eviction policy, which also determines how accesses are tracked.
     pub eviction: Eviction,
-    /// Where a module of Redis and one of Valkey differ, commands answer as that of Redis (`extended-redis-compatibility`).
+    /// Whether to follow the Redis module where the Redis and Valkey modules differ
+    /// (`extended-redis-compatibility`).
     pub names_redis: bool,
-    /// The largest JSON document in memory (`json.max-document-size`); 0 for any.
+    /// Maximum in-memory size of a JSON document (`json.max-document-size`); 0 means unlimited.
     pub json_bytes_max: usize,
-    /// How deep JSON documents may be nested (`json.max-path-limit`).
+    /// Maximum nesting depth of a JSON document (`json.max-path-limit`).
     pub json_depth_max: usize,
     pub bloom: BloomConfig,
     pub cuckoo: CuckooConfig,
     pub series: SeriesConfig,
-    /// The directives `search-…`, in the order of [`SEARCH_DIRECTIVES`], if there is a configuration.
+    /// Values of the `search-…` directives in the order of [`SEARCH_DIRECTIVES`], or `None` if not
+    /// configured.
     pub search: Option<[i64; SEARCH_DIRECTIVES.len()]>,
 }
 
-/// Directives for queries, each with the name that `FT.CONFIG` has for it.
+/// The search directives, each paired with its `FT.CONFIG` name.
 pub const SEARCH_DIRECTIVES: [(&str, &str); 7] = [
     ("search-cursor-max-idle", "CURSOR_MAX_IDLE"),
     ("search-default-dialect", "DEFAULT_DIALECT"),
@@ -89,7 +92,7 @@ pub const SEARCH_DIRECTIVES: [(&str, &str); 7] = [
     ("search-timeout", "TIMEOUT"),
 ];
 
-/// What Bloom filters are made with if clients do not say it.
+/// Default parameters for new Bloom filters.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct BloomConfig {
     /// `bf.bloom-capacity`, or `bf-initial-size`
@@ -100,9 +103,9 @@ pub struct BloomConfig {
     pub tightening: f64,
     /// `bf.bloom-expansion`, or `bf-expansion-factor`
     pub expansion: u32,
-    /// Each has a seed of its own (`bf.bloom-use-random-seed`).
+    /// Whether each filter gets a random seed (`bf.bloom-use-random-seed`).
     pub random_seed: bool,
-    /// What one may take (`bf.bloom-memory-usage-limit`).
+    /// Maximum memory per filter (`bf.bloom-memory-usage-limit`).
     pub bytes_max: usize,
 }
 
@@ -119,7 +122,7 @@ impl Default for BloomConfig {
     }
 }
 
-/// What cuckoo filters are made with if clients do not say it.
+/// Default parameters for new cuckoo filters.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct CuckooConfig {
     /// `cf-initial-size`
@@ -130,7 +133,7 @@ pub struct CuckooConfig {
     pub iterations: u16,
     /// `cf-expansion-factor`
     pub expansion: u16,
-    /// Clients cannot add to a filter that has so many layers (`cf-max-expansions`).
+    /// Number of layers at which a filter stops accepting client inserts (`cf-max-expansions`).
     pub layers_max: usize,
 }
 
@@ -175,41 +178,46 @@ impl Default for EngineConfig {
     }
 }
 
-/// Turns values into the payloads of `DUMP` and back. Implemented by `holdfast-rdb`.
+/// Converts values to and from `DUMP` payloads. Implemented by `holdfast-rdb`.
 pub trait ValueCodec: Send {
-    /// The payload of a value, with version and checksum.
+    /// Serializes a value into a payload with version and checksum.
     fn dump(&self, value: ValueRef<'_>) -> Vec<u8>;
 
-    /// The value in a payload.
+    /// Deserializes a payload.
     ///
     /// # Errors
-    /// Version or checksum are wrong, or the content is malformed.
+    ///
+    /// Fails if the version or checksum is wrong or the content is malformed.
     fn load(&self, payload: &[u8]) -> Result<Value, BadPayload>;
 
-    /// The value in a payload that another node has taken already: no setting of this node refuses it.
+    /// Deserializes a payload that another node has already accepted, ignoring this node's
+    /// configured limits.
     ///
     /// # Errors
-    /// The content is malformed for every node of this version.
+    ///
+    /// Fails only if every node of this version would consider the content malformed.
     fn load_applied(&self, payload: &[u8]) -> Result<Value, BadPayload> {
         self.load(payload)
     }
 
-    /// Adds many keys to a batch, as keys of this database. They come from another node, which has
-    /// gathered them in a form of the codec's own.
+    /// Decodes a chunk of keys that another node encoded in a codec-specific format, and adds them
+    /// to the batch for the given database.
     ///
     /// # Errors
-    /// They are malformed, or this codec knows no such form. Some may be in the batch then.
+    ///
+    /// Fails if the chunk is malformed or the codec does not support chunks. The batch may then
+    /// contain some of the keys.
     fn load_keys(&self, _db: u32, _chunk: &[u8], _batch: &mut LoadBatch) -> Result<(), BadPayload> {
         Err(BadPayload::Malformed("no keys are read here".into()))
     }
 }
 
-/// A `DUMP` payload that cannot be used.
+/// Error returned for an invalid `DUMP` payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BadPayload {
-    /// Version or checksum are wrong.
+    /// The version or checksum is wrong.
     VersionOrChecksum,
-    /// The content is malformed, or of a type that is not known here.
+    /// The content is malformed or has an unknown type.
     Malformed(String),
 }
 
@@ -218,28 +226,28 @@ pub enum BadPayload {
 pub enum Ttl {
     Clear,
     Keep,
-    /// It becomes this, in Unix milliseconds.
+    /// Sets the expiry to this time, in Unix milliseconds.
     At(u64),
 }
 
-/// What the engine counts, for `INFO`.
+/// Engine counters reported by `INFO`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EngineStats {
-    /// Keys deleted because their time had passed.
+    /// Keys deleted by expiry.
     pub expired_keys: u64,
-    /// Fields of hashes deleted because their time had passed.
+    /// Hash fields deleted by expiry.
     pub expired_fields: u64,
-    /// Keys deleted because memory was full.
+    /// Keys evicted because of the memory limit.
     pub evicted_keys: u64,
-    /// Values, or keys of flushed databases, freed in small steps after they had been removed.
+    /// Values, and keys of flushed databases, that were freed lazily after removal.
     pub lazy_freed: u64,
     /// Reads that found a key.
     pub keyspace_hits: u64,
-    /// Reads that found none.
+    /// Reads of a missing key.
     pub keyspace_misses: u64,
-    /// Pieces of memory that were moved to lie closer.
+    /// Allocations moved by active defragmentation.
     pub defrag_moved: u64,
-    /// Pieces that were looked at for that, and left where they were.
+    /// Allocations that active defragmentation examined but did not move.
     pub defrag_left: u64,
 }
 
@@ -250,42 +258,44 @@ pub struct Engine {
     pub(crate) hasher: KeyHasher,
     pub(crate) dbs: Vec<Db>,
     pub(crate) snapshots: Snapshots,
-    /// What has changed: see [`crate::changes`].
+    /// The change feed; see [`crate::changes`].
     pub(crate) feed: Feed,
     pub(crate) garbage: crate::garbage::Garbage,
-    /// Slots whose keys no client may see. `None` when there are none.
+    /// Slots whose keys are hidden from clients, or `None` if there are none.
     pub(crate) hidden: Option<SlotSet>,
-    /// The last slots of the runs of slots that one node of the cluster owns, in order.
+    /// The last slot of each contiguous slot range with a single owner, in ascending order.
     pub(crate) slot_run_ends: Vec<u16>,
-    /// For each database, the slot where active expiry goes on.
+    /// For each database, the slot at which active expiry resumes.
     pub(crate) expiry_resume: Vec<usize>,
     pub(crate) stats: EngineStats,
-    /// Keys that may have to go when memory is full.
+    /// The pool of eviction candidates.
     pub(crate) evictable: Pool,
-    /// Accesses are not noted: see [`set_no_touch`](Self::set_no_touch).
+    /// Whether access tracking is suspended; see [`set_no_touch`](Self::set_no_touch).
     no_touch: bool,
-    /// A script executes commands: see [`set_in_script`](Self::set_in_script).
+    /// Whether commands are being executed by a script; see [`set_in_script`](Self::set_in_script).
     pub(crate) in_script: bool,
-    /// Which keys the command under way may find: see [`show_only`](Self::show_only).
+    /// Filter on the unnamed keys that the current command may access; see
+    /// [`show_only`](Self::show_only).
     pub(crate) shown: Option<KeyFilter>,
-    /// Set before each such command, like `shown`.
+    /// Context for commands that access unnamed keys. Like `shown`, it is set before each such
+    /// command.
     pub finding: crate::derived::Finding,
-    /// Memory that is taken over if it becomes a value: see [`offer`](Self::offer).
+    /// Argument buffers that can become values without a copy; see [`offer`](Self::offer).
     offered: Vec<Arc<Vec<u8>>>,
-    /// The database that had a key evicted at random last.
+    /// The database from which a key was last evicted at random.
     pub(crate) evict_db: usize,
-    /// For the keys of the next chunk: see [`load_chunk`](Self::load_chunk).
+    /// A batch reused across calls to [`load_chunk`](Self::load_chunk).
     pub(crate) chunk: Option<LoadBatch>,
-    /// Libraries of functions, and other definitions beside keys.
+    /// Function libraries and other non-key definitions.
     pub catalog: Catalog,
-    /// What is being moved together.
+    /// The defragmentation run in progress, if any.
     pub(crate) defrag: Option<crate::defrag::Run>,
-    /// The memory of all entries: declared last, so that it is dropped last.
+    /// Backing memory for all entries. Declared last so that it is dropped last.
     pub(crate) slabs: Slabs,
 }
 
 impl EngineConfig {
-    /// The command that propagates the deletion of a key by another command.
+    /// Returns the command used to propagate a deletion that is a side effect of another command.
     pub(crate) fn server_del(&self) -> &'static [u8] {
         if self.lazyfree_lazy_server_del {
             b"UNLINK"
@@ -328,8 +338,8 @@ impl Engine {
         }
     }
 
-    /// Makes sure that a database is there. Effects and snapshots may come from a node with more
-    /// databases than this one has (`databases`): what is in them is kept all the same.
+    /// Creates database `db` if it does not exist. Effects and snapshots may come from a node with
+    /// a higher `databases` setting, and their data must still be kept.
     pub fn make_database(&mut self, db: u16) {
         while self.dbs.len() <= usize::from(db) {
             self.dbs.push(Db::new(self.config.cluster, self.hasher));
@@ -337,7 +347,8 @@ impl Engine {
         }
     }
 
-    /// How many databases there are, with those of [`make_database`](Self::make_database).
+    /// Returns the number of databases, including those added by
+    /// [`make_database`](Self::make_database).
     pub fn databases_len(&self) -> usize {
         self.dbs.len()
     }
@@ -346,28 +357,31 @@ impl Engine {
         &self.config
     }
 
-    /// Says which slots are the last of runs that one node of the cluster owns, in order: there `CLUSTERSCAN` hands over.
+    /// Sets the last slot of each contiguous slot range with a single owner, in ascending order.
+    /// `CLUSTERSCAN` moves on to the next node at these boundaries.
     pub fn set_slot_run_ends(&mut self, ends: Vec<u16>) {
         self.slot_run_ends = ends;
     }
 
-    /// Changes the configuration. Do not change what is fixed.
+    /// Returns the configuration for modification. The fields that are fixed at construction must
+    /// not be changed.
     pub fn config_mut(&mut self) -> &mut EngineConfig {
         &mut self.config
     }
 
-    /// Has `DUMP` and `RESTORE` use another codec.
+    /// Replaces the codec used by `DUMP` and `RESTORE`.
     pub fn set_codec(&mut self, codec: Box<dyn ValueCodec>) {
         self.codec = codec;
     }
 
-    /// The limits of the compact encodings; a copy, so that values can be borrowed from the engine meanwhile.
+    /// Returns the compact encoding limits by value, so that the caller can keep them while
+    /// borrowing values from the engine.
     pub fn limits(&self) -> TypeLimits {
         self.config.limits
     }
 
-    /// The most bytes that the members of a sorted set may take after a call. What another node
-    /// has taken is refused only where there is no room.
+    /// Returns the maximum total member size of a sorted set for this call. Effects, which another
+    /// node has already accepted, are only subject to the hard limit.
     pub(crate) fn zset_bytes_max(&self, call: &Call<'_>) -> usize {
         match call.mode {
             Mode::Apply => ZsetValue::BYTES_MAX,
@@ -375,38 +389,43 @@ impl Engine {
         }
     }
 
-    /// Arguments that have memory of their own are offered from so many bytes on.
+    /// Minimum size of a separately allocated argument that is worth passing to
+    /// [`offer`](Self::offer).
     pub const OFFER_BYTES_MIN: usize = 32 * 1024;
 
-    /// Offers arguments of the next command that have memory of their own: where all of one becomes a key's string, that memory does, and is not copied.
-    /// It should not be much larger than what is in it. Take the offer back with [`withdraw`](Self::withdraw).
+    /// Offers the buffers of separately allocated arguments of the next command. If a whole
+    /// argument becomes a key's string value, the engine adopts its buffer instead of copying it.
+    ///
+    /// A buffer's capacity should not greatly exceed its length. Call [`withdraw`](Self::withdraw)
+    /// after the command.
     pub fn offer(&mut self, arguments: impl Iterator<Item = Arc<Vec<u8>>>) {
         let large = |text: &Arc<Vec<u8>>| text.len() >= Engine::OFFER_BYTES_MIN;
         self.offered.extend(arguments.filter(large));
     }
 
-    /// The command has been executed: nothing is offered any more.
+    /// Releases the buffers passed to `offer`. Call this after the command has executed.
     pub fn withdraw(&mut self) {
         self.offered.clear();
     }
 
-    /// Whether the commands that follow leave no note of their accesses (`CLIENT NO-TOUCH`).
-    /// Returns what was in force.
+    /// Sets whether subsequent commands skip access tracking (`CLIENT NO-TOUCH`). Returns the
+    /// previous setting.
     pub fn set_no_touch(&mut self, on: bool) -> bool {
         std::mem::replace(&mut self.no_touch, on)
     }
 
-    /// Whether a script executes the commands that follow. It is given nothing in an order that copies do not share.
+    /// Sets whether subsequent commands are executed by a script. Scripts must not observe an
+    /// element order that differs between replicas.
     pub fn set_in_script(&mut self, on: bool) {
         self.in_script = on;
     }
 
-    /// Bytes of memory that entries use: keys, strings, references.
+    /// Returns the bytes of slab memory in use for keys, strings and references.
     pub fn entry_bytes(&self) -> usize {
         self.slabs.live_bytes()
     }
 
-    /// About the bytes that the tables of a database take beside its entries.
+    /// Returns the approximate hash table overhead of a database in bytes, excluding its entries.
     pub fn table_bytes(&self, db: u16) -> usize {
         let Some(db) = self.dbs.get(usize::from(db)) else {
             return 0;
@@ -415,29 +434,30 @@ impl Engine {
         tables.map(|t| t.overhead_bytes()).sum()
     }
 
-    /// Bytes of memory taken for entries that no entry uses now.
+    /// Returns the bytes of slab memory that are allocated but unused.
     pub fn unused_bytes(&self) -> usize {
         self.slabs.free_bytes()
     }
 
-    /// Gives unused memory back to the allocator (`MEMORY PURGE`).
+    /// Returns unused memory to the allocator (`MEMORY PURGE`).
     pub fn purge_memory(&mut self) {
         self.slabs.purge();
     }
 
-    /// What has been counted since the start or the last reset.
+    /// Returns the counters accumulated since startup or the last reset.
     pub fn stats(&self) -> EngineStats {
         self.stats
     }
 
-    /// `CONFIG RESETSTAT`.
+    /// Resets the counters (`CONFIG RESETSTAT`).
     pub fn reset_stats(&mut self) {
         self.stats = EngineStats::default();
     }
 
-    /// Executes a command. For a container give the container; the subcommand is found here.
+    /// Executes a command. For a subcommand, pass its container command; the subcommand is resolved
+    /// here.
     ///
-    /// The reply is written to `call.reply`, effects are added to `call.fx`.
+    /// The reply is written to `call.reply`, and effects are added to `call.fx`.
     #[inline]
     pub fn execute(&mut self, command: &'static Command, call: &mut Call<'_>) -> Outcome {
         let command = if command.subcommands.is_empty() {
@@ -457,7 +477,8 @@ impl Engine {
         let reply_start = call.reply.len();
         let dirty = call.fx.dirty();
         call.fx.explicit = false;
-        // What `SCAN` and `RANDOMKEY` find expired on their way are keys that nobody has named: each goes by itself.
+        // `SCAN` and `RANDOMKEY` may expire keys that the command did not name. Propagate each of
+        // those deletions separately, outside any unit.
         let is_unit = !command.spec.flags.has(Flags::TOUCHES_ARBITRARY_KEYS);
         if is_unit {
             call.fx.begin_unit();
@@ -481,7 +502,7 @@ impl Engine {
             }
         };
         if call.fx.enabled() && call.fx.dirty() != dirty && !call.fx.explicit {
-            // Copies would refuse it, too, and stop.
+            // A failed command must not be propagated: it would fail on replicas too and halt them.
             debug_assert_eq!(outcome, Outcome::Done, "{} has written", command.spec.name);
             call.fx.propagate(call.db, call.argv);
         }
@@ -497,7 +518,7 @@ impl Engine {
         outcome
     }
 
-    /// Where a key of the call is to be found.
+    /// Returns the slot and hash of `key`.
     #[inline]
     pub(crate) fn place(&self, call: &Call<'_>, key: &[u8]) -> Place {
         place(self.hasher, self.config.cluster, call.slot, key)
@@ -508,10 +529,12 @@ impl Engine {
         self.dbs.get(usize::from(db))?.find(place, key)
     }
 
-    /// The entry of a key unless its time has passed; then it is deleted, if that is this call's right.
+    /// Returns the entry of `key` unless it has expired. An expired key is deleted if the call's
+    /// mode allows it.
     ///
-    /// A pointer instead of a reference, because the borrow checker does not yet accept a reference that is returned on
-    /// one branch while the other goes on using `self`. It is valid until the keyspace is next used.
+    /// Returns a pointer because the borrow checker does not yet accept returning a reference on
+    /// one branch while the other branch keeps using `self`. The pointer is valid until the next
+    /// use of the keyspace.
     #[inline]
     fn live_at(&mut self, call: &mut Call<'_>, place: Place, key: &[u8]) -> Option<NonNull<Entry>> {
         let entry = self
@@ -528,18 +551,20 @@ impl Engine {
         None
     }
 
-    /// The entry that [`live_at`](Self::live_at) has found.
+    /// Converts a pointer returned by [`live_at`](Self::live_at) into a reference.
     ///
     /// # Safety
-    /// The keyspace (`self.dbs`) must not have been used since.
+    ///
+    /// The keyspace (`self.dbs`) must not have been used since that call.
     #[inline]
     unsafe fn entry_at(&mut self, mut at: NonNull<Entry>) -> &mut Entry {
-        // SAFETY: the entry lies in `self.dbs`, which is unchanged as the caller promises, and which stays borrowed
-        // for as long as the returned reference lives.
+        // SAFETY: the entry is in `self.dbs`, which the caller guarantees is unchanged and which
+        // stays borrowed for the lifetime of the returned reference.
         unsafe { at.as_mut() }
     }
 
-    /// The entry of a key unless its time has passed; then it is deleted, if that is this call's right.
+    /// Returns the entry of `key` unless it has expired. An expired key is deleted if the call's
+    /// mode allows it.
     #[inline]
     pub(crate) fn live(
         &mut self,
@@ -548,11 +573,12 @@ impl Engine {
         key: &[u8],
     ) -> Option<&mut Entry> {
         let at = self.live_at(call, place, key)?;
-        // SAFETY: found just now.
+        // SAFETY: the keyspace has not been used since `live_at` returned `at`.
         Some(unsafe { self.entry_at(at) })
     }
 
-    /// As [`live`](Self::live), with the value secured for the running snapshots: it may be changed. Counts as an access.
+    /// Like [`live`](Self::live), but first preserves the value for running snapshots so that it
+    /// may be modified. Counts as an access.
     #[inline]
     pub(crate) fn live_for_change(
         &mut self,
@@ -562,8 +588,8 @@ impl Engine {
     ) -> Option<EntryMut<'_>> {
         let (how, note) = (self.config.eviction, !self.no_touch);
         let mut at = self.live_at(call, place, key)?;
-        // SAFETY: found just now. Snapshots and slabs are other fields: to secure an entry is no use of `self.dbs`, and the
-        // returned reference borrows all of `self`.
+        // SAFETY: `live_at` has just returned `at`. `snapshots` and `slabs` are separate fields, so
+        // `secure` does not use `self.dbs`, and the returned reference borrows all of `self`.
         let entry = unsafe { at.as_mut() };
         self.snapshots.secure(call.db, place.slot, entry);
         if note {
@@ -575,7 +601,7 @@ impl Engine {
         })
     }
 
-    /// Deletes a key because its time has passed, with its effect.
+    /// Deletes an expired key and propagates the deletion.
     pub(crate) fn expire_now(
         &mut self,
         db: u16,
@@ -591,7 +617,7 @@ impl Engine {
         fx.touch(db, key);
     }
 
-    /// The command that copies are sent for a key that has expired.
+    /// Returns the command used to propagate the deletion of an expired key.
     pub(crate) fn verb_of_expiry(&self) -> &'static [u8] {
         if self.config.lazyfree_lazy_expire {
             b"UNLINK"
@@ -600,7 +626,8 @@ impl Engine {
         }
     }
 
-    /// To be called after fields with an expiry have come or gone: lists the hash by the time at which the first is due.
+    /// Re-indexes a hash by its earliest field expiry. Must be called after adding or removing
+    /// fields with an expiry.
     pub(crate) fn note_fields(&mut self, call: &Call<'_>, key: &[u8]) {
         let place = self.place(call, key);
         if let Some(db) = self.dbs.get_mut(usize::from(call.db)) {
@@ -608,13 +635,15 @@ impl Engine {
         }
     }
 
-    /// Number of hashes in a database that have fields with an expiry, hidden ones included.
+    /// Returns the number of hashes in a database that have fields with an expiry, including hidden
+    /// keys.
     pub fn expiring_hashes_len(&self, db: u16) -> usize {
         let db = self.dbs.get(usize::from(db));
         db.map_or(0, |db| db.fields().len())
     }
 
-    /// Removes a key, expired or not, once the snapshots have it. Its value is freed in small steps if it is large.
+    /// Removes a key, expired or not, after preserving it for running snapshots. A large value is
+    /// freed lazily.
     pub(crate) fn remove(&mut self, db: u16, place: Place, key: &[u8]) -> bool {
         let Some(space) = self.dbs.get_mut(usize::from(db)) else {
             return false;
@@ -629,13 +658,13 @@ impl Engine {
         true
     }
 
-    /// The value of a key, to read. Counts as an access; deletes the key if its time has passed.
+    /// Looks up a value for reading. Counts as an access, and deletes the key if it has expired.
     #[inline]
     pub fn lookup_read(&mut self, call: &mut Call<'_>, key: &[u8]) -> Option<ValueRef<'_>> {
         self.lookup_entry(call, key).map(|entry| entry.value())
     }
 
-    /// As above, of its entry. The value is not to be changed.
+    /// Like `lookup_read`, but returns the entry. The caller must not modify the value.
     #[inline]
     fn lookup_entry(&mut self, call: &mut Call<'_>, key: &[u8]) -> Option<&mut Entry> {
         let place = self.place(call, key);
@@ -646,7 +675,8 @@ impl Engine {
         self.stats.keyspace_hits += 1;
         let how = self.config.eviction;
         let note = !self.no_touch;
-        // SAFETY: found just now; counting is no use of the keyspace.
+        // SAFETY: `live_at` has just returned `at`, and updating the statistics does not use the
+        // keyspace.
         let entry = unsafe { self.entry_at(at) };
         if note {
             evict::accessed(&how, call, entry);
@@ -654,10 +684,12 @@ impl Engine {
         Some(entry)
     }
 
-    /// Replies with the string of a key, without a copy of it if it is long, or null. Whether it is there.
+    /// Replies with the string value of `key`, or null if the key is missing. Long strings are not
+    /// copied. Returns whether the key exists.
     ///
     /// # Errors
-    /// `WRONGTYPE` if it is of another type; nothing is replied then.
+    ///
+    /// Returns `WRONGTYPE`, without writing a reply, if the key holds another type.
     #[inline]
     pub(crate) fn reply_str(&mut self, call: &mut Call<'_>, key: &[u8]) -> Result<bool, CmdError> {
         let bytes_min = match call.blobs {
@@ -673,7 +705,7 @@ impl Engine {
             ValueRef::Str(StrRef::Bytes(bytes)) if bytes.len() < bytes_min => {
                 call.reply_bulk(bytes);
             }
-            // Its bytes stay what they are: snapshots need not have it first.
+            // Sharing does not change the bytes, so the value need not be preserved for snapshots.
             ValueRef::Str(StrRef::Bytes(_)) => match entry.share(bytes_min) {
                 Some(bytes) => call.reply_shared(bytes),
                 None => {
@@ -686,13 +718,14 @@ impl Engine {
         Ok(true)
     }
 
-    /// Counts a read that did not find its key.
+    /// Records a keyspace miss and emits the `keymiss` event.
     fn count_miss(&mut self, call: &mut Call<'_>, key: &[u8]) {
         self.stats.keyspace_misses += 1;
         call.notify(EventClass::KEY_MISS, "keymiss", key);
     }
 
-    /// The entry of a key for a command that asks about the key and not for its value: a hit or a miss, but no access.
+    /// Looks up an entry for a command that only inspects key metadata. Counts as a hit or miss,
+    /// but not as an access.
     pub(crate) fn asked(&mut self, call: &mut Call<'_>, key: &[u8]) -> Option<&Entry> {
         let place = self.place(call, key);
         let Some(at) = self.live_at(call, place, key) else {
@@ -700,34 +733,37 @@ impl Engine {
             return None;
         };
         self.stats.keyspace_hits += 1;
-        // SAFETY: found just now; counting is no use of the keyspace.
+        // SAFETY: `live_at` has just returned `at`, and updating the statistics does not use the
+        // keyspace.
         Some(unsafe { self.entry_at(at) })
     }
 
-    /// The value of a key, to read, through a shared borrow: for commands that look at several keys at once.
-    /// An expired key is absent (call [`touch_key`](Self::touch_key) on each key first, so that it is deleted and the access
-    /// counted).
+    /// Looks up a value through a shared borrow, for commands that read several keys at once.
+    ///
+    /// Expired keys are treated as absent. Call [`touch_key`](Self::touch_key) on each key first to
+    /// delete it if expired and to count the access.
     pub fn peek_value(&self, call: &Call<'_>, key: &[u8]) -> Option<ValueRef<'_>> {
         self.find(call.db, self.place(call, key), key)
             .filter(|entry| is_live(entry, call))
             .map(Entry::value)
     }
 
-    /// Counts an access to a key and deletes it if its time has passed. Whether it is there.
+    /// Counts an access to `key`, deleting it if it has expired. Returns whether the key exists.
     pub fn touch_key(&mut self, call: &mut Call<'_>, key: &[u8]) -> bool {
         self.lookup_read(call, key).is_some()
     }
 
-    /// Whether a key is there; deletes it if its time has passed. Does not count as an access.
+    /// Returns whether `key` exists, deleting it if it has expired. Does not count as an access.
     pub fn exists(&mut self, call: &mut Call<'_>, key: &[u8]) -> bool {
         let place = self.place(call, key);
         self.live(call, place, key).is_some()
     }
 
-    /// The value of a key as a type, to read.
+    /// Looks up a value of type `T` for reading.
     ///
     /// # Errors
-    /// `WRONGTYPE` if it is of another type.
+    ///
+    /// Returns `WRONGTYPE` if the key holds another type.
     pub fn read<T: DataType>(
         &mut self,
         call: &mut Call<'_>,
@@ -739,10 +775,12 @@ impl Engine {
         }
     }
 
-    /// As [`read`](Self::read), for a command that looks before it writes: an access, but neither a hit nor a miss.
+    /// Like [`read`](Self::read), for a write command that inspects the value first. Counts as an
+    /// access, but not as a hit or miss.
     ///
     /// # Errors
-    /// `WRONGTYPE` if it is of another type.
+    ///
+    /// Returns `WRONGTYPE` if the key holds another type.
     pub fn look<T: DataType>(
         &mut self,
         call: &mut Call<'_>,
@@ -754,12 +792,12 @@ impl Engine {
         }
     }
 
-    /// As [`look`](Self::look), for a value of any type.
+    /// Like [`look`](Self::look), for a value of any type.
     pub(crate) fn look_any(&mut self, call: &mut Call<'_>, key: &[u8]) -> Option<ValueRef<'_>> {
         let place = self.place(call, key);
         let at = self.live_at(call, place, key)?;
         let (how, note) = (self.config.eviction, !self.no_touch);
-        // SAFETY: found just now.
+        // SAFETY: the keyspace has not been used since `live_at` returned `at`.
         let entry = unsafe { self.entry_at(at) };
         if note {
             evict::accessed(&how, call, entry);
@@ -767,10 +805,12 @@ impl Engine {
         Some(entry.value())
     }
 
-    /// As [`read`](Self::read) through a shared borrow; see [`peek_value`](Self::peek_value).
+    /// Like [`read`](Self::read), but through a shared borrow; see
+    /// [`peek_value`](Self::peek_value).
     ///
     /// # Errors
-    /// `WRONGTYPE` if it is of another type.
+    ///
+    /// Returns `WRONGTYPE` if the key holds another type.
     pub fn peek<T: DataType>(&self, call: &Call<'_>, key: &[u8]) -> Result<Option<&T>, CmdError> {
         match self.peek_value(call, key) {
             None => Ok(None),
@@ -778,10 +818,11 @@ impl Engine {
         }
     }
 
-    /// The string of a key, to read.
+    /// Looks up a string value for reading.
     ///
     /// # Errors
-    /// `WRONGTYPE` if it is of another type.
+    ///
+    /// Returns `WRONGTYPE` if the key holds another type.
     #[inline]
     pub fn read_str(
         &mut self,
@@ -795,11 +836,15 @@ impl Engine {
         }
     }
 
-    /// The value of a key as a type, to change in place. Running snapshots get the value as it is now before this
-    /// returns. Report the change with `Call::modified`; if the value is empty afterwards, delete the key.
+    /// Looks up a value of type `T` for in-place modification, after preserving it for running
+    /// snapshots.
+    ///
+    /// The caller must report any change with `Call::modified`, and delete the key if the value
+    /// becomes empty.
     ///
     /// # Errors
-    /// `WRONGTYPE` if it is of another type.
+    ///
+    /// Returns `WRONGTYPE` if the key holds another type.
     pub fn write<T: DataType>(
         &mut self,
         call: &mut Call<'_>,
@@ -814,11 +859,12 @@ impl Engine {
         }
     }
 
-    /// As [`write`](Self::write), but an absent key is created with `empty()` first: the command must then put something
-    /// into it. Keys created with a list or sorted set are reported as ready.
+    /// Like [`write`](Self::write), but creates a missing key with `empty()`. The caller must not
+    /// leave the new value empty. A new list or sorted set is signaled as ready.
     ///
     /// # Errors
-    /// `WRONGTYPE` if it is of another type.
+    ///
+    /// Returns `WRONGTYPE` if the key holds another type.
     pub fn write_or_create<T: DataType>(
         &mut self,
         call: &mut Call<'_>,
@@ -828,14 +874,14 @@ impl Engine {
         let place = self.place(call, key);
         let found = self.live_for_change(call, place, key);
         let entry = match found.map(|e| NonNull::from(e.entry)) {
-            // SAFETY: found just now.
+            // SAFETY: the keyspace has not been used since `live_for_change` returned the entry.
             Some(at) => unsafe { self.entry_at(at) },
             None => self.insert(call, place, key, empty().into_value()),
         };
         T::from_mut(entry.value_mut()).ok_or(CmdError::WRONG_TYPE)
     }
 
-    /// Adds a key that is known to be absent, without expiry. The call's database must exist.
+    /// Inserts a key without an expiry. The key must be absent and the call's database must exist.
     pub(crate) fn insert(
         &mut self,
         call: &mut Call<'_>,
@@ -852,14 +898,15 @@ impl Engine {
         self.add(call.db, place, entry)
     }
 
-    /// Puts an entry in whose key is known to be absent.
+    /// Inserts an entry whose key is known to be absent.
     #[inline]
     pub(crate) fn add(&mut self, db: u16, place: Place, entry: Entry) -> &mut Entry {
         let at = usize::from(db).min(self.dbs.len() - 1);
         self.dbs[at].insert(place, entry, &mut self.slabs)
     }
 
-    /// Gives a key a new value, of any type, whatever it held. Reports nothing but readiness.
+    /// Stores `value` at `key`, replacing any existing value. Signals blocked clients, but does not
+    /// report the key as modified.
     pub fn set_value(&mut self, call: &mut Call<'_>, key: &[u8], value: Value, ttl: Ttl) {
         let place = self.place(call, key);
         if value.ty().unblocks() {
@@ -896,14 +943,15 @@ impl Engine {
         }
     }
 
-    /// The offered memory that these bytes are all of.
+    /// Returns the offered buffer whose entire contents are `bytes`, compared by address.
     #[cold]
     pub fn offered_at(&self, bytes: &[u8]) -> Option<Arc<Vec<u8>>> {
         let mut offered = self.offered.iter();
         offered.find(|text| std::ptr::eq(&text[..], bytes)).cloned()
     }
 
-    /// Gives a key a string, whatever it held; kept as an integer where that is possible.
+    /// Stores a string at `key`, replacing any existing value. Uses the integer encoding where
+    /// possible.
     #[inline]
     pub(crate) fn set_string(
         &mut self,
@@ -966,7 +1014,8 @@ impl Engine {
         }
     }
 
-    /// Changes the expiry of a key that is there. Call it only with the value secured.
+    /// Changes the expiry of an existing key. The entry must already have been preserved for
+    /// running snapshots.
     pub(crate) fn set_ttl(&mut self, call: &mut Call<'_>, place: Place, key: &[u8], ttl: Ttl) {
         let at = match ttl {
             Ttl::Keep => return,
@@ -977,7 +1026,7 @@ impl Engine {
         self.dbs[db].set_expiry(place, key, at, &mut self.slabs);
     }
 
-    /// Takes the value of a key out, expired or not, with what its expiry was.
+    /// Removes a key, expired or not, and returns its value and expiry.
     pub(crate) fn take(&mut self, db: u16, place: Place, key: &[u8]) -> Option<(Value, Ttl)> {
         let space = self.dbs.get_mut(usize::from(db))?;
         let mut entry = space.remove(place, key, &mut self.slabs)?;
@@ -986,13 +1035,15 @@ impl Engine {
         Some((entry.into_value(&mut self.slabs), ttl))
     }
 
-    /// Deletes a key. Whether it was there (an expired one was not). Reports nothing.
+    /// Deletes a key without reporting the change. Returns whether it existed; an expired key
+    /// counts as absent.
     pub fn delete(&mut self, call: &mut Call<'_>, key: &[u8]) -> bool {
         let place = self.place(call, key);
         self.live(call, place, key).is_some() && self.remove(call.db, place, key)
     }
 
-    /// Reports that elements were taken out of a key's value. If nothing is left, the key is deleted.
+    /// Reports that elements were removed from a key's value, and deletes the key if the value is
+    /// now empty.
     pub(crate) fn removed_from(
         &mut self,
         call: &mut Call<'_>,
@@ -1009,7 +1060,8 @@ impl Engine {
         call.modified(key, changes);
     }
 
-    /// Deletes a key that a command would have stored its empty result in. Whether it was there.
+    /// Deletes a key, reports the change and emits the `del` event. Returns whether the key
+    /// existed.
     pub(crate) fn delete_and_report(&mut self, call: &mut Call<'_>, key: &[u8]) -> bool {
         let there = self.delete(call, key);
         if there {
@@ -1019,13 +1071,14 @@ impl Engine {
         there
     }
 
-    /// When a key expires, in Unix milliseconds, if it is there and does. Does not count as an access.
+    /// Returns the key's expiry in Unix milliseconds, or `None` if it is missing or has no expiry.
+    /// Does not count as an access.
     pub fn expiry(&mut self, call: &mut Call<'_>, key: &[u8]) -> Option<u64> {
         let place = self.place(call, key);
         self.live(call, place, key)?.expiry()
     }
 
-    /// Number of keys of a database that clients may see.
+    /// Returns the number of keys in a database that are visible to clients.
     pub fn dbsize(&self, db: u16) -> usize {
         let Some(db) = self.dbs.get(usize::from(db)) else {
             return 0;
@@ -1033,7 +1086,7 @@ impl Engine {
         db.len() - self.hidden.as_ref().map_or(0, |hidden| db.count_in(hidden))
     }
 
-    /// Number of keys of a database with an expiry, hidden ones included.
+    /// Returns the number of keys with an expiry in a database, including hidden keys.
     pub fn expiries_len(&self, db: u16) -> usize {
         self.dbs.get(usize::from(db)).map_or(0, Db::expiries_len)
     }
@@ -1045,7 +1098,7 @@ impl Engine {
     }
 }
 
-/// Whether a key is there as far as this call is concerned.
+/// Returns whether the entry counts as unexpired for this call.
 #[inline]
 pub(crate) fn is_live(entry: &Entry, call: &Call<'_>) -> bool {
     entry.expire_at_ms() >= call.now_ms || !call.mode.heeds_time()

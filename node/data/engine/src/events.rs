@@ -1,15 +1,16 @@
-//! Keyspace events: what happened to which key, for those who subscribe to `__keyspace@…__` and `__keyevent@…__`.
+//! Keyspace events, for subscribers of `__keyspace@…__` and `__keyevent@…__`.
 //!
-//! A command reports an event with [`Call::notify`](crate::Call::notify) right where it happens. The server delivers what has gathered
-//! after each command. While nobody listens, a report costs a load and a test.
+//! A command emits an event with [`Call::notify`](crate::Call::notify) at the point of the change.
+//! The server delivers the collected events after each command. Without listeners, emitting an
+//! event costs one load and one branch.
 
 use std::fmt;
 
-/// A set of classes of events, as `notify-keyspace-events` names them.
+/// A set of event classes, as configured by `notify-keyspace-events`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EventClass(u16);
 
-/// Letters and classes, in the order in which the configuration shows them.
+/// The letter of each class, in the order in which the configuration displays them.
 const LETTERS: [(u8, EventClass); 14] = [
     (b'g', EventClass::GENERIC),
     (b'$', EventClass::STRING),
@@ -29,9 +30,9 @@ const LETTERS: [(u8, EventClass); 14] = [
 
 impl EventClass {
     pub const NONE: EventClass = EventClass(0);
-    /// `K`: not a class, but where to: channels by key.
+    /// `K`: publish to the per-key channels. This is a destination, not an event class.
     pub const KEYSPACE: EventClass = EventClass(1);
-    /// `E`: not a class, but where to: channels by event.
+    /// `E`: publish to the per-event channels. This is a destination, not an event class.
     pub const KEYEVENT: EventClass = EventClass(1 << 1);
     /// `g`: commands on keys of any type.
     pub const GENERIC: EventClass = EventClass(1 << 2);
@@ -45,9 +46,9 @@ impl EventClass {
     pub const HASH: EventClass = EventClass(1 << 6);
     /// `z`
     pub const ZSET: EventClass = EventClass(1 << 7);
-    /// `x`: a key or a field was deleted because its time had passed.
+    /// `x`: a key or hash field expired.
     pub const EXPIRED: EventClass = EventClass(1 << 8);
-    /// `e`: a key was deleted to save memory.
+    /// `e`: a key was evicted.
     pub const EVICTED: EventClass = EventClass(1 << 9);
     /// `t`
     pub const STREAM: EventClass = EventClass(1 << 10);
@@ -57,7 +58,7 @@ impl EventClass {
     pub const MODULE: EventClass = EventClass(1 << 13);
     /// `n`: a key was created. Not part of `A`.
     pub const NEW: EventClass = EventClass(1 << 14);
-    /// `A`: all but `n` and `m`.
+    /// `A`: all classes except `n` and `m`.
     pub const ALL: EventClass = EventClass(
         Self::GENERIC.0
             | Self::STRING.0
@@ -71,7 +72,7 @@ impl EventClass {
             | Self::MODULE.0,
     );
 
-    /// The classes that a string names; `None` if a letter is none.
+    /// Parses a string of class letters. Returns `None` if a letter is unknown.
     pub fn parse(letters: &str) -> Option<EventClass> {
         letters.bytes().try_fold(EventClass::NONE, |all, letter| {
             let class = match letter {
@@ -82,7 +83,8 @@ impl EventClass {
         })
     }
 
-    /// The letters with none hidden, so that [`parse`](Self::parse) gives the same classes again.
+    /// Formats the set so that it round-trips through [`parse`](Self::parse). Unlike `Display`,
+    /// this never omits `n`.
     pub fn spelled_out(self) -> String {
         let shown = self.to_string();
         let hides = self.meets(Self::NEW) && !shown.contains('n');
@@ -93,14 +95,15 @@ impl EventClass {
         EventClass(self.0 | other.0)
     }
 
-    /// Whether the sets have a class in common.
+    /// Returns whether the two sets intersect.
     #[inline]
     pub const fn meets(self, other: EventClass) -> bool {
         self.0 & other.0 != 0
     }
 }
 
-/// As the configuration shows it: `A` stands for all its classes, and hides `n`.
+/// Formats the set as the configuration displays it: `A` replaces its classes and also suppresses
+/// `n`.
 impl fmt::Display for EventClass {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let all = self.0 & Self::ALL.0 == Self::ALL.0;
@@ -117,7 +120,7 @@ impl fmt::Display for EventClass {
     }
 }
 
-/// Events in the order in which they happened, stored back to back.
+/// A list of events in order of occurrence, with their keys stored contiguously.
 #[derive(Debug, Default)]
 pub struct EventList {
     keys: Vec<u8>,
@@ -125,13 +128,13 @@ pub struct EventList {
 }
 
 impl EventList {
-    /// Adds an event of a key.
+    /// Appends an event for `key`.
     pub fn push(&mut self, db: u16, name: &'static str, key: &[u8]) {
         self.keys.extend_from_slice(key);
         self.list.push((db, name, self.keys.len()));
     }
 
-    /// Database, event and key of each, in order.
+    /// Iterates over the events in order, as `(database, event, key)`.
     pub fn iter(&self) -> impl Iterator<Item = (u16, &'static str, &[u8])> {
         let starts = std::iter::once(0).chain(self.list.iter().map(|(_, _, end)| *end));
         self.list
@@ -140,7 +143,6 @@ impl EventList {
             .map(|((db, name, end), start)| (*db, *name, &self.keys[start..*end]))
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.list.is_empty()
     }

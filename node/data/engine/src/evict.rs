@@ -1,42 +1,44 @@
-//! What is noted of accesses to keys (LRU, LFU), and which key goes when memory is full.
+//! Access tracking (LRU, LFU) and selection of keys to evict when memory is full.
 //!
-//! An entry has 24 bits for accesses. By the policy in force they are the second of the last one (LRU and all others), or the minute in 16
-//! bits and a logarithmic counter in 8 (LFU): the counter rises with a probability that falls as it grows, and falls by one for each
-//! `lfu-decay-time` without access. As in Valkey, nothing is converted when the policy changes; what was noted settles with use.
+//! Each entry has 24 bits of access data. Under LFU policies they hold a 16-bit minute timestamp
+//! and an 8-bit logarithmic counter. The counter is incremented with a probability that falls as it
+//! grows, and decremented once per `lfu-decay-time` without an access. Under all other policies the
+//! bits hold the time of the last access in seconds. As in Valkey, the data is not converted when
+//! the policy changes; it corrects itself as keys are accessed.
 //!
-//! To find a victim, some keys are sampled in each database, and the best of them enter a pool of candidates, which is kept from one
-//! time to the next; the best of the pool goes. Samples are neighbours in one group of a table: the hash has thrown them together at random,
-//! and they share cache lines.
+//! To find a victim, the engine samples a few keys from each database, adds the best to a candidate
+//! pool that persists between evictions, and evicts the best candidate. The samples are neighbors
+//! in one hash table group: hashing makes them a random selection, and they share cache lines.
 
 mod victims;
 
 use crate::call::Call;
 use crate::keyspace::entry::{Entry, NEVER};
 
-/// What of a key decides how good a victim it is.
+/// The criterion by which keys are ranked for eviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EvictionRank {
-    /// How long ago it was used.
+    /// Least recently used first.
     Lru,
-    /// How seldom it is used.
+    /// Least frequently used first.
     Lfu,
-    /// How soon it expires.
+    /// Earliest expiry first.
     Ttl,
     Random,
 }
 
-/// `maxmemory-policy` and what belongs to it.
+/// `maxmemory-policy` and related settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Eviction {
     /// `None` under `noeviction`.
     pub rank: Option<EvictionRank>,
-    /// Only keys with an expiry may go (`volatile-…`).
+    /// Whether only keys with an expiry may be evicted (`volatile-…`).
     pub volatile: bool,
     /// `maxmemory-samples`, 1 to 64.
     pub samples: usize,
     /// `lfu-log-factor`
     pub lfu_log_factor: u32,
-    /// `lfu-decay-time`, in minutes; 0: never.
+    /// `lfu-decay-time` in minutes; 0 disables decay.
     pub lfu_decay_minutes: u16,
     /// `lazyfree-lazy-eviction`: victims are propagated as `UNLINK` instead of `DEL`.
     pub lazy: bool,
@@ -55,22 +57,22 @@ impl Default for Eviction {
     }
 }
 
-/// What may be known of accesses to a key.
+/// A key's access information: idle time or LFU counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AccessNote {
-    /// Seconds since the last one.
+    /// Seconds since the last access.
     IdleSeconds(u64),
     Frequency(u8),
 }
 
-/// The bits that an entry has for accesses.
+/// Mask of an entry's 24 bits of access data.
 const ACCESS_MASK: u32 = 0x00ff_ffff;
 
-/// The counter of a new key, so that it is not the first to go.
+/// Initial LFU counter, which keeps a new key from being evicted immediately.
 const LFU_NEW: u8 = 5;
 
 impl Eviction {
-    /// The policy of that name, as `maxmemory-policy` has it, with the other members at their defaults.
+    /// Parses a `maxmemory-policy` name. The remaining fields get their defaults.
     pub fn named(policy: &str) -> Option<Eviction> {
         let (volatile, rank) = match policy.split_once('-') {
             Some(("allkeys", rank)) => (false, rank),
@@ -92,18 +94,20 @@ impl Eviction {
         })
     }
 
-    /// Whether accesses are counted, not timed.
+    /// Returns whether the policy tracks access frequency instead of access time.
     #[inline]
     pub fn is_lfu(&self) -> bool {
         self.rank == Some(EvictionRank::Lfu)
     }
 
-    /// What the bits that an entry has for accesses tell, if the policy orders keys by it. `None` under all others.
+    /// Decodes an entry's access data under an LRU or LFU policy. Returns `None` under other
+    /// policies.
     pub fn note(&self, access: u32, now_ms: u64) -> Option<AccessNote> {
         match self.rank {
             Some(EvictionRank::Lru) => {
                 let idle = ((now_ms / 1000) as u32).wrapping_sub(access) & ACCESS_MASK;
-                // More than half of what there is stands for an access after `now_ms`.
+                // An idle time above half the range has wrapped around: the access happened after
+                // `now_ms`.
                 let idle = if idle > ACCESS_MASK / 2 { 0 } else { idle };
                 Some(AccessNote::IdleSeconds(u64::from(idle)))
             }
@@ -112,14 +116,14 @@ impl Eviction {
         }
     }
 
-    /// The counter now, decayed, of what an entry has noted.
+    /// Returns the LFU counter in `access` after applying decay up to `now_ms`.
     pub(crate) fn frequency(&self, access: u32, now_ms: u64) -> u8 {
         let elapsed = minutes(now_ms).wrapping_sub((access >> 8) as u16);
         let periods = elapsed.checked_div(self.lfu_decay_minutes).unwrap_or(0);
         (access as u8).saturating_sub(u8::try_from(periods).unwrap_or(u8::MAX))
     }
 
-    /// How good a victim an entry is; the greater, the better.
+    /// Returns the entry's eviction score. Entries with higher scores are evicted first.
     fn score(&self, entry: &Entry, now_ms: u64) -> u64 {
         match self.rank {
             Some(EvictionRank::Lru) => u64::from(entry.idle_s(now_ms)),
@@ -138,7 +142,7 @@ fn counted(frequency: u8, now_ms: u64) -> u32 {
     u32::from(minutes(now_ms)) << 8 | u32::from(frequency)
 }
 
-/// Notes an access to a key.
+/// Records an access to a key.
 #[inline]
 pub(crate) fn accessed(how: &Eviction, call: &mut Call<'_>, entry: &mut Entry) {
     if how.is_lfu() {
@@ -154,7 +158,7 @@ pub(crate) fn accessed(how: &Eviction, call: &mut Call<'_>, entry: &mut Entry) {
     }
 }
 
-/// Notes that a key is new.
+/// Initializes the access data of a new key.
 #[inline]
 pub(crate) fn created(how: &Eviction, now_ms: u64, entry: &mut Entry) {
     if how.is_lfu() {
@@ -164,7 +168,8 @@ pub(crate) fn created(how: &Eviction, now_ms: u64, entry: &mut Entry) {
     }
 }
 
-/// Notes what a file says of accesses to a key, as far as the policy in force wants to know.
+/// Initializes the access data from `note`, as loaded from a file. If the note does not match the
+/// current policy, the key is treated as new.
 #[inline]
 pub(crate) fn noted(how: &Eviction, note: Option<AccessNote>, now_ms: u64, entry: &mut Entry) {
     match note {
@@ -178,7 +183,7 @@ pub(crate) fn noted(how: &Eviction, note: Option<AccessNote>, now_ms: u64, entry
     }
 }
 
-/// A key that may have to go.
+/// A candidate for eviction.
 struct Candidate {
     score: u64,
     db: u16,
@@ -186,17 +191,18 @@ struct Candidate {
     key: Box<[u8]>,
 }
 
-/// The best victims seen so far, the best last.
+/// The best candidates seen so far, in ascending order of score.
 #[derive(Default)]
 pub(crate) struct Pool(Vec<Candidate>);
 
 const POOL_MAX: usize = 16;
 
-/// Samples taken in vain before there is nothing to be had.
+/// Maximum number of unsuccessful sampling rounds before giving up.
 const ROUNDS_MAX: usize = 1000;
 
 impl Pool {
-    /// Where a candidate of this score belongs; `None` if it is worse than all of a full pool.
+    /// Returns the insertion index for `score`, or `None` if the pool is full of candidates that
+    /// are at least as good.
     fn place_of(&self, score: u64) -> Option<usize> {
         let at = self.0.partition_point(|c| c.score < score);
         (at > 0 || self.0.len() < POOL_MAX).then_some(at)

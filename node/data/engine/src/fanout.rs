@@ -1,8 +1,9 @@
-//! Commands of modules that concern all shards of a cluster, such as queries.
+//! Fan-out of module commands, such as queries, that involve all shards of a cluster.
 //!
-//! The node that a client has sent one to runs a [`FanOut`], which says what to ask other nodes and
-//! makes a reply of their answers. A node that is asked executes its [`Part`] like any command. The
-//! executor carries questions and answers, and knows nothing of their contents.
+//! The node that receives the command runs a [`FanOut`], which decides what requests to send to
+//! other nodes and merges their responses into the reply. Each target node executes its [`Part`]
+//! like any other command. The executor transports requests and responses without interpreting
+//! them.
 
 use holdfast_ids::{NodeId, SlotSet};
 
@@ -10,24 +11,26 @@ use crate::call::Call;
 use crate::engine::Engine;
 use crate::spec::{Command, CommandSpec};
 
-/// What a module with such commands registers in [`SPREAD`].
+/// The hooks that a module with fan-out commands registers in [`SPREAD`].
 pub struct Spread {
-    /// Whether a command of the module concerns all shards.
+    /// Returns whether a command of the module must be fanned out to all shards.
     pub concerns_all: fn(&CommandSpec, &[&[u8]]) -> bool,
-    /// Begins such a command.
+    /// Starts the fan-out of a command.
     pub begin: fn(&'static Command, &[&[u8]]) -> Box<dyn FanOut>,
-    /// What is executed in place of a command that is a [`Part`], if it can be one.
+    /// Returns the command to execute instead when a command arrives as a [`Part`], or `None` if it
+    /// cannot be a part.
     pub part: fn(&CommandSpec) -> Option<&'static Command>,
-    /// For each database with definitions, what brings them to all shards. It runs without a client
-    /// when shards have come or gone, and again after an error.
+    /// Returns, for each database with definitions, a fan-out that distributes them to all shards.
+    /// These run without a client when shards are added or removed, and are retried after an error.
     pub share: fn(&Engine) -> Vec<InDatabase>,
-    /// Before a shard is flushed: [definitions](crate::catalog::Kind::Search) that are to be loaded
-    /// afterwards, if their names are gone. They tell other shards of the flush.
+    /// Called before a shard is flushed. Returns [definitions](crate::catalog::Kind::Search) to
+    /// load after the flush if their names no longer exist. They notify other shards of the flush.
     pub after_flush: fn(&Engine) -> Vec<Vec<u8>>,
-    /// What goes with slots to another shard, which may become the only one with any: the
-    /// definitions of each database that has some.
+    /// Returns each database's definitions, to be sent along with migrating slots. The target may
+    /// become the only shard that owns slots.
     pub offer: fn(&Engine) -> Vec<Offer>,
-    /// What that shard executes, with an offer as its argument. With whether it has slots already.
+    /// Returns the command that the target shard executes with an offer as its argument. The
+    /// parameter is whether the target already owns slots.
     pub take: fn(bool) -> &'static Command,
 }
 
@@ -35,84 +38,86 @@ pub type Offer = (u16, Vec<u8>);
 
 pub type InDatabase = (u16, Box<dyn FanOut>);
 
-/// At most one module has such commands.
+/// The fan-out hooks. At most one module registers them.
 #[linkme::distributed_slice]
 pub static SPREAD: [Spread];
 
-/// A shard as this node knows it.
+/// This node's view of a shard.
 #[derive(Clone, Debug)]
 pub struct Shard {
     pub primary: NodeId,
-    /// Those that are not known to have failed.
+    /// The replicas that are not known to have failed.
     pub replicas: Vec<NodeId>,
-    /// The primary's, for errors.
+    /// The primary's address, for error messages.
     pub address: String,
     pub slots: SlotSet,
 }
 
-/// A command for another node, or for this one.
+/// A request to execute a command on a node, which may be the local node.
 #[derive(Clone, Debug)]
 pub struct Question {
     pub to: NodeId,
     pub argv: Vec<Vec<u8>>,
-    /// Becomes [`Part::note`]. It is not empty.
+    /// Passed to the target as [`Part::note`]. Must not be empty.
     pub note: Vec<u8>,
-    /// It is the cluster's own: the rights of the client's user do not apply.
+    /// Whether this is a cluster-internal request, which is exempt from the client's ACL rules.
     pub is_internal: bool,
 }
 
-/// What has come of a [`Question`].
+/// The response state of a [`Question`].
 #[derive(Clone, Debug)]
 pub enum Answer {
     Awaited,
-    /// A whole reply.
+    /// A complete reply has arrived.
     Given(Vec<u8>),
-    /// None will come, for this reason. The command may have been executed.
+    /// No reply will arrive, for the given reason. The command may have been executed.
     Lost(&'static str),
 }
 
-/// What a [`FanOut`] works with.
+/// The inputs to one step of a [`FanOut`].
 pub struct Progress<'a> {
     pub me: NodeId,
-    /// Those with slots by their first slot, then the others.
+    /// The shards that own slots, ordered by first slot, followed by those that own none.
     pub shards: &'a [Shard],
-    /// In the order of the last questions.
+    /// The responses to the most recent requests, in request order.
     pub answers: &'a mut [Answer],
-    /// The client has said `READONLY`.
+    /// Whether the client has sent `READONLY`.
     pub reads_replicas: bool,
-    /// By the monotonic clock.
+    /// The current monotonic time.
     pub now_ms: u64,
-    /// For so long a client waits for a shard without a primary.
+    /// How long a client waits for a shard that has no primary.
     pub patience_ms: u64,
 }
 
-/// What a [`FanOut`] needs next.
+/// The next action requested by a [`FanOut`].
 #[derive(Debug)]
 pub enum Next {
-    /// Answers to these questions. Earlier ones are given up.
+    /// Send these requests and abandon any earlier ones.
     Ask(Vec<Question>),
-    /// An answer, or this time by the monotonic clock.
+    /// Wait for a response, or until this monotonic time.
     Wait(u64),
-    /// Nothing: it has written its reply.
+    /// The reply has been written.
     Done,
 }
 
-/// A command under way at the node that its client has sent it to.
+/// A fan-out command in progress on the node that received it from the client.
 pub trait FanOut: Send {
-    /// Goes on as far as it can. It changes no data: its parts do.
+    /// Makes as much progress as possible. Never modifies data; only the parts do.
     fn advance(&mut self, engine: &mut Engine, call: &mut Call<'_>, at: Progress<'_>) -> Next;
 
-    /// Whether a part may have changed something. Then it goes on even if its client is gone.
+    /// Returns whether any part may have modified data. If so, the command continues even if its
+    /// client disconnects.
     fn has_written(&self) -> bool;
 }
 
-/// A command that a node executes for its shard.
+/// The part of a fan-out command that a node executes for its shard.
 #[derive(Clone)]
 pub struct Part {
     pub command: &'static Command,
-    /// What the asking node wants. Empty for a client's write in a cluster of one shard.
+    /// Opaque instructions from the requesting node. Empty for a client's write in a single-shard
+    /// cluster.
     pub note: Vec<u8>,
-    /// `None` while this node serves nothing.
+    /// The slots that this node serves, or `None` while it is not serving.
     pub serving: Option<Serving>,
 }
 
@@ -122,19 +127,19 @@ impl std::fmt::Debug for Part {
     }
 }
 
-/// The slots that a node answers for at this moment.
+/// The slots that a node is currently responsible for.
 #[derive(Clone, Debug, Default)]
 pub struct Serving {
     pub is_primary: bool,
     pub owned: SlotSet,
-    /// Owned slots whose keys are moved one by one, each with a node of the shard that gets them.
+    /// Owned slots that are being migrated key by key, each with a node of the target shard.
     pub leaving: Vec<(u16, NodeId)>,
-    /// Slots of other shards whose keys come here one by one.
+    /// Slots of other shards that are being imported key by key.
     pub coming: SlotSet,
 }
 
 impl Engine {
-    /// Whether a database has keys in other slots than these, hidden ones included.
+    /// Returns whether a database has keys outside `slots`, including hidden keys.
     pub fn has_keys_beside(&self, db: u16, slots: &SlotSet) -> bool {
         let Some(db) = self.dbs.get(usize::from(db)) else {
             return false;
@@ -150,7 +155,7 @@ impl Engine {
         })
     }
 
-    /// The slots whose keys no client sees.
+    /// Returns the slots whose keys are hidden from clients.
     pub fn hidden_slots(&self) -> Option<&SlotSet> {
         self.hidden.as_ref()
     }

@@ -1,28 +1,29 @@
-//! Values that have left the keyspace and are still to be freed.
+//! Lazy freeing of values that have been removed from the keyspace.
 
 use crate::keyspace::field_index::SlotFields;
 use crate::value::Value;
 
-/// Frees large values elsewhere: on a thread of its own.
+/// Frees large values on a background thread.
 pub trait Reaper: Send {
-    /// Takes a value to be dropped.
+    /// Queues a value to be dropped.
     ///
     /// # Errors
-    /// It has too many already: the value comes back, and is freed here in small steps.
+    ///
+    /// Returns the value if the queue is full. The engine then frees it incrementally.
     fn take(&mut self, value: Value) -> Result<(), Value>;
 
-    /// Values taken that are not freed yet.
+    /// Returns the number of queued values that have not been freed yet.
     fn pending(&self) -> usize;
 }
 
-/// What has been removed and is still to be freed.
+/// Removed data that is waiting to be freed.
 #[derive(Default)]
 pub(crate) struct Garbage {
-    /// Who takes large values.
+    /// The background consumer of large values, if any.
     pub reaper: Option<Box<dyn Reaper>>,
-    /// Lists of hashes whose fields expire, of flushed slots.
+    /// The field expiry indexes of flushed slots.
     pub fields: Vec<SlotFields>,
     pub values: Vec<Value>,
-    /// Keys were flushed since `Engine::has_more_to_free` was asked last.
+    /// Whether garbage was added since the last call to `Engine::has_more_to_free`.
     pub has_more: bool,
 }

@@ -1,22 +1,25 @@
-//! Glob patterns, as `KEYS`, `SCAN … MATCH`, `PSUBSCRIBE` and `CONFIG GET` use them.
+//! Glob pattern matching for `KEYS`, `SCAN … MATCH`, `PSUBSCRIBE` and `CONFIG GET`.
 
-/// Most `*` that are worth following: beyond it a pattern does not match, which bounds the time.
+/// Maximum number of `*` wildcards. A pattern with more never matches, which bounds the matching
+/// time.
 const STARS_MAX: usize = 1000;
 
-/// Whether `text` matches `pattern`: `*`, `?`, `[abc]`, `[^a-c]`, and `\` before a character meant literally.
+/// Returns whether `text` matches `pattern`. Supports `*`, `?`, `[abc]`, `[^a-c]`, and `\` as an
+/// escape character.
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     glob(pattern, text, false)
 }
 
-/// As [`matches()`] without regard to the case of ASCII letters.
+/// Like [`matches()`], but ignores ASCII case.
 pub fn matches_nocase(pattern: &[u8], text: &[u8]) -> bool {
     glob(pattern, text, true)
 }
 
-/// Follows the pattern, going back to the last `*` on a mismatch: no recursion, O(pattern × text).
+/// Matches iteratively, backtracking to the last `*` on a mismatch. Takes O(pattern × text) time.
 fn glob(pattern: &[u8], text: &[u8], nocase: bool) -> bool {
     let (mut p, mut t) = (0, 0);
-    // Where to go on after a mismatch: behind the last star, and the text it had swallowed up to.
+    // The backtracking point: the pattern position after the last `*`, and the text position up to
+    // which that `*` has matched.
     let mut back: Option<(usize, usize)> = None;
     let mut stars = 0;
     loop {
@@ -54,7 +57,8 @@ fn glob(pattern: &[u8], text: &[u8], nocase: bool) -> bool {
     }
 }
 
-/// Whether the pattern's element at `p` matches `c`; where the next element begins.
+/// Matches `c` against the pattern element at `p`. On success, returns the position of the next
+/// element.
 fn one(pattern: &[u8], p: usize, c: u8, nocase: bool) -> Option<usize> {
     let fold = |b: u8| if nocase { b.to_ascii_lowercase() } else { b };
     let c = fold(c);
@@ -67,7 +71,7 @@ fn one(pattern: &[u8], p: usize, c: u8, nocase: bool) -> Option<usize> {
             let mut found = false;
             loop {
                 match pattern.get(at) {
-                    // An open class ends with the pattern.
+                    // An unterminated class extends to the end of the pattern.
                     None => break,
                     Some(b']') => {
                         at += 1;

@@ -1,12 +1,14 @@
-//! Keyspace, data types and every data command of Holdfast.
+//! The keyspace, data types and data commands of Holdfast.
 //!
-//! The engine does no I/O and owns no clock, thread or random source: time and randomness come in with each
-//! [`Call`]. Given the same commands, times and random numbers it gives the same replies, effects and digest.
+//! The engine does no I/O and has no clock, thread or random source: each [`Call`] supplies the
+//! time and randomness. The same commands, times and random numbers always produce the same
+//! replies, effects and digest. Effects are the deterministic commands that are propagated to
+//! replicas and logs.
 //!
 //! # How to write a command
 //!
-//! A command is a function of type [`CommandFn`] and a row ([`spec::CommandSpec`]) in the `COMMANDS` table of its file.
-//! The engine has checked the arity before it calls the function.
+//! A command consists of a [`CommandFn`] and a [`spec::CommandSpec`] in the `COMMANDS` table of its
+//! file. The engine checks the arity before calling the function.
 //!
 //! ```ignore
 //! fn hset(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
@@ -15,35 +17,40 @@
 //!     }
 //!     let key = call.arg(1);                       // borrows from the request, not from the call
 //!     let limits = engine.limits();
-//!     let hash = engine.write_or_create(call, key, HashValue::default)?;   // WRONGTYPE by `?`
+//!     let hash = engine.write_or_create(call, key, HashValue::default)?;   // may fail with WRONGTYPE
 //!     let mut created = 0;
 //!     for pair in call.argv[2..].chunks_exact(2) {
 //!         created += i64::from(hash.set(pair[0], pair[1], &limits));
 //!     }
-//!     call.modified(key, call.argv.len() as u64 / 2 - 1);   // dirty count, WATCH, gate; propagated as sent
+//!     call.modified(key, call.argv.len() as u64 / 2 - 1);   // dirty count, WATCH, propagation
 //!     call.reply_int(created);
 //!     DONE
 //! }
 //! ```
 //!
-//! - Reading: [`Engine::read`] for one key. For several at once first [`Engine::touch_key`] on each (lazy expiry), then
-//!   [`Engine::peek`], which borrows the engine shared.
-//! - Writing: [`Engine::write`] (present keys only) or [`Engine::write_or_create`]. Check all arguments before creating
-//!   a key. When the value has become empty: [`Engine::delete`]. A whole new value: [`Engine::set_value`].
-//! - Each changed key is reported with [`Call::modified`], which also puts it into the [change feed](changes). If anything was, the command is propagated as it was sent. Where
-//!   that would not be deterministic or not minimal, [`Call::rewrite`] propagates something else instead: `SPOP` →
-//!   `SREM`, `BLPOP` → `LPOP`, `INCRBYFLOAT` → `SET … KEEPTTL`, relative times → absolute ones. Propagate what Valkey does.
-//! - A copy that refuses an effect stops, and with it its shard. So an effect is made of what was parsed and of what
-//!   has happened: `SET k v XX GET EX 9` → `SET k v PXAT …`. Never cut words out of the client's, or replace some:
-//!   a value may be called like an option, and an option may come twice. A command may be propagated as it was sent if
-//!   nothing but its words says what they mean: no clock, no configuration, no limit.
-//! - Keyspace events: [`Call::notify`] where something happens to a key, as Valkey names it; `new`, `expired` and `keymiss` come from the
-//!   engine.
-//! - Errors: return `Err(CmdError::…)`; what has been written of the reply is taken back. An error after a change must
-//!   not happen.
-//! - Blocking: when nothing is there and `call.may_block`, return `Ok(Outcome::Block(…))` having changed and written nothing. The
-//!   command is executed anew when a key is ready. If `may_block` is not set, answer the timeout's reply at once.
-//! - Randomness only from `call.rng`, time only from `call.now_ms`. Never iterate anything whose order is not determined.
+//! - Reading: use [`Engine::read`] for one key. For several keys, first call [`Engine::touch_key`]
+//!   on each (lazy expiry), then use [`Engine::peek`], which takes a shared borrow.
+//! - Writing: use [`Engine::write`] for existing keys, or [`Engine::write_or_create`]. Validate all
+//!   arguments before creating a key. Call [`Engine::delete`] when a value becomes empty, and
+//!   [`Engine::set_value`] to replace a value.
+//! - Propagation: report each modified key with [`Call::modified`], which also adds it to the
+//!   [change feed](changes) and causes the command to be propagated verbatim. If that would not be
+//!   deterministic or minimal, use [`Call::rewrite`]: `SPOP` → `SREM`, `BLPOP` → `LPOP`,
+//!   `INCRBYFLOAT` → `SET … KEEPTTL`, relative times → absolute times. Propagate what Valkey does.
+//! - Rewriting: a replica that rejects an effect halts, which stalls its shard. Build effects from
+//!   the parsed options and the outcome: `SET k v XX GET EX 9` → `SET k v PXAT …`. Never edit the
+//!   client's argument list, because a value may look like an option and an option may be repeated.
+//!   Propagate a command verbatim only if its meaning depends on its arguments alone, and not on
+//!   the clock, the configuration or a limit.
+//! - Keyspace events: call [`Call::notify`] at the point of the change, using Valkey's event name.
+//!   The engine emits `new`, `expired` and `keymiss` itself.
+//! - Errors: return `Err(CmdError::…)`; any partial reply is discarded. A command must not fail
+//!   after changing data.
+//! - Blocking: if no data is available and `call.may_block` is set, return `Ok(Outcome::Block(…))`
+//!   without changing data or replying. The command is re-executed when a key is ready. If
+//!   `may_block` is not set, send the timeout reply immediately.
+//! - Determinism: take randomness only from `call.rng` and time only from `call.now_ms`. Never
+//!   iterate over a collection with a nondeterministic order.
 
 #![allow(
     clippy::needless_update,
@@ -90,7 +97,7 @@ mod terms;
 pub mod types;
 pub mod value;
 
-/// For [`register_module!`].
+/// Re-exported for use by [`register_module!`].
 #[doc(hidden)]
 pub use linkme;
 

@@ -1,8 +1,9 @@
-//! Putting in what a file holds, many keys at a time.
+//! Bulk loading of keys, for example from an RDB file.
 //!
-//! Whoever reads the file gathers keys in a [`LoadBatch`], on a thread of its own where that matters: their names and short strings lie in
-//! one piece of memory, and where each belongs is computed there. The engine then only has to put them in, and asks
-//! for the memory that it will look at some keys ahead: nearly all of the time would else be spent waiting for it.
+//! The reader collects keys in a [`LoadBatch`], optionally on a separate thread. The batch stores
+//! key names and short strings in one buffer and precomputes each key's slot and hash. The engine
+//! then only has to insert the keys. It prefetches table memory several keys ahead, since cache
+//! misses would otherwise dominate the load time.
 
 mod insert;
 
@@ -13,17 +14,17 @@ use crate::keyspace::{Place, place};
 use crate::value::{StrValue, Type, Value, ValueRef};
 use holdfast_resp::parse_i64;
 
-/// Computes where keys belong in an engine; it may be given to another thread.
+/// Computes the slot and hash of keys for a specific engine. Can be sent to another thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Placer {
     hasher: KeyHasher,
     cluster: bool,
 }
 
-/// What a key holds, on its way.
+/// The value of a key in a batch.
 #[derive(Debug)]
 enum Content {
-    /// A string of so many bytes, which follow the key's.
+    /// A string of this length, stored right after the key in the batch's buffer.
     Bytes(u32),
     Int(i64),
     Other(Value),
@@ -38,7 +39,7 @@ impl Content {
     }
 }
 
-/// A key on its way.
+/// A key in a batch.
 #[derive(Debug)]
 struct LoadKey {
     hash: u64,
@@ -51,7 +52,7 @@ struct LoadKey {
     content: Content,
 }
 
-/// Keys on their way into an engine. See the module's documentation.
+/// A batch of keys to load into an engine; see the module documentation.
 #[derive(Debug)]
 pub struct LoadBatch {
     placer: Placer,
@@ -59,20 +60,20 @@ pub struct LoadBatch {
     keys: Vec<LoadKey>,
 }
 
-/// What is known of a key beside its value.
+/// The name and metadata of a key to load.
 #[derive(Clone, Copy, Debug)]
 pub struct LoadHead<'a> {
-    /// Its database. That there can be one of this number is found out when it is put in.
+    /// The database number, which is validated on insertion.
     pub db: u32,
     pub key: &'a [u8],
     /// Unix time in milliseconds.
     pub expire_at_ms: Option<u64>,
-    /// What the file says of accesses to it.
+    /// The idle time or LFU counter recorded in the file.
     pub access: Option<AccessNote>,
 }
 
 impl LoadBatch {
-    /// An empty batch of keys for the engine that the placer is of.
+    /// Creates an empty batch for the engine that `placer` came from.
     pub fn new(placer: Placer) -> Self {
         LoadBatch {
             placer,
@@ -81,24 +82,23 @@ impl LoadBatch {
         }
     }
 
-    /// Number of keys in it.
+    /// Returns the number of keys in the batch.
     pub fn len(&self) -> usize {
         self.keys.len()
     }
 
-    /// Whether no key is in it.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
-    /// Databases and names of the keys whose time has passed.
+    /// Returns the database and name of each expired key.
     pub fn expired(&self, now_ms: u64) -> impl Iterator<Item = (u32, &[u8])> {
         let expired = self.keys.iter().filter(move |k| k.expire_at_ms < now_ms);
         expired.map(move |k| (k.db, self.name_of(k)))
     }
 
-    /// Of the other keys, the hashes with fields whose time has passed: their databases and names,
-    /// and these fields.
+    /// Returns the database, name and expired fields of each unexpired hash that has expired
+    /// fields.
     pub fn expired_fields(
         &self,
         now_ms: u64,
@@ -117,14 +117,15 @@ impl LoadBatch {
         &self.bytes[key.at as usize..(key.at + key.len) as usize]
     }
 
-    /// Takes all out and keeps the memory, unless a very long key has made it large.
+    /// Clears the batch and keeps its allocations, shrinking the buffer if a very long key enlarged
+    /// it.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.bytes.shrink_to(KEPT_BYTES_MAX);
         self.keys.clear();
     }
 
-    /// Adds a key with a string.
+    /// Adds a key with a string value.
     pub fn push_str(&mut self, head: &LoadHead<'_>, value: &[u8]) {
         let content = match parse_i64(value) {
             Some(value) => Content::Int(value),
@@ -140,12 +141,12 @@ impl LoadBatch {
         }
     }
 
-    /// Adds a key with an integer.
+    /// Adds a key with an integer value.
     pub fn push_int(&mut self, head: &LoadHead<'_>, value: i64) {
         self.push_content(head, Content::Int(value));
     }
 
-    /// Adds a key with any value.
+    /// Adds a key with a value of any type.
     pub fn push(&mut self, head: &LoadHead<'_>, value: Value) {
         match value {
             Value::Str(StrValue::Int(value)) => self.push_int(head, value),
@@ -177,42 +178,42 @@ impl LoadBatch {
     }
 }
 
-/// How keys are put in.
+/// Options for loading a batch.
 #[derive(Clone, Copy, Debug)]
 pub struct LoadMode {
     pub now_ms: u64,
-    /// Keys whose time has passed are put in as well; otherwise they are left out.
+    /// Whether expired keys are loaded instead of skipped.
     pub keeps_expired: bool,
-    /// A key that is there already is replaced; otherwise it is an error.
+    /// Whether an existing key is replaced instead of causing an error.
     pub merge: bool,
 }
 
-/// What became of a batch's keys.
+/// The numbers of loaded and skipped keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LoadCounts {
     pub loaded: u64,
-    /// Left out, because their time has passed.
+    /// Keys skipped because they had expired.
     pub expired: u64,
-    /// Left out, because the time of all their fields has passed.
+    /// Hashes skipped because all their fields had expired.
     pub hashes_expired: u64,
 }
 
-/// Why a batch cannot be put in.
+/// Error returned when a batch cannot be loaded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LoadError {
-    /// There can be no database of this number.
+    /// The database number is out of range.
     Database(u32),
-    /// The key is there already.
+    /// The key already exists.
     Duplicate { db: u16, key: Vec<u8> },
 }
 
-/// The effect that puts in many keys at once, which come from another node: this name, and a chunk
-/// of them ([`ValueCodec::load_keys`](crate::ValueCodec::load_keys)). The keys are of the selected
-/// database. Clients have no such command. It stands in what a migration sends, and in logs.
+/// Name of the effect that bulk-loads keys from another node into the selected database. Its
+/// argument is an encoded chunk ([`ValueCodec::load_keys`](crate::ValueCodec::load_keys)). It
+/// appears in migration streams and logs, and is not available to clients.
 pub const KEYS_EFFECT: &[u8] = b"LOADKEYS";
 
-/// Is given each key that was put in, with its expiry and its value.
+/// Callback that receives the name, expiry and value of each loaded key.
 pub type ShowKey<'a> = &'a mut dyn FnMut(&[u8], Option<u64>, ValueRef<'_>);
 
-/// Memory that an emptied batch keeps for bytes.
+/// Maximum buffer capacity that a cleared batch retains.
 const KEPT_BYTES_MAX: usize = 1 << 20;

@@ -1,4 +1,5 @@
-//! LZF, as RDB files and compressed lists need it: Marc Lehmann's format of literal runs and back references.
+//! LZF compression for RDB files and compressed lists, in Marc Lehmann's format of literal runs and
+//! back references.
 //!
 //! ```text
 //! 000LLLLL  L+1 literal bytes follow
@@ -6,10 +7,11 @@
 //! 111ooooo  LLLLLLLL  oooooooo   copy L+9 bytes
 //! ```
 
-/// Most bytes that one byte of input can stand for: three bytes copy at most 264.
+/// Maximum expansion ratio: a three-byte back reference copies at most 264 bytes.
 pub const RATIO_MAX: usize = 88;
 
-/// Makes `out` the `len` bytes that were compressed, or says what is wrong. Never makes more of them than `len`.
+/// Decompresses `input` into `out`. Fails unless the result is exactly `len` bytes long, and never
+/// writes more than that.
 pub fn decompress(input: &[u8], len: usize, out: &mut Vec<u8>) -> Result<(), &'static str> {
     if len > input.len().saturating_mul(RATIO_MAX) {
         return Err("compressed string claims an impossible length");
@@ -25,7 +27,7 @@ pub fn decompress(input: &[u8], len: usize, out: &mut Vec<u8>) -> Result<(), &'s
         from += 1;
         if ctrl < LITERALS_MAX {
             let n = ctrl + 1;
-            // A fixed number of bytes is copied faster. What is too much is overwritten.
+            // A fixed-size copy is faster. The excess bytes are overwritten later.
             if let (Some(literals), Some(room)) = (
                 input[from..].first_chunk::<LITERALS_MAX>(),
                 out[to..].first_chunk_mut(),
@@ -63,13 +65,14 @@ pub fn decompress(input: &[u8], len: usize, out: &mut Vec<u8>) -> Result<(), &'s
     Ok(())
 }
 
-/// Copies `n` bytes from an earlier place. The two may overlap: then the bytes between them repeat.
+/// Copies `n` bytes from `from` to the later position `to`. If the ranges overlap, the bytes
+/// between them repeat.
 #[inline]
 fn repeat(out: &mut [u8], from: usize, to: usize, n: usize) {
     const STEP: usize = 8;
     let mut done = 0;
     if to - from >= STEP {
-        // The last step may copy too much, which is overwritten.
+        // The last step may copy excess bytes, which are overwritten later.
         while done < n
             && let Some(bytes) = out[from + done..].first_chunk::<STEP>().copied()
             && let Some(room) = out[to + done..].first_chunk_mut()
@@ -83,18 +86,18 @@ fn repeat(out: &mut [u8], from: usize, to: usize, n: usize) {
     }
 }
 
-/// How far back a reference may reach.
+/// Maximum distance of a back reference.
 const BACK_MAX: usize = 1 << 13;
 const COPY_MAX: usize = 264;
 /// Longest run of literals.
 const LITERALS_MAX: usize = 32;
 const HASH_BITS: u32 = 14;
 
-/// Compresses strings. Keeps its tables from one string to the next.
+/// An LZF compressor that reuses its hash table across inputs.
 pub struct Compressor {
-    /// For each hash of three bytes, where it was last seen, counted over all strings; 0: never.
+    /// For each three-byte hash, its last position, counted across all inputs; 0 if never seen.
     seen: Vec<u32>,
-    /// The count at the present string's first byte.
+    /// The position of the next input's first byte in that count.
     base: u32,
     out: Vec<u8>,
 }
@@ -116,7 +119,7 @@ impl Default for Compressor {
 }
 
 impl Compressor {
-    /// The string in fewer bytes, at least four fewer; `None` where that cannot be had.
+    /// Compresses `input`. Returns `None` unless that saves at least four bytes.
     pub fn compress(&mut self, input: &[u8]) -> Option<&[u8]> {
         let most = input.len().checked_sub(4)?;
         let Some(next) = u32::try_from(input.len())
@@ -144,7 +147,7 @@ impl Compressor {
             let from = (seen.wrapping_sub(base)) as usize;
             if seen < base || at - from > BACK_MAX || input[from..from + 3] != three {
                 at += 1;
-                // What cannot be compressed is given up as soon as that is certain.
+                // Stop as soon as the input is known to be incompressible.
                 if self.out.len() + (at - literals) > most {
                     return None;
                 }

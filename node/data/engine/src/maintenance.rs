@@ -1,5 +1,5 @@
-//! What the engine does between commands, in small steps: active expiry, freeing what has been flushed, snapshots, and
-//! whole slots.
+//! Incremental work between commands: active expiry, defragmentation, lazy freeing, snapshots, and
+//! operations on whole slots.
 
 use crate::call::Call;
 use crate::digest::ValueDigest;
@@ -19,31 +19,32 @@ use crate::types::{HashValue, SetValue, ZsetValue};
 use crate::value::{Type, Value, ValueMut, ValueRef};
 use holdfast_ids::SlotSet;
 
-/// Pages given back to the system in one step.
+/// Maximum number of pages returned to the OS per step.
 const PAGES_AT_ONCE: usize = 8;
 
-/// Large values handed over in one step.
+/// Maximum number of large values passed to the reaper per step.
 const REAPED_AT_ONCE: usize = 100;
 
 impl Engine {
-    /// Begins to move together what lies apart, unless that is under way.
+    /// Starts a defragmentation run unless one is in progress.
     pub fn defrag_begin(&mut self) {
         self.defrag.get_or_insert_default();
     }
 
-    /// Whether a run is under way.
+    /// Returns whether a defragmentation run is in progress.
     pub fn is_defragging(&self) -> bool {
         self.defrag.is_some()
     }
 
-    /// Gives the run up; what has been moved stays where it is.
+    /// Stops the defragmentation run early. Allocations that were already moved stay in their new
+    /// location.
     pub fn defrag_end(&mut self) {
         if let Some(run) = &mut self.defrag {
             run.end();
         }
     }
 
-    /// Goes on with a run. Whether there is more to do.
+    /// Performs one defragmentation step. Returns whether work remains.
     pub fn defrag_step(&mut self) -> bool {
         let Some(run) = &mut self.defrag else {
             return false;
@@ -57,13 +58,15 @@ impl Engine {
         self.defrag.is_some()
     }
 
-    /// Whether no database holds a key.
+    /// Returns whether all databases are empty.
     pub fn is_empty(&self) -> bool {
         self.dbs.iter().all(|space| space.len() == 0)
     }
 
-    /// Deletes keys whose time has passed, at most `budget` of them, and then about as many fields of hashes; each deletion is an
-    /// effect of its own. Whether there may be more. Only a primary does this; the others wait for the deletions to arrive.
+    /// Deletes up to `budget` expired keys and about as many expired hash fields, each as a
+    /// separate effect. Returns whether there may be more.
+    ///
+    /// Only a primary runs active expiry; replicas wait for its deletions.
     pub fn active_expire_step(&mut self, now_ms: u64, budget: usize, fx: &mut Effects) -> bool {
         let more_keys = self.expire_keys_step(now_ms, budget, fx);
         let more_fields = self.expire_fields_step(now_ms, budget, fx);
@@ -71,14 +74,14 @@ impl Engine {
         more_keys || more_fields || more_derived
     }
 
-    /// When the next key or field of a hash expires, or earlier, in Unix milliseconds. `None`: none
-    /// ever does.
+    /// Returns a lower bound on the next expiry of a key or hash field, in Unix milliseconds, or
+    /// `None` if nothing expires.
     pub fn next_expiry_ms(&self) -> Option<u64> {
         self.dbs.iter().filter_map(|db| db.next_expiry()).min()
     }
 
-    /// When [`active_expire_step`](Self::active_expire_step) next has fields to delete, or earlier,
-    /// in Unix milliseconds. These times are multiples of 64 ms.
+    /// Returns a lower bound on when [`active_expire_step`](Self::active_expire_step) next has
+    /// fields to delete, in Unix milliseconds. The result is a multiple of 64 ms.
     pub fn next_field_expiry_ms(&self) -> Option<u64> {
         let first = self.dbs.iter().filter_map(|db| db.fields().next((0, 0)));
         first.map(|(at_ms, ..)| at_ms).min()
@@ -118,7 +121,8 @@ impl Engine {
         budget == 0
     }
 
-    /// Deletes fields whose time has passed, about `budget` of them, hash by hash. A hash that has lost its last field is deleted.
+    /// Deletes about `budget` expired hash fields, one hash at a time. A hash that loses its last
+    /// field is deleted.
     fn expire_fields_step(&mut self, now_ms: u64, budget: usize, fx: &mut Effects) -> bool {
         let mut left = budget;
         for db in 0..self.dbs.len() {
@@ -140,7 +144,7 @@ impl Engine {
                     continue;
                 };
                 let key = Box::<[u8]>::from(entry.key());
-                // The slot's next one may be due at the same time.
+                // The slot's next hash may be due at the same time.
                 from = from.min((at, place.slot));
                 let take = |hash: &mut HashValue| hash.take_expired(now_ms, left);
                 let gone = self.expire_some_fields(db as u16, place, &key, take, fx);
@@ -150,10 +154,12 @@ impl Engine {
         left == 0
     }
 
-    /// Deletes fields of a key whose time has passed, as
-    /// [`active_expire_step`](Self::active_expire_step) does sooner or later: for whoever tells
-    /// somebody that they are gone. So it does not wait until they are due. Deletes only those that
-    /// are among `named`, if given. Otherwise it looks at about `budget` of all.
+    /// Deletes a key's expired fields now instead of waiting for
+    /// [`active_expire_step`](Self::active_expire_step). Used before a reply reveals that the
+    /// fields are gone.
+    ///
+    /// If `named` is given, only those fields are considered. Otherwise about `budget` fields are
+    /// examined.
     pub fn expire_fields_of(
         &mut self,
         db: u16,
@@ -192,7 +198,7 @@ impl Engine {
         }
     }
 
-    /// Whether a key may have fields whose time has passed and that have not been deleted yet.
+    /// Returns whether a key may have expired fields that have not been deleted yet.
     pub fn may_have_expired_fields(&self, db: u16, key: &[u8], now_ms: u64) -> bool {
         let place = place(self.hasher, self.config.cluster, None, key);
         let space = self.dbs.get(usize::from(db));
@@ -203,8 +209,7 @@ impl Engine {
         })
     }
 
-    /// Deletes fields whose time has passed: those that `take` takes out of the hash. Returns how
-    /// many.
+    /// Deletes the expired fields that `take` removes from the hash, and returns their number.
     fn expire_some_fields(
         &mut self,
         db: u16,
@@ -228,7 +233,7 @@ impl Engine {
         space.note_fields(place, key);
         if !gone.is_empty() {
             if !is_empty {
-                // With its last field the key goes, and is listed then.
+                // If the hash is empty, removing the key records the change instead.
                 self.feed.changed(db, key);
             }
             self.report_expired_fields(db, place, key, &gone, is_empty, fx);
@@ -236,7 +241,7 @@ impl Engine {
         gone.len()
     }
 
-    /// The effects of fields that were deleted because their time had passed.
+    /// Emits the effects and events for expired fields, and deletes the key if the hash is empty.
     fn report_expired_fields(
         &mut self,
         db: u16,
@@ -261,14 +266,14 @@ impl Engine {
         fx.end_unit();
     }
 
-    /// Whether keys were flushed since this was asked last. Their memory counts as used until
-    /// [`free_step`](Self::free_step) has freed it.
+    /// Returns whether keys were flushed since the last call. Their memory counts as used until
+    /// [`free_step`](Self::free_step) frees it.
     pub fn has_more_to_free(&mut self) -> bool {
         std::mem::take(&mut self.garbage.has_more)
     }
 
-    /// Frees what was flushed and what large values were deleted, about `budget` keys or elements at a time. Whether
-    /// there is more.
+    /// Frees about `budget` keys or elements of flushed data and deleted large values. Returns
+    /// whether work remains.
     pub fn free_step(&mut self, budget: usize) -> bool {
         let more_pages = self.slabs.give_back_some(PAGES_AT_ONCE);
         self.free_garbage(budget) || more_pages
@@ -306,19 +311,19 @@ impl Engine {
             || self.snapshots.sweep_step(budget, &mut self.dbs)
     }
 
-    /// Takes a value that is not needed any more, to be freed in steps.
+    /// Drops a value, freeing it lazily if it is large.
     pub(crate) fn set_aside(&mut self, value: Value) {
         if value.as_ref().elements() > FREE_AT_ONCE {
             self.garbage.values.push(value);
         }
     }
 
-    /// Has large values freed elsewhere from now on.
+    /// Sets the reaper that frees large values in the background.
     pub fn set_reaper(&mut self, reaper: Box<dyn Reaper>) {
         self.garbage.reaper = Some(reaper);
     }
 
-    /// Values set aside that are still to be freed.
+    /// Returns the number of values and flushed keys waiting to be freed.
     pub fn pending_free(&self) -> usize {
         let reaper = self.garbage.reaper.as_ref();
         self.garbage.values.len()
@@ -326,24 +331,25 @@ impl Engine {
             + reaper.map_or(0, |reaper| reaper.pending())
     }
 
-    /// Begins a snapshot of the keys in these slots as they are now.
+    /// Starts a point-in-time snapshot of the keys in `slots`.
     pub fn snapshot_begin(&mut self, slots: SlotFilter, sink: Box<dyn SnapshotSink>) -> SnapshotId {
         self.snapshots.begin(slots, sink, &mut self.dbs)
     }
 
-    /// Goes on with a snapshot for about `budget_keys` keys.
+    /// Advances a snapshot by about `budget_keys` keys.
     pub fn snapshot_step(&mut self, id: SnapshotId, budget_keys: usize) -> SnapshotProgress {
         self.snapshots.step(id, budget_keys, &mut self.dbs)
     }
 
-    /// Whether any snapshot is under way.
+    /// Returns whether any snapshot is in progress.
     #[inline]
     pub fn has_snapshots(&self) -> bool {
         self.snapshots.are_running()
     }
 
-    /// Whether a change of this key should wait. A snapshot gets each value before that changes. It
-    /// takes long to give it a huge one: see [`snapshot_give_piece`](Self::snapshot_give_piece).
+    /// Returns whether a write to this key should wait because a running snapshot has not yet
+    /// captured its huge value. Capturing it all at once would take too long; see
+    /// [`snapshot_give_piece`](Self::snapshot_give_piece).
     pub fn snapshot_lacks_huge(&mut self, db: u16, key: &[u8]) -> bool {
         let place = place(self.hasher, self.config.cluster, None, key);
         let space = self.dbs.get(usize::from(db));
@@ -351,44 +357,46 @@ impl Engine {
         entry.is_some_and(|entry| self.snapshots.hurry(db, place.slot, place.hash, entry))
     }
 
-    /// Whether snapshots have got all pieces of a value since this was asked last.
+    /// Returns whether snapshots have finished capturing a large value since the last call.
     pub fn snapshot_gave_large(&mut self) -> bool {
         self.snapshots.take_gave_large()
     }
 
-    /// Gives snapshots a piece of a value that a change waits for. Whether there is more to give.
+    /// Passes snapshots the next chunk of a value that a write is waiting for. Returns whether more
+    /// remains.
     pub fn snapshot_give_piece(&mut self) -> bool {
         self.snapshots.give_piece(&mut self.dbs)
     }
 
-    /// Bytes that can be taken from the fullest sink of all running snapshots. Each step gives keys
-    /// to all that have not got them, so that none should be made while one of them is too full.
+    /// Returns the bytes buffered in the fullest sink of any running snapshot. A step feeds every
+    /// snapshot that still needs the keys, so callers should not step while any sink is too full.
     pub fn snapshots_pending(&self) -> usize {
         self.snapshots.pending_bytes()
     }
 
-    /// Bytes that are on their way from snapshots to files. A key that is changed or removed
-    /// before a snapshot has got it adds to them.
+    /// Returns the snapshot bytes that have not yet been written to files. Modifying or removing a
+    /// key before a snapshot has captured it increases this amount.
     pub fn snapshot_file_bytes(&self) -> usize {
         self.snapshots.file_bytes()
     }
 
-    /// The sink of a running snapshot.
+    /// Returns the sink of a running snapshot.
     pub fn snapshot_sink(&mut self, id: SnapshotId) -> Option<&mut dyn SnapshotSink> {
         self.snapshots.sink(id)
     }
 
-    /// Ends a snapshot that is done, and gives its sink back.
+    /// Ends a completed snapshot and returns its sink.
     pub fn snapshot_finish(&mut self, id: SnapshotId) -> Option<Box<dyn SnapshotSink>> {
         self.snapshots.end(id)
     }
 
-    /// Gives a running snapshot up.
+    /// Aborts a running snapshot and returns its sink.
     pub fn snapshot_abort(&mut self, id: SnapshotId) -> Option<Box<dyn SnapshotSink>> {
         self.snapshots.end(id)
     }
 
-    /// Puts a key in as it comes from a snapshot, whatever was there. No effects. Databases that do not exist are refused.
+    /// Loads a key from a snapshot, replacing any existing value, without generating effects.
+    /// Returns `false` if the database does not exist.
     pub fn load_key(
         &mut self,
         db: u16,
@@ -410,8 +418,10 @@ impl Engine {
         true
     }
 
-    /// Empties one database or all of them, at once for every observer; the memory is freed by [`free_step`](Self::free_step).
-    /// Their definitions in the catalog go, too. No effects. Returns the number of keys that were there.
+    /// Empties one or all databases, including their catalog definitions, without generating
+    /// effects. Returns the number of keys removed.
+    ///
+    /// The keys disappear immediately; [`free_step`](Self::free_step) frees their memory later.
     pub fn flush(&mut self, db: Option<u16>) -> usize {
         let mut gone = 0;
         for (number, space) in self.dbs.iter_mut().enumerate() {
@@ -427,7 +437,7 @@ impl Engine {
         gone
     }
 
-    /// Lets two databases change their numbers. Whether there are two such databases. No effects.
+    /// Swaps two databases without generating effects. Returns `false` if either does not exist.
     pub fn swap_databases(&mut self, a: u16, b: u16) -> bool {
         let (a_at, b_at) = (usize::from(a), usize::from(b));
         if a_at.max(b_at) >= self.dbs.len() {
@@ -444,7 +454,8 @@ impl Engine {
         true
     }
 
-    /// Deletes all keys of these slots, in all databases. No effects: every copy does it when the decision arrives.
+    /// Deletes all keys in `slots` from all databases. Generates no effects, because each replica
+    /// does the same when it applies the ownership change.
     pub fn flush_slots(&mut self, slots: &SlotSet) -> usize {
         if !self.config.cluster {
             return self.flush_keys_of(slots);
@@ -474,8 +485,8 @@ impl Engine {
         gone
     }
 
-    /// [`flush_slots`](Self::flush_slots) where one table holds the keys of all slots: a node that has left its cluster reads
-    /// in its log what became of slots.
+    /// Implements [`flush_slots`](Self::flush_slots) for standalone mode, where one table holds all
+    /// keys. Needed when a node that has left its cluster replays slot changes from its log.
     fn flush_keys_of(&mut self, slots: &SlotSet) -> usize {
         let mut gone = 0;
         for db in 0..self.dbs.len() {
@@ -495,14 +506,15 @@ impl Engine {
         gone
     }
 
-    /// Hides slots from clients: their keys are in no count, no scan and no sample, and do not expire by themselves. For keys
-    /// of a slot that is being moved here and not yet ours. Named keys are the business of routing.
+    /// Hides slots from clients while they are being imported and are not yet owned. Their keys are
+    /// excluded from counts, scans, sampling and active expiry. Access to named keys is prevented
+    /// by routing, not here.
     pub fn set_hidden_slots(&mut self, slots: SlotSet) {
-        // Without a cluster no key is in a slot.
+        // A standalone engine has no slots to hide.
         self.hidden = Some(slots).filter(|s| self.config.cluster && !s.is_empty());
     }
 
-    /// Number of keys in a slot, over all databases.
+    /// Returns the number of keys in a slot across all databases.
     pub fn slot_count(&self, slot: u16) -> usize {
         self.dbs
             .iter()
@@ -511,7 +523,8 @@ impl Engine {
             .sum()
     }
 
-    /// Number of keys in a slot of one database (`CLUSTER COUNTKEYSINSLOT`); 0 while it is hidden.
+    /// Returns the number of keys in a slot of one database (`CLUSTER COUNTKEYSINSLOT`), or 0 if
+    /// the slot is hidden.
     pub fn slot_count_in(&self, db: u16, slot: u16) -> usize {
         match self.is_hidden(slot) {
             true => 0,
@@ -519,7 +532,7 @@ impl Engine {
         }
     }
 
-    /// [`slot_count_in`](Self::slot_count_in), also of a hidden slot.
+    /// Like [`slot_count_in`](Self::slot_count_in), but also counts a hidden slot.
     pub fn slot_len_in(&self, db: u16, slot: u16) -> usize {
         self.dbs
             .get(usize::from(db))
@@ -527,7 +540,8 @@ impl Engine {
             .map_or(0, |t| t.len())
     }
 
-    /// Up to `count` keys of a slot in one database (`CLUSTER GETKEYSINSLOT`); none while it is hidden.
+    /// Returns up to `count` keys of a slot in one database (`CLUSTER GETKEYSINSLOT`), or none if
+    /// the slot is hidden.
     pub fn slot_keys(&self, db: u16, slot: u16, count: usize) -> Vec<Box<[u8]>> {
         match self.is_hidden(slot) {
             true => Vec::new(),
@@ -535,10 +549,10 @@ impl Engine {
         }
     }
 
-    /// [`slot_keys`](Self::slot_keys), also of a hidden slot.
+    /// Like [`slot_keys`](Self::slot_keys), but also lists a hidden slot.
     pub fn all_slot_keys(&self, db: u16, slot: u16, count: usize) -> Vec<Box<[u8]>> {
         let mut keys = Vec::new();
-        // Without a cluster one table holds the keys of all slots.
+        // In standalone mode, one table holds the keys of all slots.
         let is_split = self.config.cluster;
         let table = if is_split { usize::from(slot) } else { 0 };
         let Some(table) = self.dbs.get(usize::from(db)).and_then(|db| db.table(table)) else {
@@ -558,8 +572,8 @@ impl Engine {
         keys
     }
 
-    /// The digest of all data, equal on equal copies and equal to Valkey's `DEBUG DIGEST`. Keys whose time has passed and that
-    /// have not been deleted yet count: copies at the same position have the same ones.
+    /// Returns a digest of all data that matches Valkey's `DEBUG DIGEST`. Expired keys that have
+    /// not been deleted yet are included, since replicas at the same offset hold the same ones.
     pub fn digest(&self) -> [u8; 20] {
         let mut total = ValueDigest::new();
         for (number, db) in self.dbs.iter().enumerate().filter(|(_, db)| db.len() > 0) {
@@ -578,7 +592,7 @@ impl Engine {
         total.0
     }
 
-    /// The digest of one key's value (`DEBUG DIGEST-VALUE`); zeros if it is absent.
+    /// Returns the digest of a key's value (`DEBUG DIGEST-VALUE`), or zeros if the key is missing.
     pub fn digest_value(&self, db: u16, key: &[u8]) -> [u8; 20] {
         let mut one = ValueDigest::new();
         let place = place(self.hasher, self.config.cluster, None, key);
@@ -592,22 +606,23 @@ impl Engine {
         one.0
     }
 
-    /// The type of a key's value, if it is there and its time has not passed. Whether it is what a blocked client waits for.
+    /// Returns the type of an existing, unexpired key. Used to check whether a blocked client can
+    /// proceed.
     pub fn key_type(&self, db: u16, key: &[u8], now_ms: u64) -> Option<Type> {
         let place = place(self.hasher, self.config.cluster, None, key);
         let entry = self.dbs.get(usize::from(db))?.find(place, key)?;
         (entry.expire_at_ms() >= now_ms).then(|| entry.value().ty())
     }
 
-    /// How long keys with an expiry have to live on average, in milliseconds; 0 if there are none.
+    /// Returns the average TTL in milliseconds of the keys with an expiry, or 0 if there are none.
     pub fn average_ttl_ms(&self, db: u16, now_ms: u64) -> u64 {
         let db = self.dbs.get(usize::from(db));
         let at_ms = db.and_then(Db::average_expiry_ms);
         at_ms.map_or(0, |at_ms| at_ms.saturating_sub(now_ms))
     }
 
-    /// What `DEBUG HTSTATS` says of a database: of all its tables together, as there is one for each slot, and of no second table,
-    /// since keys with an expiry are in the same one.
+    /// Returns the `DEBUG HTSTATS` text for a database. The per-slot tables are reported as one,
+    /// and the expires section is empty because there is no separate expiry table.
     pub fn describe_keyspace(&self, db: u16) -> Option<String> {
         let db = self.dbs.get(usize::from(db))?;
         let tables = (0..db.tables_len()).filter_map(|slot| db.table(slot));
@@ -619,7 +634,8 @@ impl Engine {
         ))
     }
 
-    /// What `DEBUG HTSTATS-KEY` says of a key; `None` if its value has no such hash table.
+    /// Returns the `DEBUG HTSTATS-KEY` text for a key, or `None` if its value has no hash table to
+    /// describe.
     pub fn describe_table(&self, db: u16, key: &[u8]) -> Option<String> {
         let place = place(self.hasher, self.config.cluster, None, key);
         match self.dbs.get(usize::from(db))?.find(place, key)?.value() {
@@ -629,9 +645,10 @@ impl Engine {
         }
     }
 
-    /// What `DEBUG OBJECT` says of a key's value, expired or not. Takes as long as a `DUMP`.
+    /// Returns the `DEBUG OBJECT` details of a value, even if the key has expired. Costs as much as
+    /// a `DUMP`.
     pub fn value_info(&self, db: u16, key: &[u8]) -> Option<ValueInfo> {
-        /// A type in front of the value, version and checksum behind it.
+        /// `DUMP` framing: the type byte before the value, and the version and checksum after it.
         const FRAME_BYTES: usize = 11;
         let place = place(self.hasher, self.config.cluster, None, key);
         let value = self.dbs.get(usize::from(db))?.find(place, key)?.value();
@@ -647,7 +664,7 @@ impl Engine {
         })
     }
 
-    /// What `DEBUG OBJECT` and tests want to know of a key.
+    /// Returns a key's metadata for `DEBUG OBJECT` and tests.
     pub fn key_info(&self, call: &Call<'_>, key: &[u8]) -> Option<KeyInfo> {
         let place = self.place(call, key);
         let entry = self.dbs.get(usize::from(call.db))?.find(place, key)?;
@@ -664,26 +681,26 @@ impl Engine {
     }
 }
 
-/// What `DEBUG OBJECT` says of a value beside its [`KeyInfo`].
+/// Value details that `DEBUG OBJECT` reports in addition to [`KeyInfo`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ValueInfo {
-    /// Bytes of the value in a snapshot.
+    /// Size of the value in a snapshot, in bytes.
     pub serialized_len: usize,
-    /// A large list's elements, nodes and bytes in nodes.
+    /// For a large list: the element count, the node count and the total node size in bytes.
     pub list: Option<(usize, usize, usize)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyInfo {
-    /// `OBJECT ENCODING`.
+    /// The encoding reported by `OBJECT ENCODING`.
     pub encoding: &'static str,
-    /// Unix milliseconds.
+    /// The expiry in Unix milliseconds.
     pub expire_at_ms: Option<u64>,
     /// Seconds since the last access.
     pub idle_s: u32,
-    /// Bytes of the key's entry, without what a collection owns beside it.
+    /// Size of the entry in bytes, excluding memory owned by a collection.
     pub entry_bytes: usize,
-    /// About the bytes that a collection takes beside the entry.
+    /// Approximate bytes that a collection uses outside the entry.
     pub value_bytes: usize,
 }
 

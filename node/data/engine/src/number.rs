@@ -1,4 +1,4 @@
-//! Numbers in arguments, beyond the exact integers of `holdfast_resp`.
+//! Parsing of floating-point arguments. Integers are parsed by `holdfast_resp`.
 
 /// Parses a double as Valkey's `getDoubleFromObject` does: decimal or scientific notation, `inf` in any spelling,
 /// no spaces around it, no `nan`, no overflow.
@@ -19,8 +19,8 @@ pub fn parse_f64(text: &[u8]) -> Option<f64> {
     value.is_finite().then_some(value)
 }
 
-/// Whether a text says more than nothing, but so little that it was read as zero (`1e-400`). Valkey
-/// refuses such a number, also as a replica.
+/// Returns whether a nonzero number in `text` underflowed to a `value` of zero, as `1e-400` does.
+/// Valkey rejects such numbers, even as a replica.
 pub fn has_vanished(text: &[u8], value: f64) -> bool {
     let mut digits = text.iter().take_while(|c| !matches!(c, b'e' | b'E'));
     value == 0.0 && digits.any(|c| matches!(c, b'1'..=b'9'))

@@ -1,26 +1,26 @@
-//! Mistakes of the engine that the simulator puts back, one at a time, to show that it would
-//! notice. `raft-log` has the same for the rest of the program.
+//! Bug injection for the engine. The simulator enables one bug at a time to verify that it is
+//! detected. `raft-log` has the same mechanism for the rest of the program.
 //!
-//! Only simulator builds (`--cfg madsim`) know them. In every other build [`planted`] is `false` at
-//! compile time.
+//! Injected bugs exist only in simulator builds (`--cfg madsim`). In all other builds, [`planted`]
+//! is `false` at compile time.
 
 #[cfg(madsim)]
 static PLANTED: std::sync::OnceLock<String> = std::sync::OnceLock::new();
 
-/// Puts a mistake back, for the rest of the process's life.
+/// Enables the named bug for the rest of the process's lifetime.
 #[cfg(madsim)]
 pub fn plant(name: &str) {
-    // Only the first one counts.
+    // Only the first call has an effect.
     let _ = PLANTED.set(name.to_string());
 }
 
-/// Whether the mistake of that name is to be made.
+/// Returns whether the named bug is enabled.
 #[cfg(madsim)]
 pub(crate) fn planted(name: &str) -> bool {
     PLANTED.get().is_some_and(|p| p == name)
 }
 
-/// Whether the mistake of that name is to be made: never.
+/// Always returns `false` outside simulator builds.
 #[cfg(not(madsim))]
 #[inline(always)]
 pub(crate) const fn planted(_name: &str) -> bool {

@@ -1,25 +1,27 @@
-//! Fetching the memory of keys before commands need it.
+//! Prefetches keys into the CPU cache before commands access them.
 
 use smallvec::SmallVec;
 
 use crate::engine::Engine;
 use crate::keyspace::{Place, place};
 
-/// Keys whose memory is being fetched: see [`Engine::prefetch_keys`]. What it knows of them may be outdated when commands have been executed
-/// since; then the wrong memory is fetched.
+/// The state of a staged prefetch; see [`Engine::prefetch_keys`]. If commands run between stages,
+/// it may be stale, which only causes useless prefetches.
 #[derive(Debug, Default)]
 pub struct Prefetch {
     db: u16,
     places: SmallVec<[Place; Engine::PREFETCH_MAX]>,
-    /// Slot, group, and place in the group.
+    /// The slot, group and position in the group of each entry.
     entries: SmallVec<[(u16, usize, usize); Engine::PREFETCH_MAX]>,
 }
 
 impl Engine {
-    /// Has the memory of up to [`PREFETCH_MAX`](Self::PREFETCH_MAX) keys of a database fetched, of which commands are about to be executed. Changes nothing.
+    /// Starts prefetching up to [`PREFETCH_MAX`](Self::PREFETCH_MAX) keys that upcoming commands
+    /// will access.
     ///
-    /// This is the first of three steps; each needs what the one before it has asked for. Who has something else to do in between
-    /// does not wait for memory: [`prefetch_entries`](Self::prefetch_entries), and then [`prefetch_values`](Self::prefetch_values).
+    /// This is the first of three stages, followed by [`prefetch_entries`](Self::prefetch_entries)
+    /// and [`prefetch_values`](Self::prefetch_values). Each stage reads the memory that the
+    /// previous one requested, so do other work between them to avoid stalls.
     pub fn prefetch_keys<'a>(&self, db: u16, keys: impl Iterator<Item = &'a [u8]>) -> Prefetch {
         let mut places = SmallVec::new();
         if let Some(known) = self.dbs.get(usize::from(db))
@@ -48,6 +50,6 @@ impl Engine {
         }
     }
 
-    /// Keys that [`prefetch_keys`](Self::prefetch_keys) takes at once.
+    /// Maximum number of keys per call to [`prefetch_keys`](Self::prefetch_keys).
     pub const PREFETCH_MAX: usize = crate::keyspace::PREFETCH_MAX;
 }

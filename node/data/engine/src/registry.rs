@@ -1,4 +1,4 @@
-//! All data commands, those of modules included, and the ACL categories that they bring.
+//! The registry of all data commands and ACL categories, including those of modules.
 
 use std::sync::OnceLock;
 
@@ -8,7 +8,7 @@ use crate::engine::Engine;
 use crate::spec::{Acl, Command, CommandSpec, Flags, NameIndex};
 
 impl Engine {
-    /// All data commands, those of modules included.
+    /// Returns all data commands, including those of modules.
     pub fn commands() -> &'static [&'static Command] {
         static ALL: OnceLock<Vec<&'static Command>> = OnceLock::new();
         ALL.get_or_init(|| {
@@ -18,7 +18,7 @@ impl Engine {
         })
     }
 
-    /// The data command of that name, in any case.
+    /// Looks up a data command by name, ignoring case.
     pub fn command(name: &[u8]) -> Option<&'static Command> {
         static INDEX: OnceLock<NameIndex<&'static Command>> = OnceLock::new();
         INDEX
@@ -29,7 +29,8 @@ impl Engine {
 }
 
 impl CommandSpec {
-    /// All ACL categories: the explicit ones, that of its module, and those that follow from the flags.
+    /// Returns all ACL categories of the command: the explicit ones, its module's, and those
+    /// implied by its flags.
     pub fn acl_categories(&self) -> Acl {
         let mut all = match self.module_category {
             Some(name) => self.categories.and(Acl::named(name.as_bytes())),
@@ -39,7 +40,7 @@ impl CommandSpec {
         if f.has(Flags::WRITE) {
             all = all.and(Acl::WRITE);
         }
-        // Reading without keys is no data access, as in Valkey: scripting and pub/sub rows are excepted there by hand.
+        // As in Valkey, read-only scripting commands are not in `@read`.
         if f.has(Flags::READONLY) && !all.has(Acl::SCRIPTING) {
             all = all.and(Acl::READ);
         }
@@ -61,7 +62,7 @@ impl CommandSpec {
 }
 
 impl Acl {
-    /// All categories with their names: Valkey's, and then those of modules.
+    /// Returns all categories with their names: Valkey's first, then those of modules.
     pub fn known() -> &'static [(Acl, &'static str)] {
         static KNOWN: OnceLock<Vec<(Acl, &'static str)>> = OnceLock::new();
         KNOWN.get_or_init(|| {
@@ -79,14 +80,14 @@ impl Acl {
         })
     }
 
-    /// The category of that name, in any case; [`Acl::NONE`] if there is none.
+    /// Looks up a category by name, ignoring case. Returns [`Acl::NONE`] if it is unknown.
     pub fn named(name: &[u8]) -> Acl {
         let mut known = Acl::known().iter();
         let found = known.find(|(_, known)| known.as_bytes().eq_ignore_ascii_case(name));
         found.map_or(Acl::NONE, |(category, _)| *category)
     }
 
-    /// The names of what is set.
+    /// Returns the names of the categories in this set.
     pub fn category_names(self) -> impl Iterator<Item = &'static str> {
         let set = Acl::known().iter().filter(move |(bit, _)| self.has(*bit));
         set.map(|(_, name)| *name)

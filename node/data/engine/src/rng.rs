@@ -1,13 +1,14 @@
 //! The engine's only source of randomness: a small generator that the caller seeds and passes in.
 
-/// xoshiro256++ (Blackman and Vigna). Not for secrets. The same seed gives the same numbers on every machine.
+/// xoshiro256++ (Blackman and Vigna). Not cryptographically secure. A seed yields the same sequence
+/// on every platform.
 #[derive(Clone, Debug)]
 pub struct Rng {
     state: [u64; 4],
 }
 
 impl Rng {
-    /// A generator; its state is drawn from the seed by splitmix64.
+    /// Creates a generator, expanding the seed with splitmix64.
     pub fn new(seed: u64) -> Self {
         let mut x = seed;
         let state = std::array::from_fn(|_| {
@@ -20,7 +21,7 @@ impl Rng {
         Rng { state }
     }
 
-    /// The next 64 random bits.
+    /// Returns the next 64 random bits.
     pub fn next_u64(&mut self) -> u64 {
         let [a, b, c, d] = self.state;
         let result = a.wrapping_add(d).rotate_left(23).wrapping_add(a);
@@ -29,24 +30,25 @@ impl Rng {
         result
     }
 
-    /// A number below `bound`, evenly distributed; 0 when `bound` is 0.
+    /// Returns a uniformly distributed number below `bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         // Lemire's method without the rejection step: the bias is below bound / 2^64.
         ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// An index into something of `len` elements; 0 when it is empty.
+    /// Returns a random index below `len`, or 0 if `len` is 0.
     pub fn index(&mut self, len: usize) -> usize {
         self.below(len as u64) as usize
     }
 
-    /// A number in [0, 1).
+    /// Returns a uniformly distributed number in [0, 1).
     pub fn unit(&mut self) -> f64 {
         (self.next_u64() >> 11) as f64 / (1u64 << 53) as f64
     }
 }
 
-/// `count` distinct indexes below `len` (at most `len` of them), in ascending order, drawn evenly.
+/// Samples `min(count, len)` distinct indexes below `len` uniformly and returns them in ascending
+/// order.
 pub fn distinct_below(rng: &mut Rng, len: usize, count: usize) -> Vec<usize> {
     if count >= len {
         return (0..len).collect();

@@ -1,19 +1,19 @@
-//! The directives of time series.
+//! Configuration of time series.
 
-/// What time series are like whose commands do not say it (`ts-…`).
+/// Default parameters for new time series (the `ts-…` directives).
 #[derive(Clone, Debug, PartialEq)]
 pub struct SeriesConfig {
-    /// Milliseconds; 0 for ever.
+    /// Retention period in milliseconds; 0 keeps samples forever.
     pub retention_ms: u64,
     pub chunk_bytes: u32,
-    /// What becomes of a sample whose time another one has, by name.
+    /// Name of the policy for samples with a duplicate timestamp.
     pub duplicates: String,
-    /// Samples so close to the last one are ignored.
+    /// Samples within this time and value distance of the previous sample are ignored.
     pub ignore_ms: u64,
     pub ignore_difference: f64,
-    /// Which other series are made beside a new one.
+    /// Compaction rules, which define the downsampled series created along with each new series.
     pub compactions: String,
-    /// How samples lie in these, by name.
+    /// Name of the sample encoding of those compacted series.
     pub encoding: String,
 }
 

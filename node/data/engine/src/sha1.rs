@@ -1,6 +1,6 @@
-//! SHA-1 (FIPS 180-4), for digests that must equal Valkey's. Not for anything secret.
+//! SHA-1 (FIPS 180-4), for digests that must match Valkey's. Not for security purposes.
 
-/// The SHA-1 of `data`.
+/// Returns the SHA-1 hash of `data`.
 pub fn sha1(data: &[u8]) -> [u8; 20] {
     let mut state: [u32; 5] = [
         0x6745_2301,

@@ -1,4 +1,4 @@
-//! Which hash slot a key belongs to.
+//! Maps keys to hash slots.
 
 use std::sync::OnceLock;
 
@@ -24,7 +24,7 @@ const CRC16: [u16; 256] = {
     table
 };
 
-/// CRC-16/XMODEM, as the cluster specification defines it for keys.
+/// Computes CRC-16/XMODEM, the key hash of the cluster specification.
 #[inline]
 pub fn crc16(bytes: &[u8]) -> u16 {
     bytes.iter().fold(0, |crc, b| {
@@ -32,7 +32,8 @@ pub fn crc16(bytes: &[u8]) -> u16 {
     })
 }
 
-/// The slot of a key: of its first non-empty `{tag}`, or of the whole key.
+/// Returns the slot of a key. If the first `{…}` in the key is non-empty, only that hash tag is
+/// hashed.
 #[inline]
 pub fn key_slot(key: &[u8]) -> u16 {
     let tag = key.iter().position(|b| *b == b'{').and_then(|open| {
@@ -43,7 +44,8 @@ pub fn key_slot(key: &[u8]) -> u16 {
     crc16(tag.unwrap_or(key)) & (SLOTS - 1)
 }
 
-/// The shortest string of digits and letters in a slot, the first one in the order of digits, small and capital letters.
+/// Returns the shortest alphanumeric string that hashes to `slot`. Ties are broken in the order
+/// digits, lowercase, uppercase.
 pub fn slot_tag(slot: u16) -> &'static str {
     static TAGS: OnceLock<Vec<String>> = OnceLock::new();
     let tags = TAGS.get_or_init(|| {
@@ -74,16 +76,16 @@ pub fn slot_tag(slot: u16) -> &'static str {
     tags.get(usize::from(slot)).map_or("", |tag| tag)
 }
 
-/// Which slots a snapshot covers.
+/// The slots that a snapshot covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SlotFilter {
     All,
-    /// These slots (in a standalone engine every key counts as slot 0).
+    /// Only these slots. In a standalone engine, every key is in slot 0.
     Only(SlotSet),
 }
 
 impl SlotFilter {
-    /// Whether keys of the slot are covered.
+    /// Returns whether the filter includes `slot`.
     #[inline]
     pub fn contains(&self, slot: u16) -> bool {
         match self {

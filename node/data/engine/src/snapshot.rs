@@ -1,17 +1,20 @@
-//! Point-in-time snapshots, taken in small steps between commands: no fork, no second copy of the keyspace.
+//! Point-in-time snapshots, taken incrementally between commands without forking or copying the
+//! keyspace.
 //!
-//! Snapshots are numbered in the order of their begin; the number of the latest is the *epoch*. Each entry carries the epoch at
-//! which its value was last secured, its *version*: a snapshot numbered above that has not got the entry yet, and the
-//! entry's value is still the one that it is to get.
+//! Snapshots are numbered in start order, and the latest number is the *epoch*. Each entry stores a
+//! *version*: the epoch at which its value was last captured. A snapshot with a higher number has
+//! not captured the entry yet, and the entry still holds the value that this snapshot needs.
 //!
-//! - Before an entry is changed, removed or flushed, and when a snapshot's iteration passes it, it is given to *all*
-//!   running snapshots that have not got it, and its version becomes the epoch.
-//! - A new entry's version is the epoch: no running snapshot is to see it.
+//! - Before an entry is modified or removed, and when a snapshot's iteration reaches it, it is
+//!   passed to *all* running snapshots that still need it, and its version is set to the epoch.
+//! - A new entry starts at the current epoch, so no running snapshot includes it.
 //!
-//! So each key that was there at the begin is given exactly once, as it was then. That the iteration meets an entry again, or not at all
-//! because it has been removed (and so given) before, does no harm: iteration only has to reach everything that stays.
-//! A flush hands the tables over to the snapshots running then, which go through them as well; they are freed when no
-//! snapshot needs them.
+//! Every key that existed when a snapshot started is therefore captured exactly once, with its
+//! value at that time. Iteration may visit an entry twice, or miss one that was removed (and thus
+//! already captured); it only has to reach every entry that remains.
+//!
+//! A flush hands the tables to the running snapshots, which iterate over them too. The tables are
+//! freed once no snapshot needs them.
 
 mod large;
 
@@ -30,8 +33,8 @@ use large::{Given, Large, Place};
 
 /// Receives the keys of a snapshot.
 pub trait SnapshotSink: Send {
-    /// A key with its value as of the snapshot's begin. Each key comes exactly once, in no particular order. In a
-    /// standalone engine `slot` is 0.
+    /// Receives a key with its value as of the snapshot's start. Each key is passed exactly once,
+    /// in no particular order. In a standalone engine, `slot` is 0.
     fn key(
         &mut self,
         db: u16,
@@ -41,8 +44,11 @@ pub trait SnapshotSink: Send {
         value: ValueRef<'_>,
     );
 
-    /// Part of a key whose value is large: `from` is 0 at first, then what the part before returned, until that is `None`.
-    /// Between two parts of one key others may come, whole. Sinks that know no parts take the key whole.
+    /// Receives one chunk of a large value. `from` is 0 at first and then the result of the
+    /// previous call, until that is `None`.
+    ///
+    /// Other complete keys may arrive between two chunks. The default implementation takes the
+    /// whole value at once.
     fn piece(
         &mut self,
         db: u16,
@@ -57,51 +63,55 @@ pub trait SnapshotSink: Send {
         None
     }
 
-    /// Whether the effects of commands reach the reader between the keys. Then a key that a command reads
-    /// comes before its effects: a copy executes `ZUNIONSTORE` with the sets that it has.
+    /// Returns whether the consumer receives command effects interleaved with the keys. If so, any
+    /// key that a write command reads must be sent before that command's effects, because a replica
+    /// re-executes commands such as `ZUNIONSTORE` on its own data.
     fn is_among_effects(&self) -> bool {
         false
     }
 
-    /// What is noted of accesses to the key that comes next, as [`Eviction::note`](crate::Eviction::note) reads it.
+    /// Receives the access data of the next key, which [`Eviction::note`](crate::Eviction::note)
+    /// decodes.
     fn accessed(&mut self, _access: u32) {}
 
-    /// Bytes that the sink holds and that have not been taken away yet, so that the caller can pause.
+    /// Returns the bytes buffered in the sink, so that the caller can apply backpressure.
     fn pending_bytes(&self) -> usize;
 
-    /// Those of them that cannot be taken away before the rest of a key has come. That comes with
-    /// the steps of the snapshot: they must not wait for it.
+    /// Returns the buffered bytes that cannot be drained until the rest of a large value arrives.
+    /// Only further snapshot steps deliver that rest, so these bytes must not cause backpressure.
     fn aside_bytes(&self) -> usize {
         0
     }
 
-    /// To get the concrete sink back after [`Engine::snapshot_finish`](crate::Engine::snapshot_finish).
+    /// Allows downcasting to the concrete sink after
+    /// [`Engine::snapshot_finish`](crate::Engine::snapshot_finish).
     fn into_any(self: Box<Self>) -> Box<dyn Any>;
 
-    /// To reach the concrete sink while the snapshot runs.
+    /// Allows downcasting to the concrete sink while the snapshot runs.
     fn as_any_mut(&mut self) -> &mut dyn Any;
 }
 
-/// Names a running snapshot. No other one of the process has this name, of whatever engine: who
-/// holds it may not know yet that the engine was replaced.
+/// Identifies a running snapshot. IDs are unique across all engines in the process, because the
+/// holder may not yet know that the engine was replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SnapshotId(u64);
 
-/// How many have begun.
+/// Number of snapshots started in this process.
 static BEGUN: AtomicU64 = AtomicU64::new(0);
 
-/// What a step has achieved.
+/// The result of a snapshot step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotProgress {
-    /// There is more to do.
+    /// More steps are needed.
     More,
-    /// All keys have been given to the sink: call `snapshot_finish`.
+    /// All keys have been passed to the sink. Call `snapshot_finish`.
     Done,
     /// There is no such snapshot.
     Unknown,
 }
 
-/// What a snapshot still has to go through. Databases are named by the numbers that they had at first.
+/// A set of tables that a snapshot still has to iterate. Databases are identified by stable number;
+/// see `Databases`.
 #[derive(Debug)]
 enum Work {
     Live { db: u16, slot: usize, cursor: u64 },
@@ -114,26 +124,27 @@ struct Running {
     filter: SlotFilter,
     sink: Box<dyn SnapshotSink>,
     work: VecDeque<Work>,
-    /// The number that each database had when the snapshot began, by its lasting number.
+    /// Maps each stable database number to the client-visible number at the snapshot's start.
     names: Vec<u16>,
 }
 
-/// Tables taken out of a database, which snapshots may still need.
+/// Tables flushed from a database that running snapshots may still need.
 pub(crate) struct Flushed {
     id: u64,
-    /// The epoch when they were flushed: the last snapshot that may need them.
+    /// The epoch at the time of the flush. Later snapshots must not see these tables.
     latest: u32,
     db: u16,
     tables: Vec<(u16, Table)>,
 }
 
-/// Entries know 16 bits of their version, so none may stay too far behind the epoch. A sweep that stamps what no running snapshot
-/// is waiting for begins when so many snapshots have begun since the last one.
+/// Number of snapshots after which a version sweep starts. Entries store only 16 bits of their
+/// version, so it must not lag far behind the epoch. The sweep advances the versions of entries
+/// that no running snapshot needs.
 const SWEEP_AFTER: u32 = 1 << 12;
-/// So far behind the epoch no version may fall: then the sweep is finished at once.
+/// Maximum lag of a version behind the epoch. At this limit, the sweep is completed synchronously.
 const BEHIND_MAX: u32 = u16::MAX as u32 - 1;
 
-/// A pass over all entries that brings old versions up to `floor`.
+/// A scan of all entries that raises old versions to `floor`.
 struct Sweep {
     floor: u32,
     db: usize,
@@ -144,35 +155,37 @@ struct Sweep {
 #[derive(Default)]
 pub(crate) struct Snapshots {
     epoch: u32,
-    /// No entry's version is below this.
+    /// A lower bound on the versions of all entries.
     swept: u32,
     sweep: Option<Sweep>,
     running: Vec<Running>,
-    /// One of them is [`SnapshotSink::is_among_effects`].
+    /// Whether any running snapshot's sink is [`SnapshotSink::is_among_effects`].
     among_effects: bool,
-    /// The same, and the command under way may have effects.
+    /// Whether reads must capture entries too: `among_effects` is set and the current command may
+    /// generate effects.
     reads_matter: bool,
     flushed: Vec<Flushed>,
     flushed_count: u64,
-    /// Large values that iteration has met, or that are about to change. Only of the first one
-    /// parts have been given.
+    /// Queue of large values that iteration has reached or that a write is waiting for. Only the
+    /// first can be partially captured.
     large: VecDeque<Large>,
-    /// One was given to its end since somebody has asked.
+    /// Whether a large value was completely captured since the last `take_gave_large`.
     gave_large: bool,
     databases: Databases,
 }
 
-/// Which database has which number. Each has a lasting number, its first one; `SWAPDB` swaps the numbers that clients use.
+/// Maps client-visible database numbers to stable numbers. A database's stable number is its
+/// initial number, which `SWAPDB` does not change.
 #[derive(Default)]
 struct Databases(Vec<u16>);
 
 impl Databases {
-    /// The lasting number of the database that clients know by this one.
+    /// Returns the stable number for a client-visible database number.
     fn lasting(&self, db: u16) -> u16 {
         self.0.get(usize::from(db)).copied().unwrap_or(db)
     }
 
-    /// The number by which clients know the database of this lasting number.
+    /// Returns the client-visible number for a stable database number.
     fn current(&self, lasting: u16) -> u16 {
         let found = self.0.iter().position(|db| *db == lasting);
         found.map_or(lasting, |db| db as u16)
@@ -184,23 +197,23 @@ impl Databases {
         self.0.swap(usize::from(a), usize::from(b));
     }
 
-    /// The present numbers by lasting number.
+    /// Returns the client-visible numbers, indexed by stable number.
     fn names(&self) -> Vec<u16> {
         (0..self.0.len() as u16).map(|n| self.current(n)).collect()
     }
 }
 
-/// Slots without keys are skipped without counting as keys, but not for nothing.
+/// Number of skipped empty slots that cost as much of the step budget as one key.
 const EMPTY_SLOTS_A_KEY: usize = 64;
-/// To free an entry with a value of its own allocation counts as so many.
+/// Budget cost of freeing an entry whose value has a separate allocation.
 const POINTING: usize = 6;
-/// A piece of a large value counts as so many keys.
+/// Budget cost, in keys, of one chunk of a large value.
 const KEYS_A_PIECE: isize = 64;
-/// So many bytes of a string count as one more: they are copied.
+/// Number of copied string bytes that cost as much as one additional key.
 const BYTES_A_KEY: usize = 4096;
 
 impl Snapshots {
-    /// The version of a new entry.
+    /// Returns the current epoch, which is the version of new entries.
     #[inline]
     pub fn epoch(&self) -> u32 {
         self.epoch
@@ -210,13 +223,14 @@ impl Snapshots {
         self.among_effects = self.running.iter().any(|s| s.sink.is_among_effects());
     }
 
-    /// A command begins. `writes`: it may have effects.
+    /// Called at the start of each command. `writes` is whether the command may generate effects.
     #[inline]
     pub fn on_command(&mut self, writes: bool) {
         self.reads_matter = self.among_effects && writes;
     }
 
-    /// To be called when a command reads an entry: its effects may depend on that.
+    /// Must be called when a command reads an entry. Captures the entry if the command's effects
+    /// may depend on it.
     #[inline]
     pub fn secure_read(&mut self, db: u16, slot: u16, entry: &mut Entry) {
         if self.reads_matter {
@@ -224,7 +238,8 @@ impl Snapshots {
         }
     }
 
-    /// To be called before an entry is changed or removed.
+    /// Passes an entry to all running snapshots that still need it. Must be called before the entry
+    /// is modified or removed.
     #[inline]
     pub fn secure(&mut self, db: u16, slot: u16, entry: &mut Entry) {
         if !entry.is_at(self.epoch) {
@@ -235,13 +250,14 @@ impl Snapshots {
         }
     }
 
-    /// Whether there are any.
+    /// Returns whether any snapshot is running.
     #[inline]
     pub fn are_running(&self) -> bool {
         !self.running.is_empty()
     }
 
-    /// Has an entry come next if it is huge and a snapshot has yet to get it. Whether that is so.
+    /// If the entry is huge and a running snapshot still needs it, queues it to be captured next
+    /// and returns `true`.
     pub fn hurry(&mut self, db: u16, slot: u16, hash: u64, entry: &Entry) -> bool {
         if entry.is_at(self.epoch) || !large::is_huge(entry.value()) {
             return false;
@@ -253,7 +269,7 @@ impl Snapshots {
         }
         let (db, key) = (self.databases.lasting(db), entry.key());
         if !self.large.iter().any(|item| item.is_of(db, slot, key)) {
-            // The first one may be half given.
+            // Insert after the first item, which may be partially captured.
             let next = self.large.len().min(1);
             let item = Large::new(Place::Live, db, slot, hash, key, u32::MAX);
             self.large.insert(next, item);
@@ -261,18 +277,18 @@ impl Snapshots {
         true
     }
 
-    /// Whether a large value was given to its end since this was asked last.
+    /// Returns whether a large value was completely captured since the last call.
     pub fn take_gave_large(&mut self) -> bool {
         std::mem::take(&mut self.gave_large)
     }
 
-    /// Gives a piece of the next large value that is noted. Whether there is more to give of them.
+    /// Captures one chunk of the next queued large value. Returns whether any large values remain.
     pub fn give_piece(&mut self, dbs: &mut [Db]) -> bool {
         self.large_step(dbs);
         !self.large.is_empty()
     }
 
-    /// Two databases have changed their numbers.
+    /// Records that two databases were swapped.
     pub fn swap_databases(&mut self, a: u16, b: u16) {
         self.databases.swap(a, b);
     }
@@ -313,11 +329,12 @@ impl Snapshots {
         id
     }
 
-    /// Goes on with the sweep of versions if one is needed, for about `budget` entries. Whether there is more to do.
+    /// Advances the version sweep, if one is needed, by about `budget` entries. Returns whether
+    /// work remains.
     pub fn sweep_step(&mut self, budget: usize, dbs: &mut [Db]) -> bool {
         let oldest = self.running.iter().map(|s| s.number).min();
         let floor = oldest.map_or(self.epoch, |number| number - 1);
-        // What has been flushed is not swept: it is freed long before its versions are too old.
+        // Flushed tables are not swept: they are freed long before their versions become too old.
         if self.sweep.is_none() && (floor - self.swept < SWEEP_AFTER || !self.flushed.is_empty()) {
             return false;
         }
@@ -365,27 +382,28 @@ impl Snapshots {
         Some(self.running.get_mut(at)?.sink.as_mut())
     }
 
-    /// Bytes that can be taken from the sink that has most. A step of one snapshot gives to the
-    /// others, too.
+    /// Returns the drainable bytes of the fullest sink. All sinks count, because a step of one
+    /// snapshot also feeds the others.
     pub fn pending_bytes(&self) -> usize {
         let sinks = self.running.iter().map(|s| &s.sink);
         let pending = sinks.map(|s| s.pending_bytes().saturating_sub(s.aside_bytes()));
         pending.max().unwrap_or(0)
     }
 
-    /// Bytes in all sinks of files. What is among effects is counted with these.
+    /// Returns the total bytes buffered in file sinks. Sinks that are interleaved with effects are
+    /// accounted with the effects instead.
     pub fn file_bytes(&self) -> usize {
         let files = self.running.iter().filter(|s| !s.sink.is_among_effects());
         files.map(|s| s.sink.pending_bytes()).sum()
     }
 
-    /// Ends a snapshot, whether it is done or not.
+    /// Ends a snapshot, complete or not, and returns its sink.
     pub fn end(&mut self, id: SnapshotId) -> Option<Box<dyn SnapshotSink>> {
         let at = self.position(id)?;
         let sink = self.running.remove(at).sink;
         self.note_running();
         if self.running.is_empty() {
-            // Nobody wants the rest, and nobody steps any more.
+            // No snapshot needs the queued values, and no further step would drain them.
             self.large.clear();
         }
         Some(sink)
@@ -486,7 +504,7 @@ impl Snapshots {
         }
     }
 
-    /// Gives a piece of the first large value. Returns as how many keys that counts.
+    /// Captures one chunk of the first large value. Returns the budget cost in keys.
     fn large_step(&mut self, dbs: &mut [Db]) -> isize {
         let Some(first) = self.large.front_mut() else {
             return 0;
@@ -504,7 +522,7 @@ impl Snapshots {
         let entry = table.and_then(|t| t.find_mut(first.hash, |e| *e.key() == *first.key));
         let text = entry.as_deref().map_or(0, keys_of_text);
         let given = match entry {
-            // Whoever changed or removed it has had it given.
+            // The entry was already captured when it was modified or removed.
             None => Given::All,
             Some(entry) if entry.is_at(self.epoch) => Given::All,
             Some(entry) => first.give_piece(&mut self.running, self.epoch, entry),
@@ -516,12 +534,12 @@ impl Snapshots {
         text.max(KEYS_A_PIECE)
     }
 
-    /// Takes over tables that have been flushed, for as long as a running snapshot needs them.
+    /// Takes ownership of flushed tables and keeps them while any running snapshot needs them.
     pub fn take_flushed(&mut self, db: u16, tables: Vec<(u16, Table)>) {
         self.flushed_count += 1;
         let id = self.flushed_count;
         for snapshot in &mut self.running {
-            // First, so that memory is given back early.
+            // Process flushed tables first so that their memory is freed sooner.
             snapshot.work.push_front(Work::Flushed {
                 id,
                 table: 0,
@@ -546,13 +564,14 @@ impl Snapshots {
         });
     }
 
-    /// Keys of flushed tables that are still to be freed.
+    /// Returns the number of flushed keys that have not been freed yet.
     pub fn flushed_keys(&self) -> usize {
         let tables = self.flushed.iter().flat_map(|f| &f.tables);
         tables.map(|(_, table)| table.len()).sum()
     }
 
-    /// Frees flushed tables that no snapshot needs any more: about `budget` entries. Large values are set aside. Whether there is more to free.
+    /// Frees about `budget` entries of flushed tables that no snapshot needs. Large values are
+    /// moved to `large` for lazy freeing. Returns whether work remains.
     pub fn free_step(&mut self, budget: usize, large: &mut Vec<Value>, slabs: &mut Slabs) -> bool {
         let mut budget = budget.max(1);
         let (running, waiting) = (&self.running, &self.large);
@@ -592,13 +611,14 @@ impl Snapshots {
 }
 
 impl Running {
-    /// The number that a database had when the snapshot began, by its lasting number.
+    /// Returns the client-visible number that the database with stable number `db` had at the
+    /// snapshot's start.
     fn name(&self, db: u16) -> u16 {
         self.names.get(usize::from(db)).copied().unwrap_or(db)
     }
 }
 
-/// As how many keys the bytes of a string count.
+/// Returns the additional budget cost, in keys, of copying the entry's string.
 fn keys_of_text(entry: &Entry) -> isize {
     match entry.value() {
         ValueRef::Str(StrRef::Bytes(text)) => (text.len() / BYTES_A_KEY) as isize,
@@ -606,7 +626,7 @@ fn keys_of_text(entry: &Entry) -> isize {
     }
 }
 
-/// Notes an entry with a large value, to be given in pieces. Whether it is one.
+/// Queues the entry for chunked capture if its value is large. Returns whether it was queued.
 fn defer(
     list: &mut VecDeque<Large>,
     hasher: Option<KeyHasher>,
@@ -622,8 +642,8 @@ fn defer(
     true
 }
 
-/// Gives an entry to every running snapshot that has not got it, up to number `latest`: what has been flushed is not to
-/// be seen by snapshots begun later.
+/// Passes an entry to every running snapshot that still needs it, up to number `latest`. The limit
+/// keeps flushed entries out of snapshots that started after the flush.
 #[inline(never)]
 fn give(running: &mut [Running], epoch: u32, latest: u32, db: u16, slot: u16, entry: &mut Entry) {
     let version = entry.version(epoch);

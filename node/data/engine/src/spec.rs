@@ -1,29 +1,29 @@
-//! What is known about a command beside its function: the row of the command table.
+//! Command specs: the metadata that accompanies each command's function in the command table.
 //!
-//! The table, `COMMAND`, `COMMAND DOCS`, `COMMAND GETKEYS`, ACL categories and routing derive from these rows and
-//! from nothing else. The server's own commands (admin, connection, pub/sub, cluster) use the same rows with a
-//! function type of theirs: [`Command`] is generic over it.
+//! The specs are the single source for `COMMAND`, `COMMAND DOCS`, `COMMAND GETKEYS`, ACL categories
+//! and routing. The server's own commands (admin, connection, pub/sub, cluster) use the same specs
+//! with a different function type, over which [`Command`] is generic.
 
 use crate::call::{Call, CmdResult, Mode};
 use crate::engine::Engine;
 use crate::keyspace::entry::STR_BYTES_MAX;
 
-/// A command's function. Write the reply with the `reply_…` methods of the call and return [`DONE`](crate::DONE), or return an
-/// error and the engine writes it.
+/// A command handler. It either writes its reply with the call's `reply_…` methods and returns
+/// [`DONE`](crate::DONE), or returns an error, which the engine writes.
 pub type CommandFn = fn(&mut Engine, &mut Call<'_>) -> CmdResult;
 
-/// A command's function and its row.
+/// A command's handler and spec.
 #[derive(Debug)]
 pub struct Command<F: 'static = CommandFn> {
     pub spec: CommandSpec,
-    /// The function. For a container (`OBJECT`) it answers when no subcommand matches.
+    /// The handler. For a container such as `OBJECT`, it runs when no subcommand matches.
     pub run: F,
-    /// Subcommands; their `spec.name` is the subcommand's own part (`encoding`).
+    /// The subcommands. Their `spec.name` omits the container's name, for example `encoding`.
     pub subcommands: &'static [Command<F>],
 }
 
 impl<F: Copy> Command<F> {
-    /// A command without subcommands.
+    /// Creates a command without subcommands.
     pub const fn new(spec: CommandSpec, run: F) -> Self {
         Command {
             spec,
@@ -32,7 +32,7 @@ impl<F: Copy> Command<F> {
         }
     }
 
-    /// A container: a command with subcommands.
+    /// Creates a container: a command with subcommands.
     pub const fn container(spec: CommandSpec, run: F, subcommands: &'static [Command<F>]) -> Self {
         Command {
             spec,
@@ -41,7 +41,7 @@ impl<F: Copy> Command<F> {
         }
     }
 
-    /// Adds subcommands to a container.
+    /// Sets the subcommands of a container.
     pub const fn with_subcommands(self, subcommands: &'static [Command<F>]) -> Self {
         Command {
             spec: self.spec,
@@ -52,14 +52,14 @@ impl<F: Copy> Command<F> {
 }
 
 impl<F> Command<F> {
-    /// The subcommand of that name, in any case.
+    /// Looks up a subcommand by name, ignoring case.
     pub fn subcommand(&self, name: &[u8]) -> Option<&'static Command<F>> {
         self.subcommands
             .iter()
             .find(|c| c.spec.name.as_bytes().eq_ignore_ascii_case(name))
     }
 
-    /// The command that `argv` means: the subcommand if there is one of that name, otherwise this one.
+    /// Returns the subcommand that `argv[1]` names, or `self` if there is none.
     pub fn resolve(&'static self, argv: &[&[u8]]) -> &'static Command<F> {
         if self.subcommands.is_empty() {
             return self;
@@ -70,23 +70,23 @@ impl<F> Command<F> {
     }
 }
 
-/// The data of a command's row.
+/// The metadata of a command.
 #[derive(Clone, Copy, Debug)]
 pub struct CommandSpec {
-    /// In lower case.
+    /// The lowercase command name.
     pub name: &'static str,
-    /// Number of arguments with the command's name; negative: at least that many.
+    /// Number of arguments, including the command name. A negative value `-n` means at least `n`.
     pub arity: i16,
     pub flags: Flags,
     /// Explicit ACL categories; those that follow from the flags are added by [`Self::acl_categories`].
     pub categories: Acl,
-    /// Of a command of a module: the ACL category that it brings, `json`.
+    /// For a module command, the ACL category that the module adds, such as `json`.
     pub module_category: Option<&'static str>,
-    /// Where the keys are.
+    /// The key specs, which locate the key arguments.
     pub keys: &'static [KeySpec],
-    /// The group in the documentation.
+    /// The documentation group.
     pub group: Group,
-    /// The version of Valkey (or Redis) that introduced it.
+    /// The Valkey (or Redis) version that introduced the command.
     pub since: &'static str,
     /// Time complexity: `O(N)`.
     pub complexity: &'static str,
@@ -95,26 +95,26 @@ pub struct CommandSpec {
     pub args: &'static str,
     /// Hints for cluster-aware clients (`request_policy:all_shards` …), in lower case.
     pub tips: &'static [&'static str],
-    /// Since when it should not be used any more, and what takes its place.
+    /// For a deprecated command, the version that deprecated it and its replacement.
     pub deprecated: Option<(&'static str, &'static str)>,
-    /// Meant for the server's own use and for testing.
+    /// Whether the command is intended for internal use and testing.
     pub syscmd: bool,
-    /// Finds the keys where rules cannot: they stand behind options, or what is done with them depends on options.
+    /// Custom key extraction, for commands whose key positions or access flags depend on options.
     pub find_keys: Option<FindKeys>,
-    /// Finds the arguments that are databases, if there are any.
+    /// Extracts the database number arguments, if the command has any.
     pub databases: Option<FindDatabases>,
     /// Which arguments are channels.
     pub channels: Channels,
 }
 
-/// Calls its second argument with the index of each key and what is done with it.
+/// Calls the callback with the argument index and access flags of each key.
 pub type FindKeys = fn(&[&[u8]], &mut dyn FnMut(usize, Key));
 
-/// Calls its second argument with the index of each database and its number. `false` if an argument that should
-/// be one is none: the command will refuse it.
+/// Calls the callback with the argument index and number of each database. Returns `false` if a
+/// database argument is malformed, in which case the command will fail.
 pub type FindDatabases = fn(&[&[u8]], &mut dyn FnMut(usize, i64)) -> bool;
 
-/// A [`FindDatabases`] for arguments that are always databases.
+/// Implements [`FindDatabases`] for database arguments at fixed positions.
 pub fn databases_at(argv: &[&[u8]], places: &[usize], found: &mut dyn FnMut(usize, i64)) -> bool {
     places.iter().all(|at| {
         let database = argv.get(*at).and_then(|arg| holdfast_resp::parse_i64(arg));
@@ -125,18 +125,18 @@ pub fn databases_at(argv: &[&[u8]], places: &[usize], found: &mut dyn FnMut(usiz
 /// Which arguments of a command are channels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Channels {
-    /// None whose use could be refused.
+    /// No channel arguments that are subject to ACL checks.
     None,
-    /// All, which the client listens to.
+    /// All arguments are channels to subscribe to.
     Subscribed,
-    /// All, which are patterns of channels that it listens to.
+    /// All arguments are channel patterns to subscribe to.
     Patterns,
-    /// The first, to which it sends.
+    /// The first argument is the channel to publish to.
     Published,
 }
 
 impl CommandSpec {
-    /// The base of struct-update syntax in rows.
+    /// Default values, for use with struct update syntax.
     pub const EMPTY: CommandSpec = CommandSpec {
         name: "",
         arity: -1,
@@ -157,7 +157,7 @@ impl CommandSpec {
         channels: Channels::None,
     };
 
-    /// Whether `argc` arguments (with the name) are a possible number.
+    /// Returns whether `argc` arguments, including the command name, satisfy the arity.
     #[inline]
     pub const fn arity_ok(&self, argc: usize) -> bool {
         if self.arity >= 0 {
@@ -167,8 +167,9 @@ impl CommandSpec {
         }
     }
 
-    /// Whether a write is refused because of an argument above [`STR_BYTES_MAX`]. There is no room for
-    /// such a key. With such a field or element a file could not be read again.
+    /// Returns whether a write must be rejected because an argument exceeds [`STR_BYTES_MAX`]. Such
+    /// a key does not fit in an entry, and such a field or element could not be loaded back from a
+    /// file.
     #[inline]
     pub(crate) fn is_too_long(&self, call: &Call<'_>) -> bool {
         let is_long = |arg: &&[u8]| arg.len() > STR_BYTES_MAX;
@@ -178,11 +179,12 @@ impl CommandSpec {
     #[cold]
     fn refuses_long(&self, call: &Call<'_>) -> bool {
         let mut is_key = false;
-        // Arguments that fit no rule are refused by the command itself.
+        // The command itself rejects arguments that do not match its key specs.
         let _ = self.each_key(call.argv, &mut |i, _| {
             is_key |= call.arg(i).len() > STR_BYTES_MAX;
         });
-        // What another node has taken is taken here, too. The payload of `RESTORE` is a whole value.
+        // Oversized non-key arguments are allowed in effects, which another node has already
+        // accepted, and in `RESTORE`, whose payload is an entire value.
         is_key || call.mode != Mode::Apply && !self.name.starts_with("restore")
     }
 }
@@ -197,7 +199,7 @@ macro_rules! bit_set {
             pub const NONE: $name = $name(0);
             bit_set!(@bits $name, $repr, 0; $($(#[$doc])* $bit,)*);
 
-            /// Every single member and its name in lower case, in the order of declaration.
+            /// All members with their names, in declaration order.
             pub const ALL: &'static [($name, &'static str)] = &[$(($name::$bit, $text),)*];
 
             #[must_use]
@@ -205,25 +207,25 @@ macro_rules! bit_set {
                 $name(self.0 | other.0)
             }
 
-            /// This without `other`.
+            /// Returns this set with the members of `other` removed.
             #[must_use]
             pub const fn without(self, other: $name) -> $name {
                 $name(self.0 & !other.0)
             }
 
-            /// Whether all of `other` is set.
+            /// Returns whether all members of `other` are set.
             #[inline]
             pub const fn has(self, other: $name) -> bool {
                 self.0 & other.0 == other.0
             }
 
-            /// Whether any of `other` is set.
+            /// Returns whether any member of `other` is set.
             #[inline]
             pub const fn has_any(self, other: $name) -> bool {
                 self.0 & other.0 != 0
             }
 
-            /// The names of what is set.
+            /// Returns the names of the members that are set.
             pub fn names(self) -> impl Iterator<Item = &'static str> {
                 Self::ALL.iter().filter(move |(bit, _)| self.has(*bit)).map(|(_, name)| *name)
             }
@@ -244,11 +246,11 @@ macro_rules! bit_set {
 }
 
 bit_set! {
-    /// How a command behaves, in Valkey's words and in the order in which `COMMAND INFO` lists them.
+    /// Command flags, using Valkey's names, in the order in which `COMMAND INFO` lists them.
     Flags: u32 {
         WRITE = "write",
         READONLY = "readonly",
-        /// May use more memory: refused above `maxmemory`.
+        /// May increase memory usage, so it is rejected above `maxmemory`.
         DENYOOM = "denyoom",
         /// Belongs to a module.
         MODULE = "module",
@@ -269,27 +271,27 @@ bit_set! {
         /// Constant or logarithmic time.
         FAST = "fast",
         NO_AUTH = "no_auth",
-        /// Replicated although it writes no data.
+        /// May be replicated even though it is not a write command.
         MAY_REPLICATE = "may_replicate",
-        /// Not in `MULTI`.
+        /// Not allowed inside `MULTI`.
         NO_MULTI = "no_multi",
-        /// The keys cannot all be found from the key specs.
+        /// The keys are not all covered by the legacy first/last/step range.
         MOVABLE_KEYS = "movablekeys",
-        /// Allowed while a script holds the server.
+        /// Allowed while a long-running script blocks the server.
         ALLOW_BUSY = "allow_busy",
-        /// `TYPE`, `OBJECT` …: a read that does not count as an access.
+        /// May access keys that are not named in its arguments, like `SCAN` and `RANDOMKEY`.
         TOUCHES_ARBITRARY_KEYS = "touches_arbitrary_keys",
-        /// No client may send it by itself.
+        /// A protected command, which must be enabled in the configuration.
         PROTECTED = "protected",
-        /// Only sentinels have it.
+        /// Available in Sentinel mode.
         SENTINEL = "sentinel",
-        /// Sentinels do not have it.
+        /// Available only in Sentinel mode.
         ONLY_SENTINEL = "only_sentinel",
-        /// Not counted as a mandatory ACL key check.
+        /// Has key arguments, but may be called without any.
         NO_MANDATORY_KEYS = "no_mandatory_keys",
-        /// Not in an asynchronous loading state.
+        /// Not allowed during asynchronous loading.
         NO_ASYNC_LOADING = "no_async_loading",
-        /// Names no data at all, e.g. `PING`: not to be held by anything.
+        /// Accesses no data, like `PING`, so its reply never needs to be held.
         INTERNAL = "internal",
         /// Reads or writes all databases or all keys.
         ALL_DBS = "all_dbs",
@@ -345,7 +347,7 @@ bit_set! {
 }
 
 bit_set! {
-    /// What a command does with the keys of one key spec.
+    /// How a command accesses the keys of one key spec.
     Key: u16 {
         RO = "RO",
         RW = "RW",
@@ -353,7 +355,7 @@ bit_set! {
         RM = "RM",
         /// Returns or copies the value.
         ACCESS = "access",
-        /// Updates the value from itself.
+        /// Updates the value, possibly based on its previous contents.
         UPDATE = "update",
         INSERT = "insert",
         DELETE = "delete",
@@ -388,7 +390,7 @@ pub enum Group {
 }
 
 impl Group {
-    /// As `COMMAND DOCS` writes it.
+    /// Returns the group name used by `COMMAND DOCS`.
     pub const fn name(self) -> &'static str {
         match self {
             Group::Generic => "generic",
@@ -416,41 +418,43 @@ impl Group {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Begin {
     Index(i16),
-    /// Behind this word, looked for from argument `from` on (negative: backwards from the end).
+    /// After a keyword, which is searched for starting at argument `from`.
     Keyword {
-        /// The word, in upper case.
+        /// The keyword, in uppercase.
         word: &'static str,
-        /// Where to begin looking.
+        /// The index at which the search starts. A negative value searches backwards from the end.
         from: i16,
     },
     Unknown,
 }
 
-/// Which arguments from there on are keys.
+/// Which arguments are keys, counting from the position that `Begin` selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Find {
     Range {
-        /// The last key, relative to the first; negative: counted from the last argument (-1).
+        /// The index of the last key relative to the first. A negative value counts from the end,
+        /// where -1 is the last argument.
         last: i16,
         step: i16,
-        /// With `last` of -1: only the first 1/limit of the arguments; 0 and 1 mean all.
+        /// If `last` is -1, only the first `1/limit` of the remaining arguments are keys. 0 and 1
+        /// mean no limit.
         limit: i16,
     },
     /// A count, followed by keys.
     KeyNum {
-        /// The argument with the count, relative to the begin.
+        /// The index of the key count, relative to the start position.
         num: i16,
-        /// The first key, relative to the begin.
+        /// The index of the first key, relative to the start position.
         first: i16,
         step: i16,
     },
     Unknown,
 }
 
-/// One rule that finds keys.
+/// A rule for locating key arguments.
 #[derive(Clone, Copy, Debug)]
 pub struct KeySpec {
-    /// What is done with these keys.
+    /// How the command accesses these keys.
     pub flags: Key,
     /// Where the search begins.
     pub begin: Begin,
@@ -463,7 +467,8 @@ impl KeySpec {
         KeySpec { flags, begin, find }
     }
 
-    /// The usual rule: from argument `pos`, to `last` relative to it (or from the end), each `step`-th.
+    /// Creates the common spec: every `step`-th argument from `pos` to `last`, which is relative to
+    /// `pos` or, if negative, to the end.
     pub const fn range(flags: Key, pos: i16, last: i16, step: i16) -> Self {
         KeySpec {
             flags,
@@ -476,13 +481,14 @@ impl KeySpec {
         }
     }
 
-    /// Calls `found` with the index of each key. `Err` when the arguments do not fit the rule.
+    /// Calls `found` with the index of each key. Fails if the arguments do not match the spec.
     pub fn each_key(&self, argv: &[&[u8]], found: &mut dyn FnMut(usize)) -> Result<(), KeysError> {
         let argc = argv.len();
         let begin = match self.begin {
             Begin::Index(at) => usize::try_from(at).map_err(|_| KeysError)?,
             Begin::Keyword { word, from } => match keyword_position(argv, word, from) {
-                // A word with nothing behind it names no key; the command will say what is wrong.
+                // A keyword without a following argument names no key. The command reports the
+                // syntax error.
                 Some(at) if at + 1 < argc => at + 1,
                 _ => return Ok(()),
             },
@@ -539,12 +545,12 @@ fn keyword_position(argv: &[&[u8]], word: &str, from: i16) -> Option<usize> {
     }
 }
 
-/// The arguments do not fit the command's key rules.
+/// The arguments do not match the command's key specs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeysError;
 
 impl CommandSpec {
-    /// The index of the first key, if the arguments name one. Cheap: meant for routing.
+    /// Returns the index of the first key, if any. This is cheap enough for routing.
     #[inline]
     pub fn first_key(&self, argv: &[&[u8]]) -> Option<usize> {
         match self.keys {
@@ -577,10 +583,12 @@ impl CommandSpec {
         }
     }
 
-    /// Calls `found` with the index of each key and what is done with it, in the order of the rules.
+    /// Calls `found` with the index and access flags of each key, in key spec order.
     ///
     /// # Errors
-    /// The arguments do not fit (too few keys, no number of keys). The command itself will refuse them.
+    ///
+    /// Fails if the arguments do not match the specs, for example because of too few keys or an
+    /// invalid key count. The command itself will reject such arguments.
     pub fn each_key(
         &self,
         argv: &[&[u8]],
@@ -596,12 +604,12 @@ impl CommandSpec {
         Ok(())
     }
 
-    /// Whether any of its arguments can be a key.
+    /// Returns whether the command can have key arguments.
     pub fn has_keys(&self) -> bool {
         self.find_keys.is_some() || self.keys.iter().any(|k| !k.flags.has(Key::NOT_KEY))
     }
 
-    /// Where its only key is, if it always has just one, at one place.
+    /// Returns the index of the key if the command always has exactly one, at a fixed position.
     pub fn only_key(&self) -> Option<usize> {
         match self.keys {
             [
@@ -615,22 +623,25 @@ impl CommandSpec {
         }
     }
 
-    /// Whether it looks at keys that are not among its arguments.
+    /// Returns whether the command accesses keys that are not among its arguments.
     pub fn has_unknown_keys(&self) -> bool {
         self.keys.iter().any(|k| k.begin == Begin::Unknown)
     }
 
-    /// Whether the keys are not all in one plain range, so that older clients must ask with `COMMAND GETKEYS`.
+    /// Returns whether the keys do not form a single fixed range, so that older clients must use
+    /// `COMMAND GETKEYS`.
     pub fn movable_keys(&self) -> bool {
         self.legacy().1
     }
 
-    /// `COMMAND INFO`'s first key, last key (negative: from the end) and step, as older clients use them.
+    /// Returns the legacy `COMMAND INFO` range: first key, last key (negative counts from the end)
+    /// and step.
     pub fn legacy_range(&self) -> (i64, i64, i64) {
         self.legacy().0
     }
 
-    /// The one range that covers as many of the key rules as possible, and whether it misses any.
+    /// Returns a single range that covers as many key specs as possible, and whether it misses any
+    /// keys.
     fn legacy(&self) -> ((i64, i64, i64), bool) {
         let absolute = |at: i16, last: i16| i64::from(if last >= 0 { at + last } else { last });
         if let [
@@ -675,7 +686,7 @@ impl CommandSpec {
     }
 }
 
-/// A map from names in any case to values, fixed once built: how commands are found by the first argument.
+/// An immutable, case-insensitive map from names to values, used for command lookup.
 #[derive(Debug)]
 pub struct NameIndex<V> {
     slots: Vec<Option<Named<V>>>,
@@ -683,13 +694,13 @@ pub struct NameIndex<V> {
 
 #[derive(Debug)]
 struct Named<V> {
-    /// Of a short name of letters only: its bytes. Otherwise 0.
+    /// The packed name if it has at most eight bytes, all letters; otherwise 0.
     packed: u64,
     name: &'static str,
     value: V,
 }
 
-/// The bytes of a name of up to eight, as if they were small letters.
+/// Packs a name of one to eight bytes into a `u64`, with the ASCII lowercase bit set in every byte.
 #[inline]
 fn packed(name: &[u8]) -> Option<u64> {
     let len = name.len();
@@ -698,7 +709,7 @@ fn packed(name: &[u8]) -> Option<u64> {
         [a] => u64::from(a),
         [a, b] => u64::from(u16::from_le_bytes([a, b])),
         [a, b, c] => u64::from(u32::from_le_bytes([a, b, c, 0])),
-        // The first four and the last four, which may be the same in part.
+        // Combine the first and last four bytes, which may overlap.
         _ if (4..=8).contains(&len) => {
             u64::from(word(0)?) | u64::from(word(len - 4)?) << (8 * (len - 4))
         }
@@ -708,7 +719,7 @@ fn packed(name: &[u8]) -> Option<u64> {
 }
 
 impl<V> NameIndex<V> {
-    /// Builds the index. Names must be in lower case; of equal names the first wins.
+    /// Builds the index. Names must be lowercase. For duplicate names, the first entry wins.
     pub fn new(entries: impl IntoIterator<Item = (&'static str, V)>) -> Self {
         let entries: Vec<_> = entries.into_iter().collect();
         let mut slots = Vec::new();
@@ -729,7 +740,7 @@ impl<V> NameIndex<V> {
         index
     }
 
-    /// The slot that holds the name, or the free one where it would be.
+    /// Returns the slot that holds `name`, or the empty slot where it would be inserted.
     #[inline]
     fn position(&self, name: &[u8]) -> usize {
         let mask = self.slots.len() - 1;
@@ -743,7 +754,8 @@ impl<V> NameIndex<V> {
         let mut at = (hash ^ hash >> 32) as usize & mask;
         loop {
             match self.slots.get(at) {
-                // A byte that is a small letter with that bit set is this letter.
+                // Comparing packed names is exact: only a letter's two cases yield that letter when
+                // bit 0x20 is set.
                 Some(Some(found))
                     if Some(found.packed) == bits && found.name.len() == name.len() =>
                 {
@@ -757,7 +769,7 @@ impl<V> NameIndex<V> {
         }
     }
 
-    /// The value of a name, in any case.
+    /// Looks up a name, ignoring case.
     #[inline]
     pub fn get(&self, name: &[u8]) -> Option<&V> {
         let found = self.slots.get(self.position(name))?.as_ref();
@@ -766,7 +778,7 @@ impl<V> NameIndex<V> {
 }
 
 impl Acl {
-    /// The category with this number.
+    /// Returns the category with this bit index.
     pub(crate) const fn bit(number: usize) -> Acl {
         Acl(1 << number)
     }

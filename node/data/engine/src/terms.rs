@@ -1,4 +1,5 @@
-//! Finding keys by what is in their values ([`BoxedType::terms`](crate::boxed::BoxedType::terms)).
+//! Lookup of keys by the terms of their values
+//! ([`BoxedType::terms`](crate::boxed::BoxedType::terms)).
 
 use crate::boxed::BoxedType;
 use crate::call::{Call, CmdError};
@@ -9,7 +10,8 @@ use crate::keyspace::terms::{KeyFilter, terms_of};
 use crate::value::{DataType, ValueRef};
 
 impl Engine {
-    /// Which keys the next command may find by what is in them. `None` for all. Keys that it names are not its business.
+    /// Restricts the keys that the next command may find by content. `None` allows all keys. Keys
+    /// named in the arguments are not affected.
     pub fn show_only(&mut self, shown: Option<KeyFilter>) {
         self.shown = shown;
     }
@@ -27,8 +29,8 @@ impl Engine {
         })
     }
 
-    /// Has `each` look at the keys of the selected database whose values have this term, and at their values: in no order, and
-    /// there may be others among them. It is no access.
+    /// Calls `each` with every key in the selected database whose value has `term`. The order is
+    /// unspecified and false positives are possible. Does not count as an access.
     pub fn each_with(
         &self,
         call: &Call<'_>,
@@ -46,17 +48,19 @@ impl Engine {
         }
     }
 
-    /// About how many keys have this term. Counts up to `max`.
+    /// Returns the approximate number of keys with `term`, up to `max`.
     pub fn count_with(&self, db: u16, term: &[u8], max: usize) -> usize {
         let term = self.hasher.hash(term);
         let db = self.dbs.get(usize::from(db));
         db.map_or(0, |db| db.terms().with(term).take(max).count())
     }
 
-    /// As [`write`](Self::write), for a change after which the value may have other terms. Whether the key is there.
+    /// Like [`write`](Self::write), for a change that may alter the value's terms. Returns whether
+    /// the key exists.
     ///
     /// # Errors
-    /// `WRONGTYPE` if it is of another type.
+    ///
+    /// Returns `WRONGTYPE` if the key holds another type.
     pub fn write_indexed<T: BoxedType>(
         &mut self,
         call: &mut Call<'_>,

@@ -1,10 +1,12 @@
-//! `CLUSTERSCAN`: a scan of a whole cluster, whose cursor says where it goes on.
+//! `CLUSTERSCAN`: scans a whole cluster, using a cursor that encodes the slot at which to resume.
 //!
 //! ```text
 //! cursor:  <fingerprint>-{<tag>}-<local cursor>
 //! ```
-//! The tag is of the slot to go on with, so that the command is routed to that slot's owner. The fingerprint names
-//! the process whose local cursor it is; another one begins the slot anew.
+//!
+//! The hash tag maps to that slot, so the command is routed to the slot's owner. The fingerprint
+//! identifies the process that issued the local cursor; any other process restarts the slot from
+//! the beginning.
 
 use super::scan::{ScanOptions, walk};
 use crate::call::{Call, CmdError, CmdResult, DONE};
@@ -15,9 +17,11 @@ use holdfast_ids::SLOTS;
 
 const INVALID: CmdError = CmdError::Static("ERR Invalid cursor");
 
-/// Six characters, each of six bits, from `0` on.
+/// Returns this process's fingerprint: six characters, each encoding six bits as an offset from
+/// `0`.
 fn fingerprint(engine: &Engine) -> String {
-    // Of the hash function, since a local cursor means nothing under another one. Never zero, which is no process's.
+    // Derived from the hasher, because a local cursor is meaningless under a different hash
+    // function. Zero is reserved for "no process".
     let hash = (engine.hasher.hash(b"fingerprint") as u32).max(1);
     (0..6)
         .rev()
@@ -29,7 +33,7 @@ fn cursor_at(slot: u16) -> String {
     format!("0-{{{}}}-0", slot_tag(slot))
 }
 
-/// The slot and the local cursor.
+/// Parses a cursor into its slot and local cursor.
 fn parse(engine: &Engine, text: &[u8]) -> Option<(u16, u64)> {
     let mut parts = text.splitn(3, |b| *b == b'-');
     let (print, tag, local) = (parts.next()?, parts.next()?, parts.next()?);
@@ -43,7 +47,7 @@ fn parse(engine: &Engine, text: &[u8]) -> Option<(u16, u64)> {
     Some((key_slot(tag), if ours { local } else { 0 }))
 }
 
-/// The last slot of the run, from `slot` on, that one node owns.
+/// Returns the last slot of the contiguous range that starts at `slot` and has a single owner.
 fn run_end(engine: &Engine, slot: u16) -> u16 {
     let ends = &engine.slot_run_ends;
     let end = ends.partition_point(|end| *end < slot);
@@ -78,7 +82,7 @@ fn cluster_scan(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         ));
     }
     if let Some(matched) = matched.filter(|m| *m != slot) {
-        // On to the only slot that can match, but not back.
+        // Skip ahead to the only slot that can match, or finish if the scan is already past it.
         let cursor = if !nothing && matched > slot {
             cursor_at(matched)
         } else {

@@ -1,4 +1,4 @@
-//! Strings as numbers: `INCR` and its kin.
+//! The `INCR` family of commands, which treat strings as numbers.
 
 use crate::call::{Call, CmdError, CmdResult, DONE};
 use crate::decimal::{self, DecimalError};

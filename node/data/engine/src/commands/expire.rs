@@ -1,4 +1,4 @@
-//! Commands that give keys a time to live, and ask for it.
+//! Commands that set and query key expiry.
 
 use crate::call::{Call, CmdError, CmdResult, DONE};
 use crate::engine::{Engine, Ttl};
@@ -7,12 +7,14 @@ use crate::keyspace::Place;
 use crate::spec::{Acl, Command, CommandSpec, Flags, Group, Key, KeySpec};
 use holdfast_resp::format_i64;
 
-/// Whether a time given by a client has passed. A copy that applies effects never thinks so: it waits for the deletion.
+/// Returns whether a client-supplied expiry time has passed. Always false when expiry is ignored: a
+/// replica that applies effects waits for the primary's deletion.
 pub(crate) fn has_passed(call: &Call<'_>, ms: u64) -> bool {
     ms <= call.now_ms && call.mode.heeds_time()
 }
 
-/// Deletes a key that was just given a time in the past, and propagates the deletion in place of the command.
+/// Deletes a key whose expiry was just set to a time in the past, and propagates the deletion
+/// instead of the command.
 pub(super) fn delete_as_expired(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -27,7 +29,7 @@ pub(super) fn delete_as_expired(
     call.notify(EventClass::EXPIRED, "expired", key);
 }
 
-/// What a new time for a key must fulfil.
+/// The conditions (`NX`, `XX`, `GT`, `LT`) for setting a new expiry.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct ExpireIf {
     nx: bool,
@@ -37,7 +39,7 @@ pub(crate) struct ExpireIf {
 }
 
 impl ExpireIf {
-    /// Whether a time may not replace what there is.
+    /// Returns whether the conditions forbid replacing the expiry `current` with `at`.
     pub fn refuses(self, current: Option<u64>, at: u64) -> bool {
         self.nx && current.is_some()
             || self.xx && current.is_none()
@@ -46,7 +48,7 @@ impl ExpireIf {
     }
 }
 
-/// The conditions among the arguments from 3 to `end`.
+/// Parses the conditions in arguments `3..end`.
 pub(crate) fn expire_options(call: &Call<'_>, end: usize) -> Result<ExpireIf, CmdError> {
     let mut found = ExpireIf::default();
     for i in 3..end {
@@ -76,7 +78,7 @@ pub(crate) fn expire_options(call: &Call<'_>, end: usize) -> Result<ExpireIf, Cm
     Ok(found)
 }
 
-/// `EXPIRE` and its kin. `base_ms` is added to the argument.
+/// Implements the `EXPIRE` family. `base_ms` is added to the time argument.
 fn expire_at(engine: &mut Engine, call: &mut Call<'_>, base_ms: u64, seconds: bool) -> CmdResult {
     let key = call.arg(1);
     let wanted = expire_options(call, call.argv.len())?;
@@ -104,13 +106,13 @@ fn expire_at(engine: &mut Engine, call: &mut Call<'_>, base_ms: u64, seconds: bo
     if has_passed(call, at) {
         delete_as_expired(engine, call, place, key);
     } else {
-        // Secures the value for running snapshots: its expiry is part of it.
+        // The expiry is part of the entry, so preserve the old entry for running snapshots first.
         if engine.live_for_change(call, place, key).is_some() {
             engine.set_ttl(call, place, key, Ttl::At(at));
         }
         call.modified(key, 1);
         call.notify(EventClass::GENERIC, "expire", key);
-        // Without the conditions, which were fulfilled.
+        // The conditions were met, so the effect omits them.
         call.rewrite(&[b"PEXPIREAT", key, format_i64(at as i64).as_bytes()]);
     }
     call.reply_int(1);
@@ -133,7 +135,7 @@ fn pexpireat(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     expire_at(engine, call, 0, false)
 }
 
-/// What `TTL` and its kin answer of something that expires then.
+/// Returns the reply value of the `TTL` family for the expiry time `at_ms`.
 pub(crate) fn time_left(call: &Call<'_>, at_ms: u64, seconds: bool, absolute: bool) -> i64 {
     let ms = if absolute {
         at_ms
@@ -147,7 +149,7 @@ pub(crate) fn time_left(call: &Call<'_>, at_ms: u64, seconds: bool, absolute: bo
     }) as i64
 }
 
-/// `TTL` and its kin.
+/// Implements the `TTL` family.
 fn reply_ttl(engine: &mut Engine, call: &mut Call<'_>, seconds: bool, absolute: bool) -> CmdResult {
     let answer = match engine.asked(call, call.arg(1)).map(|e| e.expiry()) {
         None => -2,

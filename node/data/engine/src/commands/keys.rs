@@ -1,4 +1,4 @@
-//! Commands on keys, whatever they hold.
+//! Generic commands that work on keys of any type.
 
 use super::expire::has_passed;
 use crate::call::{Call, CmdError, CmdResult, DONE, Mode};
@@ -34,7 +34,7 @@ fn exists(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 fn touch(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    // `CLIENT NO-TOUCH` is not for those who ask for just this.
+    // `TOUCH` updates the access time even under `CLIENT NO-TOUCH`.
     let no_touch = engine.set_no_touch(false);
     let count = call
         .argv
@@ -89,14 +89,15 @@ fn renamenx(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     rename_key(engine, call, true)
 }
 
-/// An argument that names a database.
+/// Parses and validates a database number argument.
 fn db_arg(engine: &mut Engine, call: &Call<'_>, index: usize) -> Result<u16, CmdError> {
     let number = u16::try_from(call.int_arg(index)?).map_err(|_| NO_SUCH_DB)?;
     db_number(engine, call, number)
 }
 
-/// A database, if it is there. In effects all are: see [`Engine::make_database`]. What is made for
-/// them is out of reach for clients of a node that has fewer.
+/// Validates a database number. When applying effects, a missing database is created on demand
+/// ([`Engine::make_database`]), but clients still cannot access databases beyond the configured
+/// count.
 fn db_number(engine: &mut Engine, call: &Call<'_>, number: u16) -> Result<u16, CmdError> {
     if call.mode == Mode::Apply {
         engine.make_database(number);
@@ -143,7 +144,7 @@ fn copy(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let ttl = engine.expiry(call, from).map_or(Ttl::Clear, Ttl::At);
     if let Some(value) = engine.peek_value(call, from).map(ValueRef::for_others) {
         in_db(call, db, |call| {
-            // A key that is replaced is a new one.
+            // Delete first, so that a replaced destination counts as a new key.
             engine.delete(call, to);
             engine.set_value(call, to, value, ttl);
             call.modified(to, 1);
@@ -154,7 +155,7 @@ fn copy(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// Every `DB` counts, though the command takes the last one only.
+/// Reports every `DB` option, even though `COPY` only uses the last one.
 fn databases_of_copy(argv: &[&[u8]], found: &mut dyn FnMut(usize, i64)) -> bool {
     let mut at = 3;
     while let Some(word) = argv.get(at) {
@@ -202,7 +203,7 @@ fn dbsize(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// How often a key whose time has passed is drawn before giving up.
+/// Maximum number of expired keys that `RANDOMKEY` samples before giving up.
 const RANDOM_TRIES: usize = 100;
 
 fn randomkey(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
@@ -212,7 +213,7 @@ fn randomkey(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             break;
         };
         let drawn = match &engine.hidden {
-            // They may be nearly all.
+            // Nearly all keys may be in hidden slots, so exclude those slots instead of retrying.
             Some(hidden) => db.random_beside(hidden, call.rng),
             None => db.random(call.rng),
         };
@@ -226,7 +227,8 @@ fn randomkey(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         expired = Some(key);
     }
     match expired {
-        // Where nothing may be deleted it is better to name a key that has expired than to say that there is none.
+        // A replica cannot delete expired keys. Returning one is better than claiming that the
+        // database is empty.
         Some(key) if call.mode == Mode::Replica => call.reply_bulk(&key),
         _ => call.reply_null(),
     }
@@ -236,14 +238,16 @@ fn randomkey(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 fn flush(engine: &mut Engine, call: &mut Call<'_>, db: Option<u16>) -> CmdResult {
     match call.argv.len() {
         1 => {}
-        // Both are the same here: the data is gone at once and its memory freed in small steps.
+        // `ASYNC` and `SYNC` are equivalent: the keys disappear immediately and their memory is
+        // freed incrementally.
         2 if call.arg_is(1, "ASYNC") || call.arg_is(1, "SYNC") => {}
         _ => return Err(CmdError::SYNTAX),
     }
     let gone = engine.flush(db);
     call.fx.add_dirty(gone as u64);
     call.fx.touch_all(db);
-    // Propagated even if there was nothing: a copy may hold something that this node has expired.
+    // Propagate even if nothing was deleted: a replica may still hold keys that this node has
+    // expired.
     call.rewrite(call.argv);
     call.reply_ok();
     DONE
@@ -258,7 +262,7 @@ fn flushall(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 fn swapdb(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    // Several shards could not do it at once.
+    // Multiple shards cannot swap databases atomically.
     if engine.config().cluster && call.mode != Mode::Apply {
         return Err(CmdError::Static(
             "ERR SWAPDB is not allowed in cluster mode",
@@ -293,7 +297,8 @@ fn object(_: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     )))
 }
 
-/// The entry of the key that `OBJECT` is asked about. One that is not there counts as a miss, but is no event.
+/// Looks up the key argument of `OBJECT`. A missing key counts as a keyspace miss but emits no
+/// event.
 fn inspected<'e>(engine: &'e mut Engine, call: &mut Call<'_>) -> Option<&'e Entry> {
     let key = call.arg(2);
     if engine.exists(call, key) {
@@ -453,7 +458,7 @@ fn restore(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     call.modified(key, 1);
     call.notify(EventClass::GENERIC, "restore", key);
-    // A single option may stay, if the time is the same everywhere.
+    // Propagate the command verbatim only if it has at most one option and no relative TTL.
     let is_exact = call.argv.len() <= 5 && (absolute || at.is_none());
     if call.fx.enabled() && !is_exact {
         let at = format_i64(at.unwrap_or(0) as i64);

@@ -1,4 +1,5 @@
-//! Commands on strings and on keys in general. Those of the other data types stand beside their representations.
+//! String commands and generic key commands. The commands of other data types are in `types`, next
+//! to their representations.
 
 mod cluster_scan;
 mod counters;
@@ -12,7 +13,7 @@ mod strings;
 use crate::spec::Command;
 use crate::types;
 
-/// All tables of rows.
+/// All built-in command tables.
 pub(crate) const TABLES: &[&[Command]] = &[
     strings::COMMANDS,
     counters::COMMANDS,

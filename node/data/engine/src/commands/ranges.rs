@@ -1,4 +1,4 @@
-//! Parts of strings: `APPEND`, `GETRANGE`, `SETRANGE`, and what two have in common.
+//! Commands on parts of strings: `APPEND`, `STRLEN`, `GETRANGE`, `SETRANGE` and `LCS`.
 
 use super::strings::{TOO_LONG, check_len};
 use crate::call::{Call, CmdError, CmdResult, DONE};
@@ -98,7 +98,8 @@ fn setrange(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// The longest common subsequence of two strings, by the usual table.
+/// Computes the longest common subsequence of two strings with the standard dynamic programming
+/// table.
 fn lcs(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let strings = CmdError::Static("ERR The specified keys must contain string values");
     let mut text = |i: usize| match engine.lookup_read(call, call.arg(i)) {
@@ -106,7 +107,7 @@ fn lcs(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         Some(ValueRef::Str(s)) => Ok(s.text().to_vec()),
         Some(_) => Err(strings.clone()),
     };
-    // Both are looked up before either is wrong.
+    // Look up both keys before reporting a type error for either.
     let (a, b) = (text(1), text(2));
     let (a, b) = (a?, b?);
     let (mut indexes, mut length, mut with_len, mut min_len) = (false, false, false, 0);
@@ -155,7 +156,7 @@ fn lcs(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         call.reply_int(i64::from(total));
         return DONE;
     }
-    // Walk back from the end; a match is a run along the diagonal.
+    // Backtrack from the end. Each match is a run along a diagonal.
     let (mut i, mut j) = (a.len(), b.len());
     let mut common = Vec::with_capacity(total as usize);
     let mut matches: Vec<(usize, usize, usize)> = Vec::new();

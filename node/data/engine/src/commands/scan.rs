@@ -1,6 +1,7 @@
-//! `SCAN` and `KEYS`: walking through all keys of a database.
+//! `SCAN` and `KEYS`, which iterate over the keys of a database.
 //!
-//! A cursor holds the table's cursor in its high bits and, in a cluster, the slot in its low 14 bits, as in Valkey.
+//! As in Valkey, a cursor holds the hash table cursor in its high bits and, in cluster mode, the
+//! slot in its low 14 bits.
 
 use crate::args;
 use crate::call::{Call, CmdError, CmdResult, DONE, Mode};
@@ -15,7 +16,7 @@ use std::ops::RangeInclusive;
 
 const SLOT_BITS: u32 = SLOTS.trailing_zeros();
 
-/// The one slot that a pattern without wildcards in its hash tag (or anywhere) can match.
+/// Returns the only slot that `pattern` can match, or `None` if a wildcard could affect the slot.
 pub(super) fn pattern_slot(pattern: &[u8]) -> Option<u16> {
     let mut open = None;
     for (i, b) in pattern.iter().enumerate() {
@@ -33,17 +34,17 @@ pub(super) fn pattern_slot(pattern: &[u8]) -> Option<u16> {
     Some(crc16(pattern) % SLOTS)
 }
 
-/// What `SCAN` and `CLUSTERSCAN` are asked for.
+/// The options of `SCAN` and `CLUSTERSCAN`.
 pub(super) struct ScanOptions<'a> {
     count: u64,
     pattern: Option<&'a [u8]>,
     ty: Option<Type>,
-    /// `SLOT`, of `CLUSTERSCAN`.
+    /// The `SLOT` option of `CLUSTERSCAN`.
     pub slot: Option<u16>,
 }
 
 impl<'a> ScanOptions<'a> {
-    /// Reads the options from argument 2 on.
+    /// Parses the options, starting at argument 2.
     pub fn parse(call: &Call<'a>, with_slot: bool) -> Result<Self, CmdError> {
         let mut options = ScanOptions {
             count: 10,
@@ -94,7 +95,7 @@ impl<'a> ScanOptions<'a> {
         Ok(options)
     }
 
-    /// The one slot that the pattern can match, if there is one.
+    /// Returns the only slot that the pattern can match, if there is one.
     pub fn pattern_slot(&self) -> Option<u16> {
         self.pattern.and_then(pattern_slot)
     }
@@ -112,23 +113,24 @@ fn scan(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// What a step of a scan has found.
+/// The result of one scan call.
 pub(super) struct Found {
-    /// 0 at the end.
+    /// The next cursor, or 0 if the scan is complete.
     pub cursor: u64,
     keys: Vec<u8>,
     key_count: usize,
 }
 
 impl Found {
-    /// The keys as an array.
+    /// Writes the keys as an array reply.
     pub fn reply_keys(&self, call: &mut Call<'_>) {
         call.reply_array(self.key_count);
         call.reply.extend_from_slice(&self.keys);
     }
 }
 
-/// One step through the keys of these slots (all of a standalone engine's are in one table).
+/// Performs one scan call over the keys in `slots`. A standalone engine keeps all keys in a single
+/// table.
 pub(super) fn walk(
     engine: &mut Engine,
     call: &mut Call<'_>,

@@ -24,10 +24,11 @@ struct Options<'a> {
     store: Option<&'a [u8]>,
 }
 
-// The executor reads them, too, for users' rights (`forbids_patterns`): an option with arguments belongs there as well.
+// The executor also parses these options for ACL checks (`forbids_patterns`). Any new option that
+// takes arguments must be added there too.
 fn options<'a>(engine: &Engine, call: &Call<'a>, read_only: bool) -> Result<Options<'a>, CmdError> {
-    // A pattern may only form keys of the slot that the command is routed by. What is applied may
-    // come from a server without slots.
+    // In cluster mode, a pattern may only form keys in the slot of the sorted key. Effects are
+    // exempt because they may come from a standalone server.
     let cluster = engine.config().cluster && call.mode != Mode::Apply;
     let elsewhere =
         |pattern: &[u8]| cluster && pattern_slot(pattern) != Some(key_slot(call.arg(1)));
@@ -75,8 +76,10 @@ fn options<'a>(engine: &Engine, call: &Call<'a>, read_only: bool) -> Result<Opti
     Ok(found)
 }
 
-/// What a pattern means for an element: `#` the element itself; otherwise the string of the key (or, behind `->`, the field
-/// of the hash) whose name has the element in place of the first `*`.
+/// Resolves a `BY` or `GET` pattern for `element`.
+///
+/// `#` yields the element itself. Otherwise the element replaces the first `*` to form a key name,
+/// and the result is that key's string value, or the hash field named after `->`.
 fn by_pattern(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -105,12 +108,12 @@ fn by_pattern(
     }
 }
 
-/// A weight. As in Valkey, whose strings end for `strtod` at a zero byte, what is behind one does not count.
+/// Parses a sort weight. Anything after a NUL byte is ignored, as it is by `strtod` in Valkey.
 fn number(call: &Call<'_>, text: &[u8]) -> Option<f64> {
     call.float(text.split(|b| *b == 0).next().unwrap_or_default())
 }
 
-/// Elements named in one effect of a stored result.
+/// Maximum number of elements per `RPUSH` effect when propagating a stored result.
 const RPUSH_BATCH: usize = 1024;
 
 fn sort_key(engine: &mut Engine, call: &mut Call<'_>, read_only: bool) -> CmdResult {
@@ -131,11 +134,12 @@ fn sort_key(engine: &mut Engine, call: &mut Call<'_>, read_only: bool) -> CmdRes
     };
     let mut sorts = o.by.is_none_or(|by| by.contains(&b'*'));
     if !sorts && is_set && (o.store.is_some() || engine.in_script) {
-        // What is stored must not depend on the order inside a set: copies have their own.
+        // The stored result must not depend on the set's internal order, which differs between
+        // replicas.
         (sorts, o.alpha, o.by) = (true, true, None);
     }
     if is_set && o.alpha && o.by.is_some() {
-        // For the same reason: elements of equal weight keep their order.
+        // Elements of equal weight keep their input order, so make that order deterministic too.
         elements.sort_unstable();
     }
     if sorts {
@@ -153,7 +157,7 @@ fn sort_key(engine: &mut Engine, call: &mut Call<'_>, read_only: bool) -> CmdRes
         elements.drain(..start);
     }
     let Some(destination) = o.store else {
-        // Patterns may repeat what is there any number of times.
+        // Repeated `GET` patterns can make the reply arbitrarily large, so enforce the size limit.
         let reply_max = engine.config().reply_bytes_max;
         call.reply_array(elements.len() * o.get.len().max(1));
         for element in &elements {
@@ -175,7 +179,7 @@ fn sort_key(engine: &mut Engine, call: &mut Call<'_>, read_only: bool) -> CmdRes
     let output: Vec<Option<Vec<u8>>> = if o.get.is_empty() {
         elements.into_iter().map(Some).collect()
     } else {
-        // It grows as it goes, for the same reason.
+        // Do not preallocate: repeated `GET` patterns can make the element count arbitrarily large.
         let mut output = Vec::new();
         for element in &elements {
             for pattern in &o.get {
@@ -184,8 +188,9 @@ fn sort_key(engine: &mut Engine, call: &mut Call<'_>, read_only: bool) -> CmdRes
         }
         output
     };
-    // Copies are sent the result. They would see fields whose time has passed. Other versions order
-    // elements of equal weight differently. Valkey 7.2 takes no pattern in a cluster.
+    // Propagate the result instead of the command: replicas would see expired hash fields, other
+    // versions order elements of equal weight differently, and Valkey 7.2 rejects patterns in
+    // cluster mode.
     if output.is_empty() {
         if engine.delete_and_report(call, destination) {
             call.rewrite(&[b"DEL", destination]);
@@ -214,7 +219,7 @@ fn sort_key(engine: &mut Engine, call: &mut Call<'_>, read_only: bool) -> CmdRes
     DONE
 }
 
-/// The elements in the order that is asked for.
+/// Sorts `elements` according to the options.
 fn sorted(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -252,9 +257,9 @@ fn sorted(
     }
     weighed.sort_by(|(weight_a, score_a, a), (weight_b, score_b, b)| {
         directed(match (o.alpha, o.by) {
-            // Equal scores: by the elements, so that the order is determined.
+            // Break ties by element so that the order is deterministic.
             (false, _) => score_a.total_cmp(score_b).then_with(|| a.cmp(b)),
-            // A missing weight comes first. Equals stay as they are.
+            // A missing weight sorts first. Elements of equal weight keep their order.
             (true, Some(_)) => weight_a.cmp(weight_b),
             (true, None) => a.cmp(b),
         })
@@ -262,11 +267,11 @@ fn sorted(
     Ok(weighed.into_iter().map(|(_, _, element)| element).collect())
 }
 
-/// An element with the text that a locale orders it by.
+/// An element with its sort text for locale-aware ordering.
 struct Collated {
-    /// Ends with a zero byte. A missing weight comes first.
+    /// The NUL-terminated sort text. `None`, a missing weight, sorts first.
     text: Option<Vec<u8>>,
-    /// Elements with equal texts keep their order.
+    /// The input position, used as a tiebreaker to keep the sort stable.
     position: usize,
     element: Vec<u8>,
     collate: Collate,
@@ -336,8 +341,8 @@ fn sort_ro(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     sort_key(engine, call, true)
 }
 
-/// `SORT`'s keys: the one to sort, and the last `STORE`. A key that is called like an option is
-/// none, as for the command itself.
+/// Reports the keys of `SORT`: the source and the last `STORE` destination. Option arguments are
+/// skipped so that, as in the command's parser, they are never mistaken for option names.
 fn keys(argv: &[&[u8]], found: &mut dyn FnMut(usize, Key)) {
     found(1, Key::RO.and(Key::ACCESS));
     let mut store = None;
@@ -359,7 +364,7 @@ fn keys(argv: &[&[u8]], found: &mut dyn FnMut(usize, Key)) {
     }
 }
 
-/// `SORT_RO`'s key.
+/// Reports the key of `SORT_RO`.
 fn ro_keys(_: &[&[u8]], found: &mut dyn FnMut(usize, Key)) {
     found(1, Key::RO.and(Key::ACCESS));
 }

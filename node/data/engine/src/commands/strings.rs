@@ -11,7 +11,7 @@ use holdfast_resp::{format_i64, parse_i64};
 
 pub(super) const TOO_LONG: CmdError = CmdError::TOO_LONG;
 
-/// Which of the extended options a command takes.
+/// The command family, which determines the accepted options.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Family {
     Set,
@@ -19,7 +19,7 @@ enum Family {
     Mset,
 }
 
-/// A key's existence or value that an option asks for.
+/// A precondition on the key's existence or value (`NX`, `XX`, `IFEQ`).
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Condition<'a> {
     Always,
@@ -28,7 +28,7 @@ enum Condition<'a> {
     Equal(&'a [u8]),
 }
 
-/// What an option says of the expiry.
+/// The expiry change requested by the options.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Expiry {
     None,
@@ -36,7 +36,7 @@ enum Expiry {
     Persist,
     At {
         ms: u64,
-        /// Given as an absolute time.
+        /// Whether the client gave an absolute time.
         absolute: bool,
     },
 }
@@ -90,7 +90,8 @@ fn options<'a>(call: &Call<'a>, start: usize, family: Family) -> Result<Options<
                     () if call.arg_is(i, "PXAT") => (false, true),
                     () => return Err(CmdError::SYNTAX),
                 };
-                // The same word may come twice, and then the last counts; different words exclude each other.
+                // An expiry option may be repeated, and the last one wins. Different expiry options
+                // are mutually exclusive.
                 if !free && time.is_none_or(|(_, s, a)| (s, a) != (seconds, absolute)) {
                     return Err(CmdError::SYNTAX);
                 }
@@ -109,7 +110,7 @@ fn options<'a>(call: &Call<'a>, start: usize, family: Family) -> Result<Options<
     Ok(found)
 }
 
-/// The time that an expiry argument means, in Unix milliseconds.
+/// Converts an expiry argument to Unix milliseconds.
 fn expire_time(
     call: &Call<'_>,
     text: &[u8],
@@ -150,7 +151,7 @@ fn get(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 fn set(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let (key, value) = (call.arg(1), call.arg(2));
     if call.argv.len() == 3 {
-        // The plain form, by far the most frequent.
+        // Fast path for `SET` without options, by far the most common form.
         if value.len() > STR_BYTES_MAX {
             return Err(TOO_LONG);
         }
@@ -165,11 +166,11 @@ fn set(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     set_with(engine, call, key, value, options, SetReply::Set)
 }
 
-/// What `SET` and its older forms answer.
+/// The reply format of `SET` or one of its legacy variants.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SetReply {
     Set,
-    /// 1, or 0.
+    /// The integer 1 or 0.
     Setnx,
 }
 
@@ -230,7 +231,7 @@ fn set_with(
     if let Expiry::At { .. } = options.expiry {
         call.notify(EventClass::GENERIC, "expire", key);
     }
-    // `SETNX`, and one time that is the same everywhere, say what has happened.
+    // `SETNX` and `SET` with only `PXAT` are deterministic, so they are propagated verbatim.
     let is_exact = call.argv.len() == 5 && call.arg_is(3, "PXAT");
     if reply == SetReply::Set && !is_exact {
         propagate_set(call, key, value, options.expiry);
@@ -244,8 +245,8 @@ fn set_with(
     DONE
 }
 
-/// What copies are sent for a `SET` that has set: no condition and no `GET`, which had their effect
-/// here.
+/// Propagates a successful `SET`. Conditions and `GET` are omitted because this node has already
+/// evaluated them.
 fn propagate_set(call: &mut Call<'_>, key: &[u8], value: &[u8], expiry: Expiry) {
     match expiry {
         Expiry::None | Expiry::Persist => call.rewrite(&[b"SET", key, value]),
@@ -456,14 +457,14 @@ fn msetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             call.notify(EventClass::GENERIC, "expire", key);
         }
     }
-    // As in `SET`, one time that is the same everywhere says what has happened.
+    // As with `SET`, propagate the command verbatim if it has no options or only `PXAT`.
     let says_all = match call.argv.len() - options_at {
         0 => true,
         2 => call.arg_is(options_at, "PXAT"),
         _ => false,
     };
     if call.fx.enabled() && !says_all {
-        // Without the conditions, which were fulfilled.
+        // The conditions were met, so the effect omits them.
         let at = match ttl {
             Ttl::At(ms) => Some(format_i64(ms as i64)),
             Ttl::Keep | Ttl::Clear => None,
@@ -481,7 +482,7 @@ fn msetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// `SET`'s key is read, too, if `GET` is among the options.
+/// Reports the key of `SET`, which also needs read access if the `GET` option is given.
 fn set_keys(argv: &[&[u8]], found: &mut dyn FnMut(usize, Key)) {
     let options = argv.get(3..).unwrap_or_default();
     let gets = options.iter().any(|a| a.eq_ignore_ascii_case(b"GET"));

@@ -1,4 +1,4 @@
-//! Finds and deletes the keys that go when memory is full.
+//! Selects and deletes eviction victims.
 
 use super::{AccessNote, Candidate, Eviction, EvictionRank, Pool, ROUNDS_MAX, noted};
 use crate::effects::Effects;
@@ -9,7 +9,8 @@ use crate::keyspace::{Db, place};
 use crate::rng::Rng;
 
 impl Engine {
-    /// Sets what is noted of accesses to a key, as a dump or a file tells it; nothing if the policy in force notes something else.
+    /// Sets a key's access data from `RESTORE` options or a file. If `note` does not match the
+    /// current policy, the key is treated as new.
     pub fn set_access(&mut self, db: u16, key: &[u8], note: AccessNote, now_ms: u64) {
         let how = self.config.eviction;
         let place = place(self.hasher, self.config.cluster, None, key);
@@ -20,7 +21,7 @@ impl Engine {
         noted(&how, Some(note), now_ms, entry);
     }
 
-    /// What a key's entry tells of accesses under the policy in force: for `RESTORE` and files.
+    /// Returns a key's access information under the current policy, for use in `RESTORE` and files.
     pub fn access_note(&self, db: u16, key: &[u8], now_ms: u64) -> Option<AccessNote> {
         let how = &self.config.eviction;
         let place = place(self.hasher, self.config.cluster, None, key);
@@ -32,11 +33,11 @@ impl Engine {
         })
     }
 
-    /// Deletes the key that the policy would have go first, with its effect. `None` if there is
-    /// none that may go.
+    /// Evicts the best victim under the current policy and propagates the deletion. Returns the
+    /// number of bytes freed, or `None` if no key is eligible.
     ///
-    /// Returns how many bytes of memory that has freed. `allocated` says how many the process has
-    /// of its allocator. What is noted of the key here is not counted, since it soon goes as well.
+    /// `allocated` returns the process's current allocator usage. Memory used to record the
+    /// eviction is not counted, since it is released soon afterwards.
     pub fn evict_one(
         &mut self,
         now_ms: u64,
@@ -67,7 +68,7 @@ impl Engine {
     }
 
     fn may_go(&self, how: &Eviction, candidate: &Candidate) -> bool {
-        // Its slot may have been hidden since it was seen.
+        // The candidate's slot may have been hidden since it was sampled.
         if self.is_hidden(candidate.slot) {
             return false;
         }
@@ -83,7 +84,7 @@ impl Engine {
             .is_some_and(|entry| !how.volatile || entry.expire_at_ms() != NEVER)
     }
 
-    /// Whether keys of a database may go at all. Those of hidden slots stay.
+    /// Returns whether the database has any evictable keys. Keys in hidden slots are never evicted.
     fn has_victims(&self, how: &Eviction, space: &Db) -> bool {
         let hidden = self.hidden.as_ref();
         match how.volatile {
@@ -93,8 +94,9 @@ impl Engine {
     }
 
     fn best_victim(&mut self, how: &Eviction, now_ms: u64, rng: &mut Rng) -> Option<Candidate> {
-        // What was in the pool may be gone, and groups that were volatile may not be any more: those are not met twice. Only keys in
-        // hidden slots may be met again and again.
+        // A round can fail because pooled candidates are gone or a sampled group no longer has
+        // volatile keys, but neither is encountered twice. Only keys in hidden slots can be sampled
+        // repeatedly.
         for _ in 0..ROUNDS_MAX {
             let mut pool = std::mem::take(&mut self.evictable);
             for db in 0..self.dbs.len() {
@@ -118,7 +120,8 @@ impl Engine {
         None
     }
 
-    /// Looks at some keys of a database, of as few groups as have so many.
+    /// Samples keys from a database into `pool`, using as few groups as needed to reach the sample
+    /// count.
     fn sample(&mut self, how: &Eviction, db: u16, now_ms: u64, rng: &mut Rng, pool: &mut Pool) {
         let mut seen = 0;
         for _ in 0..how.samples {
@@ -129,7 +132,7 @@ impl Engine {
         }
     }
 
-    /// Looks at some keys of one group of a database, and says at how many.
+    /// Samples keys from one random group of a database into `pool`. Returns the number sampled.
     fn sample_group(
         &mut self,
         how: &Eviction,
@@ -153,7 +156,7 @@ impl Engine {
             return 0;
         };
         let skip = if how.volatile {
-            // There may be few of them in the group: all count.
+            // The group may have few volatile keys, so skip none.
             0
         } else {
             rng.index(table.group_len(group).saturating_sub(how.samples) + 1)
@@ -179,7 +182,7 @@ impl Engine {
             }
         });
         if how.volatile && seen == 0 {
-            // Those that it had are gone: it must not be drawn again.
+            // The group has no volatile keys left, so prevent it from being selected again.
             if let Some(space) = self.dbs.get_mut(usize::from(db)) {
                 space.settle_group(slot, group);
             }
@@ -188,7 +191,7 @@ impl Engine {
     }
 
     fn random_victim(&mut self, how: &Eviction, rng: &mut Rng) -> Option<Candidate> {
-        // One database after the other has its turn.
+        // Visit the databases round-robin.
         for _ in 0..self.dbs.len() {
             self.evict_db = (self.evict_db + 1) % self.dbs.len();
             for _ in 0..ROUNDS_MAX {

@@ -1,14 +1,16 @@
-//! When the earliest of many things is due: a number for each place, and the least of them found quickly.
+//! A tree of minimums that stores a deadline for each index and quickly finds the earliest.
 //!
 //! ```text
-//!  top      least of 64 chunks      ┌───────┬───────┐
-//!  chunks   1024 places each        │ chunk │ chunk │ …      a chunk without anything due is not there
-//!  chunk    32 × least of 32        │▔▔▔▔▔▔▔│      and is no longer than its last place wants
-//!           1024 × due              └───────┘
+//!  top      minimum of 64 chunks    ┌───────┬───────┐
+//!  chunks   1024 indexes each       │ chunk │ chunk │ …      a chunk without deadlines is not allocated
+//!  chunk    32 × minimum of 32      │▔▔▔▔▔▔▔│      and only grows as far as its highest index
+//!           1024 × deadline         └───────┘
 //! ```
 //!
-//! A place's number may be too early, never too late: whoever comes when it is due looks, and says when to come again. So to note a
-//! time is cheap, and to take one back costs nothing. With some 20 keys to a place this takes less than half a byte a key.
+//! A stored deadline is a lower bound: it may be too early, but never too late. When it is reached,
+//! the caller checks the real state and sets the next deadline. Adding a deadline is therefore
+//! cheap, and canceling one is free. With about 20 keys per index, the tree uses less than half a
+//! byte per key.
 
 pub(crate) const NEVER: u64 = u64::MAX;
 
@@ -16,7 +18,8 @@ const ROW: usize = 32;
 const CHUNK: usize = ROW * ROW;
 const TOP: usize = 64;
 
-/// As long as the last place that has ever been due wants: most tables of a cluster's slots have few places.
+/// A block of deadlines, sized for the highest index used so far, because most per-slot tables in a
+/// cluster have few groups.
 struct Chunk {
     due: Vec<u64>,
     rows: Vec<u64>,
@@ -37,7 +40,8 @@ impl Chunk {
     }
 }
 
-/// See the module's documentation. Times are what the caller takes them for; [`NEVER`] is none.
+/// A tree of deadlines; see the module documentation. The time unit is up to the caller, and
+/// [`NEVER`] means no deadline.
 #[derive(Default)]
 pub(crate) struct DueTree {
     chunks: Vec<Option<Box<Chunk>>>,
@@ -49,7 +53,7 @@ fn least(of: &[u64]) -> u64 {
 }
 
 impl DueTree {
-    /// Makes a place due at this time unless it is due earlier.
+    /// Lowers the deadline of `place` to `at`, unless it is already earlier.
     #[inline]
     pub fn note(&mut self, place: usize, at: u64) {
         let chunk = place / CHUNK;
@@ -75,7 +79,7 @@ impl DueTree {
         *top = (*top).min(at);
     }
 
-    /// When a place is due.
+    /// Returns the deadline of `place`.
     pub fn at(&self, place: usize) -> u64 {
         match self.chunks.get(place / CHUNK) {
             Some(Some(c)) => c.at(place % CHUNK),
@@ -83,7 +87,7 @@ impl DueTree {
         }
     }
 
-    /// Sets when a place is due, be it later than before.
+    /// Sets the deadline of `place`, even if that postpones it.
     pub fn set(&mut self, place: usize, at: u64) {
         let chunk = place / CHUNK;
         let before = self.at(place);
@@ -97,7 +101,7 @@ impl DueTree {
             return;
         };
         let in_chunk = place % CHUNK;
-        // What is set to later than it was has been due before, and has its place.
+        // A deadline that is postponed was set before, so `in_chunk` is in bounds.
         c.due[in_chunk] = at;
         let row = in_chunk / ROW;
         let end = c.due.len().min((row + 1) * ROW);
@@ -115,12 +119,12 @@ impl DueTree {
             .unwrap_or(NEVER);
     }
 
-    /// The time of the earliest.
+    /// Returns the earliest deadline.
     pub fn least(&self) -> u64 {
         least(&self.top)
     }
 
-    /// The first place at or behind `from` that is due before `now`.
+    /// Returns the first index at or after `from` whose deadline is before `now`.
     pub fn next_due(&self, from: usize, now: u64) -> Option<usize> {
         let mut place = from;
         while place / CHUNK < self.chunks.len() {
@@ -153,13 +157,13 @@ impl DueTree {
         None
     }
 
-    /// A place that something is noted for: `from`, or the next one behind it, in a circle.
+    /// Returns the first index at or after `from` that has a deadline, wrapping around at the end.
     pub fn any(&self, from: usize) -> Option<usize> {
         self.next_due(from, NEVER)
             .or_else(|| self.next_due(0, NEVER))
     }
 
-    /// Bytes that the tree takes.
+    /// Returns the memory usage of the tree in bytes.
     pub fn bytes(&self) -> usize {
         let times = |c: &Chunk| (c.due.len() + c.rows.len()) * size_of::<u64>();
         let chunks = self.chunks.iter().flatten();
@@ -175,7 +179,7 @@ mod tests {
     use crate::rng::Rng;
     use std::collections::BTreeMap;
 
-    /// A cluster has 16,384 tables of a few groups each.
+    /// Small trees matter because a cluster has 16,384 tables with a few groups each.
     #[test]
     fn a_few_places_take_little() {
         let mut tree = DueTree::default();

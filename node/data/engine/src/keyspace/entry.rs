@@ -1,4 +1,4 @@
-//! A key with its value and what is known about both, in one piece of memory.
+//! Entries, which store a key, its value and their metadata in a single slab allocation.
 //!
 //! ```text
 //!  0     1       2       4          7         7        7 ┄
@@ -6,26 +6,44 @@
 //!  │flags│key_len│version│access(24)│[lengths]│[expire]│key bytes│ payload │
 //!  └─────┴───────┴───────┴──────────┴─────────┴────────┴─────────┴─────────┘
 //!  flags    kind (low 4 bits), EXPIRES, LONG, INDIRECT, WIDE
-//!  version  the last snapshot that has this value (low 16 bits of the keyspace-wide epoch)
-//!  access   seconds of the last access, or minutes and a logarithmic counter, as `maxmemory-policy` wants it
-//!  lengths  only if LONG: length of the key and of the string, as u32 each
-//!  expire   only if EXPIRES: milliseconds since 2020 (5 bytes); if WIDE, too: Unix time in ms (8)
-//!  payload  by kind: the string's bytes · an integer (8) · a string of its own allocation: pointer, len, cap (16) ·
-//!           the pointer to a string that replies hold, too (16, of which 8 are unused) · a collection's value as it is (16 or 17): see `types/packed.rs` · the pointer to a stream (8) · that to a value of a type
-//!           that lives elsewhere (16, with the pointer to what the type does)
+//!  version  the last snapshot that captured this value (low 16 bits of the keyspace-wide epoch)
+//!  access   last access in seconds, or minutes and an LFU counter, depending on `maxmemory-policy`
+//!  lengths  only if LONG: the key length and the string length, each a u32
+//!  expire   only if EXPIRES: ms since 2020 (5 bytes), or Unix time in ms (8 bytes) if also WIDE
+//!  payload  depends on the kind:
+//!             inline string   its bytes
+//!             integer         8 bytes
+//!             heap string     pointer, len, cap (16 bytes)
+//!             shared string   pointer to a string shared with replies (16 bytes, 8 unused)
+//!             collection      the value itself (16 or 17 bytes); see `types/packed.rs`
+//!             stream          pointer (8 bytes)
+//!             module value    fat pointer (16 bytes)
 //! ```
 //!
-//! A key of 16 bytes with a value of 32 thus takes 55 bytes, 60 if it expires, and a reference of 5 in the table. Reading a string takes one
-//! cache miss for the table and one here. A piece is always just as long as its content wants: its size need not be stored, and the length of a
-//! string follows from it. Where pieces are not exact any more, an entry with a string is LONG; one with a key above 255 bytes is, too.
-//! Entries beyond [`PIECE_MAX`] bytes (keys of kilobytes) are `INDIRECT`: 16 bytes whose last eight point to the real thing.
+//! A 16-byte key with a 32-byte value takes 55 bytes, or 60 with an expiry, plus a 5-byte reference
+//! in the hash table. Reading a string costs one cache miss for the table and one for the entry.
+//!
+//! Small allocations have exactly the requested size, so the size is not stored and the string
+//! length is derived from it. An entry is `LONG` if it holds an inline string and is too large for
+//! the exact size classes, or if its key exceeds 255 bytes. Entries larger than [`PIECE_MAX`] (keys
+//! of several kilobytes) are `INDIRECT`: a 16-byte stub whose last eight bytes point to the actual
+//! entry.
 //!
 //! # Soundness
-//! An [`Entry`] owns a piece of the engine's [`Slabs`], of the size that [`Shape::size`] computes from its header; whoever changes what that depends on
-//! reallocates. An entry must be given back by [`Entry::free`] or [`Entry::into_value`]; one that is only dropped leaks until its slabs go, which is
-//! harmless. Collections are moved into the payload and out of it, streams and boxed values come from `Box::into_raw`, heap strings from a `Vec`, shared ones from
-//! `Arc::into_raw`, and all are taken back exactly once: the kind says whether there is one. A shared string's bytes are only read; who changes it takes
-//! it back first, or a copy if replies still hold it. Slabs outlive the tables that hold the entries (`Engine` declares them last), and entries never leave the crate.
+//!
+//! An [`Entry`] owns an allocation from the engine's [`Slabs`], whose size [`Shape::size`] computes
+//! from the header. Any change that affects this size must reallocate. An entry must be released
+//! with [`Entry::free`] or [`Entry::into_value`]; merely dropping it is safe, but leaks the
+//! allocation until the slabs are dropped.
+//!
+//! Collections are moved into and out of the payload. Streams and boxed values come from
+//! `Box::into_raw`, heap strings from a `Vec`, and shared strings from `Arc::into_raw`. Each is
+//! reclaimed exactly once, and the kind records whether the payload still owns one. Shared strings
+//! are read-only: a writer first regains sole ownership, or makes a copy if replies still reference
+//! the string.
+//!
+//! The slabs outlive the tables that hold the entries (`Engine` declares them last), and entries
+//! never leave this crate.
 
 mod entry_mut;
 mod notes;
@@ -44,7 +62,7 @@ use crate::types::{HashValue, ListValue, SetValue, StreamValue, ZsetValue};
 
 pub(crate) use super::due::NEVER;
 
-/// The longest string (and key) that an entry holds.
+/// Maximum length of a string or key in an entry.
 pub const STR_BYTES_MAX: usize = (u32::MAX - 64) as usize;
 
 const EXPIRES: u8 = 0x10;
@@ -52,49 +70,53 @@ const LONG: u8 = 0x20;
 const INDIRECT: u8 = 0x40;
 const WIDE: u8 = 0x80;
 
-/// From here on expiries are counted: 2020, in Unix milliseconds. Five bytes reach until 2054.
+/// The epoch of 5-byte expiries: the start of 2020, in Unix milliseconds. Five bytes last until
+/// 2054.
 const EXPIRY_EPOCH_MS: u64 = 1_577_836_800_000;
 const EXPIRY: usize = 5;
 const WIDE_EXPIRY: usize = 8;
 
-/// Bytes of the lengths of an entry that is LONG.
+/// Size of the length fields of a `LONG` entry.
 const LENGTHS: usize = 8;
 
-/// What an entry's payload is. The order matters: see the methods that compare.
+/// The type of an entry's payload. Variant order matters: `is_inline`, `is_string` and
+/// `is_pointing` compare against it.
 #[repr(u8)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
     Str,
-    /// A string that has been changed in place: the same, but for what `OBJECT ENCODING` says of it.
+    /// An inline string that was modified in place. Differs from `Str` only in what
+    /// `OBJECT ENCODING` reports.
     Raw,
     Int,
-    /// A string with an allocation of its own. From here on there is more to free than the entry.
+    /// A heap-allocated string. This and all later kinds may own memory outside the entry.
     Heap,
-    /// The same, once it has been sent, or if it was gathered by who sent it: others may hold it, too.
+    /// A reference-counted heap string that may be shared. Used once the string has been sent in a
+    /// reply, or if it was adopted from an argument buffer.
     Shared,
-    /// From here on values are no strings.
+    /// This and all later kinds are not strings.
     List,
     Set,
     Zset,
     Hash,
     Stream,
     Boxed,
-    /// The place of a set that has been taken out.
+    /// Placeholder left after a set was moved out of the payload.
     Gone,
 }
 
-/// The low bits of the flags.
+/// Mask of the kind in the flags byte.
 const KIND: u8 = 0x0f;
 const _: () = assert!(Kind::Gone as u8 <= KIND);
 
 impl Kind {
     #[inline]
     fn of(flags: u8) -> Kind {
-        // SAFETY: whoever writes flags takes these bits from a `Kind`.
+        // SAFETY: these bits of the flags are always written from a `Kind`.
         unsafe { std::mem::transmute::<u8, Kind>(flags & KIND) }
     }
 
-    /// Whether the string lies in the entry as it is.
+    /// Returns whether the string's bytes are stored inline in the entry.
     #[inline]
     fn is_inline(self) -> bool {
         self <= Kind::Raw
@@ -105,7 +127,7 @@ impl Kind {
         self < Kind::List
     }
 
-    /// Whether the payload owns memory outside of the entry.
+    /// Returns whether the payload owns memory outside the entry.
     #[inline]
     fn is_pointing(self) -> bool {
         self >= Kind::Heap
@@ -123,7 +145,8 @@ struct Header {
 const HEADER: usize = size_of::<Header>();
 const _: () = assert!(HEADER == 7 && align_of::<Header>() == 1 && size_of::<usize>() == 8);
 
-/// See the module's documentation. Five bytes, in a group of the table.
+/// A 5-byte owning handle to an entry, stored in a hash table group. See the module documentation
+/// for the layout.
 #[repr(transparent)]
 #[must_use]
 pub(crate) struct Entry {
@@ -139,18 +162,18 @@ fn block_layout(bytes: usize) -> Layout {
     }
 }
 
-/// What an entry's size depends on.
+/// The properties that determine an entry's size and layout.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Shape {
     kind: Kind,
-    /// Bytes of the expiry.
+    /// Size of the expiry field in bytes.
     expiry: usize,
     key_len: usize,
-    /// Only of strings in the entry.
+    /// Length of an inline string; zero for other kinds.
     str_len: usize,
 }
 
-/// Bytes that an expiry takes.
+/// Returns the number of bytes needed to store the expiry `at_ms`.
 #[inline]
 fn expiry_bytes(at_ms: u64) -> usize {
     match at_ms.wrapping_sub(EXPIRY_EPOCH_MS) {
@@ -160,7 +183,7 @@ fn expiry_bytes(at_ms: u64) -> usize {
     }
 }
 
-/// Bytes of the expiry of an entry with these flags.
+/// Returns the size of the expiry field for an entry with these flags.
 #[inline]
 fn expiry_of(flags: u8) -> usize {
     if flags & EXPIRES == 0 {
@@ -220,21 +243,23 @@ impl Shape {
     }
 }
 
-/// Writes an expiry of so many bytes.
+/// Encodes `at_ms` as an expiry field of `bytes` bytes.
 ///
 /// # Safety
-/// There must be room for it.
+///
+/// `to` must be valid for writes of `bytes` bytes.
 unsafe fn write_expiry(to: *mut u8, bytes: usize, at_ms: u64) {
     let since = match bytes {
         WIDE_EXPIRY => at_ms,
         _ => at_ms.wrapping_sub(EXPIRY_EPOCH_MS),
     };
-    // SAFETY: as the caller promises.
+    // SAFETY: the caller guarantees that `to` is valid for `bytes` bytes.
     unsafe { ptr::copy_nonoverlapping(since.to_le_bytes().as_ptr(), to, bytes) }
 }
 
 impl Entry {
-    /// Memory for an entry of this shape, with header, lengths, key and expiry written; the payload is not.
+    /// Allocates an entry and writes its header, lengths, expiry and key. The payload is left
+    /// uninitialized.
     fn allocate(
         slabs: &mut Slabs,
         shape: Shape,
@@ -244,7 +269,8 @@ impl Entry {
         access: [u8; 3],
     ) -> Entry {
         let size = shape.size();
-        // SAFETY: the piece, or the block that it points to, has `size` bytes; all that is written lies within.
+        // SAFETY: the slab allocation, or the indirect block, has `size` bytes, and all writes stay
+        // within it.
         unsafe {
             let (at, base) = if size <= PIECE_MAX {
                 let at = slabs.alloc(size);
@@ -303,7 +329,8 @@ impl Entry {
 
     #[inline]
     fn base(&self) -> *mut u8 {
-        // SAFETY: an entry owns its piece; if it is indirect, its last eight bytes are the pointer to a block of ours.
+        // SAFETY: the entry owns its allocation. If it is indirect, the last eight bytes point to a
+        // block that it also owns.
         unsafe {
             let base = self.at.address();
             if *base & INDIRECT == 0 {
@@ -314,11 +341,12 @@ impl Entry {
         }
     }
 
-    /// Asks the processor to fetch the entry's first bytes: the header and a key of usual length, and all of it if it is short.
+    /// Prefetches the start of the entry, which covers the header and a typical key, or the whole
+    /// entry if it is short.
     #[inline]
     pub fn prefetch(&self) {
         const LINE: usize = 64;
-        // SAFETY: an entry owns its piece.
+        // SAFETY: the entry owns its allocation.
         let (base, size) = unsafe { self.at.piece() };
         slabs::prefetch(base);
         slabs::prefetch(base.wrapping_add(size.min(LINE) - 1));
@@ -329,20 +357,21 @@ impl Entry {
 
     #[inline]
     fn head(&self) -> &Header {
-        // SAFETY: every entry begins with a header, which needs no alignment.
+        // SAFETY: every entry starts with a header, which has alignment 1.
         unsafe { &*self.base().cast() }
     }
 
     #[inline]
     fn head_mut(&mut self) -> &mut Header {
-        // SAFETY: as in `head`, and we are borrowed exclusively.
+        // SAFETY: as in `head`, and `self` is borrowed exclusively.
         unsafe { &mut *self.base().cast() }
     }
 
-    /// Where the entry is, and its shape.
+    /// Returns the entry's base address and shape.
     #[inline]
     fn base_and_shape(&self) -> (*mut u8, Shape) {
-        // SAFETY: an entry owns its piece; the flags say which parts there are. One that is indirect is long.
+        // SAFETY: the entry owns its allocation, and the flags indicate which fields are present.
+        // An indirect entry is always `LONG`.
         unsafe {
             let (base, piece) = self.at.piece();
             let flags = *base;
@@ -385,36 +414,37 @@ impl Entry {
         Kind::of(self.head().flags)
     }
 
-    /// Where the payload begins.
+    /// Returns a pointer to the start of the payload.
     #[inline]
     fn payload(&self) -> *mut u8 {
         let (base, shape) = self.base_and_shape();
-        // SAFETY: within the entry.
+        // SAFETY: the payload offset is within the entry.
         unsafe { base.add(shape.payload_offset()) }
     }
 
-    /// Reads a payload of a fixed size.
+    /// Reads a fixed-size payload.
     ///
     /// # Safety
-    /// The kind must be one whose payload this is.
+    ///
+    /// `T` must be the payload type of the entry's kind.
     #[inline]
     unsafe fn read_payload<T: Copy>(&self) -> T {
-        // SAFETY: as the caller promises.
+        // SAFETY: the caller guarantees that the payload is a `T`.
         unsafe { self.payload().cast::<T>().read_unaligned() }
     }
 
-    /// Writes a payload of a fixed size; the kind must be one whose payload this is.
+    /// Writes a fixed-size payload. `T` must be the payload type of the entry's kind.
     #[inline]
     fn write_payload<T>(&mut self, value: T) {
         debug_assert_eq!(self.shape().payload(), size_of::<T>());
-        // SAFETY: all kinds that this is called for have payloads of this size.
+        // SAFETY: every caller passes a `T` whose size matches the payload of the entry's kind.
         unsafe { self.payload().cast::<T>().write_unaligned(value) }
     }
 
     #[inline]
     pub fn key(&self) -> &[u8] {
         let base = self.base();
-        // SAFETY: the flags say where the key is, and how long.
+        // SAFETY: the header determines the key's offset and length.
         unsafe {
             let head = &*base.cast::<Header>();
             if head.flags & LONG == 0 {
@@ -426,11 +456,11 @@ impl Entry {
         }
     }
 
-    /// When the key expires, in Unix milliseconds; [`NEVER`].
+    /// Returns the expiry in Unix milliseconds, or [`NEVER`].
     #[inline]
     pub fn expire_at_ms(&self) -> u64 {
         let base = self.base();
-        // SAFETY: the flags say whether and where there is an expiry.
+        // SAFETY: the flags determine the presence, size and offset of the expiry.
         unsafe {
             let flags = *base;
             let bytes = expiry_of(flags);
@@ -449,12 +479,12 @@ impl Entry {
         }
     }
 
-    /// As above, as an option.
+    /// Returns the expiry in Unix milliseconds, if there is one.
     pub fn expiry(&self) -> Option<u64> {
         Some(self.expire_at_ms()).filter(|at| *at != NEVER)
     }
 
-    /// Only through the database, which keeps the index of expiries.
+    /// Sets the expiry. Must only be called through the database, which maintains the expiry index.
     pub(super) fn set_expire_at_ms(&mut self, at: u64, slabs: &mut Slabs) {
         let (base, old) = self.base_and_shape();
         let new = Shape {
@@ -465,13 +495,13 @@ impl Entry {
             self.reshape(slabs, new, at, old.payload());
         } else if new.expiry > 0 {
             let offset = HEADER + if new.is_long() { LENGTHS } else { 0 };
-            // SAFETY: the entry has an expiry of so many bytes, there.
+            // SAFETY: the entry has an expiry field of `new.expiry` bytes at `offset`.
             unsafe { write_expiry(base.add(offset), new.expiry, at) };
         }
     }
 
-    /// Moves the entry into memory of another shape, with the first `keep` bytes of the payload; whatever the rest of the payload
-    /// owned must have been taken care of.
+    /// Reallocates the entry with a new shape, keeping the first `keep` bytes of the payload. The
+    /// caller must already have released anything that the rest of the payload owned.
     fn reshape(&mut self, slabs: &mut Slabs, new: Shape, expire_at_ms: u64, keep: usize) {
         let old = self.shape();
         let head = self.head();
@@ -485,13 +515,15 @@ impl Entry {
         self.at = moved.at;
     }
 
-    /// Moves the entry as it is, if it lies in a page that is being emptied. Whether it did.
+    /// Moves the entry to a new allocation if its page is being evacuated. Returns whether it
+    /// moved.
     pub(super) fn relocate(&mut self, slabs: &mut Slabs) -> bool {
         if !slabs.is_leaving(self.at) {
             return false;
         }
-        // SAFETY: the entry owns its piece, whose size the directory knows; the new one is of the same class. Nobody else has a reference to what is
-        // in it, since we are borrowed exclusively, and the old one is given up.
+        // SAFETY: the entry owns its allocation, whose size the slab directory records, and the new
+        // allocation is in the same size class. `self` is borrowed exclusively, so nothing
+        // references the old allocation when it is freed.
         unsafe {
             let (from, bytes) = self.at.piece();
             let at = slabs.alloc(bytes);
@@ -502,7 +534,7 @@ impl Entry {
         true
     }
 
-    /// Makes the payload that of a kind, keeping the first `keep` bytes of what is there.
+    /// Changes the payload to `kind`, reallocating if necessary and keeping its first `keep` bytes.
     fn reshape_payload(&mut self, slabs: &mut Slabs, kind: Kind, str_len: usize, keep: usize) {
         let old = self.shape();
         let new = Shape {
@@ -522,12 +554,12 @@ impl Entry {
         self.set_kind_and_len(kind, str_len);
     }
 
-    /// Changes the kind in place: the entry's size must be the same with it.
+    /// Changes the kind and string length in place. The allocation size must not change.
     fn set_kind_and_len(&mut self, kind: Kind, str_len: usize) {
         let head = self.head_mut();
         head.flags = head.flags & !KIND | kind as u8;
         if head.flags & LONG != 0 {
-            // SAFETY: a long entry has its lengths there.
+            // SAFETY: a `LONG` entry has its length fields right after the header.
             unsafe {
                 let lengths = self.base().add(HEADER).cast::<u32>();
                 lengths.add(1).write_unaligned(str_len as u32);
@@ -536,9 +568,10 @@ impl Entry {
     }
 
     /// # Safety
-    /// `size` must be the entry's, and the entry is not to be used any more.
+    ///
+    /// `size` must be the entry's size, and the entry must not be used afterwards.
     unsafe fn free_memory(&mut self, slabs: &mut Slabs, size: usize) {
-        // SAFETY: allocated by `allocate` in just this way.
+        // SAFETY: this mirrors how `allocate` obtained the memory.
         unsafe {
             if size <= PIECE_MAX {
                 slabs.free(self.at, size);
@@ -549,16 +582,17 @@ impl Entry {
         }
     }
 
-    /// Drops what the payload points to, and leaves the memory of the entry alone: for an engine that is dropped as a whole.
+    /// Drops everything that the entry owns outside the slabs, without freeing its slab allocation.
+    /// Used when the whole engine is dropped.
     pub(super) fn drop_value(&mut self) {
         self.drop_owned();
         if self.shape().size() > PIECE_MAX {
-            // SAFETY: an indirect entry owns its block; nobody looks at the entry again.
+            // SAFETY: an indirect entry owns its block, and the entry is not accessed again.
             unsafe { dealloc(self.base(), block_layout(self.shape().size())) };
         }
     }
 
-    /// Gives the entry up; its value is dropped here and now.
+    /// Frees the entry and drops its value immediately.
     pub fn free(mut self, slabs: &mut Slabs) {
         self.drop_owned();
         let size = self.shape().size();

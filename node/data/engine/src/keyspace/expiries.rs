@@ -1,8 +1,8 @@
-//! How many keys of a database expire, and when on average.
+//! Per-database expiry statistics: the number of keys with an expiry and their average expiry time.
 
 use super::entry::NEVER;
 
-/// See the module's documentation.
+/// The count and sum of a database's key expiries.
 #[derive(Default)]
 pub(crate) struct Expiries {
     keys: usize,
@@ -15,13 +15,13 @@ impl Expiries {
         self.keys
     }
 
-    /// When they expire on average, in Unix milliseconds. `None` if there are none.
+    /// Returns the average expiry time in Unix milliseconds, or `None` if no key has an expiry.
     pub fn average_ms(&self) -> Option<u64> {
         let average = self.sum_ms.checked_div(self.keys as u128)?;
         u64::try_from(average).ok()
     }
 
-    /// A key expires then, or [`NEVER`].
+    /// Adds a key that expires at `at_ms`. [`NEVER`] is ignored.
     #[inline]
     pub fn add(&mut self, at_ms: u64) {
         if at_ms != NEVER {
@@ -30,7 +30,7 @@ impl Expiries {
         }
     }
 
-    /// One that was added is gone, or expires at another time.
+    /// Removes a previously added expiry, because the key was deleted or its expiry changed.
     #[inline]
     pub fn remove(&mut self, at_ms: u64) {
         if at_ms != NEVER {
@@ -38,8 +38,7 @@ impl Expiries {
         }
     }
 
-    /// So many keys with an expiry are gone at once. Nobody has looked at them, so they count as
-    /// average ones.
+    /// Removes `keys` expiries in bulk. Their times are unknown, so the average is assumed.
     pub fn remove_many(&mut self, keys: usize) {
         let average_ms = self.average_ms().unwrap_or(0);
         self.take(keys, u128::from(average_ms) * keys as u128);
@@ -47,7 +46,7 @@ impl Expiries {
 
     fn take(&mut self, keys: usize, sum_ms: u128) {
         self.keys -= keys;
-        // After `remove_many` the sum may be a little off.
+        // The sum is only approximate after `remove_many`.
         self.sum_ms = match self.keys {
             0 => 0,
             _ => self.sum_ms.saturating_sub(sum_ms),
@@ -72,7 +71,7 @@ mod tests {
         assert_eq!((expiries.len(), expiries.average_ms()), (2, Some(150)));
         expiries.remove_many(1);
         assert_eq!((expiries.len(), expiries.average_ms()), (1, Some(150)));
-        // The one that is left was later than that.
+        // The remaining key's actual expiry is later than the average.
         expiries.remove(200);
         expiries.add(NEVER - 1);
         assert_eq!(expiries.average_ms(), Some(NEVER - 1));

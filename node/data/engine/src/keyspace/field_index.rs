@@ -1,8 +1,9 @@
-//! The hashes of a database that have fields with an expiry, by the time at which the first of them is due.
+//! Index of a database's hashes that have expiring fields, ordered by earliest field expiry.
 //!
-//! A hash remembers under which time it is listed. It may be listed too early (a field that was to expire first has gone): then it is listed
-//! anew when that time comes. So most changes of a hash need no change here. Each slot has a set of its own, so that a slot
-//! can be taken out without a look at its keys.
+//! Each hash records the time under which it is indexed. That time may be too early if the earliest
+//! field was removed; the hash is then re-indexed when the time arrives. Most hash updates
+//! therefore do not touch the index. Each slot has its own set, so a slot can be removed without
+//! visiting its keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,16 +11,16 @@ use super::Place;
 use super::entry::{Entry, NEVER};
 use crate::value::{ValueMut, ValueRef};
 
-/// See the module's documentation.
+/// The field expiry index of one database; see the module documentation.
 #[derive(Default)]
 pub(crate) struct FieldIndex {
     slots: BTreeMap<u16, SlotFields>,
-    /// Time of each slot's first element, and the slot.
+    /// The earliest time of each slot, as `(time, slot)`.
     first: BTreeSet<(u64, u16)>,
     len: usize,
 }
 
-/// The hashes of one slot: the time, and the hash of the key.
+/// The index elements of one slot, as `(time, key hash)`.
 #[derive(Default)]
 pub(crate) struct SlotFields(pub(super) BTreeSet<(u64, u64)>);
 
@@ -28,14 +29,15 @@ impl SlotFields {
         self.0.first().map(|(at, _)| *at)
     }
 
-    /// Takes up to `count` elements away; to free it in small steps. Whether there were as many.
+    /// Removes up to `count` elements, for incremental freeing. Returns whether all `count` were
+    /// removed.
     pub fn pop_some(&mut self, count: usize) -> bool {
         (0..count).all(|_| self.0.pop_first().is_some())
     }
 }
 
 impl FieldIndex {
-    /// Lists a hash. [`NEVER`] lists nothing.
+    /// Indexes a hash under `at_ms`. Does nothing for [`NEVER`].
     pub fn insert(&mut self, at_ms: u64, place: Place) {
         if at_ms == NEVER {
             return;
@@ -53,7 +55,7 @@ impl FieldIndex {
         }
     }
 
-    /// Forgets a hash that is listed under this time.
+    /// Removes a hash that is indexed under `at_ms`.
     pub fn remove(&mut self, at_ms: u64, place: Place) {
         if at_ms == NEVER {
             return;
@@ -77,14 +79,15 @@ impl FieldIndex {
         }
     }
 
-    /// The first element of the first slot at or behind `from`: its time, its place, and where the next slot is.
+    /// Finds the first slot at or after `from` in `(time, slot)` order. Returns the time and
+    /// location of its earliest element, and the cursor for the next slot.
     pub fn next(&self, from: (u64, u16)) -> Option<(u64, Place, (u64, u16))> {
         let (at, slot) = *self.first.range(from..).next()?;
         let hash = self.slots.get(&slot)?.0.first()?.1;
         Some((at, Place { slot, hash }, (at, slot + 1)))
     }
 
-    /// Takes the elements of one slot out.
+    /// Removes and returns the elements of one slot.
     pub fn take_slot(&mut self, slot: u16) -> Option<SlotFields> {
         let taken = self.slots.remove(&slot)?;
         if let Some(at) = taken.earliest() {
@@ -94,7 +97,7 @@ impl FieldIndex {
         Some(taken)
     }
 
-    /// Takes everything apart; to free it in small steps.
+    /// Splits the index into its per-slot sets, for incremental freeing.
     pub fn into_slots(self) -> impl Iterator<Item = SlotFields> {
         self.slots.into_values()
     }
@@ -105,7 +108,8 @@ impl FieldIndex {
     }
 }
 
-/// The time under which an entry's fields are listed; [`NEVER`] if they are not.
+/// Returns the time under which the entry is in the field expiry index, or [`NEVER`] if it is not
+/// indexed.
 #[inline]
 pub(crate) fn noted(entry: &Entry) -> u64 {
     match entry.value() {
@@ -114,7 +118,7 @@ pub(crate) fn noted(entry: &Entry) -> u64 {
     }
 }
 
-/// Has an entry remember that its fields are listed under the time at which the first is due, which is returned.
+/// Records in the entry that it is indexed under its earliest field expiry, and returns that time.
 #[inline]
 pub(crate) fn note(entry: &mut Entry) -> u64 {
     match entry.value_mut() {

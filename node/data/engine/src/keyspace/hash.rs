@@ -1,7 +1,7 @@
-//! The hash of keys: a folded-multiply hash in the manner of wyhash, keyed by two secret words.
+//! The key hash function: a wyhash-style folded multiply, keyed by two secret 64-bit words.
 //!
-//! It is fast for short keys, and without the seed nobody can choose keys that meet in one bucket on purpose. Same
-//! seed, same hash: nothing here depends on the process or the machine.
+//! It is fast for short keys, and an attacker cannot construct colliding keys without the seed. The
+//! result depends only on the seed and the key, not on the process or machine.
 
 const K: [u64; 3] = [
     0xa076_1d64_78bd_642f,
@@ -33,7 +33,7 @@ fn half(bytes: &[u8; 4]) -> u64 {
 
 impl KeyHasher {
     pub fn new(seed: [u64; 2]) -> Self {
-        // A zero factor would swallow everything multiplied with it.
+        // Force the seeds to be nonzero, since a zero factor would erase the other operand.
         KeyHasher {
             seed: [
                 fold(seed[0] ^ K[0], K[1]) | 1,
@@ -57,7 +57,7 @@ impl KeyHasher {
             }
             rest = tail;
         }
-        // At most 16 bytes are left: two words that overlap where there are fewer.
+        // At most 16 bytes remain. Read them as two words, which overlap if there are fewer.
         let (a, b) = if let (Some(a), Some(b)) = (rest.first_chunk::<8>(), rest.last_chunk::<8>()) {
             (word(a), word(b))
         } else if let (Some(a), Some(b)) = (rest.first_chunk::<4>(), rest.last_chunk::<4>()) {

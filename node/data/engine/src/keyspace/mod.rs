@@ -1,4 +1,5 @@
-//! A database: a table of entries for each slot (one table in a standalone engine), and when the first key of each expires.
+//! A database: one hash table of entries per slot (a single table in standalone mode), and the
+//! earliest expiry of each table.
 
 pub(crate) mod due;
 pub(crate) mod entry;
@@ -21,36 +22,39 @@ use slabs::Slabs;
 use table::Table;
 use terms::{TermIndex, terms_of};
 
-/// Where a key is to be looked for: computed once a command, used for every step of it.
+/// A key's slot and hash, computed once per command and reused for each lookup.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Place {
     pub slot: u16,
     pub hash: u64,
 }
 
-/// With fewer keys than this the memory is in the cache anyway.
+/// Minimum number of keys for prefetching. Smaller databases fit in the CPU cache anyway.
 const PREFETCH_MIN: usize = 2048;
-/// Keys that are prefetched at once, so that what comes does not drive out what has come.
+/// Maximum number of keys prefetched at once, so that later prefetches do not evict earlier ones
+/// from the cache.
 pub(crate) const PREFETCH_MAX: usize = 64;
 
-/// Slots are counted in groups, so that a slot can be drawn at random by its number of keys in 2 × 128 steps.
+/// Slots per counting group. Per-group key counts allow picking a random slot, weighted by key
+/// count, in 2 × 128 steps.
 const GROUP: usize = 128;
 
 pub(crate) struct Db {
     cluster: bool,
     hasher: KeyHasher,
-    /// By slot; grown to all slots when a cluster's database gets its first key.
+    /// The tables, indexed by slot. In cluster mode, this grows to cover all slots when the first
+    /// key is inserted.
     tables: Vec<Option<Box<Table>>>,
-    /// Keys in each group of slots.
+    /// The number of keys in each group of slots.
     groups: Vec<usize>,
     keys: usize,
-    /// Those with an expiry.
+    /// Statistics of the keys with an expiry.
     expiries: Expiries,
-    /// By slot, when its first key expires, or earlier.
+    /// For each slot, a lower bound on its earliest key expiry.
     due: DueTree,
     /// Hashes that have fields with an expiry.
     fields: FieldIndex,
-    /// Keys that are found by more than their names.
+    /// Secondary index of keys by term.
     terms: TermIndex,
 }
 
@@ -78,25 +82,25 @@ impl Db {
         self.expiries.len()
     }
 
-    /// When they expire on average, in Unix milliseconds.
+    /// Returns the average expiry time in Unix milliseconds.
     pub fn average_expiry_ms(&self) -> Option<u64> {
         self.expiries.average_ms()
     }
 
-    /// When the first key or field of a hash expires, or earlier.
+    /// Returns a lower bound on the earliest expiry of any key or hash field.
     pub fn next_expiry(&self) -> Option<u64> {
         let key = Some(self.due.least()).filter(|at| *at != due::NEVER);
         let field = self.fields.next((0, 0)).map(|(at, ..)| at);
         key.into_iter().chain(field).min()
     }
 
-    /// The first slot at or behind `from` that may have keys whose time has passed.
+    /// Returns the first slot at or after `from` that may have expired keys.
     pub fn due_slot(&self, from: usize, now_ms: u64) -> Option<usize> {
         self.due.next_due(from, now_ms)
     }
 
-    /// Collects up to `max` keys of a slot whose time has passed, of one group of its table. `None` if there are none left, and the slot is not
-    /// due any more.
+    /// Collects up to `max` expired keys from one group of a slot's table. Returns `None` if none
+    /// are left, in which case the slot is no longer due.
     pub fn expired_in(&mut self, slot: usize, now_ms: u64, max: usize) -> Option<Vec<Box<[u8]>>> {
         let Some(table) = self.tables.get_mut(slot).and_then(|t| t.as_deref_mut()) else {
             self.due.set(slot, due::NEVER);
@@ -118,7 +122,7 @@ impl Db {
         None
     }
 
-    /// Looks when a group's first key really expires.
+    /// Recomputes the earliest expiry of a group from its keys.
     pub fn settle_group(&mut self, slot: usize, group: usize) {
         if let Some(table) = self.tables.get_mut(slot).and_then(|t| t.as_deref_mut()) {
             table.settle_group(group);
@@ -126,7 +130,8 @@ impl Db {
         }
     }
 
-    /// The slot of a random key that has, or had lately, an expiry, and the group of its table. Not of slots in `hidden`.
+    /// Picks a random table group that has, or recently had, keys with an expiry, excluding
+    /// `hidden` slots. Returns the slot and the group index.
     pub fn volatile_group(
         &self,
         hidden: Option<&SlotSet>,
@@ -137,12 +142,13 @@ impl Db {
         Some((slot, group))
     }
 
-    /// Whether keys with an expiry are in slots that are not in `hidden`.
+    /// Returns whether any slot outside `hidden` may have keys with an expiry.
     pub fn has_volatile(&self, hidden: Option<&SlotSet>) -> bool {
         self.expiries.len() > 0 && self.volatile_slot(0, hidden).is_some()
     }
 
-    /// The first slot from there on, in a circle, that may have such keys.
+    /// Returns the first non-hidden slot at or after `from` that may have keys with an expiry,
+    /// wrapping around at the end.
     fn volatile_slot(&self, from: usize, hidden: Option<&SlotSet>) -> Option<usize> {
         let first = self.due.any(from)?;
         let mut slot = first;
@@ -155,12 +161,11 @@ impl Db {
         Some(slot)
     }
 
-    /// The hashes that have fields with an expiry.
+    /// Returns the index of hashes that have fields with an expiry.
     pub fn fields(&self) -> &FieldIndex {
         &self.fields
     }
 
-    /// As above, to change.
     pub fn fields_mut(&mut self) -> &mut FieldIndex {
         &mut self.fields
     }
@@ -173,13 +178,13 @@ impl Db {
         &mut self.terms
     }
 
-    /// The hash that is listed under this time.
+    /// Finds the hash at `place` that is in the field expiry index under `at_ms`.
     pub fn find_noted(&mut self, place: Place, at_ms: u64) -> Option<&mut Entry> {
         self.table_mut(usize::from(place.slot))?
             .find_mut(place.hash, |e| field_index::noted(e) == at_ms)
     }
 
-    /// Lists a key's fields under the time at which the first of them is due.
+    /// Re-indexes a hash under its earliest field expiry.
     pub fn note_fields(&mut self, place: Place, key: &[u8]) {
         let Some(entry) = self.find_mut(place, key) else {
             return;
@@ -192,7 +197,8 @@ impl Db {
         }
     }
 
-    /// The highest number of tables there may be.
+    /// Returns the length of the table array, an exclusive upper bound on the slots that have a
+    /// table.
     pub fn tables_len(&self) -> usize {
         self.tables.len()
     }
@@ -205,12 +211,12 @@ impl Db {
         self.tables.get_mut(slot)?.as_deref_mut()
     }
 
-    /// The hash function of its keys.
+    /// Returns the key hash function.
     pub fn hasher(&self) -> KeyHasher {
         self.hasher
     }
 
-    /// Whether the memory of its keys is not in the cache anyway.
+    /// Returns whether the database is too large to be assumed to fit in the CPU cache.
     pub fn is_worth_prefetching(&self) -> bool {
         self.keys >= PREFETCH_MIN
     }
@@ -220,7 +226,7 @@ impl Db {
         places.iter().filter_map(of)
     }
 
-    /// Has the memory of the groups fetched that these keys are in.
+    /// Prefetches the table groups of these keys.
     pub fn prefetch_groups(&self, places: &[Place]) {
         self.tables_of(places)
             .for_each(|(table, hash)| table.prefetch_word(hash));
@@ -228,7 +234,8 @@ impl Db {
             .for_each(|(table, hash)| table.prefetch_group(hash));
     }
 
-    /// Has that of their entries fetched, when the groups have come. Says of each where it is.
+    /// Prefetches the entries of these keys, once their groups are cached. Yields
+    /// `(slot, group, position)` for each.
     pub fn prefetch_entries<'a>(
         &'a self,
         places: &'a [Place],
@@ -240,7 +247,7 @@ impl Db {
         })
     }
 
-    /// Has that of values fetched that lie elsewhere, when the entries have come.
+    /// Prefetches the out-of-line values of these entries, once the entries are cached.
     pub fn prefetch_values(&self, entries: &[(u16, usize, usize)]) {
         for (slot, index, at) in entries {
             if let Some(table) = self.table(usize::from(*slot)) {
@@ -269,7 +276,8 @@ impl Db {
         }
     }
 
-    /// Makes a slot's table, if it is empty, ready for so many keys. To be called until it says that there is no more to do.
+    /// Presizes a slot's table for `keys` keys, if it is empty. Works incrementally: call it until
+    /// it returns `false`.
     pub fn reserve(&mut self, slot: usize, keys: usize) -> bool {
         self.make_tables(slot);
         let Some(table) = self.tables.get_mut(slot) else {
@@ -278,7 +286,7 @@ impl Db {
         table.get_or_insert_default().reserve(keys)
     }
 
-    /// Adds an entry whose key must not be there yet.
+    /// Inserts an entry whose key must not exist yet.
     pub fn insert(&mut self, place: Place, mut entry: Entry, slabs: &mut Slabs) -> &mut Entry {
         self.fields.insert(field_index::note(&mut entry), place);
         self.terms
@@ -318,7 +326,7 @@ impl Db {
         Some(entry)
     }
 
-    /// Changes the expiry of a key; [`NEVER`] takes it away.
+    /// Changes the expiry of a key. [`NEVER`] removes the expiry.
     pub fn set_expiry(&mut self, place: Place, key: &[u8], at_ms: u64, slabs: &mut Slabs) {
         let slot = usize::from(place.slot);
         let Some(table) = self.tables.get_mut(slot).and_then(|t| t.as_mut()) else {
@@ -334,7 +342,7 @@ impl Db {
         }
     }
 
-    /// Number of keys in the slots of a set.
+    /// Returns the number of keys in `slots`.
     pub fn count_in(&self, slots: &SlotSet) -> usize {
         if self.keys == 0 {
             return 0;
@@ -346,13 +354,14 @@ impl Db {
             .sum()
     }
 
-    /// An entry of any slot, each with the same probability.
+    /// Returns a uniformly random entry.
     pub fn random(&self, rng: &mut Rng) -> Option<&Entry> {
         let slot = self.random_slot(rng)?;
         self.table(slot)?.random(rng)
     }
 
-    /// [`random`](Self::random) among the slots that are not in `hidden`. Takes a look at each slot.
+    /// Like [`random`](Self::random), but excludes `hidden` slots. Takes time linear in the number
+    /// of slots.
     pub fn random_beside(&self, hidden: &SlotSet, rng: &mut Rng) -> Option<&Entry> {
         let shown = self.keys.saturating_sub(self.count_in(hidden));
         if shown == 0 {
@@ -371,14 +380,14 @@ impl Db {
         None
     }
 
-    /// A group of any slot's table: the slot by its number of keys, and one of its groups.
+    /// Picks a random slot, weighted by key count, and a random group of its table.
     pub fn random_group(&self, rng: &mut Rng) -> Option<(usize, usize)> {
         let slot = self.random_slot(rng)?;
         let groups = self.table(slot)?.groups();
         Some((slot, rng.index(groups)))
     }
 
-    /// A slot, by its number of keys.
+    /// Picks a random slot, weighted by key count.
     fn random_slot(&self, rng: &mut Rng) -> Option<usize> {
         if self.keys == 0 {
             return None;
@@ -399,7 +408,7 @@ impl Db {
         Some(group * GROUP + in_group)
     }
 
-    /// The next slot at or behind `slot` that has keys.
+    /// Returns the first non-empty slot at or after `slot`.
     pub fn next_slot(&self, slot: usize) -> Option<usize> {
         let mut at = slot;
         while at < self.tables.len() {
@@ -415,7 +424,7 @@ impl Db {
         None
     }
 
-    /// Takes everything out, leaving the database empty.
+    /// Removes and returns all tables, leaving the database empty.
     pub fn take_all(&mut self) -> Vec<(u16, Table)> {
         self.groups.fill(0);
         self.keys = 0;
@@ -429,8 +438,8 @@ impl Db {
             .collect()
     }
 
-    /// Takes out the list of hashes with fields that expire, and that of keys with terms, of all slots or of one: what comes with
-    /// the tables of these slots.
+    /// Removes the field expiry index and the term index of one slot, or of all slots if `slot` is
+    /// `None`. Must accompany the removal of those slots' tables.
     pub fn take_fields(&mut self, slot: Option<u16>) -> Vec<SlotFields> {
         let mut taken = self.terms.take(slot);
         match slot {
@@ -440,7 +449,7 @@ impl Db {
         taken
     }
 
-    /// Takes the table of one slot out. However many keys it has, none is looked at.
+    /// Removes and returns the table of one slot without visiting its keys.
     pub fn take_slot(&mut self, slot: u16) -> Option<Table> {
         let table = *self.tables.get_mut(usize::from(slot))?.take()?;
         self.keys -= table.len();
@@ -451,7 +460,7 @@ impl Db {
     }
 }
 
-/// The slot and hash of a key.
+/// Computes the slot and hash of a key.
 #[inline]
 pub(crate) fn place(hasher: KeyHasher, cluster: bool, slot: Option<u16>, key: &[u8]) -> Place {
     let slot = if !cluster {

@@ -1,27 +1,33 @@
-//! Memory for what the keyspace holds by the million: entries, and the groups of references to them.
+//! A slab allocator for the keyspace's many small objects: entries and hash table groups. An
+//! allocation is called a *piece*.
 //!
 //! ```text
-//!  chunk (1 MiB, from the system): 16 pages
+//!  chunk (1 MiB, mapped from the OS): 16 pages
 //!
 //!  page (64 KiB)
-//!  ┌──────┬──────┬──────┬ … ┬──────┬ never used yet ┐    all pieces of a page have one size
-//!  └──────┴──────┴──────┴ … ┴──────┴────────────────┘    a free piece's first two bytes: where the next free one is
+//!  ┌──────┬──────┬──────┬ … ┬──────┬ never used yet ┐    all pieces of a page have the same size
+//!  └──────┴──────┴──────┴ … ┴──────┴────────────────┘    a free piece starts with the u16 offset of the next free one
 //!
-//!  Ref (40 bits)    page number (24) │ place in the page (16)
-//!  directory word   the page's address │ size of its pieces − 1 (12)
+//!  Ref (40 bits)    page number (24) │ offset in the page (16)
+//!  directory word   page address │ piece size − 1 (12)
 //! ```
 //!
-//! - Sizes are exact up to [`EXACT_MAX`] and to less than 1.6 % above, so that next to nothing is lost to rounding, and a piece's size
-//!   tells the length of what is in it.
-//! - A reference takes 5 bytes. The directory of pages is one static array for the whole process, so that a reference can be followed
-//!   without knowing whose it is: one load that is nearly always in the first cache.
-//! - What is known of a page lies beside it, not in it: page headers would all fall on the same few cache lines.
-//! - The memory of an empty page goes back to the system, but for a few that are kept; its addresses stay reserved for the next need.
+//! - Size classes are exact up to [`EXACT_MAX`] and round up by less than 1.6% above it. Almost no
+//!   memory is lost to rounding, and an exact piece's size gives the length of its content.
+//! - A reference takes 5 bytes. The page directory is a single process-wide static array, so a
+//!   reference can be resolved without its allocator, using one load that almost always hits the L1
+//!   cache.
+//! - Page metadata is stored outside the pages, because aligned page headers would all compete for
+//!   the same few cache sets.
+//! - The memory of empty pages is returned to the OS, except for a few spares. Their address ranges
+//!   stay mapped for reuse.
 //!
 //! # Soundness
-//! The numbers of a chunk's pages are given to one [`Slabs`] at a time, under a lock, until it is dropped; their slots in the directory are written by that one alone. Pieces are
-//! handed out once until they are freed. Whoever follows a [`Ref`] must hold one that has not been freed, of slabs that still live; this is what
-//! `entry.rs` and `table.rs` argue.
+//!
+//! A chunk's page numbers are assigned, under a lock, to one [`Slabs`] until it is dropped, and
+//! only that owner writes their directory entries. A piece is not handed out again until it has
+//! been freed. A [`Ref`] may only be dereferenced while its piece is allocated and its `Slabs` is
+//! alive; `entry.rs` and `table.rs` explain how they ensure this.
 
 mod clearing;
 
@@ -33,26 +39,28 @@ use std::sync::atomic::{AtomicPtr, Ordering};
 
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
 
-/// Bytes of a page.
+/// Page size in bytes.
 const PAGE: usize = 1 << 16;
-/// Pages there may be in a process: half a tebibyte of entries.
+/// Maximum number of pages per process, which allows 512 GiB of entries.
 const PAGES_MAX: usize = 1 << 23;
 const OFFSET_BITS: u32 = 16;
 const _: () = assert!(PAGE == 1 << OFFSET_BITS && PAGES_MAX <= 1 << (40 - OFFSET_BITS));
 
 pub(crate) const PIECE_MAX: usize = 4096;
-/// Pieces of up to so many bytes are just as long as was asked for, but for those of one byte.
+/// Allocations of up to this many bytes have exactly the requested size, except that the minimum
+/// size is two bytes.
 pub(crate) const EXACT_MAX: usize = 256;
 
-/// The bits of a directory word that are not the address: pages begin where pages of the system do.
+/// The low bits of a directory word, which hold the size. They are free because slab pages are
+/// aligned to OS pages.
 const SIZE_BITS: usize = (1 << 12) - 1;
 const _: () = assert!(PIECE_MAX - 1 <= SIZE_BITS);
 
-/// Pages of a chunk.
+/// Number of pages per chunk.
 const CHUNK_PAGES: u32 = 16;
 const CHUNK: usize = PAGE * CHUNK_PAGES as usize;
 
-/// Empty pages whose memory is kept for the next need.
+/// Number of empty pages that keep their memory for reuse.
 const SPARE_PAGES: usize = 8;
 
 const NONE: u32 = u32::MAX;
@@ -61,7 +69,8 @@ const NO_PIECE: u16 = u16::MAX;
 static PAGES: [AtomicPtr<u8>; PAGES_MAX] =
     [const { AtomicPtr::new(std::ptr::null_mut()) }; PAGES_MAX];
 
-/// The numbers of the pages of free chunks: the first number of each that was given back, and all from `next` on.
+/// Allocator of page numbers. `free` holds the first page number of each released chunk, and all
+/// numbers from `next` on are unused.
 struct Numbers {
     free: Vec<u32>,
     next: u32,
@@ -72,7 +81,7 @@ static NUMBERS: Mutex<Numbers> = Mutex::new(Numbers {
     next: 0,
 });
 
-/// Where a piece is. Five bytes in memory.
+/// A 5-byte reference to a slab allocation.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(transparent)]
 pub(crate) struct Ref([u8; 5]);
@@ -102,30 +111,34 @@ impl Ref {
         self.bits() as u16
     }
 
-    /// The page's word in the directory.
+    /// Returns the directory word of the allocation's page.
     ///
     /// # Safety
-    /// As for [`address`](Self::address).
+    ///
+    /// See [`address`](Self::address).
     #[inline]
     unsafe fn word(self) -> *mut u8 {
-        // SAFETY: the page number of a piece that lives is below PAGES_MAX.
+        // SAFETY: the page number of a live allocation is below `PAGES_MAX`.
         unsafe { PAGES.get_unchecked(self.page() as usize) }.load(Ordering::Relaxed)
     }
 
-    /// The address of the piece.
+    /// Returns the address of the allocation.
     ///
     /// # Safety
-    /// The piece must not have been freed, and the slabs that it is of must still live.
+    ///
+    /// The allocation must not have been freed, and its `Slabs` must still be alive.
     #[inline]
     pub unsafe fn address(self) -> *mut u8 {
-        // SAFETY: as the caller promises; the offset is within the page.
+        // SAFETY: the caller guarantees that the allocation is live, so the offset is within a
+        // mapped page.
         unsafe { page_of(self.word()).add(usize::from(self.offset())) }
     }
 
-    /// The address of the piece, and its bytes.
+    /// Returns the address and size of the allocation.
     ///
     /// # Safety
-    /// As for [`address`](Self::address).
+    ///
+    /// See [`address`](Self::address).
     #[inline]
     pub unsafe fn piece(self) -> (*mut u8, usize) {
         // SAFETY: as in `address`.
@@ -137,11 +150,11 @@ impl Ref {
     }
 }
 
-/// Asks the processor to fetch the cache line at an address. A hint: the address need not be anybody's.
+/// Prefetches the cache line at `address`. This is only a hint, so the address need not be valid.
 #[inline]
 pub(crate) fn prefetch(address: *const u8) {
     #[cfg(target_arch = "x86_64")]
-    // SAFETY: the instruction accesses nothing and cannot fail.
+    // SAFETY: a prefetch does not dereference the address and cannot fault.
     unsafe {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
         _mm_prefetch::<_MM_HINT_T0>(address.cast());
@@ -150,7 +163,8 @@ pub(crate) fn prefetch(address: *const u8) {
     let _ = address;
 }
 
-/// What AddressSanitizer is told, which knows nothing of pieces: what is free must not be touched. Compiled in by `cargo asan` only.
+/// AddressSanitizer annotations that poison free slab memory, since ASan cannot see slab
+/// allocations. Only compiled in by `cargo asan`.
 #[cfg(asan)]
 mod sanitizer {
     use std::ffi::c_void;
@@ -161,12 +175,12 @@ mod sanitizer {
     }
 
     pub fn poison(at: *mut u8, bytes: usize) {
-        // SAFETY: only the sanitizer's own notes are changed; whoever calls says what is free.
+        // SAFETY: this only updates the sanitizer's shadow memory.
         unsafe { __asan_poison_memory_region(at.cast(), bytes) }
     }
 
     pub fn unpoison(at: *mut u8, bytes: usize) {
-        // SAFETY: as above.
+        // SAFETY: `at` lies in a page that this allocator owns.
         unsafe { __asan_unpoison_memory_region(at.cast(), bytes) }
     }
 }
@@ -180,13 +194,14 @@ mod sanitizer {
     pub fn unpoison(_: *mut u8, _: usize) {}
 }
 
-/// The address of a page, of its directory word.
+/// Extracts the page address from a directory word.
 #[inline]
 fn page_of(word: *mut u8) -> *mut u8 {
     word.map_addr(|bits| bits & !SIZE_BITS)
 }
 
-/// Steps of sizes: up to `.0` bytes in steps of `.1`. A free piece holds two bytes: class 0 is the same as class 1.
+/// Size class ranges as `(maximum size, step)`. A free piece must hold a two-byte link, so class 0
+/// is unused and one-byte requests use class 1.
 const STEPS: [(usize, usize); 5] = [
     (EXACT_MAX, 1),
     (512, 4),
@@ -242,24 +257,24 @@ const BYTES_OF: [u16; CLASSES] = {
     all
 };
 
-/// The bytes that a piece of this size really takes; the size must be 1 to [`PIECE_MAX`].
+/// Returns the size class in bytes for a request of `bytes`, which must be in `1..=`[`PIECE_MAX`].
 #[inline]
 pub(crate) fn piece_bytes(bytes: usize) -> usize {
     usize::from(BYTES_OF[class_of(bytes)])
 }
 
-/// What is known of a page of ours.
+/// Metadata of one page.
 #[derive(Clone, Copy)]
 struct Page {
     class: u16,
     live: u16,
-    /// First free piece, or [`NO_PIECE`].
+    /// Offset of the first piece in the free list, or [`NO_PIECE`].
     free: u16,
-    /// It is being emptied, and in no list.
+    /// Whether the page is being evacuated, in which case it is not in its class's page list.
     leaving: bool,
-    /// The first byte that has never been used.
+    /// Offset of the first byte that has never been allocated.
     fresh: u32,
-    /// Neighbours in the list of its class's pages with room.
+    /// Links in the size class's list of pages with free space.
     before: u32,
     after: u32,
 }
@@ -274,25 +289,25 @@ const NO_PAGE: Page = Page {
     after: NONE,
 };
 
-/// Pages described in one block, so that no long array is ever moved.
+/// Pages per metadata block. Using blocks avoids ever reallocating a large array.
 const BLOCK: usize = 1024;
 
-/// The pages of one engine.
+/// The slab allocator of one engine.
 pub(crate) struct Slabs {
-    /// By page number; blocks without a page of ours are empty.
+    /// Page metadata by page number. Blocks that contain none of this allocator's pages are empty.
     blocks: Vec<Box<[Page]>>,
-    /// First page with room of each class.
+    /// For each size class, the first page with free space.
     room: Box<[u32; CLASSES]>,
     spare: Vec<u32>,
-    /// Empty pages without memory.
+    /// Empty pages that are not backed by physical memory.
     bare: Vec<u32>,
     /// The first page of each chunk.
     chunks: Vec<u32>,
     pages: usize,
     live_bytes: usize,
-    /// Tables that have had entries.
+    /// Number of table salts handed out, used to seed the next one.
     tables: u64,
-    /// All tables choose groups alike.
+    /// Whether all tables use the same salt, and thus the same mapping of keys to groups.
     alike: bool,
 }
 
@@ -313,21 +328,21 @@ impl Default for Slabs {
 }
 
 impl Slabs {
-    /// Has all tables choose groups alike, as those of other nodes do. To be said before there is
-    /// one.
+    /// Makes all tables use the same salt, which then also matches other nodes. Must be called
+    /// before any table is used.
     pub fn with_tables_alike(mut self, alike: bool) -> Slabs {
         self.alike = alike;
         self
     }
 
-    /// An odd number, another one for each table of the engine.
+    /// Returns an odd salt for a new table, different for each table of the engine.
     ///
-    /// Keys often come in the order in which another table reports them: somebody copies what `SCAN` finds, or a file is
-    /// loaded that was written of the same data. If both tables chose groups alike, all keys would go into one group for as
-    /// long as the new table is small.
+    /// Keys are often inserted in another table's iteration order, for example when a client copies
+    /// `SCAN` results or a dump of the same data is loaded. If both tables mapped keys to groups in
+    /// the same way, all keys would land in one group while the new table is small.
     ///
-    /// Where cursors of `SCAN` are to be good on other nodes, tables do choose alike. Then
-    /// `Table::relieve` makes more groups.
+    /// When `SCAN` cursors must be valid across nodes, all tables do share one salt, and
+    /// `Table::relieve` splits crowded groups instead.
     pub fn next_salt(&mut self) -> u64 {
         if !self.alike || self.tables == 0 {
             self.tables += 1;
@@ -335,12 +350,12 @@ impl Slabs {
         crate::rng::Rng::new(self.tables).next_u64() | 1
     }
 
-    /// Bytes in pieces that are in use.
+    /// Returns the total size of live allocations.
     pub fn live_bytes(&self) -> usize {
         self.live_bytes
     }
 
-    /// Bytes of pages that are in no piece in use.
+    /// Returns the unallocated bytes in pages that are backed by memory.
     pub fn free_bytes(&self) -> usize {
         self.pages * PAGE - self.live_bytes
     }
@@ -350,7 +365,8 @@ impl Slabs {
         &mut self.blocks[number as usize / BLOCK][number as usize % BLOCK]
     }
 
-    /// A piece of at least so many bytes, 1 to [`PIECE_MAX`]. Its content is whatever was there.
+    /// Allocates at least `bytes` bytes, which must be in `1..=`[`PIECE_MAX`]. The memory is not
+    /// initialized.
     #[inline]
     pub fn alloc(&mut self, bytes: usize) -> Ref {
         let class = class_of(bytes);
@@ -364,15 +380,16 @@ impl Slabs {
         let free = page.free;
         let at = if free != NO_PIECE {
             let at = Ref::new(number, free);
-            // SAFETY: a piece of a page of ours.
+            // SAFETY: `at` lies in a page that this allocator owns.
             sanitizer::unpoison(unsafe { at.address() }, size);
-            // SAFETY: a free piece of a page of ours, with the place of the next one in it.
+            // SAFETY: `at` is a free piece of an owned page, so it starts with the offset of the
+            // next free piece.
             page.free = unsafe { at.address().cast::<u16>().read_unaligned() };
             at
         } else {
             let at = Ref::new(number, page.fresh as u16);
             page.fresh += size as u32;
-            // SAFETY: as above.
+            // SAFETY: `at` lies in a page that this allocator owns.
             sanitizer::unpoison(unsafe { at.address() }, size);
             at
         };
@@ -383,10 +400,12 @@ impl Slabs {
         at
     }
 
-    /// Frees a piece that was asked for with so many bytes.
+    /// Frees an allocation that was requested with size `bytes`.
     ///
     /// # Safety
-    /// The piece must be one of these slabs, allocated with a size of the same class, and not be used again.
+    ///
+    /// `piece` must come from this allocator, must have been allocated in the size class of
+    /// `bytes`, and must not be used again.
     #[inline]
     pub unsafe fn free(&mut self, piece: Ref, bytes: usize) {
         let class = class_of(bytes);
@@ -396,7 +415,7 @@ impl Slabs {
         let page = self.page(number);
         debug_assert!(usize::from(page.class) == class && page.live > 0);
         let was_full = page.free == NO_PIECE && page.fresh as usize + size > PAGE;
-        // SAFETY: the caller gives the piece up; it is at least two bytes long.
+        // SAFETY: the caller relinquishes the allocation, which is at least two bytes long.
         unsafe {
             piece.address().cast::<u16>().write_unaligned(page.free);
             sanitizer::poison(piece.address(), size);
@@ -420,8 +439,8 @@ impl Slabs {
         }
     }
 
-    /// Whether a piece had better be moved to where [`alloc`](Self::alloc) would put another one of its size: most of its page is free, and
-    /// there is another page with room.
+    /// Returns whether an allocation is worth moving: its page is less than 7/8 full, and is not
+    /// the page that [`alloc`](Self::alloc) currently uses for that size.
     #[inline]
     pub fn is_lonely(&mut self, piece: Ref) -> bool {
         let number = piece.page();
@@ -454,9 +473,9 @@ impl Slabs {
         number
     }
 
-    /// Takes a chunk from the system, and numbers for its pages.
+    /// Maps a new chunk from the OS and assigns numbers to its pages.
     fn new_chunk(&mut self) {
-        // SAFETY: a new mapping wherever the system likes.
+        // SAFETY: this creates a new anonymous mapping at an address that the kernel chooses.
         let memory = unsafe {
             mmap_anonymous(
                 std::ptr::null_mut(),
@@ -483,7 +502,7 @@ impl Slabs {
             "more than {PAGES_MAX} pages of entries"
         );
         for (i, place) in PAGES[pages].iter().enumerate() {
-            // SAFETY: within the mapping.
+            // SAFETY: the offset is within the mapping.
             place.store(unsafe { memory.add(i * PAGE) }, Ordering::Relaxed);
         }
         let block = first as usize / BLOCK;
@@ -499,11 +518,12 @@ impl Slabs {
 
     #[cold]
     fn release(&mut self, number: u32) {
-        // Where many keys are removed their pages empty nearly all at the same time, and each takes the system some µs.
+        // Defer returning the page to the OS: a mass deletion empties many pages at once, and each
+        // system call takes several µs.
         self.spare.push(number);
     }
 
-    /// Gives up to `count` pages that are too many to be kept for the next need back to the system. Whether there are more.
+    /// Returns up to `count` excess spare pages to the OS. The result is whether more remain.
     pub fn give_back_some(&mut self, count: usize) -> bool {
         for _ in 0..count {
             if self.spare.len() <= SPARE_PAGES {
@@ -516,16 +536,17 @@ impl Slabs {
         self.spare.len() > SPARE_PAGES
     }
 
-    /// Gives the memory of an empty page back to the system.
+    /// Returns the memory of an empty page to the OS.
     fn give_back(&mut self, number: u32) {
         let memory = page_of(PAGES[number as usize].load(Ordering::Relaxed));
-        // SAFETY: a page of ours without a piece in use. That the advice is not taken does no harm.
+        // SAFETY: this allocator owns the page, which has no live allocations. A failed `madvise`
+        // is harmless.
         let _ = unsafe { madvise(memory.cast::<c_void>(), PAGE, Advice::LinuxDontNeed) };
         self.pages -= 1;
         self.bare.push(number);
     }
 
-    /// Gives the memory of the spare pages back, too (`MEMORY PURGE`).
+    /// Returns the memory of all spare pages to the OS (`MEMORY PURGE`).
     pub fn purge(&mut self) {
         while let Some(number) = self.spare.pop() {
             self.give_back(number);
@@ -555,7 +576,8 @@ impl Slabs {
 }
 
 impl Drop for Slabs {
-    /// Whatever pieces are left are given up with their chunks: nobody follows a reference after this.
+    /// Unmaps all chunks, including any remaining allocations. No reference may be dereferenced
+    /// afterwards.
     fn drop(&mut self) {
         for first in self.chunks.drain(..) {
             let pages = first as usize..(first + CHUNK_PAGES) as usize;
@@ -564,7 +586,7 @@ impl Drop for Slabs {
             for place in &PAGES[pages] {
                 place.store(std::ptr::null_mut(), Ordering::Relaxed);
             }
-            // SAFETY: mapped by `new_chunk` with this size, and not used any more.
+            // SAFETY: `new_chunk` mapped this region with the same size, and it is no longer used.
             if let Err(error) = unsafe { munmap(memory.cast::<c_void>(), CHUNK) } {
                 panic!("memory of keys cannot be given back: {error}");
             }
@@ -596,7 +618,7 @@ mod tests {
         assert_eq!(class_of(PIECE_MAX), CLASSES - 1);
     }
 
-    /// Pieces filled with a pattern of their own keep it whatever is allocated and freed around them.
+    /// Each allocation keeps its fill pattern regardless of other allocations and frees.
     #[test]
     fn pieces_do_not_overlap() {
         let mut rng = Rng::new(4);
@@ -612,7 +634,7 @@ mod tests {
                 };
                 let piece = slabs.alloc(bytes);
                 let mark = step as u8;
-                // SAFETY: a piece of that many bytes, ours.
+                // SAFETY: `piece` was just allocated with `bytes` bytes.
                 unsafe {
                     piece.address().write_bytes(mark, bytes);
                     assert_eq!(piece.piece().1, piece_bytes(bytes));
@@ -621,7 +643,7 @@ mod tests {
                 bytes_live += piece_bytes(bytes);
             } else {
                 let (piece, bytes, mark) = live.swap_remove(rng.index(live.len()));
-                // SAFETY: the piece has been written and not been freed.
+                // SAFETY: the allocation is initialized and still live.
                 unsafe {
                     let content = std::slice::from_raw_parts(piece.address(), bytes);
                     assert!(content.iter().all(|b| *b == mark), "step {step}");
@@ -632,7 +654,7 @@ mod tests {
             assert_eq!(slabs.live_bytes(), bytes_live);
         }
         for (piece, bytes, _) in live {
-            // SAFETY: not freed yet.
+            // SAFETY: the allocation is still live.
             unsafe { slabs.free(piece, bytes) };
         }
         slabs.purge();

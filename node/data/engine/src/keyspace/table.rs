@@ -1,31 +1,40 @@
-//! A hash table of entries that grows and shrinks one group at a time (linear hashing, W. Litwin 1980).
+//! A hash table of entries that grows and shrinks one group (bucket) at a time, using linear
+//! hashing (W. Litwin, 1980).
 //!
 //! ```text
 //!  n = 6 groups, low mask 3:    0   1   2   3   4   5        hash & 7 if that is below 6, otherwise hash & 3
-//!                               └───┼───────────┘   │        0 and 1 have been split already, into 0|4 and 1|5;
-//!                                   └───────────────┘        the next insertion that needs it splits 2 into 2|6
+//!                               └───┼───────────┘   │        0 and 1 are already split, into 0|4 and 1|5;
+//!                                   └───────────────┘        the next split divides 2 into 2|6
 //!
-//!  directory word   where the group is (40 bits) │ entries (12) │ room for entries (12)
-//!  group            ┌──────────┬──────────────────┐    tag    8 bits of the hash, not those that choose the group
-//!                   │tags × cap│ 5 bytes × cap    │    entry  a reference into the slabs; the first n of both are in use
+//!  directory word   group reference (40 bits) │ length (12) │ capacity (12)
+//!  group            ┌──────────┬──────────────────┐    tag    8 hash bits, other than those that select the group
+//!                   │tags × cap│ 5 bytes × cap    │    entry  a slab reference; the first n of both are in use
 //!                   └──────────┴──────────────────┘
 //! ```
 //!
-//! - A group has room for just about the entries that it has, two dozen; it is no chain and knows no overflow. With the directory a key
-//!   takes less than 7 bytes, whatever the table's size, where buckets of a cache line take 11 to 14.
-//! - There is no rehash that an insertion could stumble into, no second table, no peak of memory: an insertion splits
-//!   at most one group, a removal merges at most one. It is more if keys come or go in the order of `SCAN`, but bounded.
-//!   Only the list of segments (8 bytes for 1024 groups) is ever moved.
-//! - A group is split when there are more than [`FILL_MAX`] entries a group on average, and merged below [`FILL_MIN`].
-//! - [`Table::scan`] goes through the low mask's groups in reverse binary order and visits a group together with its
-//!   split-off half, so whatever is in the table throughout is reported, however the table grows and shrinks meanwhile.
-//! - Keys that expire: a [`DueTree`] knows for each group when its first key does. There is no index of keys.
+//! - A group is an array sized closely to its roughly two dozen entries, with no chaining or
+//!   overflow. Including the directory, the overhead is less than 7 bytes per key at any table
+//!   size, compared with 11 to 14 for cache-line buckets.
+//! - There is no full rehash, no second table and no memory spike: an insertion normally splits at
+//!   most one group, and a removal merges at most one. Inserting or removing keys in `SCAN` order
+//!   causes more, but still bounded, work. Only the segment list (8 bytes per 1024 groups) is ever
+//!   reallocated.
+//! - The table splits a group when the average group length exceeds [`FILL_MAX`], and merges one
+//!   when it falls below [`FILL_MIN`].
+//! - [`Table::scan`] visits the low mask's groups in reverse binary order, each together with its
+//!   split-off half. An entry that is present for the whole scan is therefore reported, even if the
+//!   table is resized.
+//! - A [`DueTree`] tracks the earliest expiry of each group. There is no per-key expiry index.
 //!
 //! # Soundness
-//! A directory word below `groups` with room above 0 owns a piece of the engine's slabs of `cap × 6` bytes, whose first `n` tags and references are
-//! initialized; each reference is an owned [`Entry`]. References to entries are handed out bounded by a borrow of the table. The table does not
-//! hold its slabs: whoever adds or removes gives them, always the same ones; a table that is dropped drops its values and leaves its
-//! memory to the slabs' own end.
+//!
+//! Each of the first `groups` directory words with a nonzero capacity owns a slab allocation of
+//! `cap × 6` bytes. Its first `n` tags and references are initialized, and each reference is an
+//! owned [`Entry`]. References to entries never outlive a borrow of the table.
+//!
+//! The table does not own its slabs: callers that insert or remove must always pass the same
+//! allocator. Dropping a table drops its values, but its slab memory is only reclaimed when the
+//! slabs are dropped.
 
 mod entries;
 mod growth;
@@ -36,27 +45,27 @@ use super::entry::Entry;
 use super::slabs::piece_bytes;
 use super::slabs::{PIECE_MAX, Ref};
 
-/// Groups in a segment of the directory.
+/// Number of groups per directory segment.
 const SEGMENT: usize = 1024;
 
-/// Average entries a group above which the table grows.
+/// Average group length above which the table grows.
 const FILL_MAX: usize = 24;
-/// Average entries a group below which the table shrinks.
+/// Average group length below which the table shrinks.
 const FILL_MIN: usize = 9;
 const _: () = assert!(
     FILL_MIN * 2 < FILL_MAX,
     "a split must not be undone by the next removal"
 );
 
-/// A group grows by room for so many entries.
+/// Number of entries by which a group's capacity grows.
 const GROW: usize = 2;
 
-/// Bytes of a tag and a reference.
+/// Bytes per entry in a group: a tag and a reference.
 const SLOT: usize = 1 + size_of::<Entry>();
-/// Entries that a group has room for at most. With a keyed hash of good quality groups stay below 100.
+/// Maximum capacity of a group. With a good keyed hash, groups stay below 100 entries.
 const GROUP_MAX: usize = PIECE_MAX / SLOT;
 
-/// A directory word, taken apart.
+/// A decoded directory word.
 #[derive(Clone, Copy)]
 struct Group {
     at: Ref,
@@ -81,23 +90,24 @@ impl Group {
 }
 const _: () = assert!(GROUP_MAX < 1 << 12 && GROW * size_of::<Entry>() >= size_of::<u64>());
 
-/// See the module's documentation.
+/// A linear hash table of entries; see the module documentation.
 pub(crate) struct Table {
-    /// The directory: the first segment is as long as there are groups, up to [`SEGMENT`].
+    /// The directory, in segments of up to [`SEGMENT`] words. The first segment grows with the
+    /// number of groups.
     segments: Vec<Vec<u64>>,
     groups: usize,
     /// `groups.next_power_of_two() - 1`
     mask: usize,
     used: usize,
-    /// Entries with an expiry.
+    /// Number of entries with an expiry.
     volatile: usize,
     due: Option<Box<DueTree>>,
-    /// So many entries are on their way, and groups are made with room for their share; 0 when none are.
+    /// Number of entries expected from a bulk load, used to presize groups; 0 otherwise.
     expected: usize,
-    /// The group from which on [`tidy`](Self::tidy) goes on.
+    /// The group at which [`tidy`](Self::tidy) resumes.
     untidy: usize,
-    /// Decides which bits of a hash choose the group: see
-    /// [`next_salt`](super::slabs::Slabs::next_salt). 0 before the first entry.
+    /// Multiplier that maps hashes to groups; see [`next_salt`](super::slabs::Slabs::next_salt).
+    /// Zero until the first insertion.
     salt: u64,
 }
 
@@ -128,7 +138,7 @@ impl Table {
         self.volatile
     }
 
-    /// About the bytes that the table takes beside its entries, without looking at every group.
+    /// Estimates the table's overhead in bytes, excluding entries, without visiting every group.
     pub fn overhead_bytes(&self) -> usize {
         self.segments
             .iter()
@@ -139,7 +149,7 @@ impl Table {
             + self.due.as_ref().map_or(0, |d| d.bytes())
     }
 
-    /// Bytes that the table takes beside its entries: groups, directory, times.
+    /// Returns the exact overhead in bytes: groups, directory and expiry tree.
     #[cfg(test)]
     fn own_bytes(&self) -> usize {
         let directory: usize = self.segments.iter().map(|s| s.capacity() * 8).sum();
@@ -177,12 +187,12 @@ impl Table {
         self.groups
     }
 
-    /// Number of entries up to which it does not grow.
+    /// Returns the number of entries that the table can hold without growing.
     pub fn room(&self) -> usize {
         self.groups * FILL_MAX
     }
 
-    /// Number of entries in a group; 0 if there is no such group.
+    /// Returns the number of entries in a group, or 0 if the group does not exist.
     pub fn group_len(&self, index: usize) -> usize {
         if index < self.groups {
             self.group(index).len
@@ -191,23 +201,23 @@ impl Table {
         }
     }
 
-    /// The low mask, and how many of its groups have been split.
+    /// Returns the low mask and the number of its groups that have been split.
     fn level(&self) -> (usize, usize) {
         let low = 1 << self.groups.ilog2();
         (low - 1, self.groups - low)
     }
 
-    /// The time at which the first key expires, or an earlier one; [`NEVER`].
+    /// Returns a lower bound on the earliest key expiry, or [`NEVER`].
     pub fn due(&self) -> u64 {
         self.due.as_ref().map_or(NEVER, |due| due.least())
     }
 
-    /// The first group that is due before `now_ms`.
+    /// Returns the first group that may contain a key that expired before `now_ms`.
     pub fn due_group(&self, now_ms: u64) -> Option<usize> {
         self.due.as_ref()?.next_due(0, now_ms)
     }
 
-    /// Sets when a group is next due to the earliest expiry that it has.
+    /// Recomputes a group's deadline as the earliest expiry of its entries.
     pub fn settle_group(&mut self, index: usize) {
         let mut earliest = NEVER;
         self.each_in_group(index, &mut |entry| {
@@ -221,7 +231,7 @@ impl Table {
         }
     }
 
-    /// A random group that has, or had lately, keys that expire.
+    /// Returns a random group that has, or recently had, keys with an expiry.
     pub fn volatile_group(&self, rng: &mut crate::rng::Rng) -> Option<usize> {
         self.due.as_ref()?.any(rng.index(self.groups))
     }

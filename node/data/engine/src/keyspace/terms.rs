@@ -1,8 +1,9 @@
-//! The keys of a database by the terms of their values, such as labels of time series
+//! Secondary index of a database's keys by the terms of their values, such as time series labels
 //! ([`BoxedType::terms`](crate::boxed::BoxedType::terms)).
 //!
-//! It has the hashes of both. So two terms may lead to the same keys, and whoever asks looks at the values. Each slot has a set
-//! of its own, so that a slot can be taken out without a look at its keys.
+//! The index stores only hashes of terms and keys, so lookups can return false positives and
+//! callers must check the values. Each slot has its own set, so a slot can be removed without
+//! visiting its keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,14 +14,14 @@ use super::field_index::SlotFields;
 use super::hash::KeyHasher;
 use crate::value::ValueRef;
 
-/// See the module's documentation.
+/// The term index of one database; see the module documentation.
 #[derive(Default)]
 pub(crate) struct TermIndex {
-    /// The hash of a term, and that of a key.
+    /// For each slot, the `(term hash, key hash)` pairs.
     slots: BTreeMap<u16, BTreeSet<(u64, u64)>>,
 }
 
-/// Says whether a key may be shown.
+/// A predicate that returns whether a key is visible.
 pub type KeyFilter = Box<dyn Fn(&[u8]) -> bool + Send>;
 
 /// Hashes of the terms of a value.
@@ -58,7 +59,7 @@ impl TermIndex {
         }
     }
 
-    /// The places of all keys with a term, and of some others.
+    /// Returns the locations of all keys with the term hash `term`, possibly with false positives.
     pub fn with(&self, term: u64) -> impl Iterator<Item = Place> {
         self.slots.iter().flat_map(move |(slot, keys)| {
             let found = keys.range((term, 0)..=(term, u64::MAX));
@@ -67,7 +68,7 @@ impl TermIndex {
         })
     }
 
-    /// Takes what it has of one slot out, or of all. To be freed in small steps.
+    /// Removes the index of one slot, or of all slots, and returns it for incremental freeing.
     pub fn take(&mut self, slot: Option<u16>) -> Vec<SlotFields> {
         let taken = match slot {
             Some(slot) => self.slots.remove(&slot).into_iter().collect(),

@@ -1,4 +1,4 @@
-//! Puts a batch of keys into the engine.
+//! Inserts batches of keys into the engine.
 
 use super::{Content, LoadBatch, LoadCounts, LoadError, LoadKey, LoadMode, Placer, ShowKey};
 use crate::engine::{BadPayload, Engine};
@@ -10,11 +10,11 @@ use crate::planted::planted;
 use crate::value::{Type, ValueRef};
 use holdfast_ids::SLOTS;
 
-/// So many keys ahead the table is asked for what it will need.
+/// Prefetch distance, in keys.
 const AHEAD: usize = 12;
 
 impl Engine {
-    /// Computes where keys belong here.
+    /// Returns a `Placer` for building batches for this engine.
     pub fn placer(&self) -> Placer {
         Placer {
             hasher: self.hasher,
@@ -22,8 +22,8 @@ impl Engine {
         }
     }
 
-    /// Makes an empty database ready for so many keys; in a cluster a slot of it. To be called until it says that there is no more to do, and
-    /// [`load_settle`](Self::load_settle) when all keys are in.
+    /// Presizes an empty database, or one of its slots in cluster mode, for `keys` keys. Call this
+    /// until it returns `false`, and call [`load_settle`](Self::load_settle) after loading.
     pub fn load_reserve(&mut self, db: u32, slot: Option<u16>, keys: usize) -> bool {
         let slot = match (slot, self.config.cluster) {
             (Some(slot), true) => slot,
@@ -36,7 +36,8 @@ impl Engine {
         }
     }
 
-    /// All keys are in: gives up, some at a time, what was made ready for keys that have not come. Whether there is more to do.
+    /// Incrementally releases reserved capacity that the load did not use. Returns whether work
+    /// remains.
     pub fn load_settle(&mut self) -> bool {
         self.dbs.iter_mut().any(|db| {
             (0..db.tables_len()).any(|slot| {
@@ -46,11 +47,12 @@ impl Engine {
         })
     }
 
-    /// Puts a batch's keys in, and clears it. No effects. Databases that are missing are made: see
-    /// [`make_database`](Self::make_database).
+    /// Inserts the keys of a batch and clears it, without generating effects. Creates missing
+    /// databases; see [`make_database`](Self::make_database).
     ///
     /// # Errors
-    /// A key cannot be put in; those before it have been.
+    ///
+    /// Fails at the first key that cannot be inserted. Earlier keys remain.
     pub fn load(&mut self, batch: &mut LoadBatch, how: LoadMode) -> Result<LoadCounts, LoadError> {
         let mut counts = LoadCounts::default();
         let result = self.load_all(batch, how, &mut counts);
@@ -58,11 +60,13 @@ impl Engine {
         result.map(|()| counts)
     }
 
-    /// As [`load`](Self::load), for data that others are to have as well: `show` is given each key that is in now, with its
-    /// database, its expiry and its value, and says whether it may stay.
+    /// Like [`load`](Self::load), for data that must also reach other nodes. Calls `show` with the
+    /// database, name, expiry and value of each inserted key, and removes the key again if `show`
+    /// returns `false`.
     ///
     /// # Errors
-    /// A key is there already; those before it have been put in.
+    ///
+    /// Fails if a key already exists. Earlier keys remain.
     pub fn load_shown(
         &mut self,
         batch: &mut LoadBatch,
@@ -101,14 +105,17 @@ impl Engine {
         result.map(|()| loaded)
     }
 
-    /// Puts in a chunk of keys of another node
-    /// ([`ValueCodec::load_keys`](crate::ValueCodec::load_keys)), all of this database. They
-    /// replace keys that are there, and none is left out: the other node says when their time has
-    /// passed. No effects. Returns how many they are.
+    /// Loads a chunk of keys from another node
+    /// ([`ValueCodec::load_keys`](crate::ValueCodec::load_keys)) into database `db`, without
+    /// generating effects. Returns the number of keys.
+    ///
+    /// Existing keys are replaced. Expired keys are loaded too, because the source node decides
+    /// when they are deleted.
     ///
     /// # Errors
-    /// A text: the chunk is malformed, or `judge` refuses a key by its slot and the type of its value.
-    /// Nothing has been put in.
+    ///
+    /// Fails without inserting anything if the chunk is malformed or `judge` rejects a key's slot
+    /// or value type.
     pub fn load_chunk(
         &mut self,
         db: u16,
@@ -161,7 +168,7 @@ impl Engine {
         Ok(keys.len() as u64)
     }
 
-    /// Asks for the memory that keys some places ahead will need.
+    /// Prefetches table memory for the keys a fixed distance after `at`.
     #[inline]
     fn prefetch_ahead(&self, keys: &[LoadKey], at: usize) {
         if let Some((table, hash)) = keys.get(at + 2 * AHEAD).and_then(|k| self.table_of(k)) {

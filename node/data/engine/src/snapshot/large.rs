@@ -1,9 +1,9 @@
-//! Large values, given to snapshots in pieces: no step of a snapshot takes longer because a collection is huge.
+//! Chunked capture of large values, which keeps snapshot steps short regardless of collection size.
 //!
-//! Where iteration meets such an entry it only notes it here. The first of the list is given piece by piece, one in each
-//! step, to all snapshots that have not got it; its version stays what it was until the last piece is given. A write that
-//! comes to it meanwhile has the rest given first, as it has any other entry given whole. If the
-//! value is huge, the write should wait for that.
+//! When iteration reaches a large entry, it only queues it. Each step passes one chunk of the first
+//! queued entry to all snapshots that need it, and the entry keeps its old version until the last
+//! chunk. A write to the entry in the meantime first captures the remainder synchronously, just as
+//! it captures any other entry. If the value is huge, the write should be delayed instead.
 
 use std::collections::VecDeque;
 
@@ -11,19 +11,20 @@ use super::Running;
 use crate::keyspace::entry::Entry;
 use crate::value::ValueRef;
 
-/// Smaller values are given at once.
+/// Values up to these limits are captured in one call.
 const ELEMENTS_MAX: usize = 128;
 const BYTES_MAX: usize = 64 << 10;
-/// To give larger ones at once takes more than some 10 ms.
+/// Capturing a value above these limits in one call takes tens of milliseconds or more.
 const HUGE_ELEMENTS: usize = 100_000;
 const HUGE_BYTES: usize = 16 << 20;
 
-/// Whether a value is given in pieces.
+/// Returns whether a value is captured in chunks.
 pub(super) fn is_large(value: ValueRef<'_>) -> bool {
     exceeds(value, ELEMENTS_MAX, BYTES_MAX)
 }
 
-/// Whether it is better to wait until a value has been given in pieces than to give it at once.
+/// Returns whether a write should wait for chunked capture instead of capturing the value
+/// synchronously.
 pub(super) fn is_huge(value: ValueRef<'_>) -> bool {
     exceeds(value, HUGE_ELEMENTS, HUGE_BYTES)
 }
@@ -31,47 +32,47 @@ pub(super) fn is_huge(value: ValueRef<'_>) -> bool {
 fn exceeds(value: ValueRef<'_>, elements: usize, bytes: usize) -> bool {
     match value {
         ValueRef::Str(s) => s.len() > bytes,
-        // Few elements are quick to measure.
+        // `memory` is only called for values with few elements, where it is cheap.
         other => other.elements() > elements || other.memory() > bytes,
     }
 }
 
-/// Where an entry is.
+/// The location of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
     Live,
-    /// In a flushed table: the flush, and the table's index in it.
+    /// In a flushed table, identified by the flush ID and the table's index.
     Flushed(u64, usize),
 }
 
-/// An entry that is to be given in pieces.
+/// An entry queued for chunked capture.
 #[derive(Debug)]
 pub(super) struct Large {
     pub place: Place,
-    /// Lasting number of the database.
+    /// The stable number of the database.
     pub db: u16,
     pub slot: u16,
     pub hash: u64,
     pub key: Box<[u8]>,
-    /// No snapshot numbered above this is to see it.
+    /// The highest snapshot number that may include the entry.
     pub latest: u32,
     begun: Option<Begun>,
 }
 
 #[derive(Debug)]
 struct Begun {
-    /// Whoever is numbered up to this has it when it is done.
+    /// The entry's version after the last chunk: all snapshots up to this number then have it.
     upto: u32,
-    /// The snapshots that have not got all of it, with the place where each goes on.
+    /// The snapshots that still need chunks, each with its resume position.
     left: Vec<(u32, usize)>,
 }
 
-/// What a step came to.
+/// The result of capturing one chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Given {
-    /// There are more pieces.
+    /// More chunks remain.
     Part,
-    /// That was the last one.
+    /// The value is completely captured.
     All,
 }
 
@@ -88,7 +89,7 @@ impl Large {
         }
     }
 
-    /// Gives each snapshot that lacks it one piece more.
+    /// Passes the next chunk to each snapshot that still needs the entry.
     pub fn give_piece(&mut self, running: &mut [Running], epoch: u32, entry: &mut Entry) -> Given {
         let (slot, latest) = (self.slot, self.latest.min(epoch));
         let begun = self.begun.get_or_insert_with(|| {
@@ -103,7 +104,7 @@ impl Large {
         });
         let db = self.db;
         begun.left.retain_mut(|(number, from)| {
-            // One that was given up meanwhile needs nothing more.
+            // Drop snapshots that were aborted in the meantime.
             let Some(snapshot) = running.iter_mut().find(|s| s.number == *number) else {
                 return false;
             };
@@ -130,13 +131,13 @@ impl Large {
         Given::All
     }
 
-    /// Whether it is this very entry.
+    /// Returns whether this item refers to the given live key.
     pub fn is_of(&self, db: u16, slot: u16, key: &[u8]) -> bool {
         self.place == Place::Live && (self.db, self.slot) == (db, slot) && *self.key == *key
     }
 }
 
-/// Gives the rest of an entry that is about to change, if part of it has been given.
+/// Completes the capture of a partially captured entry that is about to be modified.
 pub(super) fn finish(
     list: &mut VecDeque<Large>,
     running: &mut [Running],

@@ -1,4 +1,4 @@
-//! `BITFIELD`: integers of any width inside strings.
+//! `BITFIELD`: reads and writes arbitrary-width integers within strings.
 
 use super::bitmap_commands::{offset, to_change};
 use super::bits;
@@ -8,14 +8,14 @@ use crate::events::EventClass;
 use crate::spec::{Acl, Command, CommandSpec, Flags, Group, Key, KeySpec};
 use holdfast_resp::parse_i64;
 
-/// What is done with a number that does not fit.
+/// How to handle a number that does not fit in its field.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Overflow {
-    /// The high bits are lost.
+    /// Discard the high bits.
     Wrap,
-    /// The number next to it that fits is taken.
+    /// Clamp to the field's range.
     Saturate,
-    /// Nothing is written, the answer is null.
+    /// Write nothing and reply with null.
     Fail,
 }
 
@@ -42,7 +42,7 @@ impl Encoding {
             ))
     }
 
-    /// The number that the bits of a field mean.
+    /// Interprets the raw bits of a field as a number, sign-extending if necessary.
     fn number(self, raw: u64) -> i64 {
         let unused = 64 - self.width;
         if self.signed {
@@ -61,10 +61,11 @@ impl Encoding {
         }
     }
 
-    /// The number that `SET` means by its argument.
+    /// Interprets the argument of `SET` for this field type.
     fn given(self, value: i64) -> i128 {
         let (_, max) = self.range();
-        // Valkey's check for numbers that are too large overflows for very low ones. Copies of its data must do as it does.
+        // Valkey's upper bound check overflows for very negative numbers. Reproduce that, so that
+        // replicas of a Valkey primary do not diverge.
         let overflows = self.width < 64 && max - i128::from(value) > i128::from(i64::MAX);
         if !self.signed || overflows {
             i128::from(value as u64)
@@ -73,7 +74,7 @@ impl Encoding {
         }
     }
 
-    /// What is to be written for a number; `None` for nothing.
+    /// Applies the overflow policy. Returns the value to write, or `None` to write nothing.
     fn fit(self, number: i128, overflow: Overflow) -> Option<i64> {
         let (min, max) = self.range();
         if (min..=max).contains(&number) {
@@ -141,7 +142,7 @@ fn steps(engine: &Engine, call: &Call<'_>) -> Result<Vec<Step>, CmdError> {
     Ok(steps)
 }
 
-/// All steps are reads.
+/// Executes a `BITFIELD` that has only `GET` operations.
 fn read(engine: &mut Engine, call: &mut Call<'_>, steps: &[Step]) -> CmdResult {
     let value = engine.read_str(call, call.arg(1))?;
     let text = value.map(|s| s.text());
@@ -188,7 +189,7 @@ fn bitfield(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             }
         }
     }
-    // A string that has only grown is another one, too.
+    // Growing the string is a change even if no field was written.
     let changes = changes.max(u64::from(grown));
     if changes > 0 {
         call.modified(key, changes);
@@ -207,7 +208,7 @@ fn bitfield_ro(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     read(engine, call, &steps)
 }
 
-/// `BITFIELD`'s key is only read if all steps are.
+/// Reports the key of `BITFIELD`, which is read-only if all operations are `GET`.
 fn bitfield_keys(argv: &[&[u8]], found: &mut dyn FnMut(usize, Key)) {
     let mut i = 2;
     while let Some(word) = argv.get(i) {

@@ -1,4 +1,4 @@
-//! Commands on single bits of strings, and on all of them at once.
+//! Bitmap commands: `SETBIT`, `GETBIT`, `BITCOUNT`, `BITPOS` and `BITOP`.
 
 use super::bits::{self, Op};
 use crate::call::{Call, CmdError, CmdResult, DONE, Mode};
@@ -13,7 +13,7 @@ use std::ops::Range;
 const BAD_OFFSET: CmdError = CmdError::Static("ERR bit offset is not an integer or out of range");
 const BAD_BIT: CmdError = CmdError::Static("ERR bit is not an integer or out of range");
 
-/// The offset of a bit. With a width, `#n` means the n-th field of that width.
+/// Parses a bit offset. If `width` is given, `#n` means the n-th field of that width.
 pub(super) fn offset(
     engine: &Engine,
     call: &Call<'_>,
@@ -37,8 +37,8 @@ pub(super) fn offset(
         .ok_or(BAD_OFFSET)
 }
 
-/// The bytes of a key's string to change in place, as many at least as hold the bits up to `last_bit`, and whether there are more than
-/// before. A key that is not there is made.
+/// Returns the key's string for in-place modification, creating or growing it to include
+/// `last_bit`. Also returns whether it was created or grown.
 pub(super) fn to_change<'e>(
     engine: &'e mut Engine,
     call: &mut Call<'_>,
@@ -90,7 +90,7 @@ fn getbit(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// What `BITCOUNT` and `BITPOS` say of where to look.
+/// The range arguments of `BITCOUNT` and `BITPOS`.
 struct Span {
     start: i64,
     end: Option<i64>,
@@ -98,7 +98,7 @@ struct Span {
 }
 
 impl Span {
-    /// Parses `start [end [BYTE | BIT]]` from argument `index` on, if there is any.
+    /// Parses the optional arguments `start [end [BYTE | BIT]]`, starting at `index`.
     fn parse(call: &Call<'_>, index: usize) -> Result<Option<Span>, CmdError> {
         let count = call.argv.len() - index;
         if count == 0 {
@@ -122,7 +122,8 @@ impl Span {
         }))
     }
 
-    /// The bits of a string of `len` bytes that are meant; negative numbers count from the end.
+    /// Resolves the span to a bit range in a string of `len` bytes. Negative positions count from
+    /// the end.
     fn bits(&self, len: usize) -> Range<u64> {
         let (total, unit) = if self.in_bits {
             (len as i64 * 8, 1)
@@ -144,7 +145,7 @@ impl Span {
         start as u64 * unit..(end as u64 + 1) * unit
     }
 
-    /// Both ends are counted from the string's end, and the first lies behind the second.
+    /// Returns whether both positions are negative and the start is after the end.
     fn is_crossed(&self) -> bool {
         self.start < 0 && self.end.is_some_and(|end| end < 0 && self.start > end)
     }
@@ -176,7 +177,7 @@ fn bitpos(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     };
     let span = Span::parse(call, 3)?;
     let Some(value) = engine.read_str(call, call.arg(1))? else {
-        // Nothing but clear bits, without an end.
+        // A missing key is treated as an endless sequence of zero bits.
         call.reply_int(if set { -1 } else { 0 });
         return DONE;
     };
@@ -188,7 +189,7 @@ fn bitpos(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let open = span.is_none_or(|s| s.end.is_none());
     let at = match bits::find_in(&text, range.clone(), set) {
         Some(at) => at as i64,
-        // Behind the end all bits are clear; an end that was asked for is one.
+        // Without an explicit end, the string is treated as padded with zero bits.
         None if !set && open && !range.is_empty() => range.end as i64,
         None => -1,
     };

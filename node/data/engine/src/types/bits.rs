@@ -1,8 +1,9 @@
-//! Strings as rows of bits. Bit 0 is the most significant one of the first byte, and what lies behind the end is zero.
+//! Bit operations on strings. Bit 0 is the most significant bit of the first byte, and bits past
+//! the end read as zero.
 
 use std::ops::Range;
 
-/// Sums of bits, one for each word of a block: `Block`s are added like the columns of a sum on paper.
+/// A 256-bit block, the operand of the carry-save adder.
 type Block = [u64; 4];
 
 fn words(bytes: &[u8; 32]) -> Block {
@@ -13,7 +14,8 @@ fn words(bytes: &[u8; 32]) -> Block {
     block
 }
 
-/// Adds two rows of bits to a third, each bit by itself: what remains, and what is carried.
+/// A carry-save adder: adds `b` and `c` to `a` bitwise, leaving the sum bits in `a` and returning
+/// the carry bits.
 fn carry_save(a: &mut Block, b: Block, c: Block) -> Block {
     let mut carry = [0; 4];
     for i in 0..4 {
@@ -28,10 +30,11 @@ fn ones(block: Block) -> u64 {
     block.iter().map(|w| u64::from(w.count_ones())).sum()
 }
 
-/// Number of bits that are set.
+/// Returns the number of set bits.
 ///
-/// Without a machine instruction for it, counting the bits of a word takes a dozen steps. So eight blocks are first added up bit by bit
-/// (Harley and Seal), and only what is carried out of the third place is counted.
+/// Without a hardware popcount, counting the bits of a word takes about a dozen operations. The
+/// Harley-Seal method first sums eight blocks with carry-save adders and only counts the carries of
+/// weight eight.
 pub fn count(bytes: &[u8]) -> u64 {
     let (groups, rest) = bytes.as_chunks::<256>();
     let (mut one, mut two, mut four) = ([0; 4], [0; 4], [0; 4]);
@@ -55,7 +58,7 @@ pub fn count(bytes: &[u8]) -> u64 {
     eights * 8 + ones(four) * 4 + ones(two) * 2 + ones(one) + tail + last
 }
 
-/// A byte at the edge of a range of bits, with what lies outside of the range cleared. `bits` are within the byte.
+/// Clears the bits of `byte` outside `bits`, a range within that byte.
 fn masked(byte: u8, bits: Range<u64>) -> u8 {
     let from_start = 0xff >> (bits.start & 7);
     let to_end = if bits.end >= 8 {
@@ -66,8 +69,9 @@ fn masked(byte: u8, bits: Range<u64>) -> u8 {
     byte & from_start & to_end
 }
 
-/// Splits a range of bits that lies within `bytes` into a first byte, whole bytes, and a last byte. A range within one byte is
-/// a first byte only. Bytes at the edges come with their other bits cleared after `flip`.
+/// Splits a bit range within `bytes` into the first byte, the whole bytes in between, and the last
+/// byte. A range within one byte yields only a first byte. The edge bytes are XORed with `flip` and
+/// then masked to the range.
 fn split(bytes: &[u8], bits: Range<u64>, flip: u8) -> (u8, &[u8], u8) {
     let (first, last) = ((bits.start / 8) as usize, ((bits.end - 1) / 8) as usize);
     let at = |i: usize| bytes.get(i).copied().unwrap_or_default() ^ flip;
@@ -83,7 +87,7 @@ fn split(bytes: &[u8], bits: Range<u64>, flip: u8) -> (u8, &[u8], u8) {
     )
 }
 
-/// Number of bits that are set within a range that lies within `bytes`.
+/// Returns the number of set bits in a range, which must be within `bytes`.
 pub fn count_in(bytes: &[u8], bits: Range<u64>) -> u64 {
     if bits.is_empty() {
         return 0;
@@ -92,12 +96,12 @@ pub fn count_in(bytes: &[u8], bits: Range<u64>) -> u64 {
     u64::from(first.count_ones()) + count(whole) + u64::from(last.count_ones())
 }
 
-/// The first bit of that kind within a range that lies within `bytes`.
+/// Returns the position of the first bit equal to `set` in a range, which must be within `bytes`.
 pub fn find_in(bytes: &[u8], bits: Range<u64>, set: bool) -> Option<u64> {
     if bits.is_empty() {
         return None;
     }
-    // With all bits flipped, the first clear one is the first set one.
+    // To find a clear bit, invert the bytes and search for a set bit.
     let flip = if set { 0 } else { 0xff };
     let start = bits.start & !7;
     let (first, whole, last) = split(bytes, bits, flip);
@@ -120,20 +124,18 @@ pub fn find_in(bytes: &[u8], bits: Range<u64>, set: bool) -> Option<u64> {
     }
 }
 
-/// An operation of `BITOP`.
+/// A `BITOP` operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// Bits that are set in all.
     And,
-    /// Bits that are set in any.
     Or,
-    /// Bits that are set in an odd number of them.
     Xor,
-    /// Bits that are clear in the only one.
+    /// Inverts the single source.
     Not,
 }
 
-/// So much of the result is made at a time: it stays in the first cache while one source after the other is added.
+/// Bytes of the result computed at a time, so that they stay in the L1 cache while each source is
+/// applied.
 const STRIPE: usize = 8192;
 
 fn stripe(source: &[u8], i: usize) -> &[u8] {
@@ -142,7 +144,7 @@ fn stripe(source: &[u8], i: usize) -> &[u8] {
     source.get(start..end).unwrap_or_default()
 }
 
-/// What an operation makes of some strings: as long as the longest, the shorter ones being zero at their ends.
+/// Combines `sources` with `op`. Shorter sources are zero-padded to the length of the longest.
 pub fn combine(op: Op, sources: &[&[u8]]) -> Vec<u8> {
     let len = sources.iter().map(|s| s.len()).max().unwrap_or(0);
     let mut result = vec![0; len];
@@ -173,13 +175,13 @@ pub fn combine(op: Op, sources: &[&[u8]]) -> Vec<u8> {
     result
 }
 
-/// A bit; those behind the end are clear.
+/// Returns a bit. Bits past the end are clear.
 pub fn get(bytes: &[u8], bit: u64) -> bool {
     let byte = usize::try_from(bit / 8).ok().and_then(|i| bytes.get(i));
     byte.is_some_and(|b| b & 0x80 >> (bit & 7) != 0)
 }
 
-/// Sets or clears a bit, which must lie within the bytes.
+/// Sets or clears a bit, which must be within `bytes`.
 pub fn set(bytes: &mut [u8], bit: u64, on: bool) {
     let mask = 0x80 >> (bit & 7);
     let byte = &mut bytes[(bit / 8) as usize];
@@ -190,7 +192,8 @@ pub fn set(bytes: &mut [u8], bit: u64, on: bool) {
     }
 }
 
-/// The nine bytes in which a field of up to 64 bits lies, as the high bytes of one number; zeros behind the end.
+/// Loads the nine bytes that can contain a field of up to 64 bits into the high bytes of a `u128`,
+/// zero-padding past the end.
 fn window(bytes: &[u8], bit: u64) -> u128 {
     let mut near = [0; 16];
     let from = usize::try_from(bit / 8).unwrap_or(usize::MAX);
@@ -200,12 +203,14 @@ fn window(bytes: &[u8], bit: u64) -> u128 {
     u128::from_be_bytes(near)
 }
 
-/// The number in `width` (1 … 64) bits from `bit` on, most significant bit first; zeros behind the end.
+/// Reads a field of `width` (1 to 64) bits at offset `bit`, most significant bit first. Bits past
+/// the end read as zero.
 pub fn field(bytes: &[u8], bit: u64, width: u32) -> u64 {
     (window(bytes, bit) << (bit & 7) >> (128 - width)) as u64
 }
 
-/// Writes the low `width` (1 … 64) bits of a number from `bit` on. They must lie within the bytes.
+/// Writes the low `width` (1 to 64) bits of `value` at offset `bit`. The field must be within
+/// `bytes`.
 pub fn set_field(bytes: &mut [u8], bit: u64, width: u32, value: u64) {
     let shift = 128 - width - (bit & 7) as u32;
     let mask = (u128::MAX >> (128 - width)) << shift;
@@ -220,7 +225,7 @@ mod tests {
     use super::*;
     use crate::Rng;
 
-    /// The bits one by one.
+    /// Reference model with one `bool` per bit.
     fn model(bytes: &[u8]) -> Vec<bool> {
         bytes
             .iter()

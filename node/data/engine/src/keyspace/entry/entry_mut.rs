@@ -1,4 +1,4 @@
-//! An entry together with the slabs, for those who change its value.
+//! A mutable entry reference bundled with the slab allocator.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use super::Entry;
 use crate::keyspace::slabs::Slabs;
 use crate::value::Value;
 
-/// An entry to change, with the slabs that it may need for that.
+/// A mutable entry, with the slabs needed to reallocate it when its value changes.
 pub(crate) struct EntryMut<'a> {
     pub entry: &'a mut Entry,
     pub slabs: &'a mut Slabs,

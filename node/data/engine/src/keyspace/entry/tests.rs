@@ -1,4 +1,4 @@
-//! Entries of any size and kind, whatever is done to them.
+//! Tests of entry operations across all sizes and kinds.
 
 use super::*;
 use crate::rng::Rng;
@@ -63,7 +63,7 @@ fn a_key_of_16_bytes_with_a_string_of_32_takes_55() {
     e.free(slabs);
 }
 
-/// Anything that may happen to an entry, against what it should be then.
+/// Applies random operations to an entry and compares the result with a model.
 #[test]
 fn any_change_keeps_the_rest() {
     let slabs = &mut Slabs::default();
@@ -144,7 +144,8 @@ fn any_change_keeps_the_rest() {
             assert_eq!(text(&e), model, "key of {key_len}, step {step}");
             assert_eq!((e.key(), e.expire_at_ms()), (&key[..], at));
             assert_eq!((e.version(7), e.access()), (7, 0x00ab_cdef));
-            // What was sent is not changed, and not kept for longer than it takes.
+            // Shared strings never change, and the entry releases its reference when its value is
+            // replaced.
             for (i, (text, was)) in shared.iter().enumerate() {
                 assert!(**text == *was, "key of {key_len}, step {step}");
                 let held = shared.iter().filter(|(t, _)| Arc::ptr_eq(t, text)).count();

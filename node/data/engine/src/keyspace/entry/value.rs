@@ -1,5 +1,5 @@
-//! The value of an entry, which lies in its payload or is pointed to from there: entries are made with
-//! one, and it is read, shared with replies, changed, and taken out again.
+//! Operations on an entry's value, which is stored in the payload or referenced from it: creating,
+//! reading, sharing with replies, modifying and extracting.
 
 use std::mem::ManuallyDrop;
 use std::ptr;
@@ -11,17 +11,19 @@ use crate::keyspace::slabs::{self, PIECE_MAX, Slabs, piece_bytes};
 use crate::types::{HashValue, ListValue, SetValue, StreamValue, ZsetValue, listpack};
 use crate::value::{StrRef, StrValue, Value, ValueMut, ValueRef};
 
-/// Collections of up to so many elements are freed where they are removed: a few µs. As in Valkey, whose `lazyfreed_objects` counts the others.
+/// Collections with at most this many elements are freed synchronously, which takes a few µs. The
+/// threshold matches Valkey, where `lazyfreed_objects` counts the larger ones.
 pub(crate) const FREE_AT_ONCE: usize = 64;
-/// Strings of up to so many bytes, too.
+/// Strings of at most this many bytes are freed synchronously.
 const FREE_BYTES_AT_ONCE: usize = 1 << 16;
 
-/// Strings are kept in the entry while all of it takes at most so many bytes.
+/// Maximum total size of an entry that stores its string inline.
 pub(crate) const INLINE_MAX: usize = 1024;
-/// Strings that are changed in place leave the entry earlier, to get room to grow.
+/// Lower inline limit for strings that are modified in place, which move to the heap earlier to get
+/// spare capacity.
 const INLINE_RAW_MAX: usize = 256;
 
-// What lies in a payload as it is can lie anywhere.
+// Values stored directly in a payload must have alignment 1.
 const _: () = {
     assert!(align_of::<ListValue>() == 1 && size_of::<ListValue>() == 16);
     assert!(align_of::<SetValue>() == 1 && size_of::<SetValue>() == 17);
@@ -29,7 +31,7 @@ const _: () = {
     assert!(align_of::<HashValue>() == 1 && size_of::<HashValue>() == 16);
 };
 
-// What an entry owns is Send and Sync.
+// Everything that an entry can own must be `Send` and `Sync`.
 const fn assert_send_sync<T: Send + Sync>() {}
 const _: () = {
     assert_send_sync::<ListValue>();
@@ -41,7 +43,7 @@ const _: () = {
     assert_send_sync::<Arc<Vec<u8>>>();
 };
 
-/// A string's allocation, as it lies in the payload.
+/// The payload of a heap string: the raw parts of a `Vec<u8>`.
 #[repr(C, packed)]
 #[derive(Clone, Copy)]
 struct Heap {
@@ -72,14 +74,15 @@ impl Heap {
     }
 
     /// # Safety
-    /// Once for each `new`.
+    ///
+    /// Must be called at most once for each call to `new`.
     unsafe fn into_vec(self) -> Vec<u8> {
-        // SAFETY: taken apart by `new`.
+        // SAFETY: `new` took these raw parts from a `Vec`.
         unsafe { Vec::from_raw_parts(self.bytes, self.len as usize, self.cap as usize) }
     }
 }
 
-/// A string that replies may hold, too, as it lies in the payload: as long as [`Heap`].
+/// The payload of a string that may be shared with replies. Padded to the size of [`Heap`].
 #[repr(C, packed)]
 #[derive(Clone, Copy)]
 struct Shared {
@@ -88,7 +91,7 @@ struct Shared {
 }
 const _: () = assert!(size_of::<Shared>() == HEAP);
 
-/// What the counters and the `Vec` of a shared string take beside its bytes.
+/// Overhead of a shared string in bytes: the reference counts and the `Vec` header.
 const SHARED_BYTES: usize = 48;
 
 impl Shared {
@@ -105,23 +108,25 @@ impl Shared {
     }
 
     /// # Safety
-    /// Once for each `new`.
+    ///
+    /// Must be called at most once for each call to `new`.
     unsafe fn into_arc(self) -> Arc<Vec<u8>> {
-        // SAFETY: taken apart by `new`.
+        // SAFETY: `new` obtained the pointer from `Arc::into_raw`.
         unsafe { Arc::from_raw(self.text) }
     }
 
     /// # Safety
-    /// Only as long as the entry whose payload this is.
+    ///
+    /// The returned reference must not outlive the entry that holds this payload.
     unsafe fn text<'a>(self) -> &'a Vec<u8> {
-        // SAFETY: the entry owns one of the references that keep it.
+        // SAFETY: the entry holds a strong reference that keeps the string alive.
         unsafe { &*self.text }
     }
 }
 
 const GONE: &str = "an entry whose set was taken out";
 
-/// The kind of an entry that owns such a value.
+/// Returns the kind of an entry that takes ownership of `value`.
 fn owned_kind(value: &Value) -> Kind {
     match value {
         Value::Str(_) => Kind::Heap,
@@ -135,13 +140,14 @@ fn owned_kind(value: &Value) -> Kind {
 }
 
 impl Entry {
-    /// An entry with a string of these bytes.
+    /// Creates an entry with a string value.
     #[inline]
     pub fn new_str(slabs: &mut Slabs, key: &[u8], bytes: &[u8], version: u32) -> Entry {
         Entry::new_str_until(slabs, key, bytes, version, NEVER)
     }
 
-    /// An entry with a string of these bytes, and an expiry that whoever puts it into a table takes note of.
+    /// Creates an entry with a string value that expires at `until`. The expiry must be indexed
+    /// when the entry is inserted into a table.
     #[inline]
     pub fn new_str_until(
         slabs: &mut Slabs,
@@ -154,7 +160,7 @@ impl Entry {
             return Entry::new_heap(slabs, key, bytes.to_vec(), version, until);
         }
         let entry = Entry::fresh(slabs, key, (Kind::Str, bytes.len()), version, until);
-        // SAFETY: the payload has that many bytes.
+        // SAFETY: the payload has `bytes.len()` bytes.
         unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), entry.payload(), bytes.len()) };
         entry
     }
@@ -165,20 +171,21 @@ impl Entry {
         entry
     }
 
-    /// An entry with a string that others may hold, too, and that is too long to lie in an entry.
+    /// Creates an entry with a shared string that is too long to be stored inline.
     pub fn new_shared(slabs: &mut Slabs, key: &[u8], text: Arc<Vec<u8>>, version: u32) -> Entry {
         let mut entry = Entry::fresh(slabs, key, (Kind::Shared, 0), version, NEVER);
         entry.write_payload(Shared::new(text));
         entry
     }
 
-    /// An entry with an integer.
+    /// Creates an entry with an integer value.
     #[inline]
     pub fn new_int(slabs: &mut Slabs, key: &[u8], value: i64, version: u32) -> Entry {
         Entry::new_int_until(slabs, key, value, version, NEVER)
     }
 
-    /// An entry with an integer, and an expiry that whoever puts it into a table takes note of.
+    /// Creates an entry with an integer value that expires at `until`. The expiry must be indexed
+    /// when the entry is inserted into a table.
     #[inline]
     pub fn new_int_until(
         slabs: &mut Slabs,
@@ -192,12 +199,13 @@ impl Entry {
         entry
     }
 
-    /// An entry with any value.
+    /// Creates an entry with a value of any type.
     pub fn new(slabs: &mut Slabs, key: &[u8], value: Value, version: u32) -> Entry {
         Entry::new_until(slabs, key, value, version, NEVER)
     }
 
-    /// An entry with any value, and an expiry that whoever puts it into a table takes note of.
+    /// Creates an entry with a value of any type that expires at `until`. The expiry must be
+    /// indexed when the entry is inserted into a table.
     pub fn new_until(
         slabs: &mut Slabs,
         key: &[u8],
@@ -225,12 +233,12 @@ impl Entry {
         }
     }
 
-    /// Asks the processor to fetch what the entry points to, if its value lies elsewhere.
+    /// Prefetches the value if it is stored outside the entry.
     #[inline]
     pub fn prefetch_value(&self) {
         match self.kind() {
             Kind::Str | Kind::Raw | Kind::Int => return,
-            // SAFETY: the kind says so.
+            // SAFETY: the kind is `Shared`, so the payload is a `Shared`.
             Kind::Shared => {
                 return slabs::prefetch(unsafe { self.read_payload::<Shared>().text }.cast());
             }
@@ -257,7 +265,7 @@ impl Entry {
     #[inline]
     pub fn value(&self) -> ValueRef<'_> {
         let (base, shape) = self.base_and_shape();
-        // SAFETY: the kind says what the payload is.
+        // SAFETY: the kind determines the payload type.
         unsafe {
             let payload = base.add(shape.payload_offset());
             match shape.kind {
@@ -292,7 +300,7 @@ impl Entry {
         }
     }
 
-    /// `OBJECT ENCODING`.
+    /// Returns the encoding name reported by `OBJECT ENCODING`.
     pub fn encoding(&self) -> &'static str {
         match self.kind() {
             Kind::Raw | Kind::Heap | Kind::Shared => "raw",
@@ -300,14 +308,15 @@ impl Entry {
         }
     }
 
-    /// The value, to change in place.
+    /// Returns the value for in-place modification.
     pub fn value_mut(&mut self) -> ValueMut<'_> {
         let kind = self.kind();
         if kind.is_string() {
             return ValueMut::Str;
         }
         let payload = self.payload();
-        // SAFETY: the kind says what the payload is, and we are borrowed exclusively. What lies in it needs no alignment.
+        // SAFETY: the kind determines the payload type, `self` is borrowed exclusively, and values
+        // stored in the payload have alignment 1.
         unsafe {
             match kind {
                 Kind::Str | Kind::Raw | Kind::Int | Kind::Heap | Kind::Shared => ValueMut::Str,
@@ -328,7 +337,7 @@ impl Entry {
         }
     }
 
-    /// The string, if it is one.
+    /// Returns the value if it is a string.
     #[inline]
     pub fn as_str(&self) -> Option<StrRef<'_>> {
         match self.value() {
@@ -337,14 +346,16 @@ impl Entry {
         }
     }
 
-    /// The string, for a reply to hold, if it has an allocation of its own and at least so many bytes.
+    /// Returns a shared handle to the string for a zero-copy reply, if the string is heap-allocated
+    /// and at least `bytes_min` bytes long.
     pub fn share(&mut self, bytes_min: usize) -> Option<Arc<Vec<u8>>> {
         let kind = self.kind();
         if kind != Kind::Heap && kind != Kind::Shared || self.as_str()?.len() < bytes_min {
             return None;
         }
         let payload = self.payload();
-        // SAFETY: the kind says what the payload owns; what is taken out of it is forgotten or put back at once.
+        // SAFETY: the kind determines what the payload owns. The moved-out payload is overwritten
+        // immediately, so it is not reclaimed twice.
         unsafe {
             let text = if kind == Kind::Shared {
                 payload.cast::<Shared>().read_unaligned().into_arc()
@@ -358,7 +369,7 @@ impl Entry {
         }
     }
 
-    /// Drops what the payload owns; leaves what [`Entry::take_owned`] does.
+    /// Drops whatever the payload owns, leaving the same placeholder as [`Entry::take_owned`].
     pub(super) fn drop_owned(&mut self) {
         if self.kind() == Kind::Shared {
             drop(self.take_shared());
@@ -367,29 +378,31 @@ impl Entry {
         }
     }
 
-    /// Takes out the string of a payload that is shared.
+    /// Moves the string out of a `Shared` payload, leaving an empty heap string.
     fn take_shared(&mut self) -> Arc<Vec<u8>> {
         assert_eq!(self.kind(), Kind::Shared);
-        // SAFETY: the kind says what the payload owns; it is forgotten at once.
+        // SAFETY: the payload is a `Shared`, and it is overwritten immediately.
         let text = unsafe { self.read_payload::<Shared>().into_arc() };
         self.set_kind_and_len(Kind::Heap, 0);
         self.write_payload(Heap::new(Vec::new()));
         text
     }
 
-    /// Takes what the payload owns, leaving an empty string or something else that is to be overwritten or freed. `None` if it owns nothing.
+    /// Moves out the value that the payload owns, leaving a placeholder that must be overwritten or
+    /// freed. Returns `None` if the payload owns nothing.
     pub(super) fn take_owned(&mut self) -> Option<Value> {
         let shape = self.shape();
         if !shape.kind.is_pointing() {
             return None;
         }
         let payload = self.payload();
-        // SAFETY: the kind says what the payload owns; it is forgotten at once.
+        // SAFETY: the kind determines what the payload owns. The kind is changed immediately, so
+        // the value is not reclaimed twice.
         unsafe {
             let value = match shape.kind {
                 Kind::Str | Kind::Raw | Kind::Int | Kind::Gone => return None,
                 Kind::Shared => {
-                    // What replies hold stays as it is.
+                    // Copy the string if replies still reference it.
                     let text = Arc::unwrap_or_clone(self.take_shared());
                     return Some(Value::Str(StrValue::Bytes(text)));
                 }
@@ -410,7 +423,7 @@ impl Entry {
                     Value::Boxed(Box::from_raw(value))
                 }
             };
-            // What stays has the same size.
+            // Leave a placeholder of the same size.
             match shape.payload() {
                 8 => {
                     self.set_kind_and_len(Kind::Int, 0);
@@ -426,13 +439,13 @@ impl Entry {
         }
     }
 
-    /// Whether to free it is to free more than its own piece.
+    /// Returns whether the entry owns memory in addition to its slab allocation.
     #[inline]
     pub fn is_pointing(&self) -> bool {
         self.kind().is_pointing()
     }
 
-    /// Gives the entry up for its value.
+    /// Frees the entry and returns its value.
     pub fn into_value(mut self, slabs: &mut Slabs) -> Value {
         let value = match self.take_owned() {
             Some(value) => value,
@@ -445,14 +458,18 @@ impl Entry {
         value
     }
 
-    /// Takes the value out if it is one whose freeing would take long; what stays must be overwritten or freed.
+    /// Moves the value out if freeing it would be slow. The entry must then be overwritten or
+    /// freed.
     #[inline]
     pub fn take_if_large(&mut self) -> Option<Value> {
         let large = match self.kind() {
             Kind::Str | Kind::Raw | Kind::Int | Kind::Gone => false,
-            // SAFETY: the kind says so.
+            // SAFETY: the kind is `Heap`, so the payload is a `Heap`.
             Kind::Heap => unsafe { self.read_payload::<Heap>().cap as usize > FREE_BYTES_AT_ONCE },
-            // While replies hold it, it is not freed here. SAFETY: as above.
+            // A string that replies still reference would not be freed here.
+            //
+            // SAFETY: the payload is a `Shared`, and `ManuallyDrop` keeps the entry's reference
+            // alive.
             Kind::Shared => unsafe {
                 let text = ManuallyDrop::new(self.read_payload::<Shared>().into_arc());
                 text.capacity() > FREE_BYTES_AT_ONCE && Arc::strong_count(&text) == 1
@@ -464,7 +481,7 @@ impl Entry {
         if large { self.take_owned() } else { None }
     }
 
-    /// Makes the value an integer.
+    /// Replaces the value with an integer.
     #[inline]
     pub fn set_int(&mut self, value: i64, slabs: &mut Slabs) {
         if self.kind() != Kind::Int {
@@ -474,7 +491,7 @@ impl Entry {
         self.write_payload(value);
     }
 
-    /// Makes the value a string of these bytes.
+    /// Replaces the value with a copy of `bytes`.
     #[inline]
     pub fn set_str(&mut self, bytes: &[u8], slabs: &mut Slabs) {
         let shape = self.shape();
@@ -487,11 +504,12 @@ impl Entry {
         if shape.kind != Kind::Str || shape.str_len != bytes.len() {
             self.reshape_payload(slabs, Kind::Str, bytes.len(), 0);
         }
-        // SAFETY: the payload has that many bytes; `bytes` cannot overlap it, since we are borrowed exclusively.
+        // SAFETY: the payload has `bytes.len()` bytes, and `bytes` cannot overlap it because `self`
+        // is borrowed exclusively.
         unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), self.payload(), bytes.len()) };
     }
 
-    /// Makes the value a string that others may hold, too, and that is too long to lie in an entry.
+    /// Replaces the value with a shared string that is too long to be stored inline.
     pub fn set_shared(&mut self, text: Arc<Vec<u8>>, slabs: &mut Slabs) {
         self.drop_owned();
         self.reshape_payload(slabs, Kind::Shared, 0, 0);
@@ -507,7 +525,7 @@ impl Entry {
             },
         };
         let mut text = match old {
-            // Keep the room unless it is too small, or far too large.
+            // Reuse the allocation unless it is too small or much too large.
             Some(old)
                 if old.capacity() >= bytes.len() && old.capacity() <= 64 + bytes.len() * 2 =>
             {
@@ -520,7 +538,8 @@ impl Entry {
         self.put_heap(text, slabs);
     }
 
-    /// Makes the value a string with this allocation; what the payload pointed to must have been taken.
+    /// Stores `text` as a heap string. Anything that the payload owned must already have been moved
+    /// out.
     fn put_heap(&mut self, text: Vec<u8>, slabs: &mut Slabs) {
         if self.kind() != Kind::Heap {
             self.reshape_payload(slabs, Kind::Heap, 0, 0);
@@ -528,8 +547,10 @@ impl Entry {
         self.write_payload(Heap::new(text));
     }
 
-    /// The string as bytes to change in place, grown with zeros to at least `len`; an integer becomes its digits first.
-    /// Must be a string or integer, and `len` at most [`STR_BYTES_MAX`].
+    /// Returns the string for in-place modification, zero-padded to at least `len` bytes. An
+    /// integer is first converted to its digits.
+    ///
+    /// The value must be a string or integer, and `len` must not exceed [`STR_BYTES_MAX`].
     pub fn str_mut(&mut self, len: usize, slabs: &mut Slabs) -> &mut [u8] {
         assert!(len <= STR_BYTES_MAX, "a string of {len} bytes");
         if self.kind() == Kind::Int {
@@ -549,7 +570,7 @@ impl Entry {
                 }
             }
             let mut text = Vec::with_capacity(new);
-            // SAFETY: as above.
+            // SAFETY: the inline payload has `old` initialized bytes.
             text.extend_from_slice(unsafe { std::slice::from_raw_parts(self.payload(), old) });
             self.put_heap(text, slabs);
         }
@@ -559,21 +580,21 @@ impl Entry {
         };
         if text.len() < len {
             if len > text.capacity() {
-                // Grow by half again, so that many small appends cost a constant each.
+                // Grow by at least 50% so that small appends take amortized constant time.
                 let wanted = len.max(text.capacity() + text.capacity() / 2);
                 text.reserve_exact(wanted.min(STR_BYTES_MAX) - text.len());
             }
             text.resize(len, 0);
         }
         self.put_heap(text, slabs);
-        // SAFETY: put there just now, and we are borrowed exclusively.
+        // SAFETY: `put_heap` has just written the payload, and `self` is borrowed exclusively.
         unsafe {
             let heap = self.read_payload::<Heap>();
             std::slice::from_raw_parts_mut(heap.bytes, heap.len as usize)
         }
     }
 
-    /// Makes the value any value.
+    /// Replaces the value with a value of any type.
     pub fn set_value(&mut self, value: Value, slabs: &mut Slabs) {
         match value {
             Value::Str(StrValue::Int(value)) => self.set_int(value, slabs),
@@ -586,7 +607,7 @@ impl Entry {
         }
     }
 
-    /// Writes the payload of [`owned_kind`].
+    /// Moves `value` into the payload. The entry's kind must be the [`owned_kind`] of `value`.
     fn write_owned(&mut self, value: Value) {
         match value {
             Value::List(v) => self.write_payload(v),
@@ -599,10 +620,11 @@ impl Entry {
         }
     }
 
-    /// Bytes of the entry itself and a string's own allocation, without what a boxed value owns.
+    /// Returns the size of the entry plus any string allocation, excluding memory owned by other
+    /// value types.
     pub fn own_bytes(&self) -> usize {
         let size = self.shape().size();
-        // SAFETY: the kind says what the payload is.
+        // SAFETY: the kind determines the payload type.
         let heap = match self.kind() {
             Kind::Heap => unsafe { self.read_payload::<Heap>().cap as usize },
             Kind::Shared => unsafe {

@@ -1,17 +1,21 @@
-//! Which pages are to be emptied, so that their memory can go back to the system.
+//! Selects pages to evacuate during defragmentation, so that their memory can be returned to the
+//! OS.
 //!
-//! All pages are counted by class and by how full they are. Of each class the emptiest are chosen, as many as the others have free pieces for. A
-//! chosen page is in no list of room: nothing comes into it any more, and it goes when the last piece has been moved or freed. What could not be
-//! emptied is released again.
+//! Pages are first counted by size class and occupancy. In each class, the emptiest pages are
+//! selected, as many as the remaining pages can absorb. A selected page receives no new allocations
+//! and is released once its last allocation is moved or freed. Pages that could not be emptied are
+//! put back into use at the end.
 
 use super::{BYTES_OF, CHUNK_PAGES, CLASSES, NO_PIECE, PAGE, Page, Ref, Slabs};
 
-/// How finely it is looked at how full a page is.
+/// Number of occupancy buckets.
 const LEVELS: usize = 16;
-/// Pages above this level stay: much would have to be moved for little.
+/// Pages in this or a higher occupancy bucket are never evacuated, because too much would have to
+/// move for little gain.
 const LEVEL_MAX: usize = 13;
 
-/// Of the pages of one class: the pages to be emptied are all below a level, and so many of that level.
+/// The pages of one size class to evacuate: all pages in buckets below `below`, plus `more` pages
+/// of that bucket.
 #[derive(Clone, Copy, Default)]
 struct Choice {
     below: usize,
@@ -30,10 +34,10 @@ enum Stage {
     Chosen,
 }
 
-/// See the module's documentation.
+/// Incremental selection of pages to evacuate; see the module documentation.
 pub(crate) struct Clearing {
     stage: Stage,
-    /// The chunk that is looked at next.
+    /// The index of the next chunk to examine.
     chunk: usize,
 }
 
@@ -74,7 +78,7 @@ impl Choice {
 }
 
 impl Clearing {
-    /// Goes on choosing, looking at so many chunks of pages. Whether there is more to do.
+    /// Advances the selection by examining up to `chunks` chunks. Returns whether work remains.
     pub fn choose_step(&mut self, slabs: &mut Slabs, chunks: usize) -> bool {
         let end = (self.chunk + chunks).min(slabs.chunks.len());
         for chunk in std::mem::replace(&mut self.chunk, end)..end {
@@ -117,13 +121,14 @@ impl Clearing {
         !matches!(self.stage, Stage::Chosen)
     }
 
-    /// Ends the choice, if it was under way; what was chosen is to be released.
+    /// Stops any selection in progress and resets the cursor for `release_step`.
     pub fn rewind(&mut self) {
         self.stage = Stage::Chosen;
         self.chunk = 0;
     }
 
-    /// Releases what could not be emptied, looking at so many chunks of pages. Whether there is more to do.
+    /// Puts pages that could not be emptied back into use, examining up to `chunks` chunks. Returns
+    /// whether work remains.
     pub fn release_step(&mut self, slabs: &mut Slabs, chunks: usize) -> bool {
         let end = (self.chunk + chunks).min(slabs.chunks.len());
         for chunk in std::mem::replace(&mut self.chunk, end)..end {
@@ -137,7 +142,7 @@ impl Clearing {
 }
 
 impl Slabs {
-    /// Whether the piece lies in a page that is being emptied.
+    /// Returns whether the allocation is in a page that is being evacuated.
     #[inline]
     pub fn is_leaving(&mut self, piece: Ref) -> bool {
         self.page(piece.page()).leaving
@@ -173,7 +178,8 @@ mod tests {
     use super::*;
     use crate::rng::Rng;
 
-    /// After most pieces of some sizes are gone, the others are moved together: they keep their content, and the memory goes back.
+    /// After most allocations of some sizes are freed, compaction preserves the contents of the
+    /// rest and returns memory to the OS.
     #[test]
     fn thin_pages_are_emptied() {
         let mut rng = Rng::new(2);
@@ -182,7 +188,7 @@ mod tests {
         for n in 0..60_000 {
             let bytes = [24, 56, 57, 300, 1000][rng.index(5)];
             let piece = slabs.alloc(bytes);
-            // SAFETY: a piece of that many bytes, ours.
+            // SAFETY: `piece` was just allocated with `bytes` bytes.
             unsafe { piece.address().write_bytes(n as u8, bytes) };
             live.push((piece, bytes, n as u8));
         }
@@ -191,7 +197,7 @@ mod tests {
             if bytes != 300 && rng.below(3) == 0 || bytes == 300 && rng.below(50) > 0 {
                 kept.push((piece, bytes, mark));
             } else {
-                // SAFETY: not freed yet.
+                // SAFETY: the allocation is still live.
                 unsafe { slabs.free(piece, bytes) };
             }
         }
@@ -204,7 +210,7 @@ mod tests {
             if slabs.is_leaving(*piece) && at % 1000 != 0 {
                 let new = slabs.alloc(*bytes);
                 assert!(!slabs.is_leaving(new), "nothing comes into them");
-                // SAFETY: two pieces of that many bytes, the old one not freed yet.
+                // SAFETY: both allocations are live and have `bytes` bytes.
                 unsafe {
                     std::ptr::copy_nonoverlapping(piece.address(), new.address(), *bytes);
                     slabs.free(*piece, *bytes);
@@ -212,7 +218,7 @@ mod tests {
                 *piece = new;
                 moved += 1;
             }
-            // SAFETY: not freed yet.
+            // SAFETY: the allocation is still live.
             let content = unsafe { std::slice::from_raw_parts(piece.address(), *bytes) };
             assert!(content.iter().all(|b| b == mark));
         }
@@ -224,10 +230,10 @@ mod tests {
             moved > 5_000 && after * 3 < before,
             "{moved} moved, {before} to {after}"
         );
-        // What was released has room again: nothing is lost.
+        // Pages that were not emptied are back in use, and no memory leaks.
         for (piece, bytes, _) in kept {
             assert!(!slabs.is_leaving(piece));
-            // SAFETY: not freed yet.
+            // SAFETY: the allocation is still live.
             unsafe { slabs.free(piece, bytes) };
         }
         slabs.purge();

@@ -1,6 +1,8 @@
-//! The entries of a table in their groups: found, fetched ahead, added, removed, moved, reported.
+//! Operations on the entries in a table's groups: lookup, prefetching, insertion, removal,
+//! relocation and iteration.
 //!
-//! All that is `unsafe` in a table is here. The table's documentation says why it is sound.
+//! This module contains all of the table's `unsafe` code. See the parent module for the soundness
+//! argument.
 
 use super::growth::{CROWDED, RELIEF};
 use super::{FILL_MAX, GROUP_MAX, GROW, Group, SEGMENT, SLOT, Table};
@@ -9,38 +11,42 @@ use crate::keyspace::entry::Entry;
 use crate::keyspace::hash::KeyHasher;
 use crate::keyspace::slabs::{self, Slabs};
 
-/// A group shrinks when so much of its room is not used.
+/// A group shrinks when its unused capacity exceeds this many entries.
 const SLACK_MAX: usize = 8;
 
 const LANES: u64 = 0x0101_0101_0101_0101;
 
 impl Group {
-    /// The tags.
+    /// Returns a pointer to the tag array.
     ///
     /// # Safety
-    /// The group must have room for something, and its slabs must live.
+    ///
+    /// The group must have a nonzero capacity, and its slabs must be alive.
     #[inline]
     unsafe fn tags(self) -> *mut u8 {
-        // SAFETY: as the caller promises.
+        // SAFETY: the caller guarantees that the group owns a live allocation.
         unsafe { self.at.address() }
     }
 
-    /// The references.
+    /// Returns a pointer to the entry array.
     ///
     /// # Safety
-    /// As for [`tags`](Self::tags).
+    ///
+    /// See [`tags`](Self::tags).
     #[inline]
     unsafe fn entries(self) -> *mut Entry {
-        // SAFETY: behind `cap` tags; within the piece.
+        // SAFETY: the entry array follows the `cap` tags within the same allocation.
         unsafe { self.at.address().add(self.cap).cast() }
     }
 }
 
-/// Which of the next tags are this one, a bit for each, and how many tags were looked at. Some may not be tags any more, but what lies
-/// behind them in the group's piece.
+/// Compares the next 8 or 16 tags with `tag`. Returns a bitmask of the matches and the number of
+/// bytes compared. The comparison may extend past the last tag, so the caller must ignore excess
+/// bits.
 ///
 /// # Safety
-/// `tags` is a tag of a group; `room` bytes from there on are the group's.
+///
+/// `tags` must point to a tag of a group whose allocation extends for at least `room` more bytes.
 #[inline(always)]
 unsafe fn equal_tags(tags: *const u8, room: usize, tag: u8) -> (u32, usize) {
     #[cfg(target_arch = "x86_64")]
@@ -48,7 +54,7 @@ unsafe fn equal_tags(tags: *const u8, room: usize, tag: u8) -> (u32, usize) {
         use std::arch::x86_64::{
             __m128i, _mm_cmpeq_epi8, _mm_loadu_si128, _mm_movemask_epi8, _mm_set1_epi8,
         };
-        // SAFETY: as the caller promises; every x86-64 processor has these instructions.
+        // SAFETY: at least 16 bytes are readable, and SSE2 is available on every x86-64 CPU.
         let equal = unsafe {
             let here = _mm_loadu_si128(tags.cast::<__m128i>());
             _mm_movemask_epi8(_mm_cmpeq_epi8(here, _mm_set1_epi8(tag as i8)))
@@ -57,12 +63,13 @@ unsafe fn equal_tags(tags: *const u8, room: usize, tag: u8) -> (u32, usize) {
     }
     debug_assert!(room >= 8);
     const LOW: u64 = 0x7f * LANES;
-    // SAFETY: as the caller promises: behind the last tag there are references, which are longer than a word.
+    // SAFETY: at least 8 bytes are readable, because the tags are followed by an entry array of
+    // more than 8 bytes.
     let here = unsafe { tags.cast::<u64>().read_unaligned() };
     let x = here.to_le() ^ (LANES * u64::from(tag));
-    // The high bit of each byte that is zero; exact, no carry crosses a byte.
+    // Set the high bit of each zero byte. This is exact because no carry crosses a byte boundary.
     let equal = !(((x & LOW) + LOW) | x | LOW);
-    // The eight bits side by side.
+    // Pack the eight high bits into one byte.
     let equal = (equal >> 7).wrapping_mul(0x0102_0408_1020_4080) >> 56;
     (equal as u32, 8)
 }
@@ -73,7 +80,8 @@ fn tag_of(hash: u64) -> u8 {
 }
 
 impl Table {
-    /// The place in its group of the entry that has this hash and passes `is`.
+    /// Finds the entry with this hash that satisfies `is`. Returns its group index, its position in
+    /// the group and a pointer to it.
     #[inline]
     fn position(
         &self,
@@ -86,7 +94,8 @@ impl Table {
             return None;
         }
         let tag = tag_of(hash);
-        // SAFETY: the group has `len` tags and references, in `cap` × SLOT bytes.
+        // SAFETY: the group has `len` initialized tags and references in an allocation of
+        // `cap × SLOT` bytes.
         unsafe {
             let (tags, entries) = (group.tags(), group.entries());
             let mut at = 0;
@@ -109,20 +118,20 @@ impl Table {
         None
     }
 
-    /// Asks the processor to fetch the directory word of a hash: the first of the steps on the way to an entry, each of which
-    /// waits for memory if the one before was not asked for early enough.
+    /// Prefetch stage 1: the directory word for `hash`. Each later stage stalls on memory unless
+    /// the previous one was issued early enough.
     #[inline]
     pub fn prefetch_word(&self, hash: u64) {
         let index = self.index(hash);
         slabs::prefetch((&raw const self.segments[index / SEGMENT][index % SEGMENT]).cast());
     }
 
-    /// The second step: tags and references.
+    /// Prefetch stage 2: the group's tags and references.
     #[inline]
     pub fn prefetch_group(&self, hash: u64) {
         let group = self.group(self.index(hash));
         if group.len > 0 {
-            // SAFETY: a group with something in it owns a piece.
+            // SAFETY: a non-empty group owns an allocation.
             let at = unsafe { group.tags() };
             (0..group.cap * SLOT)
                 .step_by(64)
@@ -130,7 +139,8 @@ impl Table {
         }
     }
 
-    /// The third step: the entry that has the hash's tag, which is most probably the one. Returns where it is.
+    /// Prefetch stage 3: the first entry whose tag matches, which is most likely the right one.
+    /// Returns its group index and position.
     #[inline]
     pub fn prefetch_entry(&self, hash: u64) -> Option<(usize, usize)> {
         let (index, slot, entry) = self.position(hash, |_| true)?;
@@ -139,7 +149,7 @@ impl Table {
         Some((index, slot))
     }
 
-    /// The last step: what the entry that is there now points to.
+    /// Prefetch stage 4: the out-of-line value of the entry that is currently at this position.
     #[inline]
     pub fn prefetch_value(&self, index: usize, slot: usize) {
         if index < self.groups {
@@ -151,7 +161,7 @@ impl Table {
         }
     }
 
-    /// The entry that has this hash and passes `is`.
+    /// Returns the entry with this hash that satisfies `is`.
     #[inline]
     pub fn find(&self, hash: u64, is: impl Fn(&Entry) -> bool) -> Option<&Entry> {
         let (_, _, entry) = self.position(hash, is)?;
@@ -159,15 +169,15 @@ impl Table {
         Some(unsafe { &*entry })
     }
 
-    /// As [`find`](Self::find), to change. Key and hash must stay what they are.
+    /// Like [`find`](Self::find), but mutable. The caller must not change the key.
     #[inline]
     pub fn find_mut(&mut self, hash: u64, is: impl Fn(&Entry) -> bool) -> Option<&mut Entry> {
         let (_, _, entry) = self.position(hash, is)?;
-        // SAFETY: as above, and the table is borrowed exclusively.
+        // SAFETY: `position` returned an entry of this table, which is borrowed exclusively.
         Some(unsafe { &mut *entry })
     }
 
-    /// Adds an entry whose key must not be in the table yet, and returns it in its place.
+    /// Inserts an entry whose key must not be in the table yet, and returns a reference to it.
     pub fn insert(
         &mut self,
         hash: u64,
@@ -193,7 +203,8 @@ impl Table {
             self.due.get_or_insert_default().note(index, until);
         }
         let entry = self.push(index, tag_of(hash), entry, slabs);
-        // SAFETY: `push` returned where it has put the entry; the table is borrowed exclusively.
+        // SAFETY: `push` returned the location of the new entry, and the table is borrowed
+        // exclusively.
         unsafe { &mut *entry }
     }
 
@@ -213,7 +224,7 @@ impl Table {
             };
             group = resize(group, cap, slabs);
         }
-        // SAFETY: the group has room for one more.
+        // SAFETY: the group has capacity for one more entry.
         let place = unsafe {
             group.tags().add(group.len).write(tag);
             let place = group.entries().add(group.len);
@@ -225,7 +236,7 @@ impl Table {
         place
     }
 
-    /// Removes the entry that has this hash and passes `is`.
+    /// Removes the entry with this hash that satisfies `is`.
     pub fn remove(
         &mut self,
         hash: u64,
@@ -235,7 +246,8 @@ impl Table {
         let (index, slot, place) = self.position(hash, is)?;
         let mut group = self.group(index);
         group.len -= 1;
-        // SAFETY: the last entry takes the place of the removed one, whose ownership goes to the caller.
+        // SAFETY: the removed entry is moved out to the caller, and the last entry is moved into
+        // its position.
         let entry = unsafe {
             let entry = place.read();
             group
@@ -255,7 +267,7 @@ impl Table {
         Some(entry)
     }
 
-    /// Takes the content out of a group, and gives its memory up.
+    /// Passes all entries of a group to `taken` and frees the group's memory.
     pub(super) fn empty_group(
         &mut self,
         index: usize,
@@ -274,7 +286,8 @@ impl Table {
         if group.cap == 0 {
             return;
         }
-        // SAFETY: the group is forgotten already; each entry goes to the caller once, then the piece is freed.
+        // SAFETY: the directory no longer references the group. Each entry is moved out exactly
+        // once before the allocation is freed.
         unsafe {
             for slot in 0..group.len {
                 taken(
@@ -286,8 +299,8 @@ impl Table {
         }
     }
 
-    /// Moves those entries of group `old` to group `new` that belong there now. `false` if `old` has
-    /// no memory, and so no entries.
+    /// Moves the entries of group `old` that now hash to group `new`. Returns `false` if `old` has
+    /// no allocation and therefore no entries.
     pub(super) fn divide(
         &mut self,
         old: usize,
@@ -299,7 +312,8 @@ impl Table {
         if group.cap == 0 {
             return false;
         }
-        // SAFETY: entries of the group are looked at one after the other; one that moves gives its place to the last.
+        // SAFETY: only positions below `len` are accessed. An entry that is moved out is replaced
+        // by the last entry.
         unsafe {
             for slot in 0..group.len {
                 (*group.entries().add(slot)).prefetch();
@@ -326,7 +340,8 @@ impl Table {
         true
     }
 
-    /// Changes when a key expires, [`NEVER`] being no expiry. Returns what it was; `None` if there is no such key.
+    /// Sets a key's expiry, where [`NEVER`] means none. Returns the previous expiry, or `None` if
+    /// the key does not exist.
     pub fn set_expiry(
         &mut self,
         hash: u64,
@@ -335,7 +350,7 @@ impl Table {
         slabs: &mut Slabs,
     ) -> Option<u64> {
         let (index, _, entry) = self.position(hash, is)?;
-        // SAFETY: an entry of this table, which is borrowed exclusively.
+        // SAFETY: `position` returned an entry of this table, which is borrowed exclusively.
         let entry = unsafe { &mut *entry };
         let old = entry.expire_at_ms();
         if old == at_ms {
@@ -350,10 +365,11 @@ impl Table {
         Some(old)
     }
 
-    /// The entries of a group, and nothing if there is no such group.
+    /// Calls `see` for each entry of a group. Does nothing if the group does not exist.
     pub fn each_in_group(&self, index: usize, see: &mut dyn FnMut(&Entry)) {
         if index < self.groups {
-            // SAFETY: `each_raw` reports entries of this table, which is borrowed for as long as the reference lives.
+            // SAFETY: `each_raw` yields entries of this table, which stays borrowed for the
+            // lifetime of the reference.
             self.each_raw(index, &mut |entry| see(unsafe { &*entry }));
         }
     }
@@ -363,7 +379,7 @@ impl Table {
         if group.len == 0 {
             return;
         }
-        // SAFETY: the group has that many references.
+        // SAFETY: the group has `len` initialized references.
         unsafe {
             let entries = group.entries();
             for slot in 0..group.len {
@@ -385,8 +401,9 @@ impl Table {
         next_cursor(cursor, mask)
     }
 
-    /// Moves what the cursor's group holds, and the group itself, out of pages that are being emptied. Returns the next cursor, as
-    /// [`scan`](Self::scan) does, and adds to how many pieces were moved and how many were not.
+    /// Moves the cursor's group and its entries out of pages that are being evacuated. Adds the
+    /// numbers of moved and unmoved entries to `moved`, and returns the next cursor as
+    /// [`scan`](Self::scan) does.
     pub fn relocate(&mut self, cursor: u64, slabs: &mut Slabs, moved: &mut (u64, u64)) -> u64 {
         let (mask, split) = self.level();
         let at = cursor as usize & mask;
@@ -403,7 +420,7 @@ impl Table {
             return;
         }
         for slot in 0..group.len {
-            // SAFETY: a reference in use; the table is borrowed exclusively.
+            // SAFETY: `slot` is below `len`, and the table is borrowed exclusively.
             let entry = unsafe { &mut *group.entries().add(slot) };
             if entry.relocate(slabs) {
                 moved.0 += 1;
@@ -417,14 +434,15 @@ impl Table {
         }
     }
 
-    /// Reports the entries of the cursor's group and returns the next cursor; begin with 0, and 0 is the end. An entry that
-    /// is in the table from the first call to the last is reported at least once.
+    /// Visits the entries of the cursor's group and returns the next cursor. A scan starts and ends
+    /// with cursor 0. An entry that is present for the whole scan is visited at least once.
     pub fn scan(&self, cursor: u64, see: &mut dyn FnMut(&Entry)) -> u64 {
-        // SAFETY: `scan_raw` reports entries of this table; it is borrowed for as long as the reference lives.
+        // SAFETY: `scan_raw` yields entries of this table, which stays borrowed for the lifetime of
+        // the reference.
         self.scan_raw(cursor, &mut |entry| see(unsafe { &*entry }))
     }
 
-    /// As [`scan`](Self::scan), to change what is not the key.
+    /// Like [`scan`](Self::scan), but mutable. The callback must not change keys.
     pub fn scan_mut(&mut self, cursor: u64, see: &mut dyn FnMut(&mut Entry)) -> u64 {
         // SAFETY: as above; the table is borrowed exclusively and each entry is reported once.
         self.scan_raw(cursor, &mut |entry| see(unsafe { &mut *entry }))
@@ -436,9 +454,11 @@ impl Table {
         }
     }
 
-    /// An entry, each with the same probability: a random place in a random group, until there is something in it.
+    /// Returns a uniformly random entry by rejection sampling: picks a random position in a random
+    /// group until the position is occupied.
     pub fn random(&self, rng: &mut crate::rng::Rng) -> Option<&Entry> {
-        /// As long as nearly all groups ever get; entries of a longer one are a little less likely.
+        /// An upper bound on almost all group lengths. Entries of a longer group are slightly less
+        /// likely to be picked.
         const DRAW: usize = 64;
         if self.used == 0 {
             return None;
@@ -447,24 +467,26 @@ impl Table {
             let group = self.group(rng.index(self.groups));
             let slot = rng.index(DRAW.max(group.len));
             if slot < group.len {
-                // SAFETY: a reference in use; the table is borrowed for as long as the returned one lives.
+                // SAFETY: `slot` is below `len`, and the table stays borrowed for the lifetime of
+                // the returned reference.
                 return Some(unsafe { &*group.entries().add(slot) });
             }
         }
     }
 }
 
-/// The next cursor: the reversed one is incremented, so that the high bits of the mask count first.
+/// Increments the cursor in reverse bit order, so that the high bits of the mask change first.
 fn next_cursor(cursor: u64, mask: usize) -> u64 {
     let next = (cursor | !(mask as u64)).reverse_bits().wrapping_add(1);
     next.reverse_bits()
 }
 
-/// Moves a group to other memory of the same size.
+/// Moves a group to a new allocation of the same size.
 pub(super) fn place_again(group: Group, slabs: &mut Slabs) -> Group {
     let bytes = group.cap * SLOT;
     let at = slabs.alloc(bytes);
-    // SAFETY: both are pieces of that size, and different ones; the old one is not used after this.
+    // SAFETY: the two allocations are distinct and have `bytes` bytes. The old one is not used
+    // again.
     unsafe {
         std::ptr::copy_nonoverlapping(group.at.address(), at.address(), bytes);
         slabs.free(group.at, bytes);
@@ -472,7 +494,7 @@ pub(super) fn place_again(group: Group, slabs: &mut Slabs) -> Group {
     Group { at, ..group }
 }
 
-/// Moves a group to memory with room for `cap` entries, at least as many as it has.
+/// Reallocates a group with capacity `cap`, which must be at least its length.
 fn resize(group: Group, cap: usize, slabs: &mut Slabs) -> Group {
     let Group { at, len, cap: old } = group;
     assert!(
@@ -483,7 +505,7 @@ fn resize(group: Group, cap: usize, slabs: &mut Slabs) -> Group {
         return group;
     }
     if cap == 0 {
-        // SAFETY: the group is empty, and forgets its piece.
+        // SAFETY: the group is empty, and a capacity of 0 marks its reference as unused.
         unsafe { slabs.free(at, old * SLOT) };
         return Group { at, len, cap };
     }
@@ -493,7 +515,7 @@ fn resize(group: Group, cap: usize, slabs: &mut Slabs) -> Group {
         cap,
     };
     if old > 0 {
-        // SAFETY: both have room for `len`; the old piece is not used after this.
+        // SAFETY: both allocations can hold `len` entries. The old one is not used again.
         unsafe {
             std::ptr::copy_nonoverlapping(group.tags(), new.tags(), len);
             std::ptr::copy_nonoverlapping(group.entries(), new.entries(), len);
@@ -509,7 +531,7 @@ impl Drop for Table {
             return;
         }
         for index in 0..self.groups {
-            // SAFETY: each entry is seen once, and nobody looks at the table again.
+            // SAFETY: each entry is visited once, and the table is not accessed again.
             self.each_raw(index, &mut |entry| unsafe { (*entry).drop_value() });
         }
     }
@@ -528,7 +550,7 @@ mod tests {
                 .map(|_| [0, 1, 0x7f, 0x80, 0x81, 0xff][rng.index(6)])
                 .collect();
             let tag = [0, 1, 0x7f, 0x80, 0xff, 9][rng.index(6)];
-            // SAFETY: all bytes are there.
+            // SAFETY: `bytes` is at least 8 bytes long and fully initialized.
             let (found, count) = unsafe { equal_tags(bytes.as_ptr(), bytes.len(), tag) };
             assert!(count == 8 || count == 16 && bytes.len() >= 16);
             let expect = (0..count).filter(|i| bytes[*i] == tag);

@@ -1,5 +1,5 @@
-//! How a table grows and shrinks: group by group as entries come and go, or in larger steps when it
-//! is known how many will come, or that all are to go.
+//! Table resizing: one group at a time on insertion and removal, or in larger steps for bulk loads
+//! and for draining a table.
 
 use super::entries::place_again;
 use super::{FILL_MAX, FILL_MIN, GROUP_MAX, GROW, SEGMENT, Table};
@@ -8,28 +8,33 @@ use crate::keyspace::entry::Entry;
 use crate::keyspace::hash::KeyHasher;
 use crate::keyspace::slabs::Slabs;
 
-/// Groups that are made, and given up, in one step: a small part of a millisecond.
+/// Number of groups created or merged per incremental step, which takes well under a millisecond.
 const GROUPS_A_STEP: usize = 32 * SEGMENT;
 const MERGES_A_STEP: usize = 1000;
-/// The same behind one removal: less than a millisecond.
+/// Maximum number of merges after a single removal, which takes less than a millisecond.
 const MERGES_A_REMOVAL: usize = 4 * SEGMENT;
 
-/// Groups looked at with each split and merge, whether they lie alone in a page.
+/// Number of groups that each split or merge checks for being in a sparse page.
 const TIDIED: usize = 8;
 
-/// With so many entries a group is crowded. Keyed hashes fill none like that, unless keys come in
-/// the order of another table that chooses groups alike.
+/// Length at which a group counts as crowded. With a keyed hash, this only happens when keys arrive
+/// in the order of another table with the same salt.
 pub(super) const CROWDED: usize = 160;
-/// How much one insertion does about that: so many empty groups are split in less than 1 ms.
+/// Work budget per insertion for splitting a crowded group. Splitting this many empty groups takes
+/// less than 1 ms.
 pub(super) const RELIEF: usize = 32 * SEGMENT;
-/// From here on it does as much as is needed: a group that is full ends the process.
+/// Length from which the work budget is raised as far as needed, because overflowing a group aborts
+/// the process.
 const NEARLY_FULL: usize = GROUP_MAX / 4 * 3;
-/// An entry that may have to move takes as long as so many of them.
+/// Cost of rehashing one entry, relative to splitting an empty group.
 const ENTRY_RELIEF: usize = 8;
 
 impl Table {
-    /// Makes a table without entries ready for so many: then it need not be split while they come. To be called until it says that there is
-    /// no more to do. What comes may be less, or more; [`settle`](Self::settle) is called at the end.
+    /// Presizes an empty table for `entries` entries, so that loading them needs no splits. Works
+    /// incrementally: call it until it returns `false`.
+    ///
+    /// The actual number of entries may differ. Call [`settle`](Self::settle) when loading is
+    /// complete.
     pub fn reserve(&mut self, entries: usize) -> bool {
         let groups = entries.div_ceil(FILL_MAX);
         if self.used > 0 || self.groups >= groups {
@@ -52,7 +57,8 @@ impl Table {
         self.groups < groups
     }
 
-    /// Nearly the room that a group will need for its share of the entries that are expected; somewhat less, since some get fewer.
+    /// Returns a group's initial capacity during a bulk load: somewhat less than its share of the
+    /// expected entries, since some groups receive fewer.
     pub(super) fn share(&self, index: usize) -> usize {
         let (low, split) = self.level();
         let halves = if index < split || index > low { 2 } else { 1 };
@@ -62,27 +68,27 @@ impl Table {
             .next_multiple_of(GROW)
     }
 
-    /// No more entries are expected. Gives up groups if there are far too many, some with each call. Whether there is more to do.
+    /// Ends a bulk load and incrementally merges excess groups. Returns whether work remains.
     pub fn settle(&mut self, slabs: &mut Slabs) -> bool {
         self.expected = 0;
         self.give_up_groups(MERGES_A_STEP, slabs)
     }
 
-    /// An entry was removed. Mostly that makes one group too many, or none.
+    /// Merges excess groups after a removal, usually at most one.
     ///
-    /// If keys go in the order in which `SCAN` finds them, some groups stay full to the end. So the
-    /// last ones cannot be merged, and all others wait behind them. They go at once then: nobody is
-    /// to look for few keys in many empty groups.
+    /// If keys are removed in `SCAN` order, some groups stay full until the end. That blocks
+    /// merging the last group, and with it all others. The backlog is then merged in bulk, so that
+    /// scans and sampling do not have to search many empty groups for a few keys.
     pub(super) fn shrink(&mut self, slabs: &mut Slabs) {
         let most = match self.expected {
             0 => MERGES_A_REMOVAL,
-            // They will be needed.
+            // A bulk load is in progress and will need the groups.
             _ => 1,
         };
         self.give_up_groups(most, slabs);
     }
 
-    /// Gives up so many groups at most, if there are far too many. Whether there may be more.
+    /// Merges up to `most` excess groups. Returns whether there may be more.
     fn give_up_groups(&mut self, most: usize, slabs: &mut Slabs) -> bool {
         for _ in 0..most {
             if !self.has_spare_group() {
@@ -93,7 +99,7 @@ impl Table {
         true
     }
 
-    /// Adds a group and moves into it what belongs there.
+    /// Adds a group by splitting the next group in sequence.
     pub(super) fn split(&mut self, hasher: KeyHasher, slabs: &mut Slabs) {
         let new = self.groups;
         if new.is_multiple_of(SEGMENT) && new > 0 {
@@ -109,7 +115,8 @@ impl Table {
             return;
         }
         if let Some(due) = &mut self.due {
-            // Which of the two it was does not matter: too early is not wrong.
+            // Either half may hold the earliest key. Give both the deadline, since a lower bound is
+            // enough.
             let at = due.at(old);
             if at != NEVER {
                 due.note(new, at);
@@ -118,15 +125,16 @@ impl Table {
         self.tidy(slabs);
     }
 
-    /// Makes more groups until the one that this hash belongs to is not crowded any more. The next
-    /// insertions go on if that is much: each does about `most` of it. A seventh of the groups is
-    /// enough that all keys of the other table need in the end.
+    /// Splits groups until the group for `hash` is no longer crowded, or about `most` units of work
+    /// are spent. Later insertions continue the work. A seventh of the groups that the source
+    /// table's keys will eventually need is enough.
     #[cold]
     pub(super) fn relieve(&mut self, hash: u64, most: usize, hasher: KeyHasher, slabs: &mut Slabs) {
         let mut left = most;
         let len = self.group(self.index(hash)).len;
         if len >= NEARLY_FULL {
-            // All others may have their turn before this one, with all the keys that they have.
+            // Groups split in sequence, so every other group and its keys may have to be processed
+            // first.
             let round = self.groups + self.used * ENTRY_RELIEF;
             let insertions = (GROUP_MAX - len) / 4;
             left = left.max(round / insertions.max(1));
@@ -138,8 +146,8 @@ impl Table {
         }
     }
 
-    /// Whether there are far too many groups, and the entries of the last one have room where it
-    /// was split off.
+    /// Returns whether the table is underfilled and the last group can be merged into its sibling
+    /// without crowding it.
     fn has_spare_group(&self) -> bool {
         if self.groups == 1 || self.used >= self.groups * FILL_MIN {
             return false;
@@ -149,8 +157,9 @@ impl Table {
         self.group(last).len + self.group(target).len < CROWDED / 2
     }
 
-    /// As a table grows, the sizes of its groups go up and down in waves, and leave pages behind of which little is in use: what is left there
-    /// moves to where there is more. This saves nearly a byte a key.
+    /// Moves a few groups out of sparse slab pages. Group sizes rise and fall in waves as the table
+    /// grows, which leaves mostly empty pages in the previous size classes. Compacting them saves
+    /// nearly a byte per key.
     fn tidy(&mut self, slabs: &mut Slabs) {
         for _ in 0..TIDIED.min(self.groups) {
             self.untidy = if self.untidy + 1 < self.groups {
@@ -166,7 +175,7 @@ impl Table {
         }
     }
 
-    /// Gives up the last group; its content goes back to where it was split off.
+    /// Merges the last group back into the group that it was split from.
     pub(super) fn merge(&mut self, slabs: &mut Slabs) {
         let last = self.groups - 1;
         let target = last & self.mask >> 1;
@@ -197,7 +206,7 @@ impl Table {
         self.tidy(slabs);
     }
 
-    /// Gives up the memory of the groups of a table without entries.
+    /// Frees the group memory of an empty table.
     pub fn clear(&mut self, slabs: &mut Slabs) {
         debug_assert_eq!(self.used, 0);
         self.due = None;
@@ -206,8 +215,8 @@ impl Table {
         }
     }
 
-    /// Takes the entries of the last group and gives the group up: to empty a table in small steps. `false` when there
-    /// was nothing left to take.
+    /// Passes the entries of the last group to `taken` and removes the group, to drain a table
+    /// incrementally. Returns `false` once the table is fully drained.
     pub fn pop_group(
         &mut self,
         slabs: &mut Slabs,

@@ -1,4 +1,4 @@
-//! The table against models of what it should hold, and the memory that it takes.
+//! Model-based and memory usage tests of the hash table.
 
 use super::*;
 use crate::keyspace::hash::KeyHasher;
@@ -33,7 +33,7 @@ fn has(table: &Table, n: u64) -> bool {
         .is_some()
 }
 
-/// All keys, as `SCAN` finds them.
+/// Returns all keys in `SCAN` order.
 fn scanned(table: &Table) -> Vec<Vec<u8>> {
     let mut names = Vec::new();
     let mut cursor = 0;
@@ -45,7 +45,7 @@ fn scanned(table: &Table) -> Vec<Vec<u8>> {
     }
 }
 
-/// Whoever copies what `SCAN` finds inserts in this order.
+/// A client that copies `SCAN` results inserts keys in this order.
 #[test]
 fn keys_may_come_in_the_order_of_another_table() {
     let slabs = &mut Slabs::default();
@@ -65,7 +65,7 @@ fn keys_may_come_in_the_order_of_another_table() {
     while first.pop_group(slabs, |slabs, entry| entry.free(slabs)) {}
 }
 
-/// Whoever deletes what `SCAN` finds removes in this order. Here a few keys stay.
+/// A client that deletes `SCAN` results removes keys in this order. The test keeps ten keys.
 #[test]
 fn keys_may_go_in_the_order_of_their_own_table() {
     let (mut table, slabs) = (Table::default(), &mut Slabs::default());
@@ -78,7 +78,7 @@ fn keys_may_go_in_the_order_of_their_own_table() {
     while table.pop_group(slabs, |slabs, entry| entry.free(slabs)) {}
 }
 
-/// With the same `hash-seed` the other table has chosen its groups alike.
+/// With the same `hash-seed`, the source table maps keys to groups in the same way.
 #[test]
 fn keys_may_come_in_the_order_of_a_table_that_is_alike() {
     let slabs = &mut Slabs::default().with_tables_alike(true);
@@ -95,7 +95,7 @@ fn keys_may_come_in_the_order_of_a_table_that_is_alike() {
     assert!(longest(&next) < Some(200), "{:?}", longest(&next));
     assert!(next.groups <= first.groups * 2);
 
-    // While there are few keys yet, many of them go again.
+    // Remove most keys again while the table is still sparse.
     let mut few = Table::default();
     for name in &names[..5_000] {
         let entry = Entry::new_int(slabs, name, 0, 0);
@@ -112,13 +112,13 @@ fn keys_may_come_in_the_order_of_a_table_that_is_alike() {
     assert_eq!(slabs.live_bytes(), 0);
 }
 
-/// The keys of a much larger table come to one that has keys already. To split a group takes longer
-/// then than to make an empty one.
+/// Keys from a much larger table are inserted into a non-empty table, where each split costs more
+/// than creating an empty group.
 #[test]
 fn a_crowded_group_is_split_before_it_is_full() {
     let (mut table, slabs) = (Table::default(), &mut Slabs::default());
     (0..25_000).for_each(|n| put(&mut table, n, slabs));
-    // Some thousand others are to be split before the first one is again.
+    // About a thousand other groups must split before the first group splits again.
     assert!((1025..1100).contains(&table.groups));
     let salt = table.salt;
     let is_first = |hash: u64| hash.wrapping_mul(salt) >> 32 & 2047 == 0;
@@ -146,7 +146,7 @@ fn behaves_as_a_map_while_growing_and_shrinking() {
     for phase in 0..6 {
         for _ in 0..20_000 {
             let n = rng.below(12_000);
-            // Phases of growth and of shrinking take turns.
+            // Alternate between growing and shrinking phases.
             if rng.below(10) < if phase % 2 == 0 { 8 } else { 1 } {
                 if model.insert(n) {
                     put(&mut table, n, slabs);
@@ -248,7 +248,8 @@ fn random_is_fair_and_emptying_in_steps_ends() {
     assert_eq!((gone, table.len(), slabs.live_bytes()), (100, 0, 0));
 }
 
-/// Every key that expires is in a group that is due by then, whatever the table does; and what is due is found.
+/// A group's deadline never exceeds the expiry of any of its keys, even across resizes, so all
+/// expired keys are found.
 #[test]
 fn no_expiry_is_forgotten() {
     let mut rng = Rng::new(6);
@@ -297,7 +298,7 @@ fn no_expiry_is_forgotten() {
     }
 }
 
-/// Being made ready for any number of keys changes nothing but the room there is, and what was too much is given up.
+/// Reserving affects only the capacity, and `settle` releases any excess.
 #[test]
 fn room_made_beforehand_is_used_or_given_up() {
     for (expected, count) in [(0, 500), (30_000, 30_000), (1_000_000, 2_000), (700, 9_000)] {
@@ -328,7 +329,7 @@ fn room_made_beforehand_is_used_or_given_up() {
     }
 }
 
-/// What the module's documentation says of memory.
+/// Verifies the memory overhead stated in the module documentation.
 #[test]
 fn a_key_takes_less_than_7_bytes_of_the_table() {
     let (mut table, slabs) = (Table::default(), &mut Slabs::default());
