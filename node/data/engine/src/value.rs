@@ -1,4 +1,4 @@
-//! Values: what a key can hold.
+//! The value types that a key can hold.
 
 use std::ops::Deref;
 
@@ -10,31 +10,32 @@ use crate::digest::ValueDigest;
 pub use crate::types::content::Content;
 use crate::types::{HashValue, ListValue, SetValue, StreamValue, ZsetValue};
 
-/// Rows of the data types: name, number, and whether clients can be blocked on keys of the type.
+/// Defines `Type` from one row per data type: variant, name, Valkey type number, and whether
+/// clients can block on it.
 macro_rules! types {
     ($($variant:ident $name:literal $number:literal $unblocks:literal;)*) => {
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Type {
             $(#[doc = concat!("`", $name, "`")] $variant,)*
-            /// That of a module, by its name: see [`crate::boxed`].
+            /// A module type, identified by name. See [`crate::boxed`].
             Boxed(&'static str),
         }
 
         impl Type {
-            /// Those of no module.
+            /// All types that do not come from a module.
             pub const BUILT_IN: &'static [Type] = &[$(Type::$variant),*];
 
-            /// As `TYPE` answers it.
+            /// Returns the name reported by `TYPE`.
             pub const fn name(self) -> &'static str {
                 match self { $(Type::$variant => $name,)* Type::Boxed(name) => name }
             }
 
-            /// Valkey's number of the type (`OBJ_STRING` …), which goes into digests.
+            /// Returns Valkey's type number (`OBJ_STRING` etc.), which is used in digests.
             pub const fn number(self) -> u32 {
                 match self { $(Type::$variant => $number,)* Type::Boxed(_) => 5 }
             }
 
-            /// Whether clients can be blocked on keys of this type.
+            /// Returns `true` if clients can block on keys of this type.
             pub const fn unblocks(self) -> bool {
                 match self { $(Type::$variant => $unblocks,)* Type::Boxed(_) => false }
             }
@@ -51,7 +52,7 @@ types! {
     Stream "stream" 6 true;
 }
 
-/// A value on its own: on its way into a key or out of it.
+/// An owned value outside the keyspace, about to be stored or just removed.
 #[derive(Clone, Debug)]
 pub enum Value {
     Str(StrValue),
@@ -64,16 +65,16 @@ pub enum Value {
     Boxed(Box<dyn BoxedValue>),
 }
 
-/// A string, kept as an integer where it is the canonical text of one.
+/// An owned string. Canonical decimal integers are stored as integers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StrValue {
-    /// The text of this integer.
+    /// A string that is the decimal text of this integer.
     Int(i64),
     Bytes(Vec<u8>),
 }
 
 impl StrValue {
-    /// A string of these bytes.
+    /// Creates a string, using the integer representation if possible.
     pub fn new(bytes: &[u8]) -> Self {
         match parse_i64(bytes) {
             Some(value) => StrValue::Int(value),
@@ -89,7 +90,7 @@ impl StrValue {
     }
 }
 
-/// A value inside the keyspace, to read.
+/// A shared reference to a value in the keyspace.
 #[derive(Clone, Copy, Debug)]
 pub enum ValueRef<'a> {
     Str(StrRef<'a>),
@@ -102,7 +103,7 @@ pub enum ValueRef<'a> {
     Boxed(&'a dyn BoxedValue),
 }
 
-/// A value inside the keyspace, to change in place. Strings are changed by replacing them.
+/// A mutable reference to a value in the keyspace. Strings are modified by replacing them instead.
 #[derive(Debug)]
 pub enum ValueMut<'a> {
     Str,
@@ -115,18 +116,18 @@ pub enum ValueMut<'a> {
     Boxed(&'a mut dyn BoxedValue),
 }
 
-/// A string inside the keyspace, to read.
+/// A shared reference to a string in the keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StrRef<'a> {
-    /// The text of this integer.
+    /// A string that is the decimal text of this integer.
     Int(i64),
     Bytes(&'a [u8]),
 }
 
-/// The bytes of a string, at hand.
+/// A string that dereferences to its bytes, regardless of how it is stored.
 #[derive(Clone, Copy)]
 pub enum StrText<'a> {
-    /// Digits made on the spot.
+    /// An integer formatted into an inline buffer.
     Int(IntText),
     Bytes(&'a [u8]),
 }
@@ -156,7 +157,7 @@ impl<'a> StrRef<'a> {
         self.text().len()
     }
 
-    /// As an owned value.
+    /// Returns an owned copy.
     pub fn to_value(self) -> StrValue {
         match self {
             StrRef::Int(value) => StrValue::Int(value),
@@ -164,7 +165,7 @@ impl<'a> StrRef<'a> {
         }
     }
 
-    /// `OBJECT ENCODING`.
+    /// Returns the name reported by `OBJECT ENCODING`.
     pub fn encoding(self) -> &'static str {
         match self {
             StrRef::Int(_) => "int",
@@ -174,7 +175,7 @@ impl<'a> StrRef<'a> {
     }
 }
 
-/// The longest string that `OBJECT ENCODING` calls `embstr`, as in Valkey.
+/// Maximum length for which `OBJECT ENCODING` reports `embstr`, as in Valkey.
 pub const EMBSTR_MAX: usize = 44;
 
 impl Value {
@@ -194,8 +195,8 @@ impl Value {
         self.as_ref().ty()
     }
 
-    /// Removes the fields of a hash whose time has passed: for a value that is loaded where nobody else will have them deleted.
-    /// Whether anything is left.
+    /// Removes the expired fields of a hash, for values loaded on a node that will receive no
+    /// deletions for them. Returns `false` if this leaves the hash empty.
     pub fn drop_expired_fields(&mut self, now_ms: u64) -> bool {
         match self {
             Value::Hash(hash) => hash.drop_expired(now_ms) == 0 || !hash.is_empty(),
@@ -203,7 +204,7 @@ impl Value {
         }
     }
 
-    /// Frees up to so many elements of a value that nobody will look at any more. Whether there is more.
+    /// Frees up to `elements` elements of a deleted value. Returns `true` if more remain.
     pub(crate) fn discard(&mut self, elements: usize) -> bool {
         let content: &mut dyn Content = match self {
             Value::Str(_) => return false,
@@ -219,7 +220,7 @@ impl Value {
 }
 
 impl<'a> ValueRef<'a> {
-    /// As another key gets it.
+    /// Returns a copy to be stored under another key. Module types can customize it.
     pub(crate) fn for_others(self) -> Value {
         match self {
             ValueRef::Boxed(value) => {
@@ -229,7 +230,7 @@ impl<'a> ValueRef<'a> {
         }
     }
 
-    /// What is no string.
+    /// Returns the value as `Content`, or `Err` if it is a string.
     fn content(self) -> Result<&'a dyn Content, StrRef<'a>> {
         Ok(match self {
             ValueRef::Str(v) => return Err(v),
@@ -254,7 +255,7 @@ impl<'a> ValueRef<'a> {
         }
     }
 
-    /// `OBJECT ENCODING`.
+    /// Returns the name reported by `OBJECT ENCODING`.
     pub fn encoding(self) -> &'static str {
         self.content()
             .map_or_else(StrRef::encoding, Content::encoding)
@@ -272,7 +273,7 @@ impl<'a> ValueRef<'a> {
         }
     }
 
-    /// See [`Content::elements`]. 1 for a string, which is one allocation.
+    /// See [`Content::elements`]. A string is one allocation and counts as 1.
     pub fn elements(self) -> usize {
         self.content().map_or(1, Content::elements)
     }
@@ -291,18 +292,18 @@ impl<'a> ValueRef<'a> {
     }
 }
 
-/// A type that commands ask the keyspace for.
+/// A value type that commands can look up in the keyspace.
 pub trait DataType: Content + Clone + 'static {
-    /// Which type it is.
+    /// The corresponding type tag.
     const TYPE: Type;
 
-    /// The value as this type, if it is.
+    /// Downcasts a shared reference. Returns `None` for any other type.
     fn from_ref(value: ValueRef<'_>) -> Option<&Self>;
 
-    /// The stored value as this type, if it is.
+    /// Downcasts a mutable reference. Returns `None` for any other type.
     fn from_mut(value: ValueMut<'_>) -> Option<&mut Self>;
 
-    /// As a value to be stored.
+    /// Wraps `self` in a `Value` for storage.
     fn into_value(self) -> Value;
 }
 

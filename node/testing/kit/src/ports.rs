@@ -1,12 +1,14 @@
-//! Ports for servers that tests start.
+//! Port allocation for servers started by tests.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::atomic::{AtomicU16, Ordering};
 
-/// A port that is free, as are those that lie `beside` above it. This process gives none out twice.
+/// Returns a free port for which the ports at the offsets in `beside` are also free. Never returns
+/// the same port twice in one process.
 ///
-/// The system takes ports from 32768 on for outgoing connections. A server there could lose its port
-/// to any client while it starts again, so these ports are lower, with up to 10,000 above them.
+/// The OS assigns ports from 32768 upwards to outgoing connections, so a server there could lose
+/// its port while restarting. The ports returned stay below that range even with an offset of
+/// 10,000.
 pub fn free_port(beside: &[u16]) -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     const FIRST: u16 = 10_100;

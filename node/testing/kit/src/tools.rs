@@ -9,7 +9,8 @@ pub fn workspace() -> PathBuf {
     root.expect("the workspace root").to_path_buf()
 }
 
-/// Where `.ci/tools` puts the Python environment, the Node modules and `valkey-server`.
+/// Returns the directory in which `.ci/tools` installs the Python environment, the Node modules and
+/// `valkey-server`.
 pub fn tools_dir() -> PathBuf {
     match std::env::var_os("HOLDFAST_TOOLS") {
         Some(dir) => PathBuf::from(dir),
@@ -17,8 +18,8 @@ pub fn tools_dir() -> PathBuf {
     }
 }
 
-/// The Valkey to compare with: what `HOLDFAST_VALKEY` names, else what `.ci/tools` has installed,
-/// else `valkey-server` from the path.
+/// Returns the Valkey binary to compare against: `HOLDFAST_VALKEY` if set, otherwise the one
+/// installed by `.ci/tools`, otherwise `valkey-server` from `PATH`.
 pub fn valkey_server() -> PathBuf {
     if let Some(named) = std::env::var_os("HOLDFAST_VALKEY") {
         return PathBuf::from(named);
@@ -31,16 +32,16 @@ pub fn valkey_server() -> PathBuf {
     }
 }
 
-/// Says that a test is skipped, past the test runner's capturing. In continuous integration, where
-/// `CI` is set, nothing may be skipped: there the test fails.
+/// Reports a skipped test, bypassing the test runner's output capture. Fails the test instead if
+/// `CI` is set.
 pub fn skipped(what: &str, why: &str) {
     let ci = std::env::var_os("CI").is_some_and(|ci| !ci.is_empty());
     assert!(!ci, "{what} cannot be tested, and CI is set: {why}");
     not_possible(what, why);
 }
 
-/// As [`skipped`], if nothing that could be installed on this system would help. That is no failure
-/// in continuous integration either.
+/// Like [`skipped`], for tests that cannot run on this system whatever is installed. Does not fail
+/// in CI.
 pub fn not_possible(what: &str, why: &str) {
     let _ = writeln!(std::io::stderr(), "SKIPPED {what}: {why}");
 }

@@ -1,4 +1,4 @@
-//! A real `valkey-server` beside the engine; [`tools::valkey_server`] says which.
+//! Runs a real `valkey-server` for differential tests. [`tools::valkey_server`] selects the binary.
 
 use std::io::{self, Read};
 use std::path::PathBuf;
@@ -9,11 +9,12 @@ use crate::notation::{show, words};
 use crate::{ports, tools};
 use holdfast_client::{Address, Connection, Reply, Target};
 
-/// A server, ended when dropped.
+/// A running server, killed on drop.
 pub struct Valkey {
     child: Child,
     port: u16,
-    /// Its own: it would load the file of another one that is being written.
+    /// A private working directory, so that the server does not load a file that another server is
+    /// writing.
     dir: PathBuf,
     pub link: Link,
 }
@@ -27,8 +28,9 @@ impl Drop for Valkey {
 }
 
 impl Valkey {
-    /// Starts one with these options, which win over ours; it saves nothing by itself and knows
-    /// `DEBUG`. Where there is none of version 9.1 or newer, it says that the test is skipped.
+    /// Starts a server with automatic saves disabled and `DEBUG` enabled. `options` override these
+    /// defaults. Reports the test as skipped and returns `None` if version 9.1 or later is not
+    /// available.
     pub fn start(options: &[(&str, &str)]) -> Option<Valkey> {
         let binary = tools::valkey_server();
         let port = ports::free_port(&[]);
@@ -82,13 +84,14 @@ impl Valkey {
         Link::to(self.port).expect("valkey-server answers")
     }
 
-    /// 9.1.0 answers these otherwise, and 9.1.2 as we do: `BYPOLYGON` with some polygons, the key flags of a
-    /// few commands, which databases some need, and which of a user's defaults `ACL LIST` names.
+    /// Returns `true` for versions before 9.1.2. Valkey 9.1.0 differs from both 9.1.2 and Holdfast
+    /// in `BYPOLYGON` for some polygons, the key flags of a few commands, the databases that some
+    /// commands require, and the user defaults that `ACL LIST` shows.
     pub fn has_faults_of_9_1_0(&mut self) -> bool {
         self.version() < [9, 1, 2]
     }
 
-    /// Its version, as three numbers.
+    /// Returns the server's major, minor and patch version.
     fn version(&mut self) -> [u32; 3] {
         let info = self.link.0.info("server").expect("INFO");
         let version = info.get("valkey_version");
@@ -110,12 +113,12 @@ impl Valkey {
 pub struct Link(Connection);
 
 impl Link {
-    /// Connects to a server that is there and has loaded what it has to.
+    /// Connects to a server. Returns `None` unless it is running and has finished loading.
     fn to(port: u16) -> Option<Link> {
         let target = Target::plain(Address::Tcp("127.0.0.1".to_owned(), port));
         let mut connection = target.connect_within(Duration::from_secs(20)).ok()?;
         connection.set_reply_bytes_max(usize::MAX);
-        // While it starts, it may close a connection that it has taken.
+        // A server that is still starting may close an accepted connection.
         connection.query(&["PING"]).ok()?;
         Some(Link(connection))
     }
@@ -133,13 +136,13 @@ impl Link {
         self.0.receive().expect("a reply")
     }
 
-    /// Becomes a replica: what is read from now on are effects.
+    /// Sends `SYNC` and skips the snapshot. Later reads return the replication stream.
     pub fn follow(&mut self) {
         self.send(b"SYNC\r\n");
         // The file is not a RESP message, so it is read from the socket without reading ahead.
         let stream = self.0.stream();
         let mut header = String::new();
-        // It sends empty lines while the file is being made.
+        // The server sends newlines as keepalives while it writes the snapshot.
         while !header.ends_with("\r\n") {
             let mut byte = [0];
             stream.read_exact(&mut byte).expect("read");

@@ -1,11 +1,12 @@
-//! A vector in chunks: growing copies no more than one chunk, and leaves no more than one half empty.
+//! A vector stored in fixed-size chunks. Growing it copies at most one chunk, and only the last
+//! chunk has unused capacity.
 
 use std::ops::{Index, IndexMut};
 
-/// Elements of a chunk.
+/// Number of elements per chunk.
 const CHUNK: usize = 256;
 
-/// See the module's documentation. All chunks but the last are full.
+/// A chunked vector. All chunks except the last are full.
 #[derive(Debug, Clone)]
 pub struct Chunked<T> {
     chunks: Vec<Vec<T>>,
@@ -25,7 +26,6 @@ impl<T> Chunked<T> {
         }
     }
 
-    /// Whether there are no elements.
     pub fn is_empty(&self) -> bool {
         self.chunks.is_empty()
     }
@@ -42,7 +42,7 @@ impl<T> Chunked<T> {
         }
     }
 
-    /// Takes the last element.
+    /// Removes and returns the last element.
     pub fn pop(&mut self) -> Option<T> {
         let last = self.chunks.last_mut()?;
         let element = last.pop();
@@ -52,7 +52,7 @@ impl<T> Chunked<T> {
         element
     }
 
-    /// Removes an element; the last one takes its place.
+    /// Removes the element at `at` and moves the last element into its position.
     pub fn swap_remove(&mut self, at: usize) -> T {
         let last = self.pop().expect("an index within");
         if at == self.len() {
@@ -62,7 +62,7 @@ impl<T> Chunked<T> {
         }
     }
 
-    /// Drops all elements from `len` on.
+    /// Shortens the vector to `len` elements.
     pub fn truncate(&mut self, len: usize) {
         self.chunks.truncate(len.div_ceil(CHUNK));
         if let Some(last) = self.chunks.last_mut()
@@ -72,24 +72,22 @@ impl<T> Chunked<T> {
         }
     }
 
-    /// The element at an index.
     #[inline]
     pub fn get(&self, at: usize) -> Option<&T> {
         self.chunks.get(at / CHUNK)?.get(at % CHUNK)
     }
 
-    /// As above, to change.
     #[inline]
     pub fn get_mut(&mut self, at: usize) -> Option<&mut T> {
         self.chunks.get_mut(at / CHUNK)?.get_mut(at % CHUNK)
     }
 
-    /// All elements in order.
+    /// Iterates over the elements in order.
     pub fn iter(&self) -> impl Iterator<Item = &T> + Clone {
         self.chunks.iter().flatten()
     }
 
-    /// Number of elements that there is room for.
+    /// Returns the total capacity of all chunks, in elements.
     pub fn capacity(&self) -> usize {
         self.chunks.iter().map(Vec::capacity).sum()
     }

@@ -1,26 +1,29 @@
-//! What the keyspace needs of each type, and how each goes into a digest (as in Valkey's `DEBUG DIGEST`).
+//! The [`Content`] trait, through which the keyspace handles non-string values, and each type's
+//! contribution to a digest (as in Valkey's `DEBUG DIGEST`).
 
 use super::{HashValue, ListValue, SetValue, ZsetValue};
 use crate::digest::ValueDigest;
 use holdfast_resp::number::format_shortest;
 
-/// What the keyspace needs to know of a value that is no string, whatever its type.
+/// Operations that the keyspace needs from every non-string value type.
 pub trait Content {
-    /// `OBJECT ENCODING`.
+    /// Returns the name reported by `OBJECT ENCODING`.
     fn encoding(&self) -> &'static str;
 
-    /// Number of elements: about as many steps as it takes to free the value, or to save it. Of a stream its nodes.
+    /// Returns the number of elements (nodes, for a stream), as an estimate of the work needed to
+    /// free or save the value.
     fn elements(&self) -> usize;
 
-    /// About the bytes of memory that it takes beside its key's entry.
+    /// Returns the approximate memory usage in bytes, excluding the key's entry.
     fn memory(&self) -> usize;
 
-    /// Frees up to so many elements of a value that nobody will look at any more: it is then fit for nothing but more of this, and
-    /// to be dropped. Whether there is more.
+    /// Frees up to `elements` elements of a deleted value. Returns `true` if more remain.
+    ///
+    /// After the first call, the value may only be discarded further or dropped.
     fn discard(&mut self, elements: usize) -> bool;
 
-    /// Adds the content to a digest: equal content gives an equal digest whatever the encoding and, for sets, hashes
-    /// and sorted sets, whatever the internal order.
+    /// Adds the content to `digest`. The result does not depend on the encoding or, for sets,
+    /// hashes and sorted sets, on the internal order.
     fn digest(&self, digest: &mut ValueDigest);
 }
 
@@ -121,7 +124,7 @@ impl Content for HashValue {
     }
 
     fn digest(&self, digest: &mut ValueDigest) {
-        // Expired fields count: copies at the same position have the same ones.
+        // Include expired fields: replicas at the same offset still hold the same ones.
         for (field, value, _) in self.iter() {
             let mut one = ValueDigest::new();
             one.mix(field.bytes(&mut None));

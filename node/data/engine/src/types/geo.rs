@@ -1,26 +1,28 @@
-//! Places on the earth as scores of a sorted set: 52-bit geohashes, distances, and which cells of the grid a search must look at.
+//! Geospatial math for sorted sets: 52-bit geohash scores, distances, and the grid cells that a
+//! search must scan.
 //!
-//! A cell of `steps` halvings each way has a number of `2 * steps` bits, longitude and latitude in turns (longitude in the
-//! higher bit of each pair). A score is the number of a cell of 26 steps, so the places in a cell are a range of scores. The
-//! formulas, and the order of their operations, are those of Valkey (`geohash.c`, `geohash_helper.c`): results are the same to the
+//! A cell at precision `steps` (the number of bisections per axis) is identified by `2 * steps`
+//! interleaved bits, with longitude in the higher bit of each pair. A score identifies a cell at
+//! precision 26, so the points in any cell form a contiguous score range. The formulas and their
+//! order of operations follow Valkey (`geohash.c`, `geohash_helper.c`), so results match to the
 //! last digit.
 
 use std::f64::consts::PI;
 
-/// The limits of EPSG:3857: what lies nearer to a pole has no place.
+/// Coordinate limits of EPSG:3857. Points closer to a pole cannot be indexed.
 pub const LON_MAX: f64 = 180.0;
 pub const LAT_MAX: f64 = 85.051_128_78;
-/// Halvings of a score.
+/// Precision of a score, in bisections per axis.
 const STEPS_MAX: u32 = 26;
 /// The earth's mean radius in metres.
 const EARTH_RADIUS: f64 = 6_372_797.560_856;
-/// Half of the equator in Mercator's projection, in metres.
+/// Half the length of the equator in the Mercator projection, in metres.
 const MERCATOR_MAX: f64 = 20_037_726.37;
 
 const LON_BITS: u64 = 0xaaaa_aaaa_aaaa_aaaa;
 const LAT_BITS: u64 = 0x5555_5555_5555_5555;
 
-/// A place in degrees.
+/// A longitude and latitude in degrees.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Point {
     pub lon: f64,
@@ -28,7 +30,7 @@ pub struct Point {
 }
 
 impl Point {
-    /// Whether it has a place on the grid.
+    /// Returns `true` if the point is within the coordinate limits.
     pub fn is_valid(self) -> bool {
         (-LON_MAX..=LON_MAX).contains(&self.lon) && (-LAT_MAX..=LAT_MAX).contains(&self.lat)
     }
@@ -37,9 +39,10 @@ impl Point {
         Cell::at(self, LON_MAX, LAT_MAX, STEPS_MAX).bits
     }
 
-    /// The middle of the cell that a score means.
+    /// Decodes a score to the centre of its cell.
     pub fn of_score(score: f64) -> Point {
-        // Negative scores, which are no places, wrap around as a conversion by way of a signed integer does.
+        // Negative scores are not valid geohashes. They wrap around by conversion through a signed
+        // integer.
         let bits = if score < 0.0 {
             score as i64 as u64
         } else {
@@ -57,8 +60,8 @@ impl Point {
         }
     }
 
-    /// The customary geohash text: unlike scores it counts latitudes up to the poles. Its last letter is always `0`, for want of
-    /// bits.
+    /// Returns the standard geohash string, which unlike a score uses the full latitude range of
+    /// ±90°. The last character is always `0`, because 52 bits fill only ten characters.
     pub fn geohash(self) -> [u8; 11] {
         const LETTERS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
         let bits = Cell::at(self, 180.0, 90.0, STEPS_MAX).bits;
@@ -82,34 +85,34 @@ fn lat_distance(a: f64, b: f64) -> f64 {
     EARTH_RADIUS * (radians(b) - radians(a)).abs()
 }
 
-/// Metres between two places, on a sphere.
+/// Returns the great-circle distance between two points, in metres.
 pub fn distance(a: Point, b: Point) -> f64 {
     let v = ((radians(b.lon) - radians(a.lon)) / 2.0).sin();
-    // Equal longitudes, but for some nanometres, save the rest.
+    // Fast path: the longitudes are equal to within a few nanometres.
     if v.abs() <= 1e-15 {
         return lat_distance(a.lat, b.lat);
     }
     let (lat_a, lat_b) = (radians(a.lat), radians(b.lat));
     let u = ((lat_b - lat_a) / 2.0).sin();
     let h = u * u + lat_a.cos() * lat_b.cos() * v * v;
-    // Rounding may bring it above 1 for places on opposite sides.
+    // Clamp, because rounding can push the value above 1 for antipodal points.
     2.0 * EARTH_RADIUS * h.sqrt().min(1.0).asin()
 }
 
-/// A distance as replies show it: four digits behind the point.
+/// Formats a distance for a reply, with four decimal places.
 pub fn format_distance(metres: f64) -> String {
     let scaled = (metres * 10_000.0).round_ties_even() as i64;
     format!("{}.{:04}", scaled / 10_000, scaled % 10_000)
 }
 
-/// A coordinate as replies show it: up to 17 digits behind the point.
+/// Formats a coordinate for a reply, with up to 17 decimal places.
 pub fn format_coordinate(degrees: f64) -> String {
     let text = format!("{degrees:.17}");
     let text = text.trim_end_matches('0').trim_end_matches('.');
     (if text == "-0" { "0" } else { text }).to_string()
 }
 
-/// Puts the bits of a number at every second place.
+/// Spreads the bits of `x` over the even bit positions.
 fn spread(x: u32) -> u64 {
     let mut x = u64::from(x);
     x = (x | x << 16) & 0x0000_ffff_0000_ffff;
@@ -119,7 +122,7 @@ fn spread(x: u32) -> u64 {
     (x | x << 1) & LAT_BITS
 }
 
-/// Takes every second bit, from the lowest on.
+/// Extracts the even bits of `x`. The inverse of `spread`.
 fn gather(x: u64) -> u32 {
     let mut x = x & LAT_BITS;
     x = (x | x >> 1) & 0x3333_3333_3333_3333;
@@ -129,14 +132,14 @@ fn gather(x: u64) -> u32 {
     (x | x >> 16) as u32
 }
 
-/// A cell of the grid.
+/// A cell of the geohash grid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Cell {
     bits: u64,
     steps: u32,
 }
 
-/// The sides of a cell or box, in degrees.
+/// The bounds of a cell or box, in degrees.
 #[derive(Clone, Copy, Debug)]
 struct Area {
     west: f64,
@@ -146,7 +149,7 @@ struct Area {
 }
 
 impl Cell {
-    /// The cell that a place lies in, on a grid that goes so far from the middle.
+    /// Returns the cell containing `point`, on a grid that spans ±`lon_max` and ±`lat_max`.
     fn at(point: Point, lon_max: f64, lat_max: f64, steps: u32) -> Cell {
         let part = |value: f64, max: f64| {
             let offset = (value + max) / (max + max);
@@ -167,7 +170,8 @@ impl Cell {
             u64::from(gather(self.bits >> 1)),
             u64::from(gather(self.bits)),
         );
-        // The number of a cell that is none may be the highest there is; the next one then is 0, as in 32 bits.
+        // An invalid score can decode to coordinate `u32::MAX`. The next coordinate then wraps to
+        // 0.
         let next = |n: u64| u64::from((n as u32).wrapping_add(1));
         Area {
             west: side(lon, LON_MAX),
@@ -177,14 +181,16 @@ impl Cell {
         }
     }
 
-    /// The cell so many steps (-1, 0, 1) to the east and north of it, around the edges of the grid.
+    /// Returns the adjacent cell at the given offsets (each -1, 0 or 1), wrapping at the edges of
+    /// the grid.
     fn neighbour(self, east: i32, north: i32) -> Cell {
         let used = 64 - self.steps * 2;
         let moved = |own: u64, others: u64, by: i32| {
             let (bits, fill) = (self.bits & own, others >> used);
             let bits = match by {
                 0 => return bits,
-                // A carry runs through the other coordinate's bits when they are all set, a borrow when they are clear.
+                // Set the other coordinate's bits to propagate a carry across them, and clear them
+                // for a borrow.
                 1 => bits.wrapping_add(fill + 1),
                 _ => (bits | fill).wrapping_sub(fill + 1),
             };
@@ -196,7 +202,7 @@ impl Cell {
         }
     }
 
-    /// The scores of the places in it: the first, and the first behind.
+    /// Returns the half-open range of scores that the cell covers.
     fn scores(self) -> (f64, f64) {
         let shift = 52 - self.steps * 2;
         (
@@ -206,32 +212,32 @@ impl Cell {
     }
 }
 
-/// What a search looks for.
+/// The area that a search covers.
 #[derive(Clone, Debug)]
 pub enum Shape {
-    /// Up to this far from the centre, in metres.
+    /// A circle around `centre`.
     Circle {
         centre: Point,
-        /// In units.
+        /// Radius, in multiples of `unit`.
         radius: f64,
-        /// Metres a unit.
+        /// Metres per unit.
         unit: f64,
     },
-    /// A box around the centre, in metres, its sides along the meridians.
+    /// A box around `centre`, aligned with the meridians.
     Box {
         centre: Point,
-        /// In units.
+        /// Width, in multiples of `unit`.
         width: f64,
-        /// In units.
+        /// Height, in multiples of `unit`.
         height: f64,
-        /// Metres a unit.
+        /// Metres per unit.
         unit: f64,
     },
-    /// Inside of the lines between these corners.
+    /// A polygon with these vertices.
     Polygon(Vec<Point>),
 }
 
-/// A shape made ready to be asked about places.
+/// A shape together with the grid cells that cover it.
 #[derive(Debug)]
 pub struct Search {
     shape: Shape,
@@ -240,7 +246,7 @@ pub struct Search {
 }
 
 impl Search {
-    /// Chooses the cells to look at.
+    /// Prepares a search by computing the cells to scan.
     pub fn new(shape: Shape) -> Search {
         let (centre, bounds, radius) = match &shape {
             Shape::Circle {
@@ -278,7 +284,7 @@ impl Search {
         }
     }
 
-    /// Metres a unit of the shape's measures.
+    /// Returns the shape's unit of length, in metres.
     pub fn unit(&self) -> f64 {
         match self.shape {
             Shape::Circle { unit, .. } | Shape::Box { unit, .. } => unit,
@@ -286,12 +292,13 @@ impl Search {
         }
     }
 
-    /// The ranges of scores to be looked at, one after the other: from the first score up to the second, which is not part of it.
+    /// Returns the half-open score ranges to scan, in scan order.
     pub fn ranges(&self) -> impl Iterator<Item = (f64, f64)> {
         self.cells.iter().map(|cell| cell.scores())
     }
 
-    /// The distance of a place from the centre, if it lies within the shape.
+    /// Returns the distance from the centre to `point`, or `None` if the point is outside the
+    /// shape.
     pub fn distance_within(&self, point: Point) -> Option<f64> {
         match &self.shape {
             Shape::Circle { radius, unit, .. } => {
@@ -323,7 +330,8 @@ impl Search {
     }
 }
 
-/// A ray from the point to the east crosses the sides an odd number of times.
+/// Tests whether `p` is inside the polygon by ray casting: a ray going east crosses an odd number
+/// of edges.
 fn is_inside(corners: &[Point], p: Point) -> bool {
     let previous = corners.iter().cycle().skip(corners.len().max(1) - 1);
     corners
@@ -338,10 +346,11 @@ fn is_inside(corners: &[Point], p: Point) -> bool {
         == 1
 }
 
-/// The box that holds everything up to so many metres to each side of the centre.
+/// Returns the bounding box that extends `width` metres east and west, and `height` metres north
+/// and south, of `centre`.
 fn bounds(centre: Point, width: f64, height: f64) -> Area {
     let lat = degrees(height / EARTH_RADIUS);
-    // The half that is nearer to a pole is wider in degrees.
+    // Use the edge closer to the pole, where the same distance spans more degrees of longitude.
     let wide = if centre.lat < 0.0 {
         centre.lat - lat
     } else {
@@ -356,7 +365,7 @@ fn bounds(centre: Point, width: f64, height: f64) -> Area {
     }
 }
 
-/// The middle of some corners, and the box around them.
+/// Returns the centroid and the bounding box of the vertices.
 fn around(corners: &[Point]) -> (Point, Area) {
     let mut area = Area {
         west: LON_MAX,
@@ -382,7 +391,7 @@ fn around(corners: &[Point]) -> (Point, Area) {
     (middle, area)
 }
 
-/// How fine a grid may be for nine cells to cover a circle.
+/// Estimates the finest precision at which a 3×3 block of cells covers a circle of `radius` metres.
 fn steps_for(mut radius: f64, lat: f64) -> u32 {
     if radius == 0.0 {
         return STEPS_MAX;
@@ -403,7 +412,8 @@ fn steps_for(mut radius: f64, lat: f64) -> u32 {
     steps.clamp(1, STEPS_MAX as i32) as u32
 }
 
-/// The cells that a search looks at, in the order of Valkey's answers. None twice in a row.
+/// Returns the cells to scan, in the order that Valkey scans them. Consecutive duplicate neighbours
+/// are skipped.
 fn cells(centre: Point, bounds: Area, radius: f64) -> Vec<Cell> {
     let mut steps = steps_for(radius, centre.lat);
     let mut cell = Cell::at(centre, LON_MAX, LAT_MAX, steps);
@@ -427,7 +437,7 @@ fn cells(centre: Point, bounds: Area, radius: f64) -> Vec<Cell> {
         (1, -1),
         (-1, -1),
     ];
-    // Nothing is to be found beyond a side that lies outside of the box already.
+    // Skip the neighbours on any side where the centre cell already extends past the bounding box.
     let needed = |(east, north): &(i32, i32)| {
         steps < 2
             || !((own.south < bounds.south && *north == -1)
@@ -436,7 +446,7 @@ fn cells(centre: Point, bounds: Area, radius: f64) -> Vec<Cell> {
                 || (own.east > bounds.east && *east == 1))
     };
     let mut found = Vec::with_capacity(order.len());
-    // On a grid of a few cells neighbours coincide.
+    // On a very coarse grid, several neighbours can be the same cell.
     let mut last = None;
     for (east, north) in order.iter().filter(|at| needed(at)) {
         let next = cell.neighbour(*east, *north);
@@ -499,9 +509,10 @@ mod tests {
         assert_eq!(format_coordinate(-0.0), "0");
     }
 
-    /// The chosen cells hold all places that a look at each place finds, none of them twice.
+    /// Scanning the chosen cells finds the same points as a brute-force search, without duplicates.
     ///
-    /// Shapes that reach a pole or the 180th meridian are left out: there the cells miss some, as Valkey's do.
+    /// Shapes that reach a pole or the 180th meridian are not tested: there the cells miss some
+    /// points, as in Valkey.
     #[test]
     fn cells_miss_nothing() {
         let mut rng = Rng::new(2);

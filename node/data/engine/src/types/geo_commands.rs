@@ -1,4 +1,4 @@
-//! Commands on places, which are members of sorted sets.
+//! Geospatial commands, except searches. Locations are stored as members of sorted sets.
 
 use super::ZsetValue;
 use super::geo::{self, Point};
@@ -8,7 +8,7 @@ use crate::engine::Engine;
 use crate::spec::{Acl, Command, CommandSpec, Flags, Group, Key, KeySpec};
 use holdfast_resp::{Proto, format_i64, write};
 
-/// The place that two arguments name.
+/// Parses the longitude and latitude at `index` and `index + 1`.
 pub(super) fn point_arg(call: &Call<'_>, index: usize) -> Result<Point, CmdError> {
     let point = Point {
         lon: call.float_arg(index)?,
@@ -23,7 +23,7 @@ pub(super) fn point_arg(call: &Call<'_>, index: usize) -> Result<Point, CmdError
     )))
 }
 
-/// Metres a unit.
+/// Parses a unit name and returns its length in metres.
 pub(super) fn unit_arg(call: &Call<'_>, index: usize) -> Result<f64, CmdError> {
     match () {
         () if call.arg_is(index, "M") => Ok(1.0),
@@ -50,7 +50,7 @@ fn geoadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     for i in (start..call.argv.len()).step_by(3) {
         scores.push(format_i64(point_arg(call, i)?.score() as i64));
     }
-    // From here on it is a `ZADD`, for the copies as well.
+    // Execute and replicate the command as a `ZADD`.
     let mut argv: Vec<&[u8]> = vec![b"ZADD"];
     argv.extend(call.argv.get(1..start).unwrap_or_default());
     for (score, place) in scores.iter().zip(places.chunks_exact(3)) {
@@ -95,7 +95,8 @@ pub(super) fn reply_point(call: &mut Call<'_>, point: Point) {
     }
 }
 
-/// Answers something for each of the members that are asked for: for its place, if it has one.
+/// Replies with an array, calling `answer` with the position of each requested member, or `None` if
+/// it is missing.
 fn each_place(
     engine: &mut Engine,
     call: &mut Call<'_>,

@@ -1,4 +1,4 @@
-//! Searches for places: `GEOSEARCH` and its kin.
+//! Geospatial search commands: `GEOSEARCH`, `GEORADIUS` and their variants.
 
 use super::ZsetValue;
 use super::geo::{self, Point, Search, Shape};
@@ -73,11 +73,11 @@ fn point_of(zset: &ZsetValue, member: &[u8]) -> Result<Point, CmdError> {
     })
 }
 
-/// Places named in one effect of a search that stores them. More go into further effects of the
-/// same unit.
+/// Maximum number of members per `ZADD` effect when a search stores its result. Larger results are
+/// split into several effects of the same atomic unit.
 const ZADD_BATCH: usize = 1024;
 
-/// A place that a search has found.
+/// A member that matched a search.
 struct Hit {
     member: Vec<u8>,
     point: Point,
@@ -85,7 +85,7 @@ struct Hit {
     distance: f64,
 }
 
-/// Where the centre of a search comes from.
+/// The command family, which determines how the centre of the search is specified.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Family {
     Georadius,
@@ -100,7 +100,7 @@ struct Options<'a> {
     with_distance: bool,
     with_hash: bool,
     with_coordinates: bool,
-    /// Whether the farthest come last (`Some(false)`) or first.
+    /// Sort order by distance: `Some(true)` for `DESC`, `Some(false)` for `ASC`.
     descending: Option<bool>,
     count: usize,
     any: bool,
@@ -108,11 +108,11 @@ struct Options<'a> {
     store_distance: bool,
 }
 
-/// What kind of search a command is.
+/// Identifies the search command being executed.
 #[derive(Clone, Copy)]
 struct Kind {
     family: Family,
-    /// `STORE` is an option, or the command is `GEOSEARCHSTORE`.
+    /// Whether the command accepts `STORE` or is `GEOSEARCHSTORE`.
     stores: bool,
 }
 
@@ -138,8 +138,8 @@ impl Kind {
     }
 }
 
-/// Parses a search's arguments. The set is needed for the places of members; without one, all that is missing is the
-/// shape.
+/// Parses the arguments of a search. `zset` is needed to resolve a member as the centre. If the key
+/// does not exist, the options are still validated, but the shape may be left unset.
 fn options<'a>(
     call: &Call<'a>,
     zset: Option<&ZsetValue>,
@@ -292,7 +292,8 @@ fn check_options(
     Ok(())
 }
 
-/// All places within the shape, in the order of cells and scores; with a limit, the first of them.
+/// Returns the members inside the shape, ordered by cell and then by score. Stops after `limit`
+/// matches unless `limit` is 0.
 fn hits(zset: &ZsetValue, search: &Search, limit: usize) -> Vec<Hit> {
     let mut found = Vec::new();
     for (from, behind) in search.ranges() {
@@ -316,7 +317,7 @@ fn hits(zset: &ZsetValue, search: &Search, limit: usize) -> Vec<Hit> {
     found
 }
 
-/// Brings the first `count` into order. Equally distant places stay in the order in which they were found.
+/// Sorts by distance and keeps the first `count` hits. The sort is stable.
 fn sort(hits: &mut Vec<Hit>, count: usize, descending: bool) {
     let mut order: Vec<(f64, usize)> = hits.iter().map(|h| h.distance).zip(0..).collect();
     let compare = |a: &(f64, usize), b: &(f64, usize)| {
@@ -432,8 +433,8 @@ fn store(
     if !call.fx.enabled() {
         return;
     }
-    // Copies are sent what was found. The last digits of a sine differ between machines, so they
-    // might find other distances, and other places.
+    // Replicate the result instead of the command. Trigonometric functions differ in the last
+    // digits between machines, so a replica could compute other distances and match other members.
     call.rewrite(&[verb, destination]);
     for batch in hits.chunks(ZADD_BATCH) {
         let scores: Vec<String> = batch.iter().map(|hit| score(hit).to_string()).collect();

@@ -1,4 +1,4 @@
-//! The commands of hashes, but for those that are about the expiry of fields.
+//! Hash commands, except those that deal with field expiry.
 
 use std::collections::BTreeSet;
 
@@ -307,7 +307,8 @@ pub const COMMANDS: &[Command] = &[
     ),
 ];
 
-/// In place of the time for the methods of [`HashValue`]: whoever applies effects never looks at the clock.
+/// Returns the time to pass to [`HashValue`] methods: [`ALL_FIELDS`] when applying effects, which
+/// must not depend on the clock.
 pub(crate) fn fields_now(call: &Call<'_>) -> u64 {
     match call.mode.heeds_time() {
         true => call.now_ms,
@@ -315,14 +316,14 @@ pub(crate) fn fields_now(call: &Call<'_>) -> u64 {
     }
 }
 
-/// Has the keyspace list a hash by the time at which its first field is due, if the hash wanted that.
+/// If `wanted`, indexes the hash in the keyspace by its earliest field expiry.
 pub(super) fn note_if(engine: &mut Engine, call: &Call<'_>, key: &[u8], wanted: bool) {
     if wanted {
         engine.note_fields(call, key);
     }
 }
 
-/// Reports that fields were set whose time had passed: they have expired just before.
+/// Counts and notifies the expiry of fields that were overwritten after their expiry time.
 pub(super) fn report_overwritten(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -347,7 +348,7 @@ fn hmset(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// Sets the fields of `HSET` and `HMSET`; how many are new.
+/// Implements `HSET` and `HMSET`. Returns the number of new fields.
 fn set_pairs(engine: &mut Engine, call: &mut Call<'_>, name: &str) -> Result<usize, CmdError> {
     if !call.argv.len().is_multiple_of(2) {
         return Err(CmdError::wrong_arity(name));
@@ -391,7 +392,8 @@ fn hsetnx(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         );
         call.notify(EventClass::HASH, "hset", key);
         if expires {
-            // A copy may still have the field.
+            // Replicate as `HSET`: a replica may still hold the expired field and would ignore
+            // `HSETNX`.
             call.rewrite(&[b"HSET", key, field, value]);
         }
     }
@@ -414,7 +416,7 @@ fn hmget(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// Answers a field's value, or null.
+/// Replies with the field's value, or null if it is missing.
 pub(super) fn reply_field(call: &mut Call<'_>, hash: Option<&HashValue>, field: &[u8]) {
     let now = fields_now(call);
     match hash.and_then(|hash| hash.get(field, now)) {
@@ -423,7 +425,7 @@ pub(super) fn reply_field(call: &mut Call<'_>, hash: Option<&HashValue>, field: 
     }
 }
 
-/// Number of fields whose time has not passed.
+/// Returns the number of unexpired fields.
 fn live_len(hash: &HashValue, now: u64) -> usize {
     if hash.expiring_len() == 0 {
         hash.len()
@@ -464,7 +466,7 @@ fn hvals(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
 }
 
 fn hlen(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
-    // Counts fields whose time has passed, as Valkey does.
+    // Includes fields that have expired but are not yet deleted, as Valkey does.
     let hash = engine.read::<HashValue>(call, call.arg(1))?;
     call.reply_len(hash.map_or(0, HashValue::len));
     DONE
@@ -486,7 +488,8 @@ fn hstrlen(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// Whether one of these fields is there, but its time has passed: copies, which do not look at the clock, would find it.
+/// Returns `true` if any of `fields` has expired but is still stored. Replicas ignore the clock and
+/// would treat it as present.
 fn names_expired(hash: &HashValue, fields: &[&[u8]], now: u64) -> bool {
     hash.expiring_len() > 0
         && fields.iter().any(|field| {
@@ -495,7 +498,8 @@ fn names_expired(hash: &HashValue, fields: &[&[u8]], now: u64) -> bool {
         })
 }
 
-/// What is left to do when `HDEL` or `HGETDEL` has removed these fields. `exactly`: copies are told to remove these and no others.
+/// Does the bookkeeping after `HDEL` or `HGETDEL` has removed fields. If `exactly` is set, the
+/// command is replicated as an `HDEL` of only the removed fields.
 fn report_removed(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -560,10 +564,11 @@ fn hgetdel(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// The word `FIELDS` at an index, the number of fields, and so many fields: all that is left.
+/// Parses `FIELDS numfields field...` at index `at`. The fields must be the last arguments.
 ///
 /// # Errors
-/// A syntax error unless the word is there; an error of its own when the number is wrong.
+/// Returns a syntax error if the `FIELDS` keyword is missing, and `WRONG_NUMFIELDS` if the count is
+/// wrong.
 pub(super) fn fields_at<'a>(call: &Call<'a>, at: usize) -> Result<&'a [&'a [u8]], CmdError> {
     if !call.arg_is(at, "FIELDS") {
         return Err(CmdError::SYNTAX);
@@ -575,16 +580,17 @@ pub(super) fn fields_at<'a>(call: &Call<'a>, at: usize) -> Result<&'a [&'a [u8]]
     }
 }
 
-/// The number of fields does not fit the arguments.
+/// The error for a `numfields` that does not match the number of arguments.
 pub(super) const WRONG_NUMFIELDS: CmdError = CmdError::Static(
     "ERR numfields should be greater than 0 and match the provided number of fields",
 );
 
-/// A field that is to get a value computed from the one it has.
+/// The state of a field before an increment.
 struct Old {
     value: Option<Vec<u8>>,
     expire_at_ms: u64,
-    /// Whether any field of the hash expires: then copies are sent the result.
+    /// Whether any field of the hash has an expiry. If so, the result is replicated instead of the
+    /// increment.
     expires: bool,
 }
 
@@ -601,7 +607,8 @@ fn read_old(engine: &mut Engine, call: &mut Call<'_>) -> Result<Old, CmdError> {
     })
 }
 
-/// Sets the field of `HINCRBY` or `HINCRBYFLOAT`; its expiry stays. `always` has copies sent the result in any case.
+/// Stores the result of `HINCRBY` or `HINCRBYFLOAT`, preserving the field's expiry. If `always` is
+/// set, the result is replicated instead of the increment even when no field has an expiry.
 fn write_new(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -687,16 +694,16 @@ fn hincrbyfloat(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let old = read_old(engine, call)?;
     let value = old.value.as_deref().unwrap_or(b"0");
     let new = decimal::add(value, increment).map_err(float_error)?;
-    // Copies are sent the sum itself, so that they need not agree on how to add.
+    // Replicate the sum, so that replicas do not depend on identical floating-point arithmetic.
     write_new(engine, call, &old, new.as_bytes(), "hincrbyfloat", true)?;
     call.reply_bulk(new.as_bytes());
     DONE
 }
 
-/// How often a field whose time has passed is drawn before giving up.
+/// Maximum number of attempts to draw an unexpired field.
 const RANDOM_TRIES: usize = 100;
 
-/// A field whose time has not passed, drawn at random. Gives up where there are hardly any.
+/// Returns a random unexpired field. May return `None` if almost all fields have expired.
 fn draw<'h>(hash: &'h HashValue, call: &mut Call<'_>) -> Option<Field<'h>> {
     let now = fields_now(call);
     (0..RANDOM_TRIES)
@@ -704,7 +711,7 @@ fn draw<'h>(hash: &'h HashValue, call: &mut Call<'_>) -> Option<Field<'h>> {
         .find(|(_, _, expire_at_ms)| *expire_at_ms >= now)
 }
 
-/// So many distinct fields, or all if there are fewer.
+/// Returns `n` distinct random fields, or all fields if there are fewer.
 fn draw_distinct<'h>(hash: &'h HashValue, call: &mut Call<'_>, n: usize) -> Vec<Field<'h>> {
     let now = fields_now(call);
     let live = || hash.iter().filter(|(_, _, at)| *at >= now);
@@ -720,7 +727,7 @@ fn draw_distinct<'h>(hash: &'h HashValue, call: &mut Call<'_>, n: usize) -> Vec<
             .collect();
     }
     if n > size / 3 {
-        // Nearly all: take those that are left over out of the whole.
+        // A large share of the fields is requested: collect all of them and do a partial shuffle.
         let mut all: Vec<Field<'h>> = live().collect();
         for i in 0..n.min(all.len()) {
             let other = i + call.rng.index(all.len() - i);
@@ -785,7 +792,7 @@ fn hrandfield(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     };
     let mut total = 0;
     let fits = if repeat {
-        // Drawn with repetition, in random order.
+        // Sample with replacement, in random order.
         let mut fits = true;
         while fits && total < n {
             let Some(field) = draw(hash, call) else {

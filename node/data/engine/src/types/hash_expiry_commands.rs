@@ -1,4 +1,4 @@
-//! When fields of hashes expire: `HEXPIRE` and its kin, `HTTL` and its kin, `HPERSIST`.
+//! Hash field expiry commands: the `HEXPIRE` and `HTTL` families, and `HPERSIST`.
 
 use super::HashValue;
 use super::hash_commands::{WRONG_NUMFIELDS, fields_at, fields_now, note_if};
@@ -9,15 +9,15 @@ use crate::spec::{Acl, Command, CommandSpec, Flags, Group, Key, KeySpec};
 use crate::{Call, CmdError, CmdResult, DONE, Engine};
 use holdfast_resp::format_i64;
 
-/// The answer for a field whose expiry has changed.
+/// Per-field reply: the expiry was changed.
 const CHANGED: i64 = 1;
-/// The answer for a field whose expiry did not fulfil the condition.
+/// Per-field reply: the `NX`, `XX`, `GT` or `LT` condition was not met.
 const REFUSED: i64 = 0;
-/// The answer for a field that has no expiry.
+/// Per-field reply: the field has no expiry.
 const NONE: i64 = -1;
-/// The answer for a field that is not there.
+/// Per-field reply: the field does not exist.
 const ABSENT: i64 = -2;
-/// The answer for a field that was given a time in the past, and deleted.
+/// Per-field reply: the field was deleted because the new expiry is in the past.
 const DELETED: i64 = 2;
 
 pub const COMMANDS: &[Command] = &[
@@ -167,10 +167,10 @@ pub const COMMANDS: &[Command] = &[
     ),
 ];
 
-/// A time as clients give it, in Unix milliseconds. `base_ms` is added to it.
+/// Parses a time argument, adds `base_ms`, and returns the result in Unix milliseconds.
 ///
 /// # Errors
-/// When it is no integer, negative, or too large.
+/// Fails if the argument is not an integer, is negative, or overflows.
 pub(super) fn instant(
     call: &Call<'_>,
     index: usize,
@@ -189,12 +189,12 @@ pub(super) fn instant(
         .ok_or_else(|| CmdError::invalid_expire(call.arg(0)))
 }
 
-/// The index of the word `FIELDS`, looked for from `from` on, if something follows it.
+/// Returns the index of the first `FIELDS` keyword at or after `from`, ignoring the last argument.
 pub(super) fn find_fields(call: &Call<'_>, from: usize) -> Option<usize> {
     (from..call.argv.len().saturating_sub(1)).find(|i| call.arg_is(*i, "FIELDS"))
 }
 
-/// Has one field expire at a time; what is answered.
+/// Sets the expiry of one field and returns its reply code.
 fn expire_field(
     hash: &mut HashValue,
     field: &[u8],
@@ -217,7 +217,7 @@ fn expire_field(
     CHANGED
 }
 
-/// `HEXPIRE` and its kin. `base_ms` is added to the argument.
+/// Implements the `HEXPIRE` family. `base_ms` is added to the time argument.
 fn expire_at(engine: &mut Engine, call: &mut Call<'_>, base_ms: u64, seconds: bool) -> CmdResult {
     let key = call.arg(1);
     let word = find_fields(call, 3).ok_or(WRONG_NUMFIELDS)?;
@@ -255,9 +255,9 @@ fn expire_at(engine: &mut Engine, call: &mut Call<'_>, base_ms: u64, seconds: bo
     DONE
 }
 
-/// Propagates, in place of the command, one that names these fields behind `FIELDS`: those that have
-/// changed. Copies are told of no condition, and of no field that is absent here because its time has
-/// passed: they do not look at the clock.
+/// Replicates the command as `head` followed by a `FIELDS` list of only the changed fields.
+/// Conditions and expired fields must be left out, because replicas ignore the clock and could
+/// evaluate them differently.
 pub(super) fn propagate_fields(call: &mut Call<'_>, head: &[&[u8]], fields: &[&[u8]]) {
     if !call.fx.enabled() {
         return;
@@ -269,7 +269,7 @@ pub(super) fn propagate_fields(call: &mut Call<'_>, head: &[&[u8]], fields: &[&[
     call.rewrite(&argv);
 }
 
-/// Reports that fields were deleted because they were given a time in the past.
+/// Replicates and notifies the deletion of fields whose expiry was set to a time in the past.
 pub(super) fn report_deleted(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -306,7 +306,7 @@ fn hpexpireat(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     expire_at(engine, call, 0, false)
 }
 
-/// `HTTL` and its kin.
+/// Implements the `HTTL` family.
 fn reply_ttl(engine: &mut Engine, call: &mut Call<'_>, seconds: bool, absolute: bool) -> CmdResult {
     let fields = match fields_at(call, 2) {
         Err(WRONG_NUMFIELDS) => return Err(CmdError::SYNTAX),
@@ -342,7 +342,7 @@ fn hpexpiretime(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     reply_ttl(engine, call, false, true)
 }
 
-/// Takes the expiry of a field away; what is answered.
+/// Removes the expiry of one field and returns its reply code.
 pub(super) fn persist_field(hash: &mut HashValue, field: &[u8], now: u64) -> i64 {
     match hash.expiry(field, now) {
         None => ABSENT,

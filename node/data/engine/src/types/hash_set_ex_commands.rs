@@ -1,4 +1,4 @@
-//! `HGETEX` and `HSETEX`: fields and their expiry in one command.
+//! `HGETEX` and `HSETEX`, which read or write fields and set their expiry in one command.
 
 use super::HashValue;
 use super::hash_commands::{
@@ -54,14 +54,14 @@ pub const COMMANDS: &[Command] = &[
     ),
 ];
 
-/// What is to become of the expiry of the fields.
+/// The expiry option of the command.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Expiry {
-    /// The command says nothing of it.
+    /// No expiry option was given.
     Unsaid,
     Keep,
     Persist,
-    /// It is given by the argument of this index.
+    /// `EX`, `PX`, `EXAT` or `PXAT`, with the time in argument `index`.
     Given {
         index: usize,
         seconds: bool,
@@ -69,7 +69,7 @@ enum Expiry {
     },
 }
 
-/// What stands before `FIELDS`.
+/// The options that precede `FIELDS`.
 #[derive(Clone, Copy)]
 struct Options {
     nx: bool,
@@ -79,7 +79,8 @@ struct Options {
     expiry: Expiry,
 }
 
-/// Reads the options from argument 2 to `end`. `setting`: those of `HSETEX`, else those of `HGETEX`.
+/// Parses the options in arguments `2..end`: those of `HSETEX` if `setting` is true, otherwise
+/// those of `HGETEX`.
 fn options(call: &Call<'_>, end: usize, setting: bool) -> Result<Options, CmdError> {
     let mut o = Options {
         nx: false,
@@ -96,7 +97,7 @@ fn options(call: &Call<'_>, end: usize, setting: bool) -> Result<Options, CmdErr
             absolute,
         };
         let timed = i + 1 < end;
-        // An option may be repeated, but not go with one of another kind.
+        // An option may be repeated, but conflicting options are a syntax error.
         let expiry = match () {
             () if setting && call.arg_is(i, "NX") && !o.xx => {
                 o.nx = true;
@@ -149,7 +150,7 @@ fn options(call: &Call<'_>, end: usize, setting: bool) -> Result<Options, CmdErr
 }
 
 impl Expiry {
-    /// The instant, if one is given.
+    /// Returns the expiry time in Unix milliseconds, if one was given.
     fn instant(self, call: &Call<'_>) -> Result<Option<u64>, CmdError> {
         let Expiry::Given {
             index,
@@ -177,7 +178,7 @@ fn hgetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         }
         return DONE;
     }
-    // A wrong type is told first.
+    // A `WRONGTYPE` error takes precedence over an invalid time.
     let there = engine.read::<HashValue>(call, key)?.is_some();
     let at = options.expiry.instant(call)?;
     let (now, past) = (fields_now(call), at.is_some_and(|at| has_passed(call, at)));
@@ -229,7 +230,7 @@ fn hgetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// The fields and values behind `FIELDS`.
+/// Parses the field-value pairs that follow the `FIELDS` keyword at index `word`.
 fn pairs_at<'a>(call: &Call<'a>, word: usize) -> Result<&'a [&'a [u8]], CmdError> {
     let pairs = call.argv.get(word + 2..).unwrap_or_default();
     match call.int_arg(word + 1)? {
@@ -290,7 +291,7 @@ fn hsetex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// What copies are sent for an `HSETEX`: no condition, and the instant instead of a time from now.
+/// Replicates `HSETEX` without its conditions and with an absolute expiry time.
 fn propagate_set(
     call: &mut Call<'_>,
     word: usize,
@@ -302,8 +303,9 @@ fn propagate_set(
         return;
     }
     if options.expiry == Expiry::Keep && !expired.is_empty() {
-        // A copy takes no field for expired, and would keep its time. Not by HDEL: that might delete the key, and with it
-        // the key's own expiry.
+        // A replica does not treat these fields as expired, so `KEEPTTL` would keep their old
+        // expiry. Clear it with `HPERSIST`. `HDEL` could delete the key, and the key's own expiry
+        // with it.
         propagate_fields(call, &[b"HPERSIST", call.arg(1)], expired);
     }
     let text = at.map(|at| format_i64(at as i64));
@@ -317,7 +319,7 @@ fn propagate_set(
     call.rewrite(&argv);
 }
 
-/// `HSETEX` with a time in the past: the fields are deleted.
+/// Handles `HSETEX` with an expiry in the past by deleting the fields.
 fn delete_in_place(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -335,7 +337,7 @@ fn delete_in_place(
         let noted = hash.wants_note();
         note_if(engine, call, key, noted);
     } else {
-        // As if it had been created first.
+        // Notify as if the key had been created and then deleted.
         call.notify(EventClass::NEW, "new", key);
     }
     if !removed.is_empty() {

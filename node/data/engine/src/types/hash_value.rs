@@ -1,7 +1,9 @@
-//! A hash's value: a listpack of field, value, field, value … while small, a table of records when large.
+//! The value of a hash key: a listpack of alternating fields and values while small, a record table
+//! when large.
 //!
-//! Only the large form has fields that expire. A field whose time has passed is hidden from clients and stays until its deletion is an
-//! effect: methods that look at fields for a client take the time and do not see expired ones; with [`ALL_FIELDS`] for the time they see all.
+//! Only the table encoding supports field expiry. An expired field is hidden from clients but stays
+//! stored until an effect deletes it. Methods that read fields for a client take the current time
+//! and skip expired fields. Pass [`ALL_FIELDS`] as the time to include them.
 
 use super::limits::TypeLimits;
 use super::listpack::{Elem, Listpack, MAX_BYTES};
@@ -10,41 +12,41 @@ use super::record_table::{self, Put, RecordTable};
 use crate::keyspace::due::NEVER;
 use crate::rng::Rng;
 
-/// In place of the time: a field counts, whether its time has passed or not.
+/// Sentinel for the current time that makes expired fields visible.
 pub const ALL_FIELDS: u64 = 0;
 
-/// In place of a field's expiry: it has none.
+/// Sentinel expiry time of a field that never expires.
 pub const NO_EXPIRY: u64 = NEVER;
 
 /// The value of a hash key. Fields are unique.
 #[derive(Debug, Clone)]
 pub enum HashValue {
-    /// Small form: fields and values alternate, in the order in which they came.
+    /// Small encoding: alternating fields and values, in insertion order.
     Pack(Listpack),
     Table(PackedBox<RecordTable>),
 }
 
-/// What becomes of a field's expiry when the field is set.
+/// How setting a field affects its expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FieldTtl {
     Clear,
-    /// It stays, unless it has passed.
+    /// Keep the current expiry, unless it has already passed.
     Keep,
-    /// It becomes this, in Unix milliseconds.
+    /// Expire at this time, in Unix milliseconds.
     At(u64),
 }
 
-/// What setting a field has done.
+/// The outcome of setting a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FieldSet {
-    /// The field is new.
+    /// The field did not exist.
     Added,
     Replaced,
-    /// It was there, but its time had passed: to clients it is new.
+    /// The field existed but had expired, so clients see it as new.
     ReplacedExpired,
 }
 
-/// A field with its value and expiry ([`NO_EXPIRY`]: none).
+/// A field's name, value and expiry time ([`NO_EXPIRY`] if it has none).
 pub type Field<'a> = (Elem<'a>, Elem<'a>, u64);
 
 #[inline]
@@ -59,15 +61,15 @@ impl Default for HashValue {
 }
 
 impl HashValue {
-    /// A hash without fields, in the small form.
+    /// Creates an empty hash in the listpack encoding.
     pub fn new() -> Self {
         HashValue::Pack(Listpack::new())
     }
 
-    /// A hash from a listpack of fields and values that came from outside.
+    /// Creates a hash from an untrusted listpack of fields and values.
     ///
     /// # Errors
-    /// When the count is odd or a field appears twice.
+    /// Fails if the number of elements is odd or a field is duplicated.
     pub fn from_listpack(lp: Listpack, limits: &TypeLimits) -> Result<Self, &'static str> {
         let n = lp.len();
         if !n.is_multiple_of(2) {
@@ -85,7 +87,7 @@ impl HashValue {
         Ok(hash)
     }
 
-    /// Name of the form, as `OBJECT ENCODING` reports it.
+    /// Returns the name reported by `OBJECT ENCODING`.
     pub fn encoding(&self) -> &'static str {
         match self {
             HashValue::Pack(_) => "listpack",
@@ -93,7 +95,7 @@ impl HashValue {
         }
     }
 
-    /// Number of fields, those whose time has passed included.
+    /// Returns the number of fields, including expired ones.
     pub fn len(&self) -> usize {
         match self {
             HashValue::Pack(lp) => lp.len() / 2,
@@ -101,7 +103,6 @@ impl HashValue {
         }
     }
 
-    /// Whether there is no field.
     pub fn is_empty(&self) -> bool {
         match self {
             HashValue::Pack(lp) => lp.is_empty(),
@@ -109,7 +110,7 @@ impl HashValue {
         }
     }
 
-    /// The value of `field`.
+    /// Returns the value of `field`, unless it is missing or expired.
     #[inline]
     pub fn get(&self, field: &[u8], now_ms: u64) -> Option<Elem<'_>> {
         match self {
@@ -124,12 +125,13 @@ impl HashValue {
         }
     }
 
-    /// Whether there is such a field.
+    /// Returns `true` if `field` exists and has not expired.
     pub fn contains(&self, field: &[u8], now_ms: u64) -> bool {
         self.expiry(field, now_ms).is_some()
     }
 
-    /// When `field` expires ([`NO_EXPIRY`]: never), if there is such a field.
+    /// Returns the expiry time of `field` ([`NO_EXPIRY`] if it has none), or `None` if it is
+    /// missing or expired.
     pub fn expiry(&self, field: &[u8], now_ms: u64) -> Option<u64> {
         match self {
             HashValue::Pack(lp) => lp.find(field, lp.first(), 2).map(|_| NEVER),
@@ -140,7 +142,7 @@ impl HashValue {
         }
     }
 
-    /// Takes the large form.
+    /// Converts to the table encoding.
     pub fn make_table(&mut self, capacity: usize) {
         if let HashValue::Pack(lp) = self {
             let mut table = RecordTable::with_capacity(capacity.max(lp.len() / 2));
@@ -152,7 +154,8 @@ impl HashValue {
         }
     }
 
-    /// Takes the large form now if these fields and values, about to be set, ask for it.
+    /// Converts to the table encoding ahead of time if setting `pairs` would exceed the listpack
+    /// limits.
     pub fn prepare<'a>(
         &mut self,
         pairs: impl ExactSizeIterator<Item = &'a [u8]>,
@@ -174,12 +177,12 @@ impl HashValue {
         }
     }
 
-    /// Sets `field`, without expiry; whether it is new.
+    /// Sets `field` and clears its expiry. Returns `true` if the field is new.
     pub fn set(&mut self, field: &[u8], value: &[u8], limits: &TypeLimits) -> bool {
         self.put(field, value, FieldTtl::Clear, ALL_FIELDS, limits) == FieldSet::Added
     }
 
-    /// Sets `field`.
+    /// Sets `field`, updating its expiry according to `ttl`.
     #[inline]
     pub fn put(
         &mut self,
@@ -223,7 +226,8 @@ impl HashValue {
         }
     }
 
-    /// Changes when `field`, which must be there, expires ([`NO_EXPIRY`]: never). Takes the large form if it must.
+    /// Sets the expiry of an existing field ([`NO_EXPIRY`] removes it), converting to the table
+    /// encoding if necessary.
     pub fn set_expiry(&mut self, field: &[u8], expire_at_ms: u64) {
         if expire_at_ms != NEVER {
             self.make_table(0);
@@ -233,7 +237,7 @@ impl HashValue {
         }
     }
 
-    /// Removes `field`; whether it was there.
+    /// Removes `field` unless it has expired. Returns `true` if it was removed.
     pub fn remove(&mut self, field: &[u8], now_ms: u64) -> bool {
         match self {
             HashValue::Pack(lp) => match lp.find(field, lp.first(), 2) {
@@ -253,7 +257,7 @@ impl HashValue {
         }
     }
 
-    /// Removes fields whose time has passed, about `max` of them, and gives their names.
+    /// Removes up to about `max` expired fields and returns their names.
     pub(crate) fn take_expired(&mut self, now_ms: u64, max: usize) -> Vec<Box<[u8]>> {
         match self {
             HashValue::Pack(_) => Vec::new(),
@@ -261,7 +265,7 @@ impl HashValue {
         }
     }
 
-    /// Whether there is such a field and its time has passed.
+    /// Returns `true` if `field` is still stored but has expired.
     pub(crate) fn has_expired(&self, field: &[u8], now_ms: u64) -> bool {
         match self {
             HashValue::Pack(_) => false,
@@ -271,8 +275,8 @@ impl HashValue {
         }
     }
 
-    /// Fields whose time has passed, also those that [`take_expired`](Self::take_expired) leaves
-    /// for a moment. Looks at about `max` of them.
+    /// Returns expired fields, including those that [`take_expired`](Self::take_expired) would not
+    /// remove yet. Examines about `max` fields.
     pub(crate) fn first_expired(&self, now_ms: u64, max: usize) -> Vec<Box<[u8]>> {
         match self {
             HashValue::Pack(_) => Vec::new(),
@@ -280,7 +284,7 @@ impl HashValue {
         }
     }
 
-    /// The fields whose time has passed.
+    /// Returns the names of all expired fields.
     pub(crate) fn expired(&self, now_ms: u64) -> Vec<Box<[u8]>> {
         match self {
             HashValue::Table(t) if t.expiring_len() > 0 => t
@@ -292,7 +296,7 @@ impl HashValue {
         }
     }
 
-    /// Removes all fields whose time has passed. How many.
+    /// Removes all expired fields and returns their number.
     pub(crate) fn drop_expired(&mut self, now_ms: u64) -> usize {
         let gone = self.expired(now_ms);
         if let HashValue::Table(t) = self {
@@ -303,7 +307,7 @@ impl HashValue {
         gone.len()
     }
 
-    /// Number of fields that expire, those whose time has passed included.
+    /// Returns the number of fields that have an expiry, including expired ones.
     pub fn expiring_len(&self) -> usize {
         match self {
             HashValue::Pack(_) => 0,
@@ -311,7 +315,8 @@ impl HashValue {
         }
     }
 
-    /// The time from which on fields are to be expired; [`NO_EXPIRY`] if none expires.
+    /// Returns the time at which fields are next due for expiry, or [`NO_EXPIRY`] if no field has
+    /// one.
     pub(crate) fn next_due(&self) -> u64 {
         match self {
             HashValue::Pack(_) => NEVER,
@@ -319,7 +324,8 @@ impl HashValue {
         }
     }
 
-    /// The time under which the keyspace has noted that fields expire here; [`NO_EXPIRY`] if it has not.
+    /// Returns the time under which this hash is registered in the keyspace's field expiry index,
+    /// or [`NO_EXPIRY`] if it is not registered.
     pub(crate) fn noted(&self) -> u64 {
         match self {
             HashValue::Pack(_) => NEVER,
@@ -327,15 +333,15 @@ impl HashValue {
         }
     }
 
-    /// Changes what [`noted`](Self::noted) says.
+    /// Sets the value returned by [`noted`](Self::noted).
     pub(crate) fn set_noted(&mut self, at_ms: u64) {
         if let HashValue::Table(t) = self {
             t.noted = at_ms;
         }
     }
 
-    /// Whether the keyspace must be told when fields expire here: there are some and it does not know of it, there are none
-    /// any more, or the first one expires earlier than it knows.
+    /// Returns `true` if the keyspace's field expiry index needs an update: the hash has expiring
+    /// fields but is not registered, no longer has any, or is due earlier than registered.
     #[inline]
     pub(crate) fn wants_note(&self) -> bool {
         match self {
@@ -347,13 +353,13 @@ impl HashValue {
         }
     }
 
-    /// The field at `index` of the small form.
+    /// Returns the field at `index` of a listpack-encoded hash.
     pub(super) fn pack_at(lp: &Listpack, index: usize) -> Option<Field<'_>> {
         let mut it = lp.iter_from(lp.seek(index.checked_mul(2)?));
         Some((it.next()?, it.next()?, NEVER))
     }
 
-    /// A field, each with the same probability.
+    /// Returns a uniformly random field, which may be expired.
     pub fn random(&self, rng: &mut Rng) -> Option<Field<'_>> {
         match self {
             HashValue::Pack(lp) => Self::pack_at(lp, rng.index(lp.len() / 2)),
@@ -363,7 +369,7 @@ impl HashValue {
         }
     }
 
-    /// All fields, those whose time has passed included.
+    /// Iterates over all fields, including expired ones.
     pub fn iter(&self) -> Iter<'_> {
         match self {
             HashValue::Pack(lp) => Iter::Pack(lp.iter()),
@@ -371,14 +377,15 @@ impl HashValue {
         }
     }
 
-    /// The fields whose time has not passed.
+    /// Iterates over the unexpired fields.
     pub fn live(&self, now_ms: u64) -> impl Iterator<Item = (Elem<'_>, Elem<'_>)> {
         self.iter()
             .filter(move |(_, _, at)| is_live(*at, now_ms))
             .map(|(field, value, _)| (field, value))
     }
 
-    /// One step of a scan: reports fields whose time has not passed, returns the next cursor (0: done).
+    /// Runs one scan step, calling `report` for each unexpired field. Returns the next cursor, or 0
+    /// when done.
     pub fn scan(
         &self,
         cursor: u64,
@@ -400,7 +407,7 @@ impl HashValue {
         }
     }
 
-    /// Bytes of memory that the value takes, roughly.
+    /// Returns the approximate memory usage in bytes.
     pub fn memory(&self) -> usize {
         match self {
             HashValue::Pack(lp) => lp.memory(),
@@ -418,9 +425,9 @@ impl HashValue {
 
 /// Iterator over a hash's fields.
 pub enum Iter<'a> {
-    /// Over the small form.
+    /// Listpack encoding.
     Pack(super::listpack::Iter<'a>),
-    /// Over the large form.
+    /// Table encoding.
     Table(record_table::Iter<'a>),
 }
 

@@ -1,55 +1,56 @@
-//! HyperLogLogs: strings that estimate how many different elements were added, in Valkey's format.
+//! HyperLogLog cardinality estimators, stored as strings in Valkey's format.
 //!
 //! ```text
 //!  0      4   5     8         16
 //!  ┌──────┬───┬─────┬─────────┬──────────────┐
 //!  │ HYLL │ E │ 0 0 │ estimate│ registers …  │     E: 0 dense, 1 sparse
 //!  └──────┴───┴─────┴─────────┴──────────────┘
-//!  estimate  little-endian; its highest bit says that the registers have changed since it was made
-//!  dense     16384 registers of 6 bits, from the lowest bit of the first byte on
-//!  sparse    00nnnnnn            n + 1 registers that are 0
-//!            01nnnnnn nnnnnnnn   n + 1 registers that are 0
-//!            1vvvvvnn            n + 1 registers that are v + 1
+//!  estimate  cached cardinality, little-endian; the top bit marks it as stale
+//!  dense     16384 registers of 6 bits, starting at the lowest bit of the first byte
+//!  sparse    00nnnnnn            n + 1 registers set to 0
+//!            01nnnnnn nnnnnnnn   n + 1 registers set to 0
+//!            1vvvvvnn            n + 1 registers set to v + 1
 //! ```
 //!
-//! Strings come from clients and from files, so every function here expects any bytes. The estimate follows Otmar Ertl, "New
-//! cardinality estimation algorithms for HyperLogLog sketches", arXiv:1702.01284.
+//! The strings come from clients and files, so this module must tolerate arbitrary bytes. The
+//! estimator follows Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog sketches",
+//! arXiv:1702.01284.
 
-/// Bytes in front of the registers.
+/// Size of the header that precedes the registers.
 pub const HEADER_BYTES: usize = 16;
 const MAGIC: &[u8; 4] = b"HYLL";
-/// Bits of a hash that choose a register.
+/// Number of hash bits that select the register.
 const INDEX_BITS: u32 = 14;
 pub const REGISTERS: usize = 1 << INDEX_BITS;
-/// Bits of a hash that the value of a register is made of.
+/// Number of hash bits from which the register value is derived.
 const VALUE_BITS: u32 = 64 - INDEX_BITS;
 const REGISTER_MAX: u8 = 63;
-/// Length of a dense one.
+/// Total size of a dense HyperLogLog.
 pub const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * 6 / 8;
-/// The highest value that a sparse register takes.
+/// Largest register value that the sparse encoding can represent.
 const SPARSE_VALUE_MAX: u8 = 32;
-/// Longest run of equal values, of zeros in one byte, of zeros in two.
+/// Maximum length of a non-zero run. `ZERO_MAX` is the limit for a one-byte zero run.
 const RUN_MAX: usize = 4;
 const ZERO_MAX: usize = 64;
-/// The highest bit of the last byte of the estimate.
+/// Flag in the last byte of the cached estimate that marks it as stale.
 const STALE: u8 = 0x80;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
     /// All registers, 6 bits each.
     Dense,
-    /// Runs of equal registers.
+    /// Run-length encoded registers.
     Sparse,
 }
 
-/// A sparse one whose runs do not make up exactly all registers.
+/// Error for a sparse HyperLogLog whose runs do not cover exactly `REGISTERS` registers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Corrupt;
 
-/// All registers, a byte each.
+/// Unpacked registers, one byte each.
 pub type Raw = [u8; REGISTERS];
 
-/// The form of a string; `None` if it is no HyperLogLog.
+/// Returns the encoding of a string, or `None` if it is not a HyperLogLog.
 pub fn form(bytes: &[u8]) -> Option<Form> {
     if bytes.len() < HEADER_BYTES || !bytes.starts_with(MAGIC) {
         return None;
@@ -61,7 +62,7 @@ pub fn form(bytes: &[u8]) -> Option<Form> {
     }
 }
 
-/// One without elements, in the sparse form.
+/// Returns an empty HyperLogLog in the sparse encoding.
 pub fn empty() -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES + 2);
     bytes.extend_from_slice(MAGIC);
@@ -71,26 +72,26 @@ pub fn empty() -> Vec<u8> {
     bytes
 }
 
-/// The estimate that is kept with the registers, if they have not changed since.
+/// Returns the cached estimate, unless it is stale.
 pub fn kept_estimate(bytes: &[u8]) -> Option<u64> {
     let kept: [u8; 8] = bytes.get(8..16)?.try_into().ok()?;
     (kept[7] & STALE == 0).then(|| u64::from_le_bytes(kept))
 }
 
-/// Keeps an estimate with the registers.
+/// Caches an estimate in the header.
 pub fn keep_estimate(bytes: &mut [u8], estimate: u64) {
     bytes[8..16].copy_from_slice(&estimate.to_le_bytes());
 }
 
-/// Notes that the registers have changed.
+/// Marks the cached estimate as stale.
 pub fn forget_estimate(bytes: &mut [u8]) {
     bytes[15] |= STALE;
 }
 
-/// MurmurHash64A of Austin Appleby, with the seed that Valkey uses.
+/// Austin Appleby's MurmurHash64A, with Valkey's seed.
 fn hash(element: &[u8]) -> u64 {
     const M: u64 = 0xc6a4_a793_5bd1_e995;
-    // Valkey passes the length as a 32-bit integer with a sign.
+    // Valkey passes the length as a signed 32-bit integer.
     let len = i64::from(element.len() as i32) as u64;
     let mut h = 0xadc8_3b19 ^ len.wrapping_mul(M);
     let (words, tail) = element.as_chunks::<8>();
@@ -109,7 +110,7 @@ fn hash(element: &[u8]) -> u64 {
     h ^ h >> 47
 }
 
-/// The register that an element belongs to, and the value that it asks for there.
+/// Returns the register index and the candidate register value for an element.
 pub fn register_of(element: &[u8]) -> (usize, u8) {
     let hash = hash(element);
     let index = hash as usize & (REGISTERS - 1);
@@ -117,16 +118,16 @@ pub fn register_of(element: &[u8]) -> (usize, u8) {
     (index, rest.trailing_zeros() as u8 + 1)
 }
 
-/// A register of a dense one.
+/// Reads a register of a dense HyperLogLog.
 pub fn dense_get(bytes: &[u8], index: usize) -> u8 {
     let (at, shift) = (HEADER_BYTES + index * 6 / 8, index * 6 % 8);
     let low = u16::from(bytes[at]);
-    // The last register ends with the last byte.
+    // The last register ends in the last byte, so there may be no next byte.
     let high = u16::from(bytes.get(at + 1).copied().unwrap_or_default());
     ((high << 8 | low) >> shift) as u8 & REGISTER_MAX
 }
 
-/// Changes a register of a dense one.
+/// Writes a register of a dense HyperLogLog.
 pub fn dense_set(bytes: &mut [u8], index: usize, value: u8) {
     let (at, shift) = (HEADER_BYTES + index * 6 / 8, index * 6 % 8);
     let mask = u16::from(REGISTER_MAX) << shift;
@@ -137,7 +138,7 @@ pub fn dense_set(bytes: &mut [u8], index: usize, value: u8) {
     }
 }
 
-/// Raises a register of a dense one to a value, if it is lower. Whether it was.
+/// Raises a dense register to `value`. Returns `true` if the register changed.
 pub fn dense_raise(bytes: &mut [u8], index: usize, value: u8) -> bool {
     let lower = dense_get(bytes, index) < value;
     if lower {
@@ -146,14 +147,14 @@ pub fn dense_raise(bytes: &mut [u8], index: usize, value: u8) -> bool {
     lower
 }
 
-/// A run of equal registers: where the next one begins, the value, and how many.
+/// A run of `len` registers with the same value. `next` is the byte offset of the following run.
 struct Run {
     next: usize,
     value: u8,
     len: usize,
 }
 
-/// The run at a position of a sparse one.
+/// Decodes the run at byte offset `at` of a sparse HyperLogLog.
 fn run_at(bytes: &[u8], at: usize) -> Option<Run> {
     let first = *bytes.get(at)?;
     let low = usize::from(first & 0x3f);
@@ -172,10 +173,11 @@ fn run_at(bytes: &[u8], at: usize) -> Option<Run> {
     })
 }
 
-/// Calls `run` with the first register, the length and the value of each run of a sparse one.
+/// Calls `run` with the first register, length and value of each run in a sparse HyperLogLog.
 ///
 /// # Errors
-/// The runs do not make up exactly all registers. Those before the first that goes too far have been reported.
+/// Fails if the runs do not cover exactly `REGISTERS` registers. `run` has then been called for all
+/// runs before the invalid one.
 fn each_run(bytes: &[u8], mut run: impl FnMut(usize, usize, u8)) -> Result<(), Corrupt> {
     let (mut at, mut index) = (HEADER_BYTES, 0);
     while at < bytes.len() {
@@ -194,12 +196,12 @@ fn each_run(bytes: &[u8], mut run: impl FnMut(usize, usize, u8)) -> Result<(), C
     }
 }
 
-/// Whether a sparse one is whole.
+/// Validates a sparse HyperLogLog.
 pub fn check_sparse(bytes: &[u8]) -> Result<(), Corrupt> {
     each_run(bytes, |_, _, _| {})
 }
 
-/// The dense form of a sparse one, its estimate included.
+/// Converts a sparse HyperLogLog to the dense encoding, keeping the cached estimate.
 pub fn to_dense(bytes: &[u8]) -> Result<Vec<u8>, Corrupt> {
     let mut dense = vec![0; DENSE_BYTES];
     dense[..HEADER_BYTES].copy_from_slice(bytes.get(..HEADER_BYTES).ok_or(Corrupt)?);
@@ -228,8 +230,10 @@ fn values(out: &mut Vec<u8>, value: u8, len: usize) {
     }
 }
 
-/// Raises a register of a sparse one to a value, if it is lower. Whether it was. The result is dense when the value does not fit
-/// into a sparse one, or when that would become longer than `bytes_max`. On an error nothing has changed.
+/// Raises a sparse register to `value`. Returns `true` if the register changed.
+///
+/// Converts to the dense encoding if the value is too large for the sparse one, or if the string
+/// would grow beyond `bytes_max`. On error, `bytes` is unchanged.
 pub fn sparse_raise(
     bytes: &mut Vec<u8>,
     index: usize,
@@ -249,7 +253,7 @@ pub fn sparse_raise(
     if run.value >= value {
         return Ok(false);
     }
-    // What the run becomes: what was before the register, the register, and what was behind it.
+    // Split the run in three: the part before the register, the register, and the part after it.
     let mut parts = Vec::with_capacity(5);
     values(&mut parts, run.value, index - first);
     values(&mut parts, value.min(SPARSE_VALUE_MAX), 1);
@@ -268,7 +272,8 @@ pub fn sparse_raise(
     Ok(true)
 }
 
-/// Joins neighbouring runs of the same value among the five that follow a position: as many as a change can have left behind.
+/// Merges adjacent runs of equal value. Checks the five runs starting at `at`, which is the most
+/// that one update can affect.
 fn join_runs(bytes: &mut Vec<u8>, mut at: usize) {
     for _ in 0..5 {
         let (Some(one), Some(&byte)) = (run_at(bytes, at), bytes.get(at)) else {
@@ -285,7 +290,7 @@ fn join_runs(bytes: &mut Vec<u8>, mut at: usize) {
     }
 }
 
-/// Raises each register to that of a HyperLogLog, if it is lower.
+/// Merges a HyperLogLog into `into` by taking the maximum of each register.
 pub fn merge(into: &mut Raw, bytes: &[u8], form: Form) -> Result<(), Corrupt> {
     match form {
         Form::Dense => {
@@ -310,7 +315,7 @@ pub fn merge(into: &mut Raw, bytes: &[u8], form: Form) -> Result<(), Corrupt> {
     }
 }
 
-/// Writes all registers into a dense one.
+/// Overwrites all registers of a dense HyperLogLog with `raw`.
 pub fn dense_fill(bytes: &mut [u8], raw: &Raw) {
     let groups = raw.as_chunks::<4>().0;
     let packed = bytes[HEADER_BYTES..].as_chunks_mut::<3>().0;
@@ -319,7 +324,7 @@ pub fn dense_fill(bytes: &mut [u8], raw: &Raw) {
     }
 }
 
-/// Estimates how many different elements were added, from all registers.
+/// Estimates the cardinality from unpacked registers.
 pub fn estimate_raw(raw: &Raw) -> u64 {
     let mut histogram = [0; 64];
     for value in raw {
@@ -328,7 +333,7 @@ pub fn estimate_raw(raw: &Raw) -> u64 {
     estimate_histogram(&histogram)
 }
 
-/// Estimates how many different elements were added.
+/// Estimates the cardinality of an encoded HyperLogLog.
 pub fn estimate(bytes: &[u8], form: Form) -> Result<u64, Corrupt> {
     if form == Form::Dense {
         let mut raw = [0; REGISTERS];
@@ -354,7 +359,7 @@ fn estimate_histogram(histogram: &[u32; 64]) -> u64 {
     (HALF_BY_LN_2 * m * m / z).round() as u64
 }
 
-/// σ of Ertl's paper, section 2.4.
+/// The σ function from section 2.4 of Ertl's paper.
 fn sigma(mut x: f64) -> f64 {
     if x == 1.0 {
         return f64::INFINITY;
@@ -371,7 +376,7 @@ fn sigma(mut x: f64) -> f64 {
     }
 }
 
-/// τ of Ertl's paper, section 2.4.
+/// The τ function from section 2.4 of Ertl's paper.
 fn tau(mut x: f64) -> f64 {
     if x == 0.0 || x == 1.0 {
         return 0.0;
@@ -388,14 +393,14 @@ fn tau(mut x: f64) -> f64 {
     }
 }
 
-/// The runs of a sparse one as `PFDEBUG DECODE` shows them.
+/// Formats the runs of a sparse HyperLogLog for `PFDEBUG DECODE`.
 pub fn describe(bytes: &[u8]) -> String {
     use std::fmt::Write;
     let mut text = String::new();
     let mut at = HEADER_BYTES;
     while let Some(Run { next, value, len }) = run_at(bytes, at) {
         let space = if text.is_empty() { "" } else { " " };
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = match (value, next - at) {
             (0, 1) => write!(text, "{space}z:{len}"),
             (0, _) => write!(text, "{space}Z:{len}"),
@@ -467,7 +472,7 @@ mod tests {
         assert_eq!(form(&bytes), Some(Form::Dense), "longer than allowed");
     }
 
-    /// Golden: an element's register, the bytes of a small one, and an estimate, as Valkey has them.
+    /// Golden test: the encoded bytes and the estimate of a small HyperLogLog match Valkey's.
     #[test]
     fn bytes_are_those_of_valkey() {
         let mut bytes = empty();

@@ -1,4 +1,4 @@
-//! Commands on HyperLogLogs.
+//! HyperLogLog commands.
 
 use super::hll::{self, Corrupt, DENSE_BYTES, Form, REGISTERS};
 use crate::call::{Call, CmdError, CmdResult, DONE, Mode};
@@ -17,7 +17,7 @@ impl From<Corrupt> for CmdError {
     }
 }
 
-/// The HyperLogLog of a key, to read.
+/// Looks up the HyperLogLog at `key` for reading.
 fn read<'e>(
     engine: &'e mut Engine,
     call: &mut Call<'_>,
@@ -26,7 +26,7 @@ fn read<'e>(
     of_value(engine.lookup_read(call, key))
 }
 
-/// As above, for a command that looks before it writes.
+/// Like `read`, but for a command that inspects the value before writing it.
 fn look<'e>(
     engine: &'e mut Engine,
     call: &mut Call<'_>,
@@ -45,14 +45,14 @@ fn of_value(value: Option<ValueRef<'_>>) -> Result<Option<(StrText<'_>, Form)>, 
     Ok(Some((text, form)))
 }
 
-/// Gives a key the bytes of a HyperLogLog; it keeps its expiry.
+/// Stores an encoded HyperLogLog at `key`, preserving the key's expiry.
 fn store(engine: &mut Engine, call: &mut Call<'_>, key: &[u8], bytes: &[u8]) {
     let place = engine.place(call, key);
     engine.set_string(call, place, key, bytes, Ttl::Keep);
     change(engine, call, key, |_| {});
 }
 
-/// Changes the bytes of a string in place.
+/// Modifies the string at `key` in place.
 fn change(engine: &mut Engine, call: &mut Call<'_>, key: &[u8], f: impl FnOnce(&mut [u8])) {
     let place = engine.place(call, key);
     if let Some(entry) = engine.live_for_change(call, place, key) {
@@ -60,13 +60,14 @@ fn change(engine: &mut Engine, call: &mut Call<'_>, key: &[u8], f: impl FnOnce(&
     }
 }
 
-/// The longest sparse form where effects are applied, whatever the configuration there.
+/// Sparse size limit used when applying effects, regardless of the local configuration.
 const APPLIED_SPARSE_BYTES_MAX: usize = 3000;
 
-/// Changes a HyperLogLog by `f`, which is told how long a sparse one may be. Returns its new bytes.
+/// Runs `f` with the sparse size limit and returns the updated HyperLogLog that it produces.
 ///
-/// The form depends on the configuration, and the bytes are a string that other commands can change. So copies
-/// are told the bytes where they would come to others.
+/// The encoding depends on the configured limit, and other commands can modify the encoded string.
+/// If a replica, which uses a fixed limit, would compute different bytes, the result is therefore
+/// replicated as a `SET`.
 fn changed<T>(
     engine: &Engine,
     call: &mut Call<'_>,
@@ -96,7 +97,7 @@ fn pfadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             let mut updated = 0;
             if !raised.is_empty() {
                 change(engine, call, key, |bytes| {
-                    // Two elements may want the same register.
+                    // Two elements may map to the same register.
                     raised.retain(|(i, value)| hll::dense_raise(bytes, *i, *value));
                     hll::forget_estimate(bytes);
                     updated = raised.len();
@@ -142,7 +143,7 @@ fn pfadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// Merges all keys. Whether one of them is dense.
+/// Merges the HyperLogLogs at `keys`. Also returns whether any of them is dense.
 fn merged(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -175,9 +176,9 @@ fn pfcount(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         Some(kept) => kept,
         None => {
             let estimate = hll::estimate(&text, form)?;
-            // The estimate is kept with the registers, and copies are told so: the string is another
-            // one now. Where a read is to change nothing it is kept only if nobody would be told, as
-            // at a replica under `durability async`. Members of a durable shard stay equal.
+            // Caching the estimate modifies the string, so it is replicated. In replica mode, cache
+            // it only if effects are disabled, as on a replica under `durability async`. This keeps
+            // the members of a durable shard identical.
             if call.mode != Mode::Replica || !call.fx.enabled() {
                 change(engine, call, key, |bytes| {
                     hll::keep_estimate(bytes, estimate)
@@ -205,7 +206,7 @@ fn pfmerge(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let (bytes, ()) = changed(engine, call, |bytes_max| {
         let mut bytes = before.clone();
         for (i, value) in raw.iter().enumerate().filter(|(_, v)| **v > 0) {
-            // A sparse one may become too long on the way.
+            // A sparse HyperLogLog may outgrow its limit and become dense during this loop.
             if hll::form(&bytes) == Some(Form::Dense) {
                 hll::dense_fill(&mut bytes, &raw);
                 break;
@@ -222,7 +223,7 @@ fn pfmerge(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// Makes the HyperLogLog of a key dense. Whether it was not.
+/// Converts the HyperLogLog at `key` to the dense encoding. Returns `true` if it was sparse.
 fn make_dense(engine: &mut Engine, call: &mut Call<'_>, key: &[u8]) -> Result<bool, CmdError> {
     let dense = match read(engine, call, key)? {
         Some((text, Form::Sparse)) => hll::to_dense(&text)?,
@@ -239,7 +240,7 @@ fn pfdebug(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         if !call.arg_is(2, "ON") && !call.arg_is(2, "OFF") {
             return Err(CmdError::Static("ERR Argument must be ON or OFF"));
         }
-        // There is but one way to do it here.
+        // There is no SIMD implementation to toggle.
         call.reply_simple("disabled");
         return DONE;
     }
@@ -273,10 +274,11 @@ fn pfdebug(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// Elements that the self-test adds.
+/// Number of elements added by `PFSELFTEST`.
 const SELF_TEST_ELEMENTS: u64 = 100_000;
 
-/// Registers hold what is put into them, both forms agree, and estimates are about right.
+/// Checks that registers round-trip, that both encodings agree, and that estimates are within the
+/// expected error.
 fn pfselftest(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let failed = |what: &str| Err(CmdError::text(format!("ERR TESTFAILED {what}")));
     let mut dense = hll::to_dense(&hll::empty())?;
@@ -313,7 +315,7 @@ fn pfselftest(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         if estimate != hll::estimate(&other, form)? {
             return failed("dense/sparse disagree");
         }
-        // Six standard errors; few elements may collide.
+        // Allow six standard errors, and at least 1, since even a few elements can collide.
         let allowed = (1.04 / (REGISTERS as f64).sqrt() * 6.0 * n as f64).ceil() as u64;
         if estimate.abs_diff(n) > allowed.max(1) {
             return failed(&format!("Too big error. card:{n} estimate:{estimate}"));

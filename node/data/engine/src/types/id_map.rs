@@ -1,29 +1,30 @@
-//! A map ordered by stream id: a row of chunks, each a short row of elements.
+//! An ordered map keyed by stream ID, stored as a deque of small chunks.
 //!
-//! Streams grow at one end and are trimmed at the other, and so do lists of pending entries: an element is appended to the last
-//! chunk, which becomes full, and taken from the first. So chunks are full, where a balanced tree's leaves would be half empty. An
-//! element costs its own size and little else; no operation moves more than one chunk of elements and, when chunks come
-//! or go in the middle, the row of chunks.
+//! Streams and pending entry lists grow at the back and are trimmed at the front. Appending fills
+//! each chunk completely, whereas a balanced tree would leave its leaves half empty, so the
+//! overhead per element is small. An operation moves at most one chunk of elements, plus the chunk
+//! headers if it adds or removes a chunk in the middle.
 
 use super::stream_id::StreamId;
 use std::collections::VecDeque;
 
-/// Most elements of a chunk.
+/// Maximum number of elements per chunk.
 const FULL: usize = 128;
-/// A chunk that has shrunk below this is joined with a neighbour, if both together are not above [`JOINED_MAX`].
+/// A chunk that shrinks below this size is merged with a neighbour if the result does not exceed
+/// [`JOINED_MAX`].
 const SPARSE: usize = FULL / 4;
 const JOINED_MAX: usize = FULL * 3 / 4;
 
 type Chunk<V> = VecDeque<(StreamId, V)>;
 
-/// See the module's documentation.
+/// An ordered map from stream IDs to values.
 #[derive(Clone, Debug)]
 pub struct IdMap<V> {
     chunks: VecDeque<Chunk<V>>,
     len: usize,
 }
 
-/// The place of an element. Valid until the map is changed.
+/// The position of an element. Invalidated by any change to the map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pos {
     chunk: usize,
@@ -40,7 +41,7 @@ impl<V> Default for IdMap<V> {
 }
 
 impl<V> IdMap<V> {
-    /// A map without elements; it allocates nothing.
+    /// Creates an empty map without allocating.
     pub fn new() -> Self {
         Self::default()
     }
@@ -49,12 +50,11 @@ impl<V> IdMap<V> {
         self.len
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Bytes that the map has allocated for its elements, roughly.
+    /// Returns the approximate number of bytes allocated by the map itself.
     pub fn own_bytes(&self) -> usize {
         self.chunks.capacity() * size_of::<Chunk<V>>()
             + self
@@ -64,7 +64,8 @@ impl<V> IdMap<V> {
                 .sum::<usize>()
     }
 
-    /// The chunk in which an id is, or would be, and the place in there: of the first element not below it.
+    /// Returns the position at which `id` is or would be inserted. It may be one past the end of a
+    /// chunk.
     fn locate(&self, id: StreamId) -> Pos {
         let behind = self
             .chunks
@@ -87,35 +88,32 @@ impl<V> IdMap<V> {
         self.chunks.get(pos.chunk)?.get(pos.at)
     }
 
-    /// The element at a place.
+    /// Returns the element at `pos`.
     #[inline]
     pub fn at(&self, pos: Pos) -> Option<(StreamId, &V)> {
         self.entry(pos).map(|(id, v)| (*id, v))
     }
 
-    /// The element at a place, to change.
+    /// Returns a mutable reference to the element at `pos`.
     pub fn at_mut(&mut self, pos: Pos) -> Option<(StreamId, &mut V)> {
         let (id, v) = self.chunks.get_mut(pos.chunk)?.get_mut(pos.at)?;
         Some((*id, v))
     }
 
-    /// The element of an id.
     pub fn get(&self, id: StreamId) -> Option<&V> {
         Some(self.at(self.find(id)?)?.1)
     }
 
-    /// The element of an id, to change.
     pub fn get_mut(&mut self, id: StreamId) -> Option<&mut V> {
         let pos = self.find(id)?;
         Some(self.at_mut(pos)?.1)
     }
 
-    /// Whether there is an element of this id.
     pub fn contains(&self, id: StreamId) -> bool {
         self.find(id).is_some()
     }
 
-    /// The place of the first element not below an id.
+    /// Returns the position of the first element with an ID of at least `id`.
     pub fn lower_bound(&self, id: StreamId) -> Option<Pos> {
         let pos = self.locate(id);
         if self.entry(pos).is_some() {
@@ -128,7 +126,7 @@ impl<V> IdMap<V> {
         self.entry(pos).map(|_| pos)
     }
 
-    /// The place of the last element not above an id.
+    /// Returns the position of the last element with an ID of at most `id`.
     pub fn floor(&self, id: StreamId) -> Option<Pos> {
         let pos = self.locate(id);
         match self.entry(pos) {
@@ -137,19 +135,17 @@ impl<V> IdMap<V> {
         }
     }
 
-    /// The place of the first element.
     pub fn first_pos(&self) -> Option<Pos> {
         (self.len > 0).then_some(Pos { chunk: 0, at: 0 })
     }
 
-    /// The place of the last element.
     pub fn last_pos(&self) -> Option<Pos> {
         let chunk = self.chunks.len().checked_sub(1)?;
         let at = self.chunks.get(chunk)?.len().checked_sub(1)?;
         Some(Pos { chunk, at })
     }
 
-    /// The place of the element at an index.
+    /// Returns the position of the element at `index`.
     pub fn nth(&self, index: usize) -> Option<Pos> {
         let mut at = index;
         for (chunk, elements) in self.chunks.iter().enumerate() {
@@ -194,18 +190,16 @@ impl<V> IdMap<V> {
         self.chunks.back()?.back().map(|(id, v)| (*id, v))
     }
 
-    /// The last element, to change.
     #[inline]
     pub fn last_mut(&mut self) -> Option<(StreamId, &mut V)> {
         self.chunks.back_mut()?.back_mut().map(|(id, v)| (*id, v))
     }
 
-    /// The first element, to change.
     pub fn first_mut(&mut self) -> Option<(StreamId, &mut V)> {
         self.chunks.front_mut()?.front_mut().map(|(id, v)| (*id, v))
     }
 
-    /// All elements from a place on; from `None` there are none.
+    /// Iterates from `pos` to the end. Yields nothing if `pos` is `None`.
     pub fn iter_from(&self, pos: Option<Pos>) -> impl Iterator<Item = (StreamId, &V)> {
         let mut pos = pos;
         std::iter::from_fn(move || {
@@ -219,14 +213,14 @@ impl<V> IdMap<V> {
         self.chunks.iter().flatten().map(|(id, v)| (*id, v))
     }
 
-    /// Adds an element whose id is above all others.
+    /// Appends an element. `id` must be greater than all existing IDs.
     pub fn push(&mut self, id: StreamId, value: V) {
         debug_assert!(self.last().is_none_or(|(last, _)| last < id));
         self.len += 1;
         match self.chunks.back_mut() {
             Some(chunk) if chunk.len() < FULL => {
                 if chunk.len() == chunk.capacity() {
-                    // Not above `FULL`, and by half: most maps are small.
+                    // Most maps are small, so grow by only 50%, and never beyond `FULL`.
                     let more = (chunk.len() / 2).clamp(1, FULL - chunk.len());
                     chunk.reserve_exact(more);
                 }
@@ -243,7 +237,7 @@ impl<V> IdMap<V> {
         }
     }
 
-    /// Adds an element, or replaces that of this id; whether it is new.
+    /// Inserts or replaces the value for `id`. Returns `true` if the ID is new.
     pub fn insert(&mut self, id: StreamId, value: V) -> bool {
         if self.last().is_none_or(|(last, _)| last < id) {
             self.push(id, value);
@@ -273,13 +267,12 @@ impl<V> IdMap<V> {
         true
     }
 
-    /// Removes the element of an id.
     pub fn remove(&mut self, id: StreamId) -> Option<V> {
         let pos = self.find(id)?;
         self.remove_at(pos)
     }
 
-    /// Removes the element at a place.
+    /// Removes and returns the value at `pos`.
     pub fn remove_at(&mut self, pos: Pos) -> Option<V> {
         let chunk = self.chunks.get_mut(pos.chunk)?;
         let (_, value) = chunk.remove(pos.at)?;
@@ -293,7 +286,8 @@ impl<V> IdMap<V> {
         Some(value)
     }
 
-    /// Joins a chunk with a neighbour if they fit together. The first chunk is left alone: as a rule it is being emptied.
+    /// Merges a chunk with a neighbour if both are small enough. Skips the first chunk, which is
+    /// usually being drained.
     fn join(&mut self, chunk: usize) {
         let len = |at: usize| self.chunks.get(at).map(VecDeque::len);
         let (Some(here), true) = (len(chunk), chunk > 0) else {
@@ -314,7 +308,7 @@ impl<V> IdMap<V> {
         }
     }
 
-    /// Removes the first element.
+    /// Removes and returns the first element.
     pub fn pop_first(&mut self) -> Option<(StreamId, V)> {
         let chunk = self.chunks.front_mut()?;
         let first = chunk.pop_front()?;
@@ -325,7 +319,7 @@ impl<V> IdMap<V> {
         Some(first)
     }
 
-    /// Frees up to so many elements. Whether there are more.
+    /// Frees up to `elements` elements. Returns `true` if more remain.
     pub fn discard(&mut self, elements: usize) -> bool {
         for _ in 0..elements {
             let Some(chunk) = self.chunks.back_mut() else {

@@ -1,29 +1,32 @@
-//! When a collection takes its small form: the `*-max-*` directives.
+//! Size limits for the compact encodings of collections, set by the `*-max-*` directives.
 
-/// The thresholds between small and large forms, as Valkey's configuration names them.
+/// Thresholds between the compact and large encodings. Each field corresponds to a Valkey
+/// directive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TypeLimits {
-    /// `hash-max-listpack-entries`: most fields of a listpack hash.
+    /// `hash-max-listpack-entries`: maximum number of fields in a listpack hash.
     pub hash_entries: usize,
-    /// `hash-max-listpack-value`: longest field or value of a listpack hash, in bytes.
+    /// `hash-max-listpack-value`: maximum field or value length in a listpack hash, in bytes.
     pub hash_value: usize,
-    /// `set-max-intset-entries`: most members of an intset.
+    /// `set-max-intset-entries`: maximum number of members in an intset.
     pub set_intset_entries: usize,
-    /// `set-max-listpack-entries`: most members of a listpack set.
+    /// `set-max-listpack-entries`: maximum number of members in a listpack set.
     pub set_entries: usize,
-    /// `set-max-listpack-value`: longest member of a listpack set, in bytes.
+    /// `set-max-listpack-value`: maximum member length in a listpack set, in bytes.
     pub set_value: usize,
-    /// `zset-max-listpack-entries`: most members of a listpack sorted set.
+    /// `zset-max-listpack-entries`: maximum number of members in a listpack sorted set.
     pub zset_entries: usize,
-    /// `zset-max-listpack-value`: longest member of a listpack sorted set, in bytes.
+    /// `zset-max-listpack-value`: maximum member length in a listpack sorted set, in bytes.
     pub zset_value: usize,
-    /// `list-max-listpack-size`: most elements of a list's node; -1 … -5 mean 4 … 64 KiB instead.
+    /// `list-max-listpack-size`: maximum number of elements per list node. The values -1 to -5
+    /// select a size limit of 4 to 64 KiB instead.
     pub list_size: i32,
-    /// `list-compress-depth`: so many nodes at each end of a list are not compressed; 0: none is.
+    /// `list-compress-depth`: number of uncompressed nodes at each end of a list. 0 disables
+    /// compression.
     pub list_compress_depth: usize,
-    /// `stream-node-max-bytes`: most bytes of a stream's node; 0 for any number.
+    /// `stream-node-max-bytes`: maximum size of a stream node, or 0 for no limit.
     pub stream_node_bytes: usize,
-    /// `stream-node-max-entries`: most entries of a stream's node; 0 for any number.
+    /// `stream-node-max-entries`: maximum number of entries per stream node, or 0 for no limit.
     pub stream_node_entries: usize,
 }
 

@@ -1,4 +1,4 @@
-//! The commands of lists on one key. Those that move elements between keys or block are in `list_move_commands`.
+//! Single-key list commands. Multi-key and blocking commands are in `list_move_commands`.
 
 use super::list_value::{End, Iter};
 use super::packed::PackedBox;
@@ -287,7 +287,7 @@ fn push(engine: &mut Engine, call: &mut Call<'_>, end: End, existing_only: bool)
     DONE
 }
 
-/// The event of an element pushed at this end.
+/// Returns the keyspace event for a push at `end`.
 pub(super) fn push_event(end: End) -> &'static str {
     match end {
         End::Left => "lpush",
@@ -295,7 +295,7 @@ pub(super) fn push_event(end: End) -> &'static str {
     }
 }
 
-/// The event of elements popped at this end.
+/// Returns the keyspace event for a pop at `end`.
 pub(super) fn pop_event(end: End) -> (EventClass, &'static str) {
     let event = match end {
         End::Left => "lpop",
@@ -339,7 +339,7 @@ fn pop(engine: &mut Engine, call: &mut Call<'_>, end: End, name: &str) -> CmdRes
     DONE
 }
 
-/// Pops one element of a list that is there; the key goes with its last element.
+/// Pops one element from an existing list, and deletes the key if the list becomes empty.
 pub(super) fn take(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -357,7 +357,8 @@ pub(super) fn take(
     Ok(element)
 }
 
-/// Pops up to `n` elements of a list that is there and answers them as an array; how many there were.
+/// Pops up to `n` elements from an existing list and replies with them as an array. Returns the
+/// number popped.
 pub(super) fn take_many(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -410,7 +411,8 @@ fn reply_elements(call: &mut Call<'_>, mut elements: Iter<'_>, n: usize) {
     }
 }
 
-/// The index that `index` means in a list of `len` elements; negative ones count from the end.
+/// Resolves an index, counting from the end if it is negative. Returns `None` if it is out of
+/// range.
 fn absolute(index: i64, len: usize) -> Option<usize> {
     let index = if index < 0 { len as i64 + index } else { index };
     usize::try_from(index).ok().filter(|i| *i < len)
@@ -483,7 +485,7 @@ fn lrem(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         0 => usize::MAX,
         n => usize::try_from(n.unsigned_abs()).unwrap_or(usize::MAX),
     };
-    // The indexes to remove, the last one first, so that those before stay right.
+    // Remove in descending index order, so that the remaining indexes stay valid.
     let from_tail = count < 0;
     let all = indexes_of(list, element, from_tail, usize::MAX);
     let mut found: Vec<usize> = all.take(most).collect();
@@ -503,7 +505,8 @@ fn lrem(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// The indexes of the elements that are `wanted`, from the tail on if `reverse`, among the first `looked_at`.
+/// Yields the indexes of elements equal to `wanted`, examining at most `looked_at` elements. Starts
+/// from the tail if `reverse` is set.
 fn indexes_of(
     list: &ListValue,
     wanted: &[u8],
@@ -517,7 +520,8 @@ fn indexes_of(
     found.map(move |(i, _)| if reverse { last - i } else { i })
 }
 
-/// Removes the elements at these indexes, which descend. Many of them at once cost one walk, not one each.
+/// Removes the elements at `indexes`, which must be in descending order. If there are many, the
+/// list is rebuilt in a single pass.
 fn remove_indexes(list: &mut ListValue, indexes: &[usize], limits: &TypeLimits) {
     const FEW: usize = 16;
     if indexes.len() <= FEW {
@@ -527,7 +531,7 @@ fn remove_indexes(list: &mut ListValue, indexes: &[usize], limits: &TypeLimits) 
         return;
     }
     let mut doomed = indexes.iter().rev().copied().peekable();
-    // In the same form; the caller shrinks it.
+    // Keep the current encoding. The caller shrinks the list afterwards.
     let mut kept = match list {
         ListValue::Pack(_) => ListValue::new(),
         ListValue::Quick(_) => ListValue::Quick(PackedBox::default()),

@@ -1,4 +1,4 @@
-//! The commands of lists that move elements between keys, look at several keys, or block.
+//! Multi-key and blocking list commands.
 
 use super::ListValue;
 use super::list_commands::{pop_event, push_event, take, take_many};
@@ -177,7 +177,7 @@ pub const COMMANDS: &[Command] = &[
     ),
 ];
 
-/// The argument `LEFT` or `RIGHT`.
+/// Parses a `LEFT` or `RIGHT` argument.
 fn end_arg(call: &Call<'_>, index: usize) -> Result<End, CmdError> {
     if call.arg_is(index, "LEFT") {
         Ok(End::Left)
@@ -221,12 +221,13 @@ fn move_element(engine: &mut Engine, call: &mut Call<'_>, from: End, to: End) ->
         call.notify(class, event, source);
         call.modified(source, 1);
     } else {
-        // Pushed first, as listeners hear of it first.
+        // Push before popping, because the push event must be notified first.
         let list = engine.write_or_create(call, destination, ListValue::new)?;
         list.prepare(element.len(), 1, &limits);
         list.push(to, &element, &limits);
         call.notify(EventClass::LIST, push_event(to), destination);
-        // Counted once, with the pop; the destination is named for WATCH and the gate.
+        // The pop counts as the one change. The destination is reported only for `WATCH` and so
+        // that replies that depend on it are held.
         call.modified(destination, 0);
         take(engine, call, source, from)?;
     }
@@ -259,7 +260,8 @@ fn brpoplpush(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     result
 }
 
-/// What `BLMOVE` and `BRPOPLPUSH` return while there is no source.
+/// Returns the result of `BLMOVE` or `BRPOPLPUSH` if the source list does not exist, and `None` if
+/// it does.
 fn wait_for_source(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -270,7 +272,8 @@ fn wait_for_source(
         return Ok(None);
     }
     if !call.may_block {
-        // Unlike all others, and unlike these two after they have waited.
+        // A null bulk string here, whereas other blocking commands, and these two on timeout, reply
+        // with a null array.
         call.reply_null();
         return Ok(Some(DONE));
     }
@@ -307,7 +310,7 @@ fn pop_name(end: End) -> &'static [u8] {
     }
 }
 
-/// The first of the keys that holds a list. One of another type before it is an error.
+/// Returns the first key that holds a list. Fails if an earlier key holds another type.
 fn first_list<'k>(
     engine: &mut Engine,
     call: &mut Call<'_>,

@@ -1,7 +1,7 @@
-//! A node of a large list: a listpack of some elements, or one large element.
+//! A quicklist node: either a listpack or a single large element.
 //!
-//! Nodes far from both ends can be compressed (`list-compress-depth`), as Valkey does it. A compressed node is
-//! read from a copy, and opened before it changes.
+//! As in Valkey, interior nodes can be compressed (`list-compress-depth`). A compressed node is
+//! read through a temporary copy and decompressed in place before it is modified.
 
 use super::TypeLimits;
 use super::listpack::{Elem, Listpack};
@@ -9,18 +9,18 @@ use super::packed::block_bytes;
 use crate::lzf::{self, Compressor};
 use std::borrow::Cow;
 
-/// Bytes that a node's entry may take beside its string: an estimate from above.
+/// Upper estimate of the encoding overhead of one entry, in bytes.
 const ENTRY_OVERHEAD: usize = 8;
-/// A node limited by count is limited to this many bytes as well.
+/// Size limit that also applies to nodes that are limited by element count.
 const SAFE_BYTES: usize = 8192;
-/// Shorter nodes are not compressed,
+/// Minimum size of a node for compression.
 const COMPRESSED_BYTES_MIN: usize = 48;
-/// nor longer ones: nobody is served while a node is compressed, or read.
+/// Maximum size of a node for compression. Compressing and decompressing block the executor.
 const COMPRESSED_BYTES_MAX: usize = 1024 * 1024;
-/// So many bytes have to be saved.
+/// Minimum number of bytes that compression must save.
 const SAVED_BYTES_MIN: usize = 8;
 
-/// What one node may hold.
+/// The size and element count limits of one node.
 pub(super) struct NodeLimit {
     pub bytes: usize,
     pub count: usize,
@@ -61,7 +61,7 @@ impl NodeLimit {
     }
 }
 
-/// See the module's documentation.
+/// A quicklist node.
 #[derive(Debug, Clone)]
 pub enum Node {
     Pack(Listpack),
@@ -72,7 +72,7 @@ pub enum Node {
 /// A compressed node.
 ///
 /// ```text
-/// | elements: u32 LE, 0 for one large element | bytes before: u32 LE | LZF … |
+/// | element count: u32 LE, 0 for a plain node | uncompressed size: u32 LE | LZF … |
 /// ```
 #[derive(Debug, Clone)]
 pub struct Compressed(Box<[u8]>);
@@ -125,7 +125,7 @@ impl Compressed {
     }
 }
 
-/// What is in a node that is not compressed.
+/// The contents of an uncompressed node.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum View<'a> {
     Pack(&'a Listpack),
@@ -133,7 +133,8 @@ pub(super) enum View<'a> {
 }
 
 impl<'a> View<'a> {
-    /// The element at a position, and the next position if there is one: towards the head if `reverse`.
+    /// Returns the element at `at` and the next position, if any. Moves towards the head if
+    /// `reverse` is set.
     pub fn get_and_next(self, at: usize, reverse: bool) -> (Elem<'a>, Option<usize>) {
         match self {
             View::Pack(lp) if reverse => (lp.get(at), lp.prev(at)),
@@ -142,7 +143,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Position of the first element, or of the last one if `reverse`.
+    /// Returns the position of the first element, or of the last if `reverse` is set.
     pub fn first(self, reverse: bool) -> Option<usize> {
         match self {
             View::Pack(lp) if reverse => lp.last(),
@@ -151,7 +152,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Position of the element at an index.
+    /// Returns the position of the element at `index`.
     pub fn seek(self, index: usize) -> Option<usize> {
         match self {
             View::Pack(lp) => lp.seek(index),
@@ -161,7 +162,7 @@ impl<'a> View<'a> {
 }
 
 impl Node {
-    /// A node of one element.
+    /// Creates a node holding one element.
     pub(super) fn of(s: &[u8], limit: &NodeLimit) -> Self {
         if limit.large_element(s.len()) {
             return Node::Plain(s.into());
@@ -179,7 +180,7 @@ impl Node {
         }
     }
 
-    /// Bytes of its elements, were it not compressed.
+    /// Returns the uncompressed size in bytes.
     pub(super) fn byte_len(&self) -> usize {
         match self {
             Node::Pack(lp) => lp.byte_len(),
@@ -188,7 +189,8 @@ impl Node {
         }
     }
 
-    /// Whether it is one large element, and the bytes of that or of the listpack.
+    /// Returns whether the node is a single large element, and the uncompressed bytes of that
+    /// element or of the listpack.
     pub fn content(&self) -> (bool, Cow<'_, [u8]>) {
         match self {
             Node::Pack(lp) => (false, lp.as_bytes().into()),
@@ -197,7 +199,7 @@ impl Node {
         }
     }
 
-    /// What is in it, or a copy that is not compressed.
+    /// Returns a view of the node or, if it is compressed, `Err` with a decompressed copy.
     pub(super) fn view(&self) -> Result<View<'_>, Node> {
         match self {
             Node::Pack(lp) => Ok(View::Pack(lp)),
@@ -206,7 +208,7 @@ impl Node {
         }
     }
 
-    /// Has it not be compressed, to be changed.
+    /// Decompresses the node in place so that it can be modified.
     pub(super) fn open(&mut self) -> &mut Node {
         if let Node::Compressed(it) = self {
             *self = it.open();
@@ -214,7 +216,7 @@ impl Node {
         self
     }
 
-    /// Compresses it if that makes it smaller.
+    /// Compresses the node if that saves space.
     pub(super) fn compress(&mut self) {
         let compressed = match self {
             Node::Pack(lp) => Compressed::new(lp.len(), lp.as_bytes()),
@@ -226,7 +228,7 @@ impl Node {
         }
     }
 
-    /// The node's listpack, if an element of `len` bytes may be added to it.
+    /// Returns the node's listpack if it has capacity for an element of `len` bytes.
     pub(super) fn room_for(&mut self, len: usize, limit: &NodeLimit) -> Option<&mut Listpack> {
         let has_room = !limit.large_element(len)
             && !limit.exceeded(self.byte_len() + len + ENTRY_OVERHEAD, self.len() + 1);
@@ -239,13 +241,14 @@ impl Node {
         }
     }
 
-    /// Whether a listpack may have an element of `len` bytes in place of one of `old` bytes.
+    /// Returns `true` if replacing an element of `old` bytes with one of `len` bytes keeps `lp`
+    /// within the limit.
     pub(super) fn fits(lp: &Listpack, old: usize, len: usize, limit: &NodeLimit) -> bool {
         let bytes = (lp.byte_len() + len + ENTRY_OVERHEAD).saturating_sub(old);
         !limit.large_element(len) && !limit.exceeded(bytes, lp.len())
     }
 
-    /// Bytes of memory that it takes beside itself.
+    /// Returns the node's heap usage in bytes.
     pub(super) fn memory(&self) -> usize {
         match self {
             Node::Pack(lp) => lp.memory(),

@@ -1,10 +1,11 @@
-//! A list's value: one listpack while small, a deque of listpack nodes when large.
+//! The value of a list key: a single listpack while small, a deque of nodes (quicklist) when large.
 //!
-//! A node holds at most what `list-max-listpack-size` says; an element larger than that is a node of its own.
-//! Nodes are never empty. Reaching an element by index walks over nodes, not over elements.
+//! `list-max-listpack-size` limits the size of a node, and a larger element gets a node of its own.
+//! Nodes are never empty. Access by index skips whole nodes.
 //!
-//! With `list-compress-depth` the nodes are compressed that have as many on both sides. A command sees to the nodes that it changes, and
-//! to those that it moves across that border. So lists from before the directive was set are compressed little by little.
+//! With `list-compress-depth` set, nodes that have at least that many nodes on both sides are
+//! compressed. A command updates only the nodes that it modifies or moves across this boundary, so
+//! lists created before the directive was set are compressed gradually.
 
 use super::limits::TypeLimits;
 use super::list_node::{Node, NodeLimit, View};
@@ -22,12 +23,12 @@ pub enum End {
     Right,
 }
 
-/// A large list's nodes.
+/// The large list encoding: a deque of nodes.
 #[derive(Debug, Clone, Default)]
 pub struct Quicklist {
     nodes: VecDeque<Node>,
     len: usize,
-    /// So many nodes at each end are not compressed; 0: none is.
+    /// Number of uncompressed nodes at each end. 0 disables compression.
     depth: usize,
 }
 
@@ -45,12 +46,13 @@ impl Default for ListValue {
 }
 
 impl Quicklist {
-    /// The nodes from head to tail.
+    /// Iterates over the nodes from head to tail.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = &Node> {
         self.nodes.iter()
     }
 
-    /// The node that holds `index` (which is below `len`), and the index within it.
+    /// Returns the node that holds element `index` and the index within that node. `index` must be
+    /// in range.
     fn locate(&self, index: usize) -> (usize, usize) {
         if index <= self.len / 2 {
             let mut rest = index;
@@ -96,7 +98,7 @@ impl Quicklist {
         self.settle(0..0, before);
     }
 
-    /// Inserts before the element at `index`, which is below the length.
+    /// Inserts `s` before the element at `index`, which must be in range.
     fn insert(&mut self, index: usize, s: &[u8], limits: &TypeLimits) {
         self.depth = limits.list_compress_depth;
         let (i, within) = self.locate(index);
@@ -106,7 +108,7 @@ impl Quicklist {
         self.settle(i.saturating_sub(1)..i + 3, before);
     }
 
-    /// Inserts into node `i`, or next to it.
+    /// Inserts `s` into node `i`, or next to it if the node is full.
     fn insert_at(&mut self, mut i: usize, within: usize, s: &[u8], limit: &NodeLimit) {
         if let Some(lp) = self.nodes[i].room_for(s.len(), limit) {
             let at = lp.seek(within).unwrap_or(lp.end());
@@ -120,7 +122,8 @@ impl Quicklist {
             self.nodes.insert(i + 1, Node::Pack(tail));
             i += 1;
         }
-        // Now the place is just before node `i`: at its head, behind its neighbour, or a node of its own.
+        // The insertion point is now just before node `i`. Prepend to that node, append to the
+        // previous one, or create a new node.
         if let Some(lp) = self.nodes[i].room_for(s.len(), limit) {
             lp.push_front(s);
         } else if let Some(lp) = i
@@ -133,7 +136,7 @@ impl Quicklist {
         }
     }
 
-    /// Replaces the element at `index`, which is below the length.
+    /// Replaces the element at `index`, which must be in range.
     fn set(&mut self, index: usize, s: &[u8], limits: &TypeLimits) {
         let limit = NodeLimit::of(limits);
         self.depth = limits.list_compress_depth;
@@ -161,7 +164,7 @@ impl Quicklist {
             let here = n.min(len - within);
             n -= here;
             if here == len {
-                // A run of whole nodes goes in one drain.
+                // Remove consecutive whole nodes with a single drain.
                 let first = i;
                 i += 1;
                 while n > 0 && i < self.nodes.len() && self.nodes[i].len() <= n {
@@ -181,8 +184,8 @@ impl Quicklist {
         self.settle(first..i, before);
     }
 
-    /// Compresses nodes or opens them, as is right where they are now: these, which have changed, and those that have come to the other
-    /// side of a border since there were `before` nodes.
+    /// Compresses or decompresses nodes to match their current position. Visits the `changed` nodes
+    /// and those that crossed a depth boundary since the list had `before` nodes.
     fn settle(&mut self, changed: Range<usize>, before: usize) {
         let (depth, count) = (self.depth, self.nodes.len());
         if depth == 0 {
@@ -216,12 +219,13 @@ impl Quicklist {
 }
 
 impl ListValue {
-    /// Frees nodes with about `n` elements from the tail, of a list that will not be used again. Whether there is more.
+    /// Frees about `n` elements from the tail of a deleted list, in whole nodes. Returns `true` if
+    /// more remain.
     pub fn discard(&mut self, n: usize) -> bool {
         match self {
             ListValue::Pack(_) => false,
             ListValue::Quick(list) => {
-                // A node holds some 8 KiB.
+                // A node holds about 8 KiB, so count it as 64 elements.
                 let nodes = list.nodes.len().saturating_sub(n.div_ceil(64));
                 list.nodes.truncate(nodes);
                 nodes > 0
@@ -229,12 +233,12 @@ impl ListValue {
         }
     }
 
-    /// An empty list in the small form.
+    /// Creates an empty list in the listpack encoding.
     pub fn new() -> Self {
         ListValue::Pack(Listpack::new())
     }
 
-    /// A list from the nodes of a file, in order; empty nodes are dropped.
+    /// Builds a list from nodes loaded from a file. Empty nodes are dropped.
     pub fn from_nodes(nodes: impl IntoIterator<Item = Node>, limits: &TypeLimits) -> Self {
         let mut quick = Quicklist::default();
         for node in nodes {
@@ -245,12 +249,12 @@ impl ListValue {
         list
     }
 
-    /// Appends a whole node, for loading.
+    /// Appends a whole node. Used when loading.
     pub fn append_node(&mut self, node: Node, limits: &TypeLimits) {
         self.make_quick(limits).append_node(node, limits);
     }
 
-    /// Takes the large form.
+    /// Converts to the quicklist encoding.
     fn make_quick(&mut self, limits: &TypeLimits) -> &mut Quicklist {
         if let ListValue::Pack(lp) = self {
             let mut quick = Quicklist::default();
@@ -263,7 +267,7 @@ impl ListValue {
         }
     }
 
-    /// Name of the form, as `OBJECT ENCODING` reports it.
+    /// Returns the name reported by `OBJECT ENCODING`.
     pub fn encoding(&self) -> &'static str {
         match self {
             ListValue::Pack(_) => "listpack",
@@ -278,12 +282,12 @@ impl ListValue {
         }
     }
 
-    /// Whether there is no element.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Takes the large form if `count` elements of `bytes` bytes in all, about to be added, ask for it.
+    /// Converts to the quicklist encoding if adding `count` elements totalling `bytes` bytes would
+    /// exceed the listpack limit.
     pub fn prepare(&mut self, bytes: usize, count: usize, limits: &TypeLimits) {
         if let ListValue::Pack(lp) = self
             && NodeLimit::of(limits).exceeded(lp.byte_len() + bytes, lp.len() + count)
@@ -309,18 +313,18 @@ impl ListValue {
         }
     }
 
-    /// Takes the small form if elements were removed and half the limit is enough.
+    /// Converts back to a listpack after removals, if the list fits in half the limit.
     pub fn shrink(&mut self, limits: &TypeLimits) {
         self.pack_again(2, limits);
     }
 
-    /// Takes the form that suits a list that was just built.
+    /// Chooses the encoding for a newly built list.
     pub fn fit(&mut self, limits: &TypeLimits) {
         self.prepare(0, 0, limits);
         self.pack_again(1, limits);
     }
 
-    /// Adds `s` at an end. [`ListValue::prepare`] comes first.
+    /// Pushes `s` at `end`. Call [`ListValue::prepare`] first.
     pub fn push(&mut self, end: End, s: &[u8], limits: &TypeLimits) {
         match self {
             ListValue::Pack(lp) => match end {
@@ -331,7 +335,7 @@ impl ListValue {
         }
     }
 
-    /// Inserts `s` before the element at `index`, or at the tail when there is none.
+    /// Inserts `s` before the element at `index`, or at the tail if `index` is past the end.
     pub fn insert(&mut self, index: usize, s: &[u8], limits: &TypeLimits) {
         if index >= self.len() {
             return self.push(End::Right, s, limits);
@@ -345,7 +349,8 @@ impl ListValue {
         }
     }
 
-    /// Takes the element at an end away. The form stays; see [`ListValue::shrink`].
+    /// Removes and returns the element at `end`. Does not change the encoding; see
+    /// [`ListValue::shrink`].
     pub fn pop(&mut self, end: End) -> Option<Box<[u8]>> {
         let index = match end {
             End::Left => 0,
@@ -356,12 +361,13 @@ impl ListValue {
         Some(s)
     }
 
-    /// A copy of the element at `index`.
+    /// Returns a copy of the element at `index`.
     pub fn get(&self, index: usize) -> Option<Box<[u8]>> {
         self.iter_from(index, false).next().map(|e| e.to_boxed())
     }
 
-    /// Replaces the element at `index`; whether there is one. [`ListValue::prepare`] comes first.
+    /// Replaces the element at `index`. Returns `false` if it is out of range. Call
+    /// [`ListValue::prepare`] first.
     pub fn set(&mut self, index: usize, s: &[u8], limits: &TypeLimits) -> bool {
         if index >= self.len() {
             return false;
@@ -376,7 +382,7 @@ impl ListValue {
         true
     }
 
-    /// Removes `n` elements from `start` on (fewer when the list ends before).
+    /// Removes up to `n` elements starting at `start`.
     pub fn remove(&mut self, start: usize, n: usize) {
         let n = n.min(self.len().saturating_sub(start));
         if n == 0 {
@@ -388,12 +394,12 @@ impl ListValue {
         }
     }
 
-    /// All elements from head to tail.
+    /// Iterates from head to tail.
     pub fn iter(&self) -> Iter<'_> {
         self.iter_from(0, false)
     }
 
-    /// The elements from `index` on, towards the tail, or the head if `reverse`.
+    /// Iterates from `index` towards the tail, or towards the head if `reverse` is set.
     pub fn iter_from(&self, index: usize, reverse: bool) -> Iter<'_> {
         let mut iter = Iter {
             list: self,
@@ -415,13 +421,14 @@ impl ListValue {
         iter
     }
 
-    /// Copies of all elements.
+    /// Iterates over owned copies of the elements.
     pub fn to_vecs(&self) -> impl Iterator<Item = Vec<u8>> {
         let mut iter = self.iter();
         std::iter::from_fn(move || iter.next().map(|e| e.to_vec()))
     }
 
-    /// Nodes of the large form, and the bytes in them; `None` in the small form.
+    /// Returns the number of quicklist nodes and their total uncompressed size, or `None` for a
+    /// listpack.
     pub fn nodes_and_bytes(&self) -> Option<(usize, usize)> {
         let ListValue::Quick(q) = self else {
             return None;
@@ -429,7 +436,7 @@ impl ListValue {
         Some((q.nodes.len(), q.nodes.iter().map(Node::byte_len).sum()))
     }
 
-    /// Bytes of memory that the value takes, roughly.
+    /// Returns the approximate memory usage in bytes.
     pub fn memory(&self) -> usize {
         match self {
             ListValue::Pack(lp) => lp.memory(),
@@ -442,18 +449,18 @@ impl ListValue {
     }
 }
 
-/// The elements of a list one after the other, in either direction. An element can be looked at until the next one is asked for, since
-/// it may lie in a copy of a compressed node.
+/// A lending iterator over a list, in either direction. An element is valid only until the next
+/// call, because it may point into a decompressed copy of a node.
 #[derive(Debug)]
 pub struct Iter<'a> {
     list: &'a ListValue,
-    /// The node behind the present one.
+    /// Index of the next node to visit.
     next_node: Option<usize>,
-    /// The present node, unless it is compressed,
+    /// The current node, if it is uncompressed.
     node: Option<View<'a>>,
-    /// and if it is, a copy that is not.
+    /// A decompressed copy of the current node, if it is compressed.
     open: Option<Node>,
-    /// Position of the next element in the present node; `None` at its end.
+    /// Position of the next element in the current node, or `None` at its end.
     at: Option<usize>,
     reverse: bool,
 }
@@ -484,7 +491,7 @@ impl Iter<'_> {
         }
     }
 
-    /// Goes on to the next node, if there is one.
+    /// Advances to the next node, if any.
     fn enter_node(&mut self) {
         let Some(index) = self.next_node else {
             return;
@@ -535,7 +542,7 @@ mod tests {
             };
             let (mut list, mut model) = (ListValue::new(), Vec::<Vec<u8>>::new());
             for round in 0..6000 {
-                // Set while there are lists.
+                // Change the compression depth while the list exists.
                 if round % 1000 == 0 && list_compress_depth > 0 {
                     limits.list_compress_depth = rnd(list_compress_depth * 2 + 1);
                 }
@@ -598,7 +605,7 @@ mod tests {
         }
     }
 
-    /// Which nodes are compressed: `c`, and `-` for those that are not.
+    /// Renders each node as `c` if it is compressed and `-` otherwise.
     fn nodes(list: &ListValue) -> String {
         let ListValue::Quick(q) = list else {
             return "small".into();
@@ -621,7 +628,8 @@ mod tests {
         list.prepare(1200, 12, &limits(0));
         (0..12).for_each(|_| list.push(End::Right, &element, &limits(0)));
         assert_eq!(nodes(&list), "------");
-        // Only what moves away from an end from now on, and what changes.
+        // After compression is enabled, it applies only to nodes that are modified or move away
+        // from an end.
         (0..8).for_each(|_| list.push(End::Left, &element, &limits(1)));
         assert_eq!(nodes(&list), "-cccc---c-");
         list.set(14, b"y", &limits(1));

@@ -1,20 +1,20 @@
-//! The listpack: a run of small strings and integers in one allocation.
+//! The listpack: a sequence of small strings and integers in one allocation.
 //!
-//! It is the small form of hashes, sets and sorted sets and the chunk of a list. The bytes are those of
-//! Valkey's own listpack, so that an RDB file or a `DUMP` payload carries them as they lie in memory.
+//! Listpacks are the compact encoding of hashes, sets and sorted sets, and the nodes of lists. The
+//! format is Valkey's, so RDB files and `DUMP` payloads contain the in-memory bytes unchanged.
 //!
 //! ```text
 //! | total bytes: u32 LE | elements: u16 LE (65535: unknown) | entry … | 0xFF |
-//! entry: | encoding and data | backlen: length of the former, 7 bits a byte, read from the end |
+//! entry: | encoding and data | backlen: their length, 7 bits per byte, read backwards |
 //!
 //! 0xxxxxxx           integer 0..=127            10xxxxxx …          string of up to 63 bytes
 //! 110xxxxx x         integer of 13 bits         1110xxxx x …        string of up to 4095 bytes
 //! F1 F2 F3 F4        integer of 16, 24, 32, 64  F0 u32 …            longer string
 //! ```
 //!
-//! Positions are byte offsets. A position is valid until the listpack is changed at or before it.
-//! Bytes from outside become a `Listpack` only through [`Listpack::from_bytes`], which checks every entry;
-//! all other functions rely on that.
+//! Positions are byte offsets. A change invalidates all positions at or after it. Untrusted bytes
+//! must go through [`Listpack::from_bytes`], which validates every entry; all other functions
+//! assume valid data.
 
 use super::packed::PackedBytes;
 use super::record_segment::record_hash;
@@ -22,17 +22,17 @@ use holdfast_resp::number::IntText;
 use holdfast_resp::{format_i64, parse_i64};
 use smallvec::{SmallVec, smallvec};
 
-/// Bytes of the header.
+/// Header size in bytes.
 const HEADER: usize = 6;
-/// The mark behind the last entry.
+/// Terminator after the last entry.
 const END: u8 = 0xff;
-/// The element count that says "count them".
+/// Header count meaning that the number of elements must be found by scanning.
 const UNKNOWN: u16 = u16::MAX;
 
-/// The largest listpack that may grow; beyond it a value takes its large form.
+/// Maximum size to which a listpack may grow. Beyond it, the value converts to its large encoding.
 pub const MAX_BYTES: usize = 1 << 30;
 
-/// An element as it is stored: canonical integers are kept as integers.
+/// A stored element. Strings that are canonical integers are stored as integers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Elem<'a> {
     /// A string that is not a canonical 64-bit integer.
@@ -40,16 +40,16 @@ pub enum Elem<'a> {
     Int(i64),
 }
 
-/// Room for the decimal form of an integer.
+/// Scratch buffer for the decimal text of an integer.
 pub type IntBuf = Option<IntText>;
 
-/// Puts the decimal form of `v` into `buf` and returns it.
+/// Formats `v` into `buf` and returns the text.
 pub fn format_int(v: i64, buf: &mut IntBuf) -> &[u8] {
     buf.insert(format_i64(v)).as_bytes()
 }
 
 impl<'a> Elem<'a> {
-    /// The element as bytes; `buf` holds the digits of an integer.
+    /// Returns the element as bytes, using `buf` to format an integer.
     pub fn bytes<'b>(&'b self, buf: &'b mut IntBuf) -> &'b [u8] {
         match self {
             Elem::Str(s) => s,
@@ -57,17 +57,15 @@ impl<'a> Elem<'a> {
         }
     }
 
-    /// The element as owned bytes.
     pub fn to_vec(&self) -> Vec<u8> {
         self.bytes(&mut None).to_vec()
     }
 
-    /// The element as a boxed string.
     pub fn to_boxed(&self) -> Box<[u8]> {
         self.bytes(&mut None).into()
     }
 
-    /// Length in bytes of the string that the element stands for.
+    /// Returns the length of the element's string representation.
     pub fn byte_len(&self) -> usize {
         match self {
             Elem::Str(s) => s.len(),
@@ -78,7 +76,7 @@ impl<'a> Elem<'a> {
         }
     }
 
-    /// Whether the element is the string `s`.
+    /// Returns `true` if the element equals the string `s`.
     pub fn is(&self, s: &[u8]) -> bool {
         match self {
             Elem::Str(own) => *own == s,
@@ -87,7 +85,7 @@ impl<'a> Elem<'a> {
     }
 }
 
-/// See the module's documentation.
+/// A validated listpack. See the module documentation for the format.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Listpack {
     buf: PackedBytes,
@@ -105,7 +103,7 @@ impl Default for Listpack {
     }
 }
 
-/// Bytes that the backlen of an entry of `len` bytes takes.
+/// Returns the size of the backlen for an entry of `len` bytes.
 #[inline]
 pub(super) fn backlen_size(len: usize) -> usize {
     match len {
@@ -117,7 +115,7 @@ pub(super) fn backlen_size(len: usize) -> usize {
     }
 }
 
-/// The backlen of an entry of `len` bytes, in the first so many bytes.
+/// Encodes the backlen for an entry of `len` bytes. Returns a buffer and the number of bytes used.
 #[inline]
 fn backlen(len: usize) -> ([u8; 5], u8) {
     if len <= 127 {
@@ -137,7 +135,7 @@ pub(super) fn push_backlen(out: &mut Vec<u8>, len: usize) {
     out.extend_from_slice(&back[..usize::from(n)]);
 }
 
-/// An entry in parts, to be copied to where it goes.
+/// An encoded entry, held in parts so that it can be copied directly to its destination.
 struct Entry<'a> {
     head: [u8; 9],
     head_len: u8,
@@ -192,7 +190,7 @@ impl<'a> Entry<'a> {
         ]
     }
 
-    /// Whether these bytes begin with the entry.
+    /// Returns `true` if `bytes` starts with this entry.
     #[inline]
     fn begins(&self, bytes: &[u8]) -> bool {
         bytes
@@ -201,14 +199,14 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Appends an entry without its backlen. Equal elements have equal bytes, and none is the beginning of another.
+/// Appends an entry without its backlen. The encoding is canonical and prefix-free.
 pub(super) fn encode_value(out: &mut Vec<u8>, s: &[u8]) {
     let entry = Entry::of(s);
     out.extend_from_slice(entry.head());
     out.extend_from_slice(entry.body);
 }
 
-/// Bytes in front of a string of so many bytes.
+/// Returns the header size for a string of `len` bytes.
 #[inline]
 fn str_head_len(len: usize) -> u8 {
     match len {
@@ -218,17 +216,18 @@ fn str_head_len(len: usize) -> u8 {
     }
 }
 
-/// Whether an element that takes `n` bytes without its backlen is encoded as [`Entry::of`] does it.
+/// Returns `true` if an element that occupies `n` bytes, excluding its backlen, uses the encoding
+/// that [`Entry::of`] would choose.
 #[inline]
 fn is_canonical(elem: Elem<'_>, n: usize) -> bool {
     match elem {
-        // Each encoding of integers has its length.
+        // Each integer encoding has a distinct length, so comparing lengths is enough.
         Elem::Int(v) => usize::from(int_head(v).1) == n,
         Elem::Str(s) => usize::from(str_head_len(s.len())) + s.len() == n && parse_i64(s).is_none(),
     }
 }
 
-/// An integer's encoding, in the first so many bytes.
+/// Encodes an integer. Returns a buffer and the number of bytes used.
 #[inline]
 fn int_head(v: i64) -> ([u8; 9], u8) {
     let mut head = [0; 9];
@@ -249,7 +248,7 @@ fn int_head(v: i64) -> ([u8; 9], u8) {
         (0xf4, 9)
     };
     head[0] = kind.0;
-    // What is behind the integer's width is not looked at.
+    // Bytes beyond the integer's width are ignored.
     head[1..].copy_from_slice(&v.to_le_bytes());
     (head, kind.1)
 }
@@ -259,8 +258,8 @@ pub(super) fn encode_int(out: &mut Vec<u8>, v: i64) {
     out.extend_from_slice(&head[..usize::from(len)]);
 }
 
-/// Reads the entry at the start of `b`: the element and the length without the backlen.
-/// `None` when the bytes are not a whole entry.
+/// Decodes the entry at the start of `b`, returning the element and its length without the backlen.
+/// Returns `None` if the entry is truncated or invalid.
 #[inline]
 pub(super) fn decode(b: &[u8]) -> Option<(Elem<'_>, usize)> {
     match *b.first()? {
@@ -311,12 +310,12 @@ impl Listpack {
         Listpack { buf }
     }
 
-    /// Takes back what [`as_bytes`](Self::as_bytes) has given.
+    /// Rebuilds a listpack from the output of [`as_bytes`](Self::as_bytes), without validation.
     pub(super) fn from_own_bytes(buf: Vec<u8>) -> Self {
         Listpack { buf: buf.into() }
     }
 
-    /// Takes bytes from outside after checking all of them.
+    /// Validates untrusted bytes and builds a listpack from them.
     pub fn from_bytes(buf: Vec<u8>) -> Result<Self, &'static str> {
         if buf.len() < HEADER + 1 || buf.len() > u32::MAX as usize {
             return Err("listpack too short or too long");
@@ -347,7 +346,8 @@ impl Listpack {
         let mut lp = Listpack { buf: buf.into() };
         lp.set_count(count);
         if !canonical {
-            // Another writer's choice of encodings; here equal elements have equal bytes.
+            // The writer used non-canonical encodings. Re-encode, because lookups compare encoded
+            // bytes.
             let mut own = Listpack::new();
             lp.iter().for_each(|e| own.push_back(e.bytes(&mut None)));
             return Ok(own);
@@ -355,7 +355,7 @@ impl Listpack {
         Ok(lp)
     }
 
-    /// The listpack's bytes, as Valkey stores them.
+    /// Returns the raw bytes, in Valkey's format.
     pub fn as_bytes(&self) -> &[u8] {
         &self.buf
     }
@@ -364,7 +364,8 @@ impl Listpack {
         self.buf.len()
     }
 
-    /// Number of elements. O(1) below 65535.
+    /// Returns the number of elements. O(1) if the header holds the count, which is limited to
+    /// 65534.
     pub fn len(&self) -> usize {
         match u16::from_le_bytes([self.buf[4], self.buf[5]]) {
             UNKNOWN => self.iter().count(),
@@ -372,27 +373,26 @@ impl Listpack {
         }
     }
 
-    /// Whether there is no element.
     pub fn is_empty(&self) -> bool {
         self.buf.len() == HEADER + 1
     }
 
-    /// The position behind the last element: where an append goes.
+    /// Returns the position after the last element, where an append would insert.
     pub fn end(&self) -> usize {
         self.buf.len() - 1
     }
 
-    /// Position of the first element.
+    /// Returns the position of the first element.
     pub fn first(&self) -> Option<usize> {
         (!self.is_empty()).then_some(HEADER)
     }
 
-    /// Position of the last element.
+    /// Returns the position of the last element.
     pub fn last(&self) -> Option<usize> {
         self.prev(self.end())
     }
 
-    /// Length of the entry at `at`, backlen included.
+    /// Returns the length of the entry at `at`, including its backlen.
     #[inline]
     fn entry_len(&self, at: usize) -> usize {
         match self.buf[at] {
@@ -405,13 +405,13 @@ impl Listpack {
         n + backlen_size(n)
     }
 
-    /// Position of the element behind the one at `at`.
+    /// Returns the position of the element after the one at `at`.
     pub fn next(&self, at: usize) -> Option<usize> {
         let next = at + self.entry_len(at);
         (next < self.end()).then_some(next)
     }
 
-    /// Position of the element before `at`, which may be [`Listpack::end`].
+    /// Returns the position of the element before `at`, which may be [`Listpack::end`].
     pub fn prev(&self, at: usize) -> Option<usize> {
         if at <= HEADER {
             return None;
@@ -429,7 +429,7 @@ impl Listpack {
         Some(p - len)
     }
 
-    /// The element at `at`, and the position of the one behind it, if there is one.
+    /// Returns the element at `at` and the position of the next element, if any.
     #[inline]
     pub fn get_and_next(&self, at: usize) -> (Elem<'_>, Option<usize>) {
         let (elem, n) = decode(&self.buf[at..]).expect("listpack position");
@@ -437,12 +437,12 @@ impl Listpack {
         (elem, (next < self.end()).then_some(next))
     }
 
-    /// The element at `at`.
+    /// Returns the element at position `at`.
     pub fn get(&self, at: usize) -> Elem<'_> {
         decode(&self.buf[at..]).expect("listpack position").0
     }
 
-    /// Position of the element at `index`.
+    /// Returns the position of the element at `index`.
     pub fn seek(&self, index: usize) -> Option<usize> {
         let len = self.len();
         if index >= len {
@@ -463,7 +463,8 @@ impl Listpack {
         }
     }
 
-    /// Position of the first element equal to `s`, looking at every `stride`-th element from `from` on.
+    /// Returns the position of the first element equal to `s`, checking every `stride`-th element
+    /// starting at `from`.
     pub fn find(&self, s: &[u8], from: Option<usize>, stride: usize) -> Option<usize> {
         let needle = Entry::of(s);
         let (mut at, end) = (from?, self.end());
@@ -481,10 +482,11 @@ impl Listpack {
         None
     }
 
-    /// Whether an element appears twice among every `stride`-th one.
+    /// Returns `true` if there is a duplicate among every `stride`-th element.
     pub fn has_duplicates(&self, stride: usize) -> bool {
         let count = self.len().div_ceil(stride);
-        // For each element the upper half of its hash and its position, where the lower half leads.
+        // An open-addressing table indexed by the low bits of the hash. Each slot holds the upper
+        // 32 hash bits and the element's position.
         let mut seen: SmallVec<[u64; 64]> = smallvec![0; (count * 2).next_power_of_two()];
         let (mut at, end, mask) = (HEADER, self.end(), seen.len() - 1);
         while at < end {
@@ -515,8 +517,9 @@ impl Listpack {
         self.buf[4..6].copy_from_slice(&n.to_le_bytes());
     }
 
-    /// Corrects the header after a change that added `added` elements. An unknown count stays unknown:
-    /// counting with each change would make a run of changes quadratic.
+    /// Updates the header after `added` elements were added (removed, if negative). An unknown
+    /// count stays unknown, because recounting on every change would make a series of changes
+    /// quadratic.
     fn fix_header(&mut self, added: isize) {
         let total = u32::try_from(self.buf.len()).expect("a listpack is below 4 GiB");
         self.buf[..4].copy_from_slice(&total.to_le_bytes());
@@ -526,7 +529,7 @@ impl Listpack {
         }
     }
 
-    /// Inserts `s` before the position `at` (which may be [`Listpack::end`]); the new element is at `at`.
+    /// Inserts `s` at position `at`, which may be [`Listpack::end`].
     pub fn insert(&mut self, at: usize, s: &[u8]) {
         self.buf.splice(at, 0, &Entry::of(s).parts());
         self.fix_header(1);
@@ -537,7 +540,7 @@ impl Listpack {
         self.insert_pair(self.end(), a, b);
     }
 
-    /// Inserts `a` and `b` before the position `at` (which may be [`Listpack::end`]); `a` is then at `at`.
+    /// Inserts `a` and then `b` at position `at`, which may be [`Listpack::end`].
     pub fn insert_pair(&mut self, at: usize, a: &[u8], b: &[u8]) {
         let (a, b) = (Entry::of(a), Entry::of(b));
         let ([x, y, z], [u, v, w]) = (a.parts(), b.parts());
@@ -545,24 +548,22 @@ impl Listpack {
         self.fix_header(2);
     }
 
-    /// Appends `s`.
     pub fn push_back(&mut self, s: &[u8]) {
         self.insert(self.end(), s);
     }
 
-    /// Puts `s` before all elements.
     pub fn push_front(&mut self, s: &[u8]) {
         self.insert(HEADER, s);
     }
 
-    /// Replaces the element at `at`; the position stays valid.
+    /// Replaces the element at `at`. The position stays valid.
     pub fn replace(&mut self, at: usize, s: &[u8]) {
         let old = self.entry_len(at);
         self.buf.splice(at, old, &Entry::of(s).parts());
         self.fix_header(0);
     }
 
-    /// Removes `n` elements from the position `at` on; the element behind them is then at `at`.
+    /// Removes up to `n` elements starting at position `at`, which then refers to the next element.
     pub fn remove(&mut self, at: usize, n: usize) {
         let (mut end, mut removed) = (at, 0);
         while removed < n && end < self.end() {
@@ -573,7 +574,7 @@ impl Listpack {
         self.fix_header(-(removed as isize));
     }
 
-    /// Removes `n` elements from `index` on.
+    /// Removes up to `n` elements starting at `index`.
     pub fn remove_at(&mut self, index: usize, n: usize) {
         if n == 0 {
             return;
@@ -583,7 +584,7 @@ impl Listpack {
         }
     }
 
-    /// Cuts the elements from the position `at` on into a listpack of their own.
+    /// Splits off the elements from position `at` onwards into a new listpack.
     pub fn split_off(&mut self, at: usize) -> Listpack {
         let count = self.iter_from(Some(at)).count();
         let mut buf = PackedBytes::default();
@@ -602,12 +603,12 @@ impl Listpack {
         self.fix_header(other.len() as isize);
     }
 
-    /// All elements in order.
+    /// Iterates over all elements in order.
     pub fn iter(&self) -> Iter<'_> {
         self.iter_from(self.first())
     }
 
-    /// The elements from the position `at` on.
+    /// Iterates from position `at` to the end. Yields nothing if `at` is `None`.
     pub fn iter_from(&self, at: Option<usize>) -> Iter<'_> {
         Iter {
             lp: self,
@@ -615,12 +616,12 @@ impl Listpack {
         }
     }
 
-    /// Bytes of memory that the elements take.
+    /// Returns the heap usage in bytes.
     pub fn memory(&self) -> usize {
         self.buf.memory()
     }
 
-    /// Gives back memory that was kept for growth.
+    /// Releases spare capacity.
     pub fn shrink_to_fit(&mut self) {
         self.buf.shrink_to_fit();
     }
@@ -647,7 +648,7 @@ impl<'a> Iterator for Iter<'a> {
 }
 
 impl<'a> Iter<'a> {
-    /// Position of the element that `next` returns next.
+    /// Returns the position of the element that `next` will return.
     pub fn pos(&self) -> usize {
         self.at
     }
@@ -700,7 +701,7 @@ mod tests {
         );
     }
 
-    /// The bytes that Valkey 8.0 gives for `[1, "abc", -5000, "x" * 70]` (from a `DUMP` of a hash).
+    /// The expected bytes follow the encoding in a `DUMP` of a hash from Valkey 8.0.
     #[test]
     fn golden_bytes() {
         let mut lp = Listpack::new();

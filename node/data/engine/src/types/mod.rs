@@ -1,4 +1,5 @@
-//! The data types: for each, one file for its representation (`*_value.rs`) and one for its commands.
+//! The data types. Each has one file for its representation (`*_value.rs`) and one or more for its
+//! commands.
 
 pub mod bitfield_commands;
 pub mod bitmap_commands;

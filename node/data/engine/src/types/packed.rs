@@ -1,27 +1,29 @@
-//! A run of bytes and a box that need no alignment, so that small values lie in an entry of the keyspace as they are.
+//! A byte buffer and a box with alignment 1, so that small values can be stored inline in a
+//! keyspace entry.
 //!
 //! ```text
 //!  PackedBytes   pointer (8) │ length (4) │ capacity (4)        PackedBox   pointer (8)
 //! ```
 //!
-//! A collection's value is an enum of these two. It takes 16 or 17 bytes of its key's entry, and its content one allocation; there is nothing
-//! between them.
+//! A collection value is an enum of these two types. It occupies 16 or 17 bytes of its key's entry
+//! and points directly to its content, without further indirection.
 //!
 //! # Soundness
-//! [`PackedBytes`] is a `Vec` taken apart: it is put together again from the very parts, once, to be changed or dropped. [`PackedBox`] is a `Box`
-//! in the same way. Fields of packed structures are only copied, never borrowed.
+//! [`PackedBytes`] holds the raw parts of a `Vec`. The `Vec` is reassembled from exactly those
+//! parts, at most once, to be modified or dropped. [`PackedBox`] treats a `Box` the same way.
+//! Fields of the packed structs are only copied, never borrowed.
 
 use std::fmt;
 use std::mem::ManuallyDrop;
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 
-/// What an allocator keeps beside each block.
+/// Allocator overhead per block, in bytes.
 const BLOCK_HEAD: usize = 8;
-/// The least that it gives.
+/// Smallest block that the allocator hands out.
 const BLOCK_MIN: usize = 32;
 
-/// Bytes that a block for so many bytes takes of the process's memory: glibc's rule.
+/// Returns the memory consumed by an allocation of `bytes` bytes, following glibc's rounding.
 pub(crate) fn block_bytes(bytes: usize) -> usize {
     match bytes {
         0 => 0,
@@ -29,15 +31,16 @@ pub(crate) fn block_bytes(bytes: usize) -> usize {
     }
 }
 
-/// The room that is asked for when so many bytes are to be kept: what the allocator would give anyway, and up to a 32nd more, so that growing
-/// element by element does not copy all of a long run each time.
+/// Returns the capacity to request for `bytes` bytes. Rounds up to what the allocator would provide
+/// anyway, and for large buffers to about 1/32 of their size, so that repeated small appends do not
+/// reallocate every time.
 fn room(bytes: usize) -> usize {
     let whole = bytes + BLOCK_HEAD;
     let step = (whole.next_power_of_two() / 32).max(16);
     whole.next_multiple_of(step).max(BLOCK_MIN) - BLOCK_HEAD
 }
 
-/// See the module's documentation. At most 4 GiB.
+/// An unaligned `Vec<u8>` of at most 4 GiB.
 #[repr(C, packed)]
 pub(crate) struct PackedBytes {
     at: NonNull<u8>,
@@ -45,9 +48,9 @@ pub(crate) struct PackedBytes {
     cap: u32,
 }
 
-// SAFETY: it owns its bytes, as a `Vec` does.
+// SAFETY: `PackedBytes` uniquely owns its buffer, like a `Vec<u8>`.
 unsafe impl Send for PackedBytes {}
-// SAFETY: as above.
+// SAFETY: shared references allow only reads, like those to a `Vec<u8>`.
 unsafe impl Sync for PackedBytes {}
 
 impl PackedBytes {
@@ -65,21 +68,23 @@ impl PackedBytes {
         }
     }
 
+    /// Reassembles the `Vec`.
+    ///
     /// # Safety
-    /// Once, and the bytes are not used in this form any more.
+    /// May be called at most once, and `self` must not be used or dropped afterwards.
     unsafe fn to_vec_again(&self) -> Vec<u8> {
         let (at, len, cap) = (self.at, self.len, self.cap);
-        // SAFETY: taken apart by `new`.
+        // SAFETY: the raw parts come from the `Vec` passed to `new`.
         unsafe { Vec::from_raw_parts(at.as_ptr(), len as usize, cap as usize) }
     }
 
     fn into_vec(self) -> Vec<u8> {
         let this = ManuallyDrop::new(self);
-        // SAFETY: `this` is consumed, and not dropped.
+        // SAFETY: `this` is neither used again nor dropped.
         unsafe { this.to_vec_again() }
     }
 
-    /// Changes the bytes as a `Vec`.
+    /// Runs `change` on the buffer as a `Vec`.
     #[inline]
     fn edit(&mut self, change: impl FnOnce(&mut Vec<u8>)) {
         let mut bytes = std::mem::take(self).into_vec();
@@ -87,10 +92,10 @@ impl PackedBytes {
         *self = PackedBytes::new(bytes);
     }
 
-    /// Puts these parts in the place of the `removed` bytes from `at` on.
+    /// Replaces `removed` bytes starting at `at` with the concatenation of `parts`.
     ///
     /// # Panics
-    /// When there are no such bytes.
+    /// Panics if the range is out of bounds.
     #[inline]
     pub fn splice(&mut self, at: usize, removed: usize, parts: &[&[u8]]) {
         let added: usize = parts.iter().map(|p| p.len()).sum();
@@ -111,21 +116,22 @@ impl PackedBytes {
                 to += part.len();
             }
             bytes.truncate(new);
-            // So that what grows and shrinks by turns is not moved each time.
+            // Leave some slack, so that alternating inserts and removals do not reallocate every
+            // time.
             if bytes.capacity() > new + new / 8 + 64 {
                 bytes.shrink_to(room(new));
             }
         });
     }
 
-    /// Gives back memory that was kept for growth.
+    /// Releases spare capacity.
     pub fn shrink_to_fit(&mut self) {
         if self.cap as usize > room(self.len()) {
             self.edit(|bytes| bytes.shrink_to(room(bytes.len())));
         }
     }
 
-    /// Bytes of the process's memory.
+    /// Returns the heap usage in bytes, including allocator overhead.
     pub fn memory(&self) -> usize {
         block_bytes(self.cap as usize)
     }
@@ -147,7 +153,7 @@ impl Default for PackedBytes {
 
 impl Drop for PackedBytes {
     fn drop(&mut self) {
-        // SAFETY: nobody uses the bytes after this.
+        // SAFETY: `self` is not used after `drop`.
         drop(unsafe { self.to_vec_again() });
     }
 }
@@ -158,7 +164,8 @@ impl Deref for PackedBytes {
     #[inline]
     fn deref(&self) -> &[u8] {
         let (at, len) = (self.at, self.len);
-        // SAFETY: as a `Vec` would say; the borrow of `self` covers it.
+        // SAFETY: the pointer and length describe the owned, initialized buffer, which outlives the
+        // borrow of `self`.
         unsafe { std::slice::from_raw_parts(at.as_ptr(), len as usize) }
     }
 }
@@ -167,7 +174,7 @@ impl DerefMut for PackedBytes {
     #[inline]
     fn deref_mut(&mut self) -> &mut [u8] {
         let (at, len) = (self.at, self.len);
-        // SAFETY: as above, and `self` is borrowed exclusively.
+        // SAFETY: as in `deref`, and `self` is borrowed exclusively.
         unsafe { std::slice::from_raw_parts_mut(at.as_ptr(), len as usize) }
     }
 }
@@ -194,13 +201,13 @@ impl fmt::Debug for PackedBytes {
     }
 }
 
-/// A box that needs no alignment.
+/// A `Box` with alignment 1.
 #[repr(C, packed)]
 pub struct PackedBox<T>(NonNull<T>);
 
-// SAFETY: it owns what it points to, as a `Box` does.
+// SAFETY: `PackedBox` uniquely owns its `T`, like a `Box`.
 unsafe impl<T: Send> Send for PackedBox<T> {}
-// SAFETY: as above.
+// SAFETY: a shared reference gives only `&T`, like one to a `Box`.
 unsafe impl<T: Sync> Sync for PackedBox<T> {}
 
 impl<T> PackedBox<T> {
@@ -213,7 +220,7 @@ impl<T> PackedBox<T> {
 impl<T> Drop for PackedBox<T> {
     fn drop(&mut self) {
         let at = self.0;
-        // SAFETY: from a `Box`, and nobody uses it after this.
+        // SAFETY: the pointer came from a `Box` and is not used after `drop`.
         drop(unsafe { Box::from_raw(at.as_ptr()) });
     }
 }
@@ -224,7 +231,7 @@ impl<T> Deref for PackedBox<T> {
     #[inline]
     fn deref(&self) -> &T {
         let at = self.0;
-        // SAFETY: the box is ours; the borrow of `self` covers it.
+        // SAFETY: `self` owns the allocation, which outlives the borrow.
         unsafe { &*at.as_ptr() }
     }
 }
@@ -233,7 +240,7 @@ impl<T> DerefMut for PackedBox<T> {
     #[inline]
     fn deref_mut(&mut self) -> &mut T {
         let at = self.0;
-        // SAFETY: as above, and `self` is borrowed exclusively.
+        // SAFETY: as in `deref`, and `self` is borrowed exclusively.
         unsafe { &mut *at.as_ptr() }
     }
 }
@@ -271,7 +278,7 @@ mod tests {
             (size_of::<PackedBox<u64>>(), align_of::<PackedBox<u64>>()),
             (8, 1)
         );
-        // At any address: a byte in front of each.
+        // The extra byte in each tuple puts the values at unaligned addresses.
         let all: Vec<(u8, PackedBytes, PackedBox<u64>)> = (0..4)
             .map(|n| (n, PackedBytes::from(vec![n]), PackedBox::new(u64::from(n))))
             .collect();

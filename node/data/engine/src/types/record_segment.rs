@@ -1,36 +1,41 @@
-//! One part of a [`RecordTable`](super::record_table::RecordTable): some thousand records in one buffer, and where each lies.
+//! A segment of a [`RecordTable`](super::record_table::RecordTable): up to a few thousand records
+//! in one buffer, with a hash index over them.
 //!
 //! ```text
-//! tags:   8 bits of each slot's hash, 0 for a free slot        probed linearly from the slot that the hash's high bits name
+//! tags:   8 hash bits per slot, 0 if free      linear probing from the home slot (high hash bits)
 //! slots:  offset of the slot's record in `data`
 //! data:   record …
 //!
-//! record: | head: varint of key length << 3 | flags | (expiry u64 LE) | value length: varint | key | value |
-//!         | head: flags only                        | (expiry u64 LE) | index into `large`: u32 LE         |   a large one
-//! flags:  1 removed    2 has an expiry    4 lies in an allocation of its own
+//! inline: | head: varint(key length << 3 | flags) | (expiry u64 LE) | value length: varint | key | value |
+//! large:  | head: flags only                      | (expiry u64 LE) | index into `large`: u32 LE         |
+//! flags:  1 removed    2 has an expiry    4 stored in a separate allocation
 //! ```
 //!
-//! A field and a value of 12 bytes each take 26 bytes and a slot of 5. Removed records are squeezed out when they are a quarter of
-//! the buffer. Every operation is bounded by the segment's size, which the table keeps to some hundred KiB.
+//! A 12-byte field with a 12-byte value takes 26 bytes plus a 5-byte slot. The buffer is compacted
+//! when removed records make up a quarter of it. The cost of every operation is bounded by the
+//! segment size, which the table limits to a few hundred KiB.
 
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use crate::keyspace::due::NEVER;
 
-/// Slots of the smallest segment.
+/// Minimum number of slots per segment.
 const SLOTS_MIN: usize = 8;
-/// Slots of the largest segment.
+/// Maximum number of slots per segment.
 const SLOTS_MAX: usize = 4096;
-/// Beyond so many bytes of records a segment is to be split.
+/// Size of live record data above which a segment should be split.
 const DATA_MAX: usize = 256 * 1024;
-/// A record should lie no further than this from the slot that its hash names. It does where keys come in the order of another table: their
-/// hashes begin alike.
+/// Probe distance above which a segment should be split. Long probes occur when keys are inserted
+/// in another table's iteration order, because their hashes share a prefix.
 const CROWDED: usize = SLOTS_MAX / 8;
-/// Two segments become one if they have no more records than this: it is not crowded soon, however alike their hashes are.
+/// Maximum combined record count for merging two segments. Low enough that the result stays well
+/// below `CROWDED` however similar the hashes are.
 const MERGED_MAX: usize = CROWDED / 2;
-/// Records whose key and value exceed this lie in allocations of their own.
+/// Maximum combined key and value size of an inline record. Larger records get their own
+/// allocation.
 pub(super) const INLINE_MAX: usize = 1024;
-/// A buffer may have so many bytes of removed records beyond a quarter of its length.
+/// Bytes of removed records tolerated in addition to a quarter of the buffer before it is
+/// compacted.
 const DEAD_SLACK: usize = 128;
 
 const REMOVED: u8 = 1;
@@ -38,22 +43,23 @@ const EXPIRES: u8 = 2;
 const LARGE: u8 = 4;
 const FLAG_BITS: u32 = 3;
 
-/// What hashes are made with where nobody has said anything else. Everybody knows these numbers.
+/// Default hash factors, used if no secret is set. They are publicly known.
 const PUBLIC: [u64; 3] = [
     0x9e37_79b9_7f4a_7c15,
     0xd6e8_feb8_6659_fd93,
     0xa076_1d64_78bd_642f,
 ];
 
-/// What the first hash of this process will be made with.
+/// The factors that will be fixed when the process computes its first hash.
 static CHOSEN: Mutex<[u64; 3]> = Mutex::new(PUBLIC);
 
-/// What this process makes them with. It stays: what was hashed is to be found again.
+/// The hash factors in use. They never change, because existing records must remain findable.
 static FACTORS: OnceLock<[u64; 3]> = OnceLock::new();
 
-/// Has the hashes of members and fields be made with numbers that unauthenticated peers do not know. Otherwise
-/// anybody can choose members that all have one hash, and each is compared with all others. The last
-/// call before the first hash counts. Later ones change nothing.
+/// Sets secret factors for hashing members and fields, to prevent hash flooding: with known
+/// factors, a client can choose members that all collide.
+///
+/// The last call before the first hash is computed wins. Later calls have no effect.
 pub fn hash_with_secret(factors: [u64; 3]) {
     *CHOSEN.lock().unwrap_or_else(PoisonError::into_inner) = factors;
 }
@@ -69,7 +75,8 @@ fn fold(a: u64, b: u64) -> u64 {
     m as u64 ^ (m >> 64) as u64
 }
 
-/// Hash of a record's key. With the same factors equal histories give equal orders.
+/// Hashes a record key. Given the same factors, the same sequence of operations yields the same
+/// iteration order.
 #[inline]
 pub fn record_hash(key: &[u8]) -> u64 {
     hash_by(FACTORS.get_or_init(chosen), key)
@@ -84,7 +91,7 @@ fn hash_by(k: &[u64; 3], key: &[u8]) -> u64 {
         h = fold(word(a) ^ h, word(b) ^ k[1]).wrapping_add(k[2]);
         rest = tail;
     }
-    // Fewer than 16 bytes are left: two words that overlap where there are fewer than that.
+    // Read the remaining 0 to 15 bytes as two words, which may overlap.
     let (a, b) = match rest.len() {
         8.. => (word(rest), word(&rest[rest.len() - 8..])),
         4.. => (half(rest), half(&rest[rest.len() - 4..])),
@@ -109,31 +116,31 @@ fn half(bytes: &[u8]) -> u64 {
         .map_or(0, |b| u64::from(u32::from_le_bytes(*b)))
 }
 
-/// A record, to read.
+/// A borrowed view of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
-    /// Its key: a hash's field, a set's member.
+    /// The hash field or set member.
     pub key: &'a [u8],
-    /// Its value; a set's members have none.
+    /// The value. Empty for set members.
     pub value: &'a [u8],
-    /// When it expires, in Unix milliseconds; `u64::MAX`: never.
+    /// Expiry time in Unix milliseconds, or `u64::MAX` for none.
     pub expire_at_ms: u64,
 }
 
-/// A record in an allocation of its own.
+/// A record stored in its own allocation.
 #[derive(Clone, Debug)]
 struct Large {
-    /// Offset in `data` of the record that points here.
+    /// Offset in `data` of the stub that refers to this record.
     at: u32,
     key_len: u32,
     bytes: Box<[u8]>,
 }
 
-/// Where the parts of a record lie.
+/// Offsets and lengths of a record's parts.
 #[derive(Clone, Copy)]
 struct Layout {
     flags: u8,
-    /// Behind the head: the expiry, if there is one.
+    /// Offset just after the head, where the expiry is stored if present.
     fields: usize,
     key: usize,
     key_len: usize,
@@ -141,7 +148,7 @@ struct Layout {
     end: usize,
 }
 
-/// See the module's documentation.
+/// A hash-indexed buffer of records. See the module documentation for the layout.
 #[derive(Clone, Debug)]
 pub(super) struct Segment {
     tags: Box<[u8]>,
@@ -151,9 +158,9 @@ pub(super) struct Segment {
     /// Bytes of removed records in `data`.
     dead: u32,
     count: u32,
-    /// How many high bits of the hash all records here have in common: those of `prefix`.
+    /// Number of high hash bits that all records in this segment share with `prefix`.
     pub depth: u32,
-    /// The smallest hash that belongs here.
+    /// The smallest hash that maps to this segment.
     pub prefix: u64,
 }
 
@@ -204,7 +211,7 @@ impl Segment {
         }
     }
 
-    /// The same with room for so many records, as far as one may have.
+    /// Creates a segment with slots for `records` records, capped at the maximum segment size.
     pub fn with_capacity(depth: u32, prefix: u64, records: usize) -> Self {
         let mut segment = Segment::new(depth, prefix);
         let slots = slots_for(records.min(SLOTS_MAX / 2));
@@ -217,7 +224,7 @@ impl Segment {
         self.count as usize
     }
 
-    /// Bits of the hash that tell one slot from the next: the width of a slot is two to this power.
+    /// Returns log2 of the range of hashes that maps to one slot.
     #[inline]
     pub fn slot_shift(&self) -> u32 {
         64 - self.depth - self.tags.len().trailing_zeros()
@@ -283,7 +290,7 @@ impl Segment {
         }
     }
 
-    /// The slot of a key, or the free one that it would have.
+    /// Returns `Ok` with the slot of `key`, or `Err` with the free slot where it would be inserted.
     #[inline]
     pub fn find(&self, hash: u64, key: &[u8]) -> Result<usize, usize> {
         let mask = self.tags.len() - 1;
@@ -298,20 +305,20 @@ impl Segment {
         }
     }
 
-    /// How far a record lies from the slot that its hash names.
+    /// Returns the probe distance of a record from its home slot.
     #[cfg(test)]
     pub fn distance(&self, hash: u64, key: &[u8]) -> usize {
         let slot = self.find(hash, key).expect("a record that is there");
         slot.wrapping_sub(self.home(hash)) & (self.tags.len() - 1)
     }
 
-    /// The record of a slot in use.
+    /// Returns the record in an occupied slot.
     #[inline]
     pub fn get(&self, slot: usize) -> Record<'_> {
         self.record_of(&self.layout(self.slots[slot] as usize))
     }
 
-    /// The record of a slot, if it is in use; for drawing at random.
+    /// Returns the record in `slot`, or `None` if the slot is free. Used for random sampling.
     pub fn at_slot(&self, slot: usize) -> Option<Record<'_>> {
         (self.tags[slot] != 0).then(|| self.get(slot))
     }
@@ -320,7 +327,8 @@ impl Segment {
         self.tags.len()
     }
 
-    /// The first record at or behind an offset that is a record's or the end, and the offset behind it.
+    /// Returns the first live record at or after offset `at`, and the offset that follows it. `at`
+    /// must be a record boundary.
     pub fn walk(&self, mut at: usize) -> Option<(Record<'_>, usize)> {
         while at < self.data.len() {
             let l = self.layout(at);
@@ -332,11 +340,13 @@ impl Segment {
         None
     }
 
-    /// Reports the records whose hash is in `[from, to]`, with their hashes. `from` must belong here.
+    /// Calls `report` with the hash and record of each record whose hash is in `[from, to]`. `from`
+    /// must map to this segment.
     pub fn range(&self, from: u64, to: u64, mut report: impl FnMut(u64, Record<'_>)) {
         let mask = self.tags.len() - 1;
         let first = self.home(from);
-        // All whose home is in the range lie between it and the first free slot behind it.
+        // Every record whose home slot is in the range lies before the first free slot at or after
+        // the end of the range.
         let span = ((to >> self.slot_shift()) - (from >> self.slot_shift())) as usize;
         for i in 0..self.tags.len() {
             let slot = (first + i) & mask;
@@ -354,7 +364,7 @@ impl Segment {
         }
     }
 
-    /// Whether the segment should be split before it takes another record, whose slot would be `free`.
+    /// Returns `true` if the segment should be split before inserting a record into slot `free`.
     #[inline]
     pub fn is_full(&self, hash: u64, free: usize) -> bool {
         (self.count as usize + 1) * 8 > SLOTS_MAX * 7
@@ -362,14 +372,14 @@ impl Segment {
             || free.wrapping_sub(self.home(hash)) & (self.tags.len() - 1) > CROWDED
     }
 
-    /// Whether a segment and its sibling together would make one that is far from full.
+    /// Returns `true` if this segment and its sibling are small enough to be merged.
     pub fn fits_with(&self, other: &Segment) -> bool {
         self.depth == other.depth
             && (self.count + other.count) as usize <= MERGED_MAX
             && self.data.len() + other.data.len() <= DATA_MAX / 4
     }
 
-    /// Adds a record whose key is not here yet.
+    /// Inserts a record. The key must not be present.
     pub fn insert(&mut self, hash: u64, key: &[u8], value: &[u8], expire_at_ms: u64) {
         if (self.count as usize + 1) * 8 > self.tags.len() * 7 {
             self.rebuild(self.tags.len() * 2);
@@ -389,7 +399,7 @@ impl Segment {
         self.slots[slot] = at;
     }
 
-    /// Room for so many more bytes. Grows by an eighth, so that little lies idle.
+    /// Reserves `more` additional bytes. Grows by only an eighth to limit unused capacity.
     fn reserve(&mut self, more: usize) {
         let len = self.data.len();
         if self.data.capacity() - len < more {
@@ -450,7 +460,7 @@ impl Segment {
         self.dead += (l.end - at) as u32;
     }
 
-    /// Gives the record in a slot another value and expiry.
+    /// Replaces the value and expiry of the record in `slot`.
     pub fn update(&mut self, slot: usize, value: &[u8], expire_at_ms: u64) {
         let at = self.slots[slot] as usize;
         let l = self.layout(at);
@@ -466,7 +476,7 @@ impl Segment {
         let key = self.record_of(&l).key.to_vec();
         self.bury(at);
         if self.wasteful() {
-            // The slot must not point to what is squeezed out.
+            // Unlink first, so that the slot does not point to data that compaction removes.
             let hash = record_hash(&key);
             self.unlink(slot);
             self.count -= 1;
@@ -477,7 +487,7 @@ impl Segment {
         }
     }
 
-    /// Changes the expiry of the record in a slot.
+    /// Sets the expiry of the record in `slot`.
     pub fn set_expiry(&mut self, slot: usize, expire_at_ms: u64) {
         let l = self.layout(self.slots[slot] as usize);
         if expire_at_ms != NEVER && l.flags & EXPIRES != 0 {
@@ -492,7 +502,7 @@ impl Segment {
         self.dead as usize > self.data.len() / 4 + DEAD_SLACK
     }
 
-    /// Frees a slot; those behind it that belong before it move up.
+    /// Frees a slot using backward-shift deletion.
     fn unlink(&mut self, slot: usize) {
         let mask = self.tags.len() - 1;
         let mut hole = slot;
@@ -509,7 +519,7 @@ impl Segment {
         self.tags[hole] = 0;
     }
 
-    /// Removes the record in a slot.
+    /// Removes the record in `slot`.
     pub fn remove(&mut self, slot: usize) {
         let at = self.slots[slot] as usize;
         self.unlink(slot);
@@ -523,7 +533,7 @@ impl Segment {
         }
     }
 
-    /// Squeezes removed records out and links all anew.
+    /// Compacts the buffer and rebuilds the index with `slots` slots.
     fn rebuild(&mut self, slots: usize) {
         if self.dead > 0 {
             let live = self.data.len() - self.dead as usize;
@@ -559,7 +569,8 @@ impl Segment {
         }
     }
 
-    /// Moves all records of `from` here. To be called when `depth` and `prefix` cover both.
+    /// Moves all records of `from` into this segment. `depth` and `prefix` must already cover both
+    /// segments.
     pub fn absorb(&mut self, from: &mut Segment) {
         let mut at = 0;
         while at < from.data.len() {
@@ -586,14 +597,14 @@ impl Segment {
         self.rebuild(slots_for(self.count as usize));
     }
 
-    /// Splits by the first bit that tells the records apart: the upper half is returned. The lower stays.
+    /// Splits on the next hash bit. Keeps the lower half and returns the upper half.
     pub fn split(&mut self) -> Segment {
         let bit = 1u64 << (63 - self.depth);
         let mut halves = [
             Segment::new(self.depth + 1, self.prefix),
             Segment::new(self.depth + 1, self.prefix | bit),
         ];
-        // Room first, so that each half is built once.
+        // Size both halves first, so that neither has to grow while it is filled.
         let (mut bytes, mut counts) = ([0usize; 2], [0usize; 2]);
         let mut at = 0;
         while at < self.data.len() {
@@ -640,15 +651,16 @@ impl Segment {
         high
     }
 
-    /// Frees up to so many allocations of large records; how many. The segment is then fit for nothing but more of this, and to be
-    /// dropped.
+    /// Frees up to `most` large records and returns the number freed. Afterwards the segment may
+    /// only be discarded further or dropped.
     pub fn discard(&mut self, most: usize) -> usize {
         let freed = most.min(self.large.len());
         self.large.truncate(self.large.len() - freed);
         freed
     }
 
-    /// Bytes that the segment owns, without the room for more records and what removed ones still take: a copy has less of that.
+    /// Returns the memory usage in bytes. Excludes spare capacity and removed records, which a copy
+    /// of the value would not have.
     pub fn memory(&self) -> usize {
         self.tags.len() * 5 + self.data.len() - self.dead as usize
             + self.large.len() * size_of::<Large>()
@@ -656,7 +668,8 @@ impl Segment {
     }
 }
 
-/// Slots for so many records, with room for as many again until they are too full.
+/// Returns the smallest number of slots that holds `records` records at a load factor of at most
+/// 7/8.
 fn slots_for(records: usize) -> usize {
     let mut slots = SLOTS_MIN;
     while records * 8 > slots * 7 {
@@ -672,7 +685,8 @@ mod tests {
 
     #[test]
     fn only_who_knows_the_factors_can_make_keys_of_one_hash() {
-        // A factor of zero swallows what it is multiplied with.
+        // A word equal to the factor XORs to zero, which cancels the rest of the input in the
+        // multiplication.
         let key = |n: u64| [n.to_le_bytes(), PUBLIC[1].to_le_bytes()].concat();
         let hashes = |factors: &[u64; 3]| {
             let all = (0..1000).map(|n| hash_by(factors, &key(n)));

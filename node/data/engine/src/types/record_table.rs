@@ -1,19 +1,22 @@
-//! The table of records under large hashes: keys with values and, for some, a time at which they expire.
+//! The hash table behind large hashes and sets. A record is a key, a value and an optional expiry
+//! time.
 //!
-//! Records lie in [segments](super::record_segment) of some thousand each, told apart by the high bits of the hash. A segment that
-//! is full is split in two, two that are nearly empty become one: no step of growing or shrinking touches more than two
-//! segments, however large the table is.
+//! Records are stored in [segments](super::record_segment) of up to a few thousand, selected by the
+//! high bits of the hash. A full segment is split in two and nearly empty siblings are merged, so a
+//! resize step touches at most two segments regardless of the table's size.
 //!
 //! ```text
 //! directory:  the first `bits` bits of the hash → segment         (extendible hashing: Fagin et al., 1979)
 //! ```
 //!
-//! Within a segment records are placed by the next bits of the hash. So there is an order of all records, that of their
-//! hashes, which no resizing changes: [`RecordTable::scan`] goes through it, and what is there all the time is reported exactly once.
+//! Within a segment, the next bits of the hash select the slot. Hash order is therefore a total
+//! order that resizing does not change. [`RecordTable::scan`] follows it, and reports exactly once
+//! every record that is present throughout the scan.
 //!
-//! # Records that expire
-//! An ordered set has an element of 8 bytes for each: the 64 ms in which it expires (36 bits), and the first 28 bits of its hash, by which the
-//! record is found. Two records that share an element are found together.
+//! # Expiry index
+//! An ordered set holds an 8-byte element per expiring record: its 64 ms expiry window (36 bits)
+//! and the top 28 bits of its hash, which are used to find the record. Records that map to the same
+//! element are found together.
 
 use std::collections::BTreeSet;
 
@@ -21,48 +24,50 @@ use super::record_segment::{Record, Segment, record_hash};
 use crate::keyspace::due::NEVER;
 use crate::rng::Rng;
 
-/// Slots that a step of a scan goes through.
+/// Number of slots visited per scan step.
 const SCAN_SLOTS: u64 = 8;
-/// Low bits of the hash that cursors leave out.
+/// Number of low hash bits omitted from a cursor.
 const CURSOR_SHIFT: u32 = 16;
-/// The most bits of the hash that segments are told apart by. Records that agree in more stay together.
+/// Maximum number of hash bits used to select a segment. Records that share a longer prefix stay in
+/// one segment.
 const BITS_MAX: u32 = 30;
 
-/// The directory has at most so many elements for each record. Records of equal hashes cannot be told apart: it must not grow without end
-/// for them.
+/// Maximum number of directory entries per record. Splitting cannot separate colliding hashes, so
+/// without this limit they would grow the directory indefinitely.
 const DIRECTORY_SHARE: usize = 4;
 
-/// A table whose size is known from the start has segments for so many records or fewer each. They
-/// rarely have to be split.
+/// Target number of records per segment when the table size is known in advance. Low enough that
+/// splits are rare.
 const SEGMENT_RECORDS: usize = 2560;
-/// The size may be wrong: such a table begins with no more segments than two to this power.
+/// Log2 of the maximum number of preallocated segments, since the size hint may be wrong.
 const CAPACITY_BITS_MAX: u32 = 8;
 
-/// Up to so many segments are counted through to draw one at random.
+/// Largest segment count for which a random segment is chosen by a linear scan.
 const COUNTED_MAX: usize = 32;
-/// With more of them so many are drawn before they are counted through all the same.
+/// Number of rejection sampling attempts before falling back to a linear scan.
 const DRAWS_MAX: usize = 256;
 
-/// Low bits of a time that the index of expiries leaves out.
+/// Number of low timestamp bits dropped in the expiry index.
 const TIME_SHIFT: u32 = 6;
-/// So much later than a record expires it may be due, at most.
+/// Maximum delay between a record's expiry time and the time at which it becomes due.
 pub const LATE_MS: u64 = 1 << TIME_SHIFT;
 const TIME_MAX: u64 = (1 << 36) - 1;
 const INDEX_HASH_BITS: u32 = 28;
 
-/// See the module's documentation.
+/// An extendible hash table of records. See the module documentation.
 #[derive(Clone, Debug)]
 pub struct RecordTable {
     segments: Vec<Segment>,
-    /// Empty while there is only one segment.
+    /// Maps hash prefixes to segment indexes. Empty while there is only one segment.
     directory: Vec<u32>,
     bits: u32,
-    /// No segment has more records than one has had: so many.
+    /// High-water mark of the number of records in any one segment.
     most: u32,
     len: usize,
-    /// The records that expire.
+    /// The expiry index, if any record has an expiry.
     expiring: Option<Box<Expiring>>,
-    /// The time under which the keyspace knows that records expire here; `NEVER` if it does not.
+    /// The time under which this table is registered in the keyspace's field expiry index, or
+    /// `NEVER`.
     pub(crate) noted: u64,
 }
 
@@ -72,11 +77,11 @@ struct Expiring {
     len: usize,
 }
 
-/// What setting a record has done.
+/// The outcome of setting a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Put {
     Added,
-    /// It was there, with this expiry (`u64::MAX`: none).
+    /// The key existed with this expiry (`u64::MAX` for none).
     Replaced(u64),
 }
 
@@ -88,7 +93,7 @@ fn element(hash: u64, at_ms: u64) -> u64 {
     window(at_ms) << INDEX_HASH_BITS | hash >> (64 - INDEX_HASH_BITS)
 }
 
-/// The time from which on all records of an element have expired.
+/// Returns the time by which all records of an index element have expired.
 fn due(element: u64) -> u64 {
     ((element >> INDEX_HASH_BITS) + 1) << TIME_SHIFT
 }
@@ -100,7 +105,7 @@ impl Default for RecordTable {
 }
 
 impl RecordTable {
-    /// An empty table with room for so many records, within reason.
+    /// Creates an empty table with capacity for `records` records, up to a limit.
     pub fn with_capacity(records: usize) -> Self {
         let bits = (records / SEGMENT_RECORDS).checked_ilog2();
         let bits = bits.map_or(0, |bits| (bits + 1).min(CAPACITY_BITS_MAX));
@@ -124,17 +129,17 @@ impl RecordTable {
         self.len
     }
 
-    /// Whether there is no record.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Number of records that expire, expired ones included.
+    /// Returns the number of records that have an expiry, including expired ones.
     pub fn expiring_len(&self) -> usize {
         self.expiring.as_ref().map_or(0, |e| e.len)
     }
 
-    /// The time from which on the first records to expire have expired; `u64::MAX` if none does. At most 64 ms late.
+    /// Returns the time at which the earliest expiring records become due, at most 64 ms after
+    /// their expiry. Returns `u64::MAX` if no record has an expiry.
     pub fn next_due(&self) -> u64 {
         let first = self.expiring.as_ref().and_then(|e| e.index.first());
         first.map_or(NEVER, |first| due(*first))
@@ -149,7 +154,6 @@ impl RecordTable {
         }
     }
 
-    /// The record of a key.
     #[inline]
     pub fn get(&self, key: &[u8]) -> Option<Record<'_>> {
         let hash = record_hash(key);
@@ -157,12 +161,13 @@ impl RecordTable {
         segment.find(hash, key).ok().map(|slot| segment.get(slot))
     }
 
-    /// Gives a key a value and an expiry, whatever it had.
+    /// Inserts a record or overwrites its value and expiry.
     pub fn put(&mut self, key: &[u8], value: &[u8], expire_at_ms: u64) -> Put {
         self.put_with(key, value, |_| expire_at_ms)
     }
 
-    /// As [`put`](Self::put); the expiry is chosen when the old one is known (`None`: the key is new).
+    /// Like [`put`](Self::put), but `expiry` computes the new expiry from the old one (`None` if
+    /// the key is new).
     pub fn put_with(
         &mut self,
         key: &[u8],
@@ -196,7 +201,7 @@ impl RecordTable {
         Put::Added
     }
 
-    /// Changes the expiry of a record; what it was, if there is the record.
+    /// Sets a record's expiry. Returns the old expiry, or `None` if the key is missing.
     pub fn set_expiry(&mut self, key: &[u8], expire_at_ms: u64) -> Option<u64> {
         let hash = record_hash(key);
         let segment = self.segment_of(hash);
@@ -210,7 +215,7 @@ impl RecordTable {
         Some(old)
     }
 
-    /// Removes a record; its expiry, if it was there.
+    /// Removes a record. Returns its expiry, or `None` if the key is missing.
     pub fn remove(&mut self, key: &[u8]) -> Option<u64> {
         let hash = record_hash(key);
         let at = self.segment_of(hash);
@@ -227,14 +232,14 @@ impl RecordTable {
         Some(expiry)
     }
 
-    /// Corrects the index of expiries after a record's expiry has changed.
+    /// Updates the expiry index after a record's expiry changed from `old` to `new`.
     fn reindex(&mut self, hash: u64, old: u64, new: u64) {
         if old == new {
             return;
         }
         if old != NEVER {
             let gone = element(hash, old);
-            // Unless another record shares the element.
+            // Keep the old element if another record still maps to it.
             let mut shared = false;
             self.find_expiring(gone, |_| shared = true);
             if let Some(expiring) = &mut self.expiring {
@@ -253,13 +258,14 @@ impl RecordTable {
         }
     }
 
-    /// Reports the keys of the records that an element of the index stands for.
+    /// Calls `report` with the key of each record that maps to the index element `wanted`.
     fn find_expiring(&self, wanted: u64, mut report: impl FnMut(&[u8])) {
         let from = wanted << (64 - INDEX_HASH_BITS);
         let to = from | (u64::MAX >> INDEX_HASH_BITS);
         let mut at = from;
         loop {
-            // Segments told apart by more bits than the index has: there may be several.
+            // The hash range spans several segments if their depth exceeds the hash bits stored in
+            // the index.
             let segment = &self.segments[self.segment_of(at)];
             let last = segment.prefix | u64::MAX.checked_shr(segment.depth).unwrap_or(0);
             segment.range(at, to.min(last), |hash, record| {
@@ -274,8 +280,8 @@ impl RecordTable {
         }
     }
 
-    /// The keys of records that have expired, also of those that are not due yet. Looks at the
-    /// first `max` elements of the index.
+    /// Returns the keys of expired records, including those not yet due. Examines at most `max`
+    /// index elements.
     pub fn expired(&self, now_ms: u64, max: usize) -> Vec<Box<[u8]>> {
         let elements = self.expiring.iter().flat_map(|e| &e.index);
         let has_begun = |element: &&u64| **element >> INDEX_HASH_BITS <= window(now_ms);
@@ -290,8 +296,8 @@ impl RecordTable {
         keys
     }
 
-    /// Removes records that have expired, at least `max` of them if there are as many (a few more at most), and gives their keys, in
-    /// the order of their times.
+    /// Removes due records, earliest first, and returns their keys. Stops once `max` have been
+    /// removed, but may exceed that slightly.
     pub fn take_expired(&mut self, now_ms: u64, max: usize) -> Vec<Box<[u8]>> {
         let mut taken: Vec<Box<[u8]>> = Vec::new();
         while taken.len() < max {
@@ -328,7 +334,7 @@ impl RecordTable {
         self.point_at(self.segments.len() - 1);
     }
 
-    /// Has the directory point to a segment wherever it belongs.
+    /// Points all directory entries covered by segment `at` to that segment.
     fn point_at(&mut self, at: usize) {
         let segment = &self.segments[at];
         if self.bits == 0 {
@@ -339,7 +345,8 @@ impl RecordTable {
         self.directory[first..first + count].fill(at as u32);
     }
 
-    /// Makes one of two siblings that are nearly empty: its index.
+    /// Merges segment `at` with its sibling if both are nearly empty. Returns the index of the
+    /// merged segment.
     fn merge(&mut self, at: usize) -> Option<usize> {
         let depth = self.segments[at].depth;
         if depth == 0 {
@@ -361,7 +368,8 @@ impl RecordTable {
         if gone < self.segments.len() {
             self.point_at(gone);
         }
-        // Halve the directory while nobody needs its last bit. Looked at only at the shallow end, where this is cheap.
+        // Halve the directory while no segment uses its last bit. The size check comes first, so
+        // that the segments are scanned only when there are few.
         while self.bits > 0
             && self.segments.len() * 2 <= self.directory.len()
             && self.segments.iter().all(|s| s.depth < self.bits)
@@ -375,12 +383,13 @@ impl RecordTable {
         Some(keep)
     }
 
-    /// All records, in an order that follows from the table's history alone.
+    /// Iterates over all records, in an order determined only by the table's history.
     pub fn iter(&self) -> Iter<'_> {
         self.iter_from(0)
     }
 
-    /// The records from a [position](Iter::position) on; 0 is that of the first. The table must not have changed.
+    /// Resumes iteration at a [position](Iter::position), or at the start for 0. The table must not
+    /// have changed in between.
     pub fn iter_from(&self, position: usize) -> Iter<'_> {
         Iter {
             table: self,
@@ -389,13 +398,14 @@ impl RecordTable {
         }
     }
 
-    /// A record, each with the same probability.
+    /// Returns a uniformly random record.
     pub fn random(&self, rng: &mut Rng) -> Option<Record<'_>> {
         if self.len == 0 {
             return None;
         }
         let segment = self.random_segment(rng)?;
-        // At least an eighth of the slots is in use, but for the smallest segments.
+        // This ends quickly: except in the smallest segments, at least an eighth of the slots are
+        // occupied.
         loop {
             if let found @ Some(_) = segment.at_slot(rng.index(segment.slots_len())) {
                 return found;
@@ -403,11 +413,11 @@ impl RecordTable {
         }
     }
 
-    /// A segment, as probable as it has records.
+    /// Picks a random segment, weighted by its number of records.
     fn random_segment(&self, rng: &mut Rng) -> Option<&Segment> {
         if self.segments.len() > COUNTED_MAX {
-            // All are drawn alike, and taken as often as they are full. That takes a few draws,
-            // however many there are.
+            // Rejection sampling: pick a segment uniformly and accept it in proportion to its size.
+            // The expected number of attempts does not depend on the number of segments.
             for _ in 0..DRAWS_MAX {
                 let segment = &self.segments[rng.index(self.segments.len())];
                 if rng.index(self.most as usize) < segment.len() {
@@ -423,20 +433,22 @@ impl RecordTable {
         })
     }
 
-    /// Reports the records of a few slots from a cursor on and returns the next cursor, 0 at the end.
+    /// Reports the records in a few slots starting at `cursor`. Returns the next cursor, or 0 when
+    /// done.
     pub fn scan(&self, cursor: u64, mut report: impl FnMut(Record<'_>)) -> u64 {
         let from = cursor << CURSOR_SHIFT;
         let segment = &self.segments[self.segment_of(from)];
         let shift = segment.slot_shift().max(CURSOR_SHIFT);
         let last = segment.prefix | u64::MAX.checked_shr(segment.depth).unwrap_or(0);
-        // The last hash of the last slot of this step.
+        // The highest hash that maps to the last slot of this step.
         let to = ((from >> shift).saturating_add(SCAN_SLOTS - 1)).min(last >> shift) << shift
             | ((1u64 << shift) - 1);
         segment.range(from, to, |_, record| report(record));
         (to >> CURSOR_SHIFT).wrapping_add(1) & (u64::MAX >> CURSOR_SHIFT)
     }
 
-    /// Frees about so many allocations. The table is then fit for nothing but more of this, and to be dropped. Whether there is more.
+    /// Frees about `most` allocations. Returns `true` if more remain. Afterwards the table may only
+    /// be discarded further or dropped.
     pub fn discard(&mut self, most: usize) -> bool {
         let mut left = most.max(1);
         if let Some(expiring) = &mut self.expiring {
@@ -456,7 +468,7 @@ impl RecordTable {
         !self.segments.is_empty()
     }
 
-    /// What `DEBUG HTSTATS-KEY` says of the table.
+    /// Formats the statistics for `DEBUG HTSTATS-KEY`.
     pub fn describe(&self) -> String {
         format!(
             "Hash table 0 stats (main hash table):\n table size: {}\n number of entries: {}\n rehashing index: -1\n",
@@ -465,7 +477,7 @@ impl RecordTable {
         )
     }
 
-    /// Bytes that the table takes.
+    /// Returns the approximate memory usage in bytes.
     pub fn memory(&self) -> usize {
         let index = self
             .expiring
@@ -488,7 +500,7 @@ pub struct Iter<'a> {
 }
 
 impl Iter<'_> {
-    /// Where the iterator stands, to go on from there later.
+    /// Returns a position from which iteration can be resumed.
     pub fn position(&self) -> usize {
         self.segment << 32 | self.at
     }
@@ -526,7 +538,7 @@ mod tests {
             .collect()
     }
 
-    /// The index of expiries has exactly the elements of the records.
+    /// Checks the table against the model, and that the expiry index matches the records exactly.
     fn check(table: &RecordTable, model: &Model) {
         assert_eq!(content(table), *model);
         assert_eq!(table.iter().count(), table.len());
@@ -559,7 +571,7 @@ mod tests {
                 } else {
                     NEVER
                 };
-                // Growing first, then shrinking.
+                // The table grows in the first half of the rounds and shrinks in the second.
                 match rng.index(if round < rounds / 2 { 8 } else { 20 }) {
                     0..5 => {
                         let old = model.insert(key.clone(), (value.clone(), at));
@@ -668,7 +680,7 @@ mod tests {
         for key in keys.clone() {
             table.put(&key, b"", NEVER);
         }
-        // One half of the segments keeps a tenth of its records.
+        // In the upper half of the hash space, keep only a tenth of the records.
         let is_high = |key: &[u8]| record_hash(key) >> 63 == 1;
         for (n, key) in keys.enumerate() {
             if n % 10 != 0 && is_high(&key) {
@@ -678,7 +690,7 @@ mod tests {
         assert!(table.segments.len() > COUNTED_MAX);
         let mut rng = Rng::new(3);
         let picks = (0..50_000).filter(|_| is_high(table.random(&mut rng).unwrap().key));
-        // One in eleven.
+        // One pick in eleven should come from the upper half.
         let high = picks.count();
         assert!((4_300..4_800).contains(&high), "{high}");
     }
@@ -706,11 +718,12 @@ mod tests {
         while table.discard(100) {
             steps += 1;
         }
-        // The index first, then the values.
+        // 50 steps free the index, then about 50 free the values.
         assert!((100..110).contains(&steps), "{steps}");
     }
 
-    /// Members come in the order of another table when a set is copied, loaded, or read by `SSCAN` and written again.
+    /// Insertion in another table's order happens when a set is copied, loaded, or read with
+    /// `SSCAN` and written back.
     #[test]
     fn records_may_come_in_the_order_of_another_table() {
         let mut from = RecordTable::default();

@@ -1,4 +1,4 @@
-//! The commands of sets.
+//! Set commands.
 
 use super::SetValue;
 use super::listpack::Elem;
@@ -405,7 +405,8 @@ fn smembers(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// Members named in one effect of `SPOP key count`: more go into further effects of the same unit.
+/// Maximum number of members per `SREM` effect of `SPOP key count`. More members are split into
+/// several effects of the same atomic unit.
 const SREM_BATCH: usize = 1024;
 
 fn spop(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
@@ -439,7 +440,7 @@ fn spop(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         return DONE;
     }
     if count.is_some() && popped.len() == len {
-        // Taken whole, it has been read.
+        // Popping the whole set counts as an access to the key.
         engine.touch_key(call, key);
     }
     if popped.len() < len
@@ -451,7 +452,7 @@ fn spop(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     }
     let event = (EventClass::SET, "spop");
     engine.removed_from(call, key, event, popped.len() == len, popped.len() as u64);
-    // What was drawn, since copies would draw differently.
+    // Replicate the popped members, because a replica would pick different ones.
     if count.is_some() && popped.len() == len {
         let verb = engine.config().server_del();
         call.rewrite(&[verb, key]);
@@ -493,7 +494,7 @@ fn srandmember(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         }
         return DONE;
     }
-    // A negative count draws with repetition, in random order.
+    // A negative count samples with replacement, in random order.
     call.reply_array(n);
     for _ in 0..n {
         if call.reply.len() > reply_max {
@@ -505,7 +506,7 @@ fn srandmember(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// The sets of several keys; `None` where there is no key.
+/// Looks up the sets at `keys`, with `None` for each missing key.
 fn sets_of<'e>(
     engine: &'e mut Engine,
     call: &mut Call<'_>,
@@ -520,7 +521,7 @@ fn sets_of<'e>(
         .collect()
 }
 
-/// Calls `found` with each member that all sets have, until it says no.
+/// Calls `found` with each member of the intersection, until it returns `false`.
 fn intersect(sets: &[Option<&SetValue>], mut found: impl FnMut(&[u8]) -> bool) {
     let Some(mut sets) = sets.iter().copied().collect::<Option<Vec<_>>>() else {
         return;
@@ -538,7 +539,7 @@ fn intersect(sets: &[Option<&SetValue>], mut found: impl FnMut(&[u8]) -> bool) {
     }
 }
 
-/// How the members of several sets make one.
+/// A set operation.
 #[derive(Clone, Copy)]
 enum Operation {
     Inter,
@@ -546,7 +547,7 @@ enum Operation {
     Diff,
 }
 
-/// The result of an operation on the sets of several keys.
+/// Applies `operation` to the sets at `keys`.
 fn combine(
     engine: &mut Engine,
     call: &mut Call<'_>,

@@ -1,14 +1,14 @@
-//! The intset: a sorted array of integers, of the least width that holds all of them.
+//! The intset: a sorted array of integers, stored in a width that fits all of them.
 //!
-//! The bytes are those of Valkey's intset, so that an RDB file carries them as they lie in memory:
-//! `| width in bytes: u32 LE | count: u32 LE | integers, little-endian, ascending |`.
+//! The format is Valkey's, so RDB files contain the in-memory bytes unchanged: `| width in bytes:
+//! u32 LE | count: u32 LE | integers, little-endian, ascending |`.
 
 use super::packed::PackedBytes;
 
-/// Bytes of the header.
+/// Header size in bytes.
 const HEADER: usize = 8;
 
-/// See the module's documentation.
+/// A sorted set of integers in Valkey's intset format.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IntSet {
     buf: PackedBytes,
@@ -33,7 +33,7 @@ fn width_of(v: i64) -> usize {
 }
 
 impl IntSet {
-    /// Takes bytes from outside after checking all of them.
+    /// Validates untrusted bytes and builds an intset from them.
     pub fn from_bytes(buf: Vec<u8>) -> Result<Self, &'static str> {
         if buf.len() < HEADER {
             return Err("intset too short");
@@ -56,12 +56,12 @@ impl IntSet {
         Ok(set)
     }
 
-    /// The intset's bytes, as Valkey stores them.
+    /// Returns the raw bytes, in Valkey's format.
     pub fn as_bytes(&self) -> &[u8] {
         &self.buf
     }
 
-    /// Bytes of memory that the members take.
+    /// Returns the heap usage in bytes.
     pub fn memory(&self) -> usize {
         self.buf.memory()
     }
@@ -74,15 +74,14 @@ impl IntSet {
         (self.buf.len() - HEADER) / self.width()
     }
 
-    /// Whether there is no member.
     pub fn is_empty(&self) -> bool {
         self.buf.len() == HEADER
     }
 
-    /// The member at `index` in ascending order.
+    /// Returns the member at `index` in ascending order.
     ///
     /// # Panics
-    /// When `index` is not below [`IntSet::len`].
+    /// Panics if `index` is not less than [`IntSet::len`].
     pub fn at(&self, index: usize) -> i64 {
         let w = self.width();
         let raw = &self.buf[HEADER + index * w..][..w];
@@ -91,7 +90,7 @@ impl IntSet {
         i64::from_le_bytes(le)
     }
 
-    /// The members, ascending.
+    /// Iterates over the members in ascending order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = i64> + ExactSizeIterator + Clone + '_ {
         (0..self.len()).map(|i| self.at(i))
     }
@@ -109,7 +108,6 @@ impl IntSet {
         Err(lo)
     }
 
-    /// Whether `v` is a member.
     pub fn contains(&self, v: i64) -> bool {
         self.search(v).is_ok()
     }
@@ -119,7 +117,7 @@ impl IntSet {
         self.buf[4..8].copy_from_slice(&n.to_le_bytes());
     }
 
-    /// Adds `v`; whether it was absent.
+    /// Inserts `v`. Returns `true` if it was not present.
     pub fn insert(&mut self, v: i64) -> bool {
         let Err(at) = self.search(v) else {
             return false;
@@ -140,7 +138,7 @@ impl IntSet {
         true
     }
 
-    /// Removes `v`; whether it was there.
+    /// Removes `v`. Returns `true` if it was present.
     pub fn remove(&mut self, v: i64) -> bool {
         let Ok(at) = self.search(v) else {
             return false;

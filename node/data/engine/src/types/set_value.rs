@@ -1,4 +1,5 @@
-//! A set's value: an intset while all members are integers, a listpack while small, a table of records when large.
+//! The value of a set key: an intset while all members are integers, a listpack while small, a
+//! record table when large.
 
 use std::collections::BTreeSet;
 
@@ -11,9 +12,10 @@ use crate::keyspace::due::NEVER;
 use crate::rng::{Rng, distinct_below};
 use holdfast_resp::parse_i64;
 
-/// Most members of an intset, whatever the configuration says.
+/// Hard limit on the number of intset members, regardless of the configuration.
 const INTS_MAX: usize = 1 << 28;
-// With their header, and with room to grow, they have to fit into a small value: it panics.
+// The largest intset, with its header and spare capacity, must fit in `PackedBytes`, which panics
+// above 4 GiB.
 const _: () = assert!(INTS_MAX * size_of::<i64>() <= u32::MAX as usize / 2 + 1);
 
 /// The value of a set key. Members are unique.
@@ -21,13 +23,14 @@ const _: () = assert!(INTS_MAX * size_of::<i64>() <= u32::MAX as usize / 2 + 1);
 pub enum SetValue {
     /// All members are integers.
     Ints(IntSet),
-    /// Small form, in the order in which members came.
+    /// Small encoding, in insertion order.
     Pack(Listpack),
     Table(PackedBox<RecordTable>),
 }
 
 impl SetValue {
-    /// An empty set in the form that suits `member` as the first of about `hint` members.
+    /// Creates an empty set in the encoding suited to about `hint` members, the first of which is
+    /// `member`.
     pub fn new_for(member: &[u8], hint: usize, limits: &TypeLimits) -> Self {
         if parse_i64(member).is_some() && hint <= limits.set_intset_entries {
             SetValue::Ints(IntSet::default())
@@ -38,7 +41,7 @@ impl SetValue {
         }
     }
 
-    /// An empty set that starts as an intset.
+    /// Creates an empty set in the intset encoding.
     pub fn new() -> Self {
         SetValue::Ints(IntSet::default())
     }
@@ -47,7 +50,7 @@ impl SetValue {
         SetValue::Table(PackedBox::new(RecordTable::with_capacity(capacity)))
     }
 
-    /// A set from an intset that came from outside.
+    /// Creates a set from a loaded intset, converting it if it exceeds the limit.
     pub fn from_ints(ints: IntSet, limits: &TypeLimits) -> Self {
         let large = ints.len() > limits.set_intset_entries.min(INTS_MAX);
         let mut set = SetValue::Ints(ints);
@@ -57,10 +60,10 @@ impl SetValue {
         set
     }
 
-    /// A set from a listpack of members that came from outside.
+    /// Creates a set from an untrusted listpack of members.
     ///
     /// # Errors
-    /// When a member appears twice.
+    /// Fails if a member is duplicated.
     pub fn from_listpack(lp: Listpack, limits: &TypeLimits) -> Result<Self, &'static str> {
         if lp.has_duplicates(1) {
             return Err("set listpack with a duplicate member");
@@ -74,7 +77,7 @@ impl SetValue {
         Ok(set)
     }
 
-    /// Name of the form, as `OBJECT ENCODING` reports it.
+    /// Returns the name reported by `OBJECT ENCODING`.
     pub fn encoding(&self) -> &'static str {
         match self {
             SetValue::Ints(_) => "intset",
@@ -91,12 +94,10 @@ impl SetValue {
         }
     }
 
-    /// Whether there is no member.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Whether `member` is one.
     pub fn contains(&self, member: &[u8]) -> bool {
         match self {
             SetValue::Ints(s) => parse_i64(member).is_some_and(|v| s.contains(v)),
@@ -105,7 +106,7 @@ impl SetValue {
         }
     }
 
-    /// Takes the large form.
+    /// Converts to the table encoding.
     fn make_table(&mut self, capacity: usize) {
         let mut table = RecordTable::with_capacity(capacity.max(self.len()));
         for m in self.iter() {
@@ -114,7 +115,7 @@ impl SetValue {
         *self = SetValue::Table(PackedBox::new(table));
     }
 
-    /// Takes the large form now if about `hint` members are to come.
+    /// Converts to the table encoding ahead of time if `hint` members would exceed the limit.
     pub fn prepare(&mut self, hint: usize, limits: &TypeLimits) {
         let large = match self {
             SetValue::Ints(_) => hint > limits.set_intset_entries,
@@ -133,7 +134,7 @@ impl SetValue {
         t.put(member, b"", NEVER) == Put::Added
     }
 
-    /// Adds `member`; whether it is new.
+    /// Inserts `member`. Returns `true` if it was not present.
     pub fn insert(&mut self, member: &[u8], limits: &TypeLimits) -> bool {
         match self {
             SetValue::Ints(s) => match parse_i64(member) {
@@ -184,7 +185,7 @@ impl SetValue {
         }
     }
 
-    /// Removes `member`; whether it was there.
+    /// Removes `member`. Returns `true` if it was present.
     pub fn remove(&mut self, member: &[u8]) -> bool {
         match self {
             SetValue::Ints(s) => parse_i64(member).is_some_and(|v| s.remove(v)),
@@ -199,7 +200,7 @@ impl SetValue {
         }
     }
 
-    /// The member at `index` of the small forms.
+    /// Returns the member at `index` of an intset or listpack, or `None` for a table.
     fn at(&self, index: usize) -> Option<Elem<'_>> {
         match self {
             SetValue::Ints(s) => (index < s.len()).then(|| Elem::Int(s.at(index))),
@@ -208,7 +209,7 @@ impl SetValue {
         }
     }
 
-    /// A member, each with the same probability.
+    /// Returns a uniformly random member.
     pub fn random(&self, rng: &mut Rng) -> Option<Elem<'_>> {
         match self {
             SetValue::Table(t) => t.random(rng).map(|r| Elem::Str(r.key)),
@@ -216,7 +217,8 @@ impl SetValue {
         }
     }
 
-    /// So many distinct members, or all if there are fewer; in no particular order.
+    /// Returns `n` distinct random members, or all members if there are fewer, in no particular
+    /// order.
     pub fn sample(&self, rng: &mut Rng, n: usize) -> Vec<Elem<'_>> {
         let len = self.len();
         if n >= len {
@@ -227,7 +229,8 @@ impl SetValue {
             return picks.into_iter().filter_map(|i| self.at(i)).collect();
         };
         if n > len / 3 {
-            // Nearly all: one walk is less than so many draws.
+            // A large share of the members is requested: one pass is cheaper than repeated random
+            // draws.
             let mut picks = distinct_below(rng, len, n).into_iter().peekable();
             let all = t.iter().enumerate();
             return all
@@ -256,7 +259,8 @@ impl SetValue {
         }
     }
 
-    /// One step of a scan: reports members, returns the next cursor (0: done).
+    /// Runs one scan step, calling `report` for each member. Returns the next cursor, or 0 when
+    /// done.
     pub fn scan(&self, cursor: u64, mut report: impl FnMut(Elem<'_>)) -> u64 {
         match self {
             SetValue::Table(t) => t.scan(cursor, |r| report(Elem::Str(r.key))),
@@ -267,12 +271,13 @@ impl SetValue {
         }
     }
 
-    /// Whether a scan reports everything in one step.
+    /// Returns `true` if a scan returns all members in one step.
     pub fn scans_at_once(&self) -> bool {
         !matches!(self, SetValue::Table(_))
     }
 
-    /// Becomes an intset if the members allow it; for results that are known to hold integers only.
+    /// Converts to an intset if all members are integers and within the limit. Intended for results
+    /// known to hold only integers.
     pub fn try_ints(&mut self, limits: &TypeLimits) {
         if matches!(self, SetValue::Ints(_)) || self.len() > limits.set_intset_entries.min(INTS_MAX)
         {
@@ -292,7 +297,7 @@ impl SetValue {
         *self = SetValue::Ints(ints);
     }
 
-    /// Becomes a listpack if it is a table within the limits.
+    /// Converts a table to a listpack if it is within the limits.
     pub fn try_pack(&mut self, limits: &TypeLimits) {
         let SetValue::Table(t) = self else {
             return;
@@ -305,7 +310,7 @@ impl SetValue {
         *self = SetValue::Pack(lp);
     }
 
-    /// Bytes of memory that the value takes, roughly.
+    /// Returns the approximate memory usage in bytes.
     pub fn memory(&self) -> usize {
         match self {
             SetValue::Ints(s) => s.memory(),
@@ -324,10 +329,10 @@ impl Default for SetValue {
 /// Iterator over a set's members.
 #[derive(Clone)]
 pub enum Iter<'a> {
-    /// Over integers, from an index on.
+    /// Intset encoding, with the next index.
     Ints(&'a IntSet, usize),
     Pack(super::listpack::Iter<'a>),
-    /// Over the large form.
+    /// Table encoding.
     Table(record_table::Iter<'a>),
 }
 

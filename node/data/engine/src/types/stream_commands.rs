@@ -1,4 +1,4 @@
-//! The commands of streams that add, remove and read entries without consumer groups or waiting.
+//! Non-blocking stream commands that add, remove and read entries without consumer groups.
 
 use super::StreamValue;
 use super::stream_entries::{Trim, TrimBy, entry_fits};
@@ -125,13 +125,13 @@ pub const COMMANDS: &[Command] = &[
     ),
 ];
 
-/// The options that `XADD` and `XTRIM` share.
+/// Parsed options of `XADD` and `XTRIM`.
 struct AddOrTrim {
     trim: Option<Trim>,
-    /// Where the count or id to trim by is.
+    /// Index of the `MAXLEN` or `MINID` threshold argument.
     threshold_at: usize,
     create: bool,
-    /// The new entry's id and where it is; of `XADD` only.
+    /// The ID of the new entry, given in argument `id_at`. Used only by `XADD`.
     id: NewId,
     id_at: usize,
 }
@@ -206,7 +206,7 @@ impl AddOrTrim {
                 _ => Ok(parsed),
             };
         };
-        // What is applied was exact, or has been made so: a limit has had its effect then.
+        // Ignore `LIMIT` when applying effects: replicated trims are exact and already reflect it.
         if call.mode != Mode::Apply {
             trim.limit = match (trim.approximately, limit) {
                 (false, Some(_)) => {
@@ -216,7 +216,7 @@ impl AddOrTrim {
                 }
                 (false, None) => 0,
                 (true, Some(limit)) => limit,
-                // A hundred nodes, so that the command stays quick.
+                // Default to 100 nodes, to bound the command's latency.
                 (true, None) => match limits.stream_node_entries as u64 {
                     0 => 10_000,
                     n => n.saturating_mul(100).min(1_000_000),
@@ -227,7 +227,8 @@ impl AddOrTrim {
     }
 }
 
-/// What an approximate trimming has left, so that it can be propagated as an exact one.
+/// Returns the threshold that an approximate trim actually reached, so that it can be replicated as
+/// an exact trim.
 fn exact_threshold(stream: &StreamValue, by: TrimBy) -> Box<[u8]> {
     let entries = &stream.entries;
     match by {
@@ -240,7 +241,7 @@ const ID_TOO_SMALL: CmdError = CmdError::Static(
     "ERR The ID specified in XADD is equal or smaller than the target stream top item",
 );
 
-/// The id of a new entry behind `last`.
+/// Computes the ID of a new entry, which must be greater than `last`.
 fn next_id(new: NewId, last: StreamId, now_ms: u64) -> Result<StreamId, CmdError> {
     if last == StreamId::MAX {
         return Err(CmdError::Static(
@@ -283,7 +284,7 @@ fn xadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         return Err(CmdError::Static("ERR Elements are too large to be stored"));
     }
     let stream = engine.write_or_create(call, key, StreamValue::new)?;
-    // A stream that has just been created takes any id.
+    // This cannot fail for a newly created stream, which accepts any ID.
     let id = next_id(args.id, stream.entries.last_id, call.now_ms)?;
     stream.entries.append(id, pairs, &limits);
     let trimmed = args.trim.map_or(0, |trim| stream.entries.trim(&trim));
@@ -299,7 +300,7 @@ fn xadd(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     call.reply_bulk(text.as_ref());
     call.modified(key, 1);
     call.signal_ready(key);
-    // What was sent stays as it was sent, where it says all.
+    // An explicit ID is replicated exactly as the client sent it.
     let own_id = match args.id {
         NewId::Given(_) => call.arg(args.id_at),
         NewId::Auto | NewId::AutoSeq(_) => text.as_ref(),

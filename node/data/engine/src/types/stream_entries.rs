@@ -1,4 +1,5 @@
-//! The entries of a stream: nodes of packed entries by the id of their first one, and what is known of the whole.
+//! The entries of a stream: nodes of packed entries, indexed by their first ID, plus the stream's
+//! counters.
 
 use super::id_map::{IdMap, Pos};
 use super::limits::TypeLimits;
@@ -6,7 +7,7 @@ use super::stream_group::UNKNOWN_READ;
 use super::stream_id::StreamId;
 use super::stream_node::{Entry, Fields, Node};
 
-/// The largest node, and the largest entry, in bytes.
+/// Maximum size of a node, and of a single entry, in bytes.
 const NODE_BYTES_MAX: usize = 1 << 30;
 
 /// The entries of a stream, and its counters.
@@ -14,49 +15,48 @@ const NODE_BYTES_MAX: usize = 1 << 30;
 pub struct StreamEntries {
     nodes: IdMap<Node>,
     len: u64,
-    /// The first entry; `0-0` if there is none.
+    /// ID of the first live entry, or `0-0` if there is none.
     first_id: StreamId,
-    /// The greatest id that an entry ever had: the next one's is above it. To be changed by
+    /// The last ID generated. New entries must have a greater ID. Change it through
     /// [`set_last_id`](Self::set_last_id).
     pub last_id: StreamId,
-    /// The greatest id that was deleted from the middle.
+    /// The greatest ID removed by `XDEL`.
     pub max_deleted_id: StreamId,
-    /// How many entries were ever added.
+    /// Total number of entries ever added.
     pub entries_added: u64,
 }
 
-/// What to trim a stream by.
+/// A trimming strategy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrimBy {
-    /// Leave so many entries.
+    /// Keep at most this many entries (`MAXLEN`).
     Length(u64),
-    /// Leave entries from this id on.
+    /// Keep entries with at least this ID (`MINID`).
     Id(StreamId),
 }
 
-/// How to trim a stream.
+/// Parameters of a trim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Trim {
     pub by: TrimBy,
     /// Remove whole nodes only.
     pub approximately: bool,
-    /// Most entries to remove; 0 for any number.
+    /// Maximum number of entries to remove, or 0 for no limit.
     pub limit: u64,
 }
 
-/// What is known of a stream beside its nodes and groups, as files have it.
+/// The stream metadata that RDB files store in addition to the nodes and groups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamCounters {
     pub len: u64,
     pub last_id: StreamId,
-    /// The first entry; `None` to look it up.
+    /// ID of the first entry, or `None` if it must be looked up.
     pub first_id: Option<StreamId>,
     pub max_deleted_id: StreamId,
     pub entries_added: u64,
 }
 
 impl StreamEntries {
-    /// A stream without entries.
     pub fn new() -> Self {
         Self::default()
     }
@@ -65,22 +65,21 @@ impl StreamEntries {
         self.len as usize
     }
 
-    /// Whether there are no entries.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The first entry's id; `0-0` if there is none.
+    /// Returns the ID of the first entry, or `0-0` if there is none.
     pub fn first_id(&self) -> StreamId {
         self.first_id
     }
 
-    /// The nodes, each with the id of its first entry.
+    /// Iterates over the nodes, each with the ID of its first entry.
     pub fn nodes(&self) -> impl Iterator<Item = (StreamId, &Node)> {
         self.nodes.iter()
     }
 
-    /// The nodes from an index on.
+    /// Iterates over the nodes starting at `index`.
     pub fn nodes_from(&self, index: usize) -> impl Iterator<Item = (StreamId, &Node)> {
         self.nodes.iter_from(self.nodes.nth(index))
     }
@@ -89,7 +88,8 @@ impl StreamEntries {
         self.nodes.len()
     }
 
-    /// Adds an entry of fields and values in turn. Its id must be above `last_id`, and its bytes no more than [`entry_fits`] lets pass.
+    /// Appends an entry of alternating fields and values. `id` must be greater than `last_id`, and
+    /// `pairs` must satisfy [`entry_fits`].
     pub fn append(&mut self, id: StreamId, pairs: &[&[u8]], limits: &TypeLimits) {
         debug_assert!(id > self.last_id);
         let bytes: usize = pairs.iter().map(|s| s.len()).sum();
@@ -121,7 +121,7 @@ impl StreamEntries {
         }
     }
 
-    /// The entries from `start` to `end`, both included.
+    /// Iterates over the entries from `start` to `end`, inclusive.
     pub fn range(&self, start: StreamId, end: StreamId) -> Range<'_> {
         let pos = self.nodes.floor(start).or_else(|| self.nodes.first_pos());
         let mut range = Range {
@@ -142,7 +142,7 @@ impl StreamEntries {
         self.range(StreamId::MIN, StreamId::MAX)
     }
 
-    /// The entries from `end` down to `start`, both included.
+    /// Iterates in reverse over the entries from `end` down to `start`, inclusive.
     pub fn range_back(&self, start: StreamId, end: StreamId) -> RangeBack<'_> {
         let pos = self.nodes.floor(end);
         RangeBack {
@@ -156,7 +156,7 @@ impl StreamEntries {
         }
     }
 
-    /// About the last id of a node: not below it, and below what comes behind.
+    /// Returns an upper bound on the IDs in a node: the next node's first ID, or `last_id`.
     fn last_of(&self, pos: Pos) -> StreamId {
         match self.nodes.after(pos).and_then(|p| self.nodes.at(p)) {
             Some((id, _)) => id,
@@ -164,18 +164,18 @@ impl StreamEntries {
         }
     }
 
-    /// The entry of an id.
     pub fn get(&self, id: StreamId) -> Option<Entry<'_>> {
         self.range(id, id).next()
     }
 
-    /// The id of the last entry that is there.
+    /// Returns the ID of the last live entry.
     pub fn last_entry_id(&self) -> Option<StreamId> {
         let mut back = self.range_back(StreamId::MIN, StreamId::MAX);
         back.next().map(|e| e.id)
     }
 
-    /// The id of the first entry of the first node, deleted or not; the greatest id if there is no node.
+    /// Returns the ID of the first stored entry, even if it is marked deleted, or `StreamId::MAX`
+    /// if there are no nodes.
     pub fn first_stored_id(&self) -> StreamId {
         self.nodes
             .first()
@@ -186,7 +186,7 @@ impl StreamEntries {
         self.all().next().map_or(StreamId::MIN, |e| e.id)
     }
 
-    /// Deletes an entry. Whether it was there.
+    /// Deletes an entry. Returns `true` if it existed.
     pub fn delete(&mut self, id: StreamId) -> bool {
         let Some(pos) = self.nodes.floor(id) else {
             return false;
@@ -218,7 +218,7 @@ impl StreamEntries {
         true
     }
 
-    /// Removes the oldest entries. How many.
+    /// Removes the oldest entries and returns the number removed.
     pub fn trim(&mut self, trim: &Trim) -> u64 {
         let mut gone = 0;
         while let Some((first, node)) = self.nodes.first_mut() {
@@ -256,12 +256,14 @@ impl StreamEntries {
         gone
     }
 
-    /// Whether an entry was deleted from the middle at or behind an id, so that counting on from there would be wrong.
+    /// Returns `true` if an entry at or after `start` was deleted, so that counting entries from
+    /// there would be wrong.
     pub fn has_gaps_from(&self, start: StreamId) -> bool {
         self.len > 0 && !self.max_deleted_id.is_zero() && start <= self.max_deleted_id
     }
 
-    /// How many of all entries ever added are not behind an id, where that can be told; [`UNKNOWN_READ`] otherwise.
+    /// Returns how many entries were ever added up to and including `id`, or [`UNKNOWN_READ`] if
+    /// that cannot be determined.
     pub fn entries_up_to(&self, id: StreamId) -> i64 {
         let added = self.entries_added as i64;
         if self.entries_added == 0 {
@@ -289,10 +291,11 @@ impl StreamEntries {
         UNKNOWN_READ
     }
 
-    /// Sets [`last_id`](Self::last_id), be it lower than before. No live entry may be behind it.
+    /// Sets [`last_id`](Self::last_id), possibly to a lower value. No live entry may have a greater
+    /// ID.
     ///
-    /// Deleted ones may be, and go. The next entries would come behind them though their ids are
-    /// lower, and a file with such a stream cannot be read.
+    /// Deleted entries with greater IDs are dropped. Otherwise new entries would be stored after
+    /// them out of order, and a file containing the stream could not be loaded.
     pub fn set_last_id(&mut self, id: StreamId) {
         self.last_id = id;
         while let Some(pos) = self.nodes.last_pos()
@@ -303,7 +306,7 @@ impl StreamEntries {
         }
     }
 
-    /// The counters, for a file.
+    /// Returns the counters for serialization.
     pub fn counters(&self) -> StreamCounters {
         StreamCounters {
             len: self.len,
@@ -314,10 +317,10 @@ impl StreamEntries {
         }
     }
 
-    /// Adds a node that came from outside.
+    /// Appends a loaded node.
     ///
     /// # Errors
-    /// When it is not behind the nodes that are there.
+    /// Fails if the node does not come after the existing nodes.
     pub fn load_node(&mut self, first: StreamId, node: Node) -> Result<(), &'static str> {
         if let Some((before, last)) = self.nodes.last()
             && last.last_id(before) >= first
@@ -330,10 +333,10 @@ impl StreamEntries {
         Ok(())
     }
 
-    /// Sets the counters as they came from outside, behind all nodes.
+    /// Sets the loaded counters. Call this after all nodes are loaded.
     ///
     /// # Errors
-    /// When they contradict the entries.
+    /// Fails if the counters are inconsistent with the entries.
     pub fn load_counters(&mut self, counters: &StreamCounters) -> Result<(), &'static str> {
         if counters.len != self.len {
             return Err("stream length that is not the number of its entries");
@@ -345,42 +348,44 @@ impl StreamEntries {
         self.set_last_id(counters.last_id);
         self.max_deleted_id = counters.max_deleted_id;
         self.entries_added = counters.entries_added;
-        // It follows from the entries, so what is said of it is not needed.
+        // Derive the first ID from the entries and ignore the stored value.
         self.first_id = self.find_first_id();
         Ok(())
     }
 
-    /// Frees up to so many nodes. Whether there are more.
+    /// Frees up to `nodes` nodes. Returns `true` if more remain.
     pub(super) fn discard(&mut self, nodes: usize) -> bool {
         self.nodes.discard(nodes)
     }
 
-    /// Bytes of memory, roughly.
+    /// Returns the approximate memory usage in bytes.
     pub fn memory(&self) -> usize {
         let nodes = self.nodes.iter().map(|(_, n)| n.own_bytes());
         self.nodes.own_bytes() + nodes.sum::<usize>()
     }
 }
 
-/// Whether an entry of these fields and values can be stored at all.
+/// Returns `true` if these fields and values are within the maximum entry size.
 pub fn entry_fits(pairs: &[&[u8]]) -> bool {
     pairs.iter().map(|s| s.len()).sum::<usize>() <= NODE_BYTES_MAX
 }
 
-/// Iterator over entries in ascending order. Deleted ones are passed over.
+/// Iterator over live entries in ascending order.
 #[derive(Clone, Debug)]
 pub struct Range<'a> {
     stream: &'a StreamEntries,
     pos: Option<Pos>,
     at: usize,
-    /// The fields of the entry last returned, as far as the caller has told: the next one is behind them.
+    /// Read position within the fields of the last returned entry. The next entry starts where they
+    /// end.
     open: Option<Fields<'a>>,
     start: StreamId,
     end: StreamId,
 }
 
 impl<'a> Range<'a> {
-    /// Says that the fields of the entry last returned have been read up to here, so that they need not be passed over again.
+    /// Records how far the caller has read the fields of the last returned entry, so that they are
+    /// not parsed again.
     #[inline]
     pub fn resume_behind(&mut self, fields: Fields<'a>) {
         self.open = Some(fields);
@@ -419,12 +424,12 @@ impl<'a> Iterator for Range<'a> {
     }
 }
 
-/// Iterator over entries in descending order. Deleted ones are passed over.
+/// Iterator over live entries in descending order.
 #[derive(Clone, Debug)]
 pub struct RangeBack<'a> {
     stream: &'a StreamEntries,
     pos: Option<Pos>,
-    /// Behind the next entry to be looked at.
+    /// End offset of the next entry to visit.
     at: usize,
     start: StreamId,
     end: StreamId,
@@ -485,7 +490,7 @@ mod tests {
         assert_eq!(entries.last_entry_id(), model.keys().next_back().copied());
     }
 
-    /// The same stream out of the listpacks that a file would have.
+    /// Round-trips the stream through the listpacks stored in an RDB file.
     fn reloaded(entries: &StreamEntries) -> StreamEntries {
         let mut copy = StreamEntries::default();
         for (first, node) in entries.nodes() {
@@ -593,7 +598,7 @@ mod tests {
             assert!(copy.all().map(|e| e.id.ms).eq([1, 3, 4]));
             assert!(copy.get(id(4)).is_some());
         }
-        // A file may say so as well.
+        // Loaded counters can also lower the last ID.
         assert!(entries.delete(id(4)));
         let counters = StreamCounters {
             last_id: id(3),
@@ -603,7 +608,7 @@ mod tests {
         entries.append(id(4), &[b"f", b"14"], &limits);
         assert_eq!(reloaded(&entries).len(), 3);
 
-        // All that a node has may be deleted.
+        // A node may contain only deleted entries.
         assert!(entries.delete(id(4)));
         let trim = Trim {
             by: TrimBy::Id(id(4)),
@@ -617,7 +622,7 @@ mod tests {
         assert_eq!(reloaded(&entries).len(), 1);
     }
 
-    /// The bytes that Valkey 9.1 gives for these two entries, from a `DUMP`.
+    /// The expected bytes come from a `DUMP` of the same two entries in Valkey 9.1.
     #[test]
     fn golden_bytes() {
         let mut entries = StreamEntries::default();

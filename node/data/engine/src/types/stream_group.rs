@@ -1,30 +1,31 @@
-//! Consumer groups of a stream: what was delivered to whom and is not acknowledged yet.
+//! Stream consumer groups, which track the entries delivered to each consumer and not yet
+//! acknowledged.
 
 use super::id_map::IdMap;
 use super::stream_id::StreamId;
 
-/// The counter of a group that does not know how many entries it has read.
+/// Value of `entries_read` when the count is unknown.
 pub const UNKNOWN_READ: i64 = -1;
 
-/// A consumer's number within its group.
+/// Index of a consumer within its group.
 pub type ConsumerId = u32;
 
-/// No consumer has this number.
+/// Placeholder owner of a pending entry while a group is being loaded.
 const NOBODY: ConsumerId = ConsumerId::MAX;
 
-/// An entry that was delivered and not acknowledged.
+/// An entry that was delivered but not yet acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pending {
-    /// When it was last delivered, in Unix milliseconds.
+    /// Time of the last delivery, in Unix milliseconds.
     pub delivered_ms: i64,
-    /// How often it was delivered.
+    /// Number of deliveries.
     pub deliveries: u64,
     pub consumer: ConsumerId,
 }
 
 impl Pending {
-    /// Counts one more delivery. Copies are told the count as a signed number, so it ends where
-    /// those do.
+    /// Increments the delivery count. Saturates at `i64::MAX`, because the count is replicated as a
+    /// signed integer.
     pub fn count(&mut self) {
         self.deliveries = self.deliveries.saturating_add(1).min(i64::MAX as u64);
     }
@@ -34,29 +35,29 @@ impl Pending {
 #[derive(Clone, Debug)]
 pub struct Consumer {
     pub name: Box<[u8]>,
-    /// When it last asked for something, in Unix milliseconds.
+    /// Time of the last attempted read or claim, in Unix milliseconds.
     pub seen_ms: i64,
-    /// When it last got something; -1 for never.
+    /// Time of the last successful read or claim, or -1 if there was none.
     pub active_ms: i64,
-    /// The ids of its pending entries.
+    /// IDs of this consumer's pending entries.
     pub pending: IdMap<()>,
 }
 
 #[derive(Clone, Debug)]
 pub struct StreamGroup {
-    /// The last entry that was delivered.
+    /// ID of the last delivered entry.
     pub last_id: StreamId,
-    /// How many entries of the stream are not behind `last_id`, or [`UNKNOWN_READ`].
+    /// Number of stream entries up to and including `last_id`, or [`UNKNOWN_READ`].
     pub entries_read: i64,
     pending: IdMap<Pending>,
-    /// By number; the place of a consumer that went is used again.
+    /// Consumers, indexed by `ConsumerId`. The IDs of removed consumers are reused.
     consumers: Vec<Option<Box<Consumer>>>,
-    /// The numbers, by the consumers' names.
+    /// Consumer IDs, sorted by consumer name.
     by_name: Vec<ConsumerId>,
 }
 
 impl StreamGroup {
-    /// A group without consumers.
+    /// Creates a group without consumers.
     pub fn new(last_id: StreamId, entries_read: i64) -> StreamGroup {
         StreamGroup {
             last_id,
@@ -71,7 +72,7 @@ impl StreamGroup {
         &self.pending
     }
 
-    /// The pending entry of an id, to change what is known of its delivery.
+    /// Returns the pending entry for `id`, to update its delivery metadata.
     pub fn pending_mut(&mut self, id: StreamId) -> Option<&mut Pending> {
         self.pending.get_mut(id)
     }
@@ -80,22 +81,21 @@ impl StreamGroup {
         self.by_name.len()
     }
 
-    /// The consumers, by name.
+    /// Iterates over the consumers in name order.
     pub fn consumers(&self) -> impl Iterator<Item = &Consumer> {
         self.by_name.iter().filter_map(|n| self.consumer(*n))
     }
 
-    /// A consumer by its number.
     pub fn consumer(&self, number: ConsumerId) -> Option<&Consumer> {
         self.consumers.get(number as usize)?.as_deref()
     }
 
-    /// A consumer by its number, to change its times.
+    /// Returns a consumer, to update its timestamps.
     pub fn consumer_mut(&mut self, number: ConsumerId) -> Option<&mut Consumer> {
         self.consumers.get_mut(number as usize)?.as_deref_mut()
     }
 
-    /// The name of a pending entry's consumer.
+    /// Returns the name of the consumer that owns a pending entry.
     pub fn owner(&self, pending: &Pending) -> &[u8] {
         self.consumer(pending.consumer)
             .map_or(&b""[..], |c| &c.name)
@@ -106,13 +106,13 @@ impl StreamGroup {
             .binary_search_by(|n| self.consumer(*n).map_or(&b""[..], |c| &c.name).cmp(name))
     }
 
-    /// The number of the consumer of that name.
+    /// Looks up a consumer by name.
     pub fn find(&self, name: &[u8]) -> Option<ConsumerId> {
         let at = self.position(name).ok()?;
         self.by_name.get(at).copied()
     }
 
-    /// The number of the consumer of that name, which is created if there is none; whether it was.
+    /// Looks up a consumer by name, creating it if necessary. The flag is `true` if it was created.
     pub fn find_or_create(&mut self, name: &[u8], now_ms: i64) -> (ConsumerId, bool) {
         let at = match self.position(name) {
             Ok(at) => return (self.by_name[at], false),
@@ -124,7 +124,7 @@ impl StreamGroup {
             active_ms: -1,
             pending: IdMap::new(),
         }));
-        // While there are as many places as consumers none is free.
+        // Search for a free index only if there are more indexes than consumers.
         let free = (self.by_name.len() < self.consumers.len())
             .then(|| self.consumers.iter().position(Option::is_none))
             .flatten();
@@ -142,7 +142,7 @@ impl StreamGroup {
         (number, true)
     }
 
-    /// Removes a consumer with all that is pending for it; how many entries that was.
+    /// Removes a consumer and its pending entries. Returns the number of those entries.
     pub fn remove_consumer(&mut self, name: &[u8]) -> Option<usize> {
         let at = self.position(name).ok()?;
         let number = self.by_name.remove(at);
@@ -153,7 +153,7 @@ impl StreamGroup {
         Some(consumer.pending.len())
     }
 
-    /// Makes an entry pending for a consumer, whosever it was.
+    /// Marks an entry as pending for `pending.consumer`, taking it from any previous owner.
     pub fn assign(&mut self, id: StreamId, pending: Pending) {
         let before = self.pending.get_mut(id).map(|p| {
             let before = p.consumer;
@@ -176,7 +176,7 @@ impl StreamGroup {
         }
     }
 
-    /// Forgets that an entry is pending. Whether it was.
+    /// Removes an entry from the pending lists. Returns `true` if it was pending.
     pub fn acknowledge(&mut self, id: StreamId) -> bool {
         let Some(pending) = self.pending.remove(id) else {
             return false;
@@ -187,10 +187,10 @@ impl StreamGroup {
         true
     }
 
-    /// Adds a pending entry as it comes from a file, which says later whose it is.
+    /// Adds a loaded pending entry without an owner. The owner appears later in the file.
     ///
     /// # Errors
-    /// When there is one of this id.
+    /// Fails if the ID is already pending.
     pub fn load_pending(
         &mut self,
         id: StreamId,
@@ -209,8 +209,8 @@ impl StreamGroup {
         Ok(())
     }
 
-    /// Adds a consumer as it comes from a file, behind the others. [`StreamGroup::end_load`] puts
-    /// them in order: to find the place of each would take ever longer.
+    /// Appends a loaded consumer. [`StreamGroup::end_load`] sorts the consumers, because sorted
+    /// insertion would be quadratic.
     pub fn load_consumer(&mut self, name: &[u8], seen_ms: i64, active_ms: i64) -> ConsumerId {
         let number = self.consumers.len() as ConsumerId;
         self.consumers.push(Some(Box::new(Consumer {
@@ -223,10 +223,10 @@ impl StreamGroup {
         number
     }
 
-    /// Says whose a pending entry is that came from a file.
+    /// Assigns a loaded pending entry to its consumer.
     ///
     /// # Errors
-    /// When there is no such entry, or it is somebody's already.
+    /// Fails if the entry is not pending or already has an owner.
     pub fn load_owner(&mut self, id: StreamId, consumer: ConsumerId) -> Result<(), &'static str> {
         let pending = self.pending.get_mut(id);
         let pending =
@@ -241,10 +241,10 @@ impl StreamGroup {
         Ok(())
     }
 
-    /// All of the group has come from a file.
+    /// Finishes loading the group.
     ///
     /// # Errors
-    /// When there are two consumers of one name, or an entry is pending for nobody.
+    /// Fails if two consumers have the same name or a pending entry has no owner.
     pub fn end_load(&mut self) -> Result<(), &'static str> {
         let consumers = &self.consumers;
         let name = |number: &ConsumerId| {
@@ -261,7 +261,7 @@ impl StreamGroup {
         }
     }
 
-    /// Frees up to so many pending entries and consumers. Whether there are more.
+    /// Frees up to `elements` pending entries and consumers. Returns `true` if more remain.
     pub(super) fn discard(&mut self, elements: usize) -> bool {
         self.by_name.clear();
         let mut left = elements;
@@ -290,12 +290,12 @@ impl StreamGroup {
         true
     }
 
-    /// About how many allocations and elements there are to free.
+    /// Estimates the work needed to free the group.
     pub(super) fn weight(&self) -> usize {
         1 + self.consumers.len() + self.pending.len() / 16
     }
 
-    /// Bytes of memory, roughly.
+    /// Returns the approximate memory usage in bytes.
     pub fn memory(&self) -> usize {
         let consumers = self.consumers.iter().flatten();
         size_of::<Self>()

@@ -1,4 +1,5 @@
-//! The commands of consumer groups, but for reading: `XGROUP`, `XACK`, `XPENDING`, `XCLAIM`, `XAUTOCLAIM`.
+//! Consumer group commands other than `XREADGROUP`: `XGROUP`, `XACK`, `XPENDING`, `XCLAIM` and
+//! `XAUTOCLAIM`.
 
 use super::StreamValue;
 use super::stream_group::{Pending, StreamGroup, UNKNOWN_READ};
@@ -10,7 +11,7 @@ use crate::value::DataType;
 use crate::{Call, CmdError, CmdResult, DONE, Engine, EventClass, Mode};
 use holdfast_resp::{format_i64, write};
 
-/// The rows with their functions.
+/// The command table, pairing each specification with its handler.
 pub const COMMANDS: &[Command] = &[
     Command::new(rows::XACK, xack),
     Command::new(rows::XAUTOCLAIM, xautoclaim),
@@ -41,7 +42,7 @@ fn subcommand_syntax(call: &Call<'_>) -> CmdError {
     super::stream_info_commands::subcommand_syntax(call, "XGROUP")
 }
 
-/// The error of a command on a key or group that is not there. What is inserted is as the client sent it.
+/// Builds the `NOGROUP` error for a missing key or group. The names are inserted verbatim.
 fn no_group(key: &[u8], group: &[u8], behind: &str) -> CmdError {
     let mut text = b"NOGROUP No such key '".to_vec();
     text.extend_from_slice(key);
@@ -52,12 +53,12 @@ fn no_group(key: &[u8], group: &[u8], behind: &str) -> CmdError {
     CmdError::text(text)
 }
 
-/// The same of `XREADGROUP`.
+/// Builds the `NOGROUP` error of `XREADGROUP`.
 pub(super) fn no_group_to_read(key: &[u8], group: &[u8]) -> CmdError {
     no_group(key, group, " in XREADGROUP with GROUP option")
 }
 
-/// The error of `XGROUP` and `XINFO` on a group that is not there.
+/// Builds the `NOGROUP` error of `XGROUP` and `XINFO`.
 pub(super) fn no_such_group(key: &[u8], group: &[u8]) -> CmdError {
     let mut text = b"NOGROUP No such consumer group '".to_vec();
     text.extend_from_slice(group);
@@ -71,7 +72,7 @@ const KEY_MUST_EXIST: CmdError = CmdError::Static(
     "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option to create an empty stream automatically.",
 );
 
-/// The stream of an `XGROUP` subcommand.
+/// Looks up the stream of an `XGROUP` subcommand, which must exist.
 fn existing<'e>(
     engine: &'e mut Engine,
     call: &mut Call<'_>,
@@ -82,7 +83,7 @@ fn existing<'e>(
         .ok_or(KEY_MUST_EXIST)
 }
 
-/// The stream and group of an `XGROUP` subcommand: id of the stream's last entry, and the group.
+/// Looks up the group of an `XGROUP` subcommand. Also returns the stream's last ID.
 fn existing_group<'e>(
     engine: &'e mut Engine,
     call: &mut Call<'_>,
@@ -94,7 +95,8 @@ fn existing_group<'e>(
     Ok((stream.entries.last_id, group))
 }
 
-/// The options of `XGROUP CREATE` and `SETID`: whether to create the stream, and the group's counter.
+/// Parses the options of `XGROUP CREATE` and `XGROUP SETID`. Returns the `MKSTREAM` flag and the
+/// `ENTRIESREAD` value.
 fn group_options(call: &Call<'_>, creates: bool) -> Result<(bool, i64), CmdError> {
     let (mut make_stream, mut entries_read) = (false, UNKNOWN_READ);
     let mut i = 5;
@@ -176,7 +178,7 @@ fn destroy(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         engine.set_aside(StreamValue::of_group(group).into_value());
         call.notify(EventClass::STREAM, "xgroup-destroy", key);
         call.modified_within(key, 1);
-        // Those who wait in this group are to hear that it is gone.
+        // Wake the clients blocked on this group, so that they get an error.
         call.signal_ready(key);
     }
     call.reply_int(i64::from(found));
@@ -194,7 +196,7 @@ fn create_consumer(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// What is reported of a new consumer.
+/// Emits the keyspace event and records the change for a new consumer.
 pub(super) fn note_consumer_created(call: &mut Call<'_>, key: &[u8]) {
     call.notify(EventClass::STREAM, "xgroup-createconsumer", key);
     call.modified_within(key, 1);
@@ -329,7 +331,8 @@ fn pending_summary(call: &mut Call<'_>, group: &StreamGroup) {
     }
 }
 
-/// Propagates what became of a pending entry: whoever applies it gets the same entry, or none if the stream has none of this id.
+/// Replicates the state of a pending entry as an `XCLAIM`. A replica ends up with the same pending
+/// entry, or with none if the stream no longer contains the ID.
 pub(super) fn propagate_claim(
     call: &mut Call<'_>,
     (key, name): (&[u8], &[u8]),
@@ -358,13 +361,13 @@ pub(super) fn propagate_claim(
     ]);
 }
 
-/// Propagates how far a group has read.
+/// Replicates the group's read position as an `XGROUP SETID`.
 pub(super) fn propagate_group_id(
     call: &mut Call<'_>,
     (key, name): (&[u8], &[u8]),
     group: &mut StreamGroup,
 ) {
-    // A client may have set a counter that has run over since. Copies take no such number.
+    // A counter set by a client may have overflowed since. Replicas reject values below -1.
     group.entries_read = group.entries_read.max(UNKNOWN_READ);
     call.rewrite(&[
         b"XGROUP",
@@ -377,7 +380,7 @@ pub(super) fn propagate_group_id(
     ]);
 }
 
-/// An integer, or an error that names the option.
+/// Parses an integer argument, failing with the message `error`.
 fn option_int(call: &Call<'_>, index: usize, error: &'static str) -> Result<i64, CmdError> {
     call.int_arg(index).map_err(|_| CmdError::Static(error))
 }
@@ -426,7 +429,8 @@ impl Claim {
             }
             i += 1;
         }
-        // A time that cannot be is now. But what is applied was checked where it comes from, by another clock.
+        // An impossible time falls back to now. When applying effects, accept future times: the
+        // primary validated them against its own clock.
         let sane = |at: &i64| *at >= 0 && (*at <= now_ms || call.mode == Mode::Apply);
         claim.delivered_ms = claim.delivered_ms.filter(sane);
         Ok(claim)
@@ -511,7 +515,7 @@ fn xclaim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// How many entries `XAUTOCLAIM` looks at for each that it may claim.
+/// Number of pending entries that `XAUTOCLAIM` examines per entry that it may claim.
 const ATTEMPTS: i64 = 10;
 
 fn xautoclaim(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {

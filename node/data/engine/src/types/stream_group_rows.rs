@@ -1,4 +1,5 @@
-//! The rows of the commands of consumer groups, apart from their functions for length only.
+//! Specifications of the consumer group commands. They are separate from their handlers only to
+//! keep the files short.
 
 use crate::spec::{Acl, CommandSpec, Flags, Group, Key, KeySpec};
 

@@ -1,20 +1,20 @@
-//! The ids of stream entries: `milliseconds-sequence`, two 64-bit numbers.
+//! Stream entry IDs: two 64-bit numbers, written `milliseconds-sequence`.
 
 use crate::error::CmdError;
 
-/// The id of an entry. Entries of a stream have ascending ids.
+/// The ID of a stream entry. IDs increase within a stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId {
-    /// Unix time in milliseconds, as a rule.
+    /// Usually a Unix time in milliseconds.
     pub ms: u64,
-    /// Counts the entries of one millisecond.
+    /// Sequence number within the millisecond.
     pub seq: u64,
 }
 
-/// The longest text of an id: two numbers of 20 digits and a hyphen.
+/// Maximum length of a formatted ID: two 20-digit numbers and a hyphen.
 const TEXT_MAX: usize = 41;
 
-/// An id as text.
+/// A formatted ID, stored inline.
 #[derive(Clone, Copy)]
 pub struct IdText {
     bytes: [u8; TEXT_MAX],
@@ -28,12 +28,12 @@ impl AsRef<[u8]> for IdText {
     }
 }
 
-/// The reply to an argument that is no id.
+/// The error for an argument that is not a valid ID.
 pub const INVALID_ID: CmdError =
     CmdError::Static("ERR Invalid stream ID specified as stream command argument");
 
 impl StreamId {
-    /// `0-0`: no entry has it.
+    /// `0-0`, which is never the ID of an entry.
     pub const MIN: StreamId = StreamId { ms: 0, seq: 0 };
     pub const MAX: StreamId = StreamId {
         ms: u64::MAX,
@@ -44,12 +44,12 @@ impl StreamId {
         StreamId { ms, seq }
     }
 
-    /// Whether it is `0-0`.
+    /// Returns `true` for `0-0`.
     pub fn is_zero(self) -> bool {
         self == StreamId::MIN
     }
 
-    /// The next id; `None` behind the greatest.
+    /// Returns the next ID, or `None` on overflow.
     pub fn next(self) -> Option<StreamId> {
         match self.seq.checked_add(1) {
             Some(seq) => Some(StreamId { seq, ..self }),
@@ -57,7 +57,7 @@ impl StreamId {
         }
     }
 
-    /// The id before; `None` before `0-0`.
+    /// Returns the previous ID, or `None` for `0-0`.
     pub fn prev(self) -> Option<StreamId> {
         match self.seq.checked_sub(1) {
             Some(seq) => Some(StreamId { seq, ..self }),
@@ -65,7 +65,8 @@ impl StreamId {
         }
     }
 
-    /// The distance to an earlier id as a node stores it: both parts by themselves, wrapping.
+    /// Returns the delta from an earlier ID, as stored in a node. Each component is subtracted
+    /// separately, with wrapping.
     pub(super) fn delta(self, from: StreamId) -> (i64, i64) {
         (
             self.ms.wrapping_sub(from.ms) as i64,
@@ -73,7 +74,7 @@ impl StreamId {
         )
     }
 
-    /// The id at such a distance.
+    /// Applies a delta returned by `delta`.
     pub(super) fn at_delta(self, (ms, seq): (i64, i64)) -> StreamId {
         StreamId {
             ms: self.ms.wrapping_add(ms as u64),
@@ -81,7 +82,7 @@ impl StreamId {
         }
     }
 
-    /// The 16 bytes, the greatest first, by which ids are sorted in files.
+    /// Returns the 16-byte big-endian form used in RDB files, which sorts in ID order.
     pub fn to_bytes(self) -> [u8; 16] {
         (u128::from(self.ms) << 64 | u128::from(self.seq)).to_be_bytes()
     }
@@ -92,7 +93,7 @@ impl StreamId {
         StreamId::new((both >> 64) as u64, both as u64)
     }
 
-    /// As clients see it.
+    /// Formats the ID as `ms-seq`.
     #[inline]
     pub fn text(self) -> IdText {
         let mut text = IdText {
@@ -129,7 +130,8 @@ impl std::fmt::Display for StreamId {
     }
 }
 
-/// A number of an id. Besides canonical ones Valkey reads what C's `strtoull` does: blanks, a plus sign and zeros before it.
+/// Parses one component of an ID. Like Valkey, which uses `strtoull`, accepts leading whitespace, a
+/// plus sign and leading zeros.
 #[inline]
 fn number(text: &[u8]) -> Option<u64> {
     if let Some(n) = holdfast_resp::parse_i64(text) {
@@ -143,7 +145,7 @@ fn number(text: &[u8]) -> Option<u64> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// Reads `ms` or `ms-seq`; in the former case the sequence is `missing`.
+/// Parses `ms` or `ms-seq`. The sequence defaults to `missing`.
 #[inline]
 fn plain(text: &[u8], missing: u64) -> Option<StreamId> {
     match text.iter().position(|b| *b == b'-') {
@@ -155,18 +157,19 @@ fn plain(text: &[u8], missing: u64) -> Option<StreamId> {
     }
 }
 
-/// Reads an id that must be a proper one; without a sequence, it is 0.
+/// Parses an ID, rejecting the special forms `-` and `+`. The sequence defaults to 0.
 ///
 /// # Errors
-/// [`INVALID_ID`].
+/// Returns [`INVALID_ID`] if the text is malformed.
 pub fn parse_strict(text: &[u8]) -> Result<StreamId, CmdError> {
     plain(text, 0).ok_or(INVALID_ID)
 }
 
-/// Reads an id; `-` and `+` are the least and the greatest, and a missing sequence is `missing`.
+/// Parses an ID, where `-` and `+` mean the minimum and maximum. The sequence defaults to
+/// `missing`.
 ///
 /// # Errors
-/// [`INVALID_ID`].
+/// Returns [`INVALID_ID`] if the text is malformed.
 pub fn parse(text: &[u8], missing: u64) -> Result<StreamId, CmdError> {
     match text {
         b"-" => Ok(StreamId::MIN),
@@ -175,20 +178,20 @@ pub fn parse(text: &[u8], missing: u64) -> Result<StreamId, CmdError> {
     }
 }
 
-/// The id of a new entry as `XADD` is given it.
+/// The ID argument of `XADD`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NewId {
-    /// `*`: by the clock.
+    /// `*`: generate the ID from the clock.
     Auto,
-    /// `ms-*`: the next of this millisecond.
+    /// `ms-*`: use the next sequence number in this millisecond.
     AutoSeq(u64),
     Given(StreamId),
 }
 
-/// Reads the id of a new entry, but for `*`.
+/// Parses the ID argument of `XADD`. The caller handles `*`.
 ///
 /// # Errors
-/// [`INVALID_ID`].
+/// Returns [`INVALID_ID`] if the text is malformed.
 pub fn parse_new(text: &[u8]) -> Result<NewId, CmdError> {
     match text.strip_suffix(b"-*") {
         Some(ms) => number(ms).map(NewId::AutoSeq).ok_or(INVALID_ID),
@@ -196,10 +199,10 @@ pub fn parse_new(text: &[u8]) -> Result<NewId, CmdError> {
     }
 }
 
-/// The lower end of an interval, inclusive; `(id` is exclusive.
+/// Parses the start of an interval into an inclusive bound. A `(` prefix excludes the given ID.
 ///
 /// # Errors
-/// [`INVALID_ID`], or that there is no id behind an exclusive one.
+/// Fails with [`INVALID_ID`] if the text is malformed, and also if the maximum ID is excluded.
 pub fn parse_start(text: &[u8]) -> Result<StreamId, CmdError> {
     match text {
         [b'(', id @ ..] if !id.is_empty() => parse_strict(id)?
@@ -209,10 +212,10 @@ pub fn parse_start(text: &[u8]) -> Result<StreamId, CmdError> {
     }
 }
 
-/// The upper end of an interval, inclusive; `(id` is exclusive.
+/// Parses the end of an interval into an inclusive bound. A `(` prefix excludes the given ID.
 ///
 /// # Errors
-/// [`INVALID_ID`], or that there is no id before an exclusive one.
+/// Fails with [`INVALID_ID`] if the text is malformed, and also if `0-0` is excluded.
 pub fn parse_end(text: &[u8]) -> Result<StreamId, CmdError> {
     match text {
         [b'(', id @ ..] if !id.is_empty() => plain(id, u64::MAX)

@@ -1,4 +1,4 @@
-//! `XINFO`: what is known of a stream, its groups and their consumers.
+//! `XINFO`, which describes streams, their groups and consumers.
 
 use super::StreamValue;
 use super::stream_entries::StreamEntries;
@@ -66,7 +66,7 @@ pub const COMMANDS: &[Command] = &[Command::container(
     ],
 )];
 
-/// What the subcommands have in common.
+/// Specification fields shared by all subcommands.
 const SUBCOMMAND: CommandSpec = CommandSpec {
     flags: Flags::READONLY,
     categories: Acl::STREAM,
@@ -84,7 +84,7 @@ fn unknown_subcommand(_: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     )))
 }
 
-/// The error of arguments that a subcommand does not have.
+/// Builds the error for a subcommand called with invalid arguments.
 pub(super) fn subcommand_syntax(call: &Call<'_>, container: &str) -> CmdError {
     let name = call.arg(1);
     let mut text = b"ERR unknown subcommand or wrong number of arguments for '".to_vec();
@@ -148,7 +148,7 @@ fn groups(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// How many entries a group has read, and how many it has still to read.
+/// Writes a group's `entries-read` and `lag` fields.
 fn progress(call: &mut Call<'_>, entries: &StreamEntries, group: &StreamGroup) {
     call.reply_bulk(b"entries-read");
     match group.entries_read {
@@ -169,7 +169,7 @@ fn progress(call: &mut Call<'_>, entries: &StreamEntries, group: &StreamGroup) {
     }
 }
 
-/// Entries shown by `FULL`, unless a `COUNT` is given.
+/// Default `COUNT` of `XINFO STREAM FULL`.
 const FULL_COUNT: i64 = 10;
 
 fn stream(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
@@ -187,7 +187,7 @@ fn stream(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     call.reply_map(if full.is_some() { 9 } else { 10 });
     int(call, "length", entries.len() as i64);
     int(call, "radix-tree-keys", entries.nodes_len() as i64);
-    // Where Valkey has a radix tree, which is at least so large, we have none.
+    // There is no radix tree here. Report a lower bound on the size of Valkey's.
     let nodes = entries.nodes_len() + 1;
     int(call, "radix-tree-nodes", nodes as i64);
     id(call, "last-generated-id", entries.last_id);

@@ -1,20 +1,23 @@
-//! A node of a stream: some entries packed into one allocation, delta-coded against the node's first entry.
+//! A stream node: several entries packed into one allocation, delta-encoded against the node's
+//! first entry.
 //!
-//! Elements are coded as in a listpack, but without their lengths behind them: those are only behind whole entries, for walks
-//! backwards. Files get Valkey's stream listpack made of it, and how long that is is kept, since it decides when a node is full.
+//! Elements use the listpack encoding, but the backlen for reverse iteration follows each whole
+//! entry instead of each element. For RDB files, the node is converted to Valkey's stream listpack.
+//! The size of that listpack is tracked because it determines when the node is full.
 //!
 //! ```text
-//! first:  | number of fields | field … |
-//! then:   | flags u8 | ms - first ms | seq - first seq | number of fields | field | value | … | length |    for each entry
-//!         | flags u8 | ms - first ms | seq - first seq | value … | length |             if it has the first one's fields
-//! flags:  1 deleted, 2 the first one's fields
-//! length: bytes of the entry before it, 7 bits a byte, read from the end
+//! header:  | number of fields | field … |
+//! entry:   | flags u8 | ms - first ms | seq - first seq | number of fields | field | value | … | backlen |
+//!          | flags u8 | ms - first ms | seq - first seq | value … | backlen |    same fields as the header
+//! flags:   1 deleted, 2 same fields as the header
+//! backlen: length of the entry, 7 bits per byte, read backwards
 //! ```
 //!
-//! A deleted entry stays until its node goes, as in Valkey: which nodes there are decides what `MAXLEN ~` removes.
+//! As in Valkey, a deleted entry stays until its whole node is removed, because node boundaries
+//! determine what `MAXLEN ~` trims.
 //!
-//! Positions are offsets of elements. What comes from outside becomes a node through [`Node::from_listpack`] only, which
-//! checks all that the rest relies on.
+//! Positions are byte offsets of elements. Untrusted data must go through [`Node::from_listpack`],
+//! which validates everything that the other functions assume.
 
 use super::listpack::{
     Elem, Listpack, backlen_size, decode, encode_int, encode_value, push_backlen,
@@ -25,24 +28,27 @@ use holdfast_resp::parse_i64;
 const DELETED: u8 = 1;
 const SAME_FIELDS: u8 = 2;
 
-/// Bytes of a listpack's head and end mark.
+/// Size of a listpack's header and terminator.
 const FRAME: usize = 7;
 
-/// Free room that an append leaves at most for the next ones.
+/// Maximum capacity that an append reserves for later appends.
 const ROOM_MAX: usize = 1024;
 
-/// See the module's documentation. The id of the first entry is the node's key in the stream.
+/// A packed run of entries. The ID of its first entry is not stored here; it is the node's key in
+/// the stream.
 #[derive(Clone, Debug)]
 pub struct Node {
     buf: Vec<u8>,
     live: u32,
     deleted: u32,
-    /// Elements of the listpack behind the counts of entries, and their bytes.
+    /// Number of elements in the equivalent listpack, excluding the two entry counts. `packed` is
+    /// their size in bytes.
     elements: u32,
     packed: u32,
-    /// Where the entries begin.
+    /// Offset of the first entry.
     entries_at: u32,
-    /// No entry before this position is live. So trimming entry by entry does not pass over the trimmed ones each time.
+    /// All entries before this offset are deleted. This avoids rescanning them when a stream is
+    /// trimmed one entry at a time.
     head: u32,
 }
 
@@ -51,9 +57,9 @@ pub struct Node {
 pub struct Entry<'a> {
     pub id: StreamId,
     node: &'a Node,
-    /// Where its flags are.
+    /// Offset of the entry's flags.
     at: usize,
-    /// Where what follows the fixed part is.
+    /// Offset of the entry's first field or value.
     body: usize,
     fields: usize,
     flags: u8,
@@ -63,9 +69,9 @@ pub struct Entry<'a> {
 #[derive(Clone, Debug)]
 pub struct Fields<'a> {
     buf: &'a [u8],
-    /// Where the entry begins.
+    /// Offset at which the entry starts.
     start: usize,
-    /// Where the next name is, if names come from the first entry.
+    /// Offset of the next field name in the node header, if the entry shares its field names.
     names_at: Option<usize>,
     at: usize,
     left: usize,
@@ -88,7 +94,7 @@ fn int(buf: &[u8], at: usize) -> (i64, usize) {
     }
 }
 
-/// The position behind an element.
+/// Returns the offset after the element at `at`.
 #[inline]
 fn skip(buf: &[u8], at: usize) -> usize {
     match buf[at] {
@@ -99,7 +105,7 @@ fn skip(buf: &[u8], at: usize) -> usize {
     }
 }
 
-/// The position of the entry before.
+/// Returns the offset of the entry that ends at `at`.
 #[inline]
 fn skip_back(buf: &[u8], at: usize) -> usize {
     let (mut len, mut shift, mut p) = (0, 0, at);
@@ -113,7 +119,7 @@ fn skip_back(buf: &[u8], at: usize) -> usize {
     }
 }
 
-/// Appends an integer as an element of a listpack.
+/// Appends an integer as a listpack element, including its backlen.
 fn push_int(out: &mut Vec<u8>, v: i64) {
     let start = out.len();
     encode_int(out, v);
@@ -121,7 +127,7 @@ fn push_int(out: &mut Vec<u8>, v: i64) {
     push_backlen(out, n);
 }
 
-/// Appends elements without their lengths, and counts what they take in a listpack.
+/// Appends elements without backlens, while tracking the size that they would have in a listpack.
 struct Writer<'a> {
     buf: &'a mut Vec<u8>,
     packed: usize,
@@ -152,7 +158,7 @@ impl Writer<'_> {
     }
 }
 
-/// Bytes of an integer that is not negative, as an element.
+/// Returns the size of a non-negative integer as a listpack element.
 fn int_bytes(v: u32) -> usize {
     match v {
         0..=127 => 2,
@@ -165,7 +171,7 @@ fn int_bytes(v: u32) -> usize {
 }
 
 impl Node {
-    /// A node whose entries will be coded against one with these fields.
+    /// Creates an empty node whose header holds the field names of `pairs`.
     pub(super) fn new(pairs: &[&[u8]]) -> Node {
         let fields = pairs.len() / 2;
         let mut buf = Vec::new();
@@ -190,17 +196,17 @@ impl Node {
         }
     }
 
-    /// Number of entries that are not deleted.
+    /// Returns the number of entries that are not deleted.
     pub fn live(&self) -> usize {
         self.live as usize
     }
 
-    /// Number of entries, deleted ones included.
+    /// Returns the number of entries, including deleted ones.
     pub fn total(&self) -> usize {
         self.live as usize + self.deleted as usize
     }
 
-    /// Bytes of the listpack.
+    /// Returns the size of the equivalent listpack.
     pub fn byte_len(&self) -> usize {
         FRAME + int_bytes(self.live) + int_bytes(self.deleted) + self.packed as usize
     }
@@ -209,7 +215,8 @@ impl Node {
         self.buf.capacity()
     }
 
-    /// Appends an entry of fields and values in turn. `first` is the id of the node's first entry.
+    /// Appends an entry of alternating fields and values. `first` is the ID of the node's first
+    /// entry.
     pub(super) fn append(&mut self, first: StreamId, id: StreamId, pairs: &[&[u8]]) {
         let fields = pairs.len() / 2;
         let same = self.has_fields(pairs);
@@ -247,7 +254,7 @@ impl Node {
         push_backlen(&mut self.buf, n);
     }
 
-    /// Whether the first entry has these fields.
+    /// Returns `true` if `pairs` has the same field names as the node header.
     fn has_fields(&self, pairs: &[&[u8]]) -> bool {
         let (fields, mut at) = int(&self.buf, 0);
         if fields as usize != pairs.len() / 2 {
@@ -267,12 +274,12 @@ impl Node {
         true
     }
 
-    /// No more entries will come.
+    /// Releases spare capacity once the node is full.
     pub(super) fn seal(&mut self) {
         self.buf.shrink_to_fit();
     }
 
-    /// The entry at a position.
+    /// Decodes the entry at offset `at`.
     #[inline]
     pub(super) fn entry(&self, first: StreamId, at: usize) -> Entry<'_> {
         let flags = self.buf[at];
@@ -293,31 +300,31 @@ impl Node {
         }
     }
 
-    /// The position of the first entry that may be live.
+    /// Returns the offset of the first entry that may be live.
     #[inline]
     pub(super) fn head(&self) -> usize {
         self.head as usize
     }
 
-    /// The position behind the last entry.
+    /// Returns the offset after the last entry.
     #[inline]
     pub(super) fn end(&self) -> usize {
         self.buf.len()
     }
 
-    /// The position of the entry before one, down to `floor`.
+    /// Returns the offset of the entry before `at`, or `None` if `at` has reached `floor`.
     #[inline]
     fn before(&self, at: usize, floor: usize) -> Option<usize> {
         (at > floor).then(|| skip_back(&self.buf, at))
     }
 
-    /// The last entry before a position that may be live.
+    /// Returns the entry before offset `at`, or `None` if `at` has reached `head`.
     #[inline]
     pub(super) fn entry_before(&self, first: StreamId, at: usize) -> Option<Entry<'_>> {
         self.before(at, self.head()).map(|at| self.entry(first, at))
     }
 
-    /// The id of the last entry, deleted or not.
+    /// Returns the ID of the last entry, even if it is deleted.
     pub(super) fn last_id(&self, first: StreamId) -> StreamId {
         match self.before(self.end(), self.entries_at as usize) {
             Some(at) => self.entry(first, at).id,
@@ -325,7 +332,7 @@ impl Node {
         }
     }
 
-    /// The id of the first entry, deleted or not.
+    /// Returns the ID of the first entry, even if it is deleted.
     pub(super) fn first_id(&self, first: StreamId) -> StreamId {
         match self.entries_at as usize {
             at if at < self.end() => self.entry(first, at).id,
@@ -333,8 +340,8 @@ impl Node {
         }
     }
 
-    /// The position of the first entry that is not below `from` and may be live. `last` is about the id of the node's last entry: from
-    /// which end to look.
+    /// Returns the offset of the first entry at or after `head` whose ID is at least `from`. `last`
+    /// approximates the node's last ID and selects the end to search from.
     pub(super) fn seek(&self, first: StreamId, from: StreamId, last: StreamId) -> usize {
         if from <= first {
             return self.head();
@@ -364,7 +371,7 @@ impl Node {
         at
     }
 
-    /// Marks the entry at a position, which must not be deleted, as deleted.
+    /// Marks the live entry at offset `at` as deleted.
     pub(super) fn delete(&mut self, first: StreamId, at: usize) {
         self.buf[at] |= DELETED;
         self.live -= 1;
@@ -386,7 +393,8 @@ impl Node {
         self.head = at as u32;
     }
 
-    /// Deletes entries from the first one on until `stop`, which is asked before each. How many were deleted.
+    /// Deletes entries from the front until `stop`, called before each entry, returns `true`.
+    /// Returns the number deleted.
     pub(super) fn trim(
         &mut self,
         first: StreamId,
@@ -413,14 +421,15 @@ impl Node {
         gone
     }
 
-    /// Takes out the deleted entries at the end that are behind an id. Whether any entry is left.
+    /// Drops trailing deleted entries with an ID greater than `id`. Returns `true` if any entry
+    /// remains.
     pub(super) fn cut(&mut self, first: StreamId, id: StreamId) -> bool {
         while let Some(at) = self.before(self.end(), self.entries_at as usize) {
             let entry = self.entry(first, at);
             if entry.id <= id || !entry.is_deleted() {
                 break;
             }
-            // What `append` has counted.
+            // Undo the accounting done by `append`.
             let elements = match entry.flags & SAME_FIELDS != 0 {
                 true => 3 + entry.fields,
                 false => 4 + 2 * entry.fields,
@@ -440,7 +449,7 @@ impl Node {
         self.total() > 0
     }
 
-    /// Appends the listpack, as files have it.
+    /// Appends the node to `out` as a listpack in Valkey's RDB format.
     pub fn write_listpack(&self, out: &mut Vec<u8>) {
         let elements = u16::try_from(self.elements + 2).unwrap_or(u16::MAX);
         out.extend_from_slice(&(self.byte_len() as u32).to_le_bytes());
@@ -475,10 +484,10 @@ impl Node {
         out.push(0xff);
     }
 
-    /// A node from a listpack that came from outside, whose first entry's id is said to be `first`.
+    /// Builds a node from an untrusted listpack whose first entry is declared to have ID `first`.
     ///
     /// # Errors
-    /// When it is no listpack, or its elements are not those of a node.
+    /// Fails if the bytes are not a valid listpack or do not form a valid stream node.
     pub fn from_listpack(first: StreamId, bytes: Vec<u8>) -> Result<Node, &'static str> {
         let lp = Listpack::from_bytes(bytes)?;
         let elements = lp.len();
@@ -559,7 +568,8 @@ impl Node {
     }
 }
 
-/// Reads elements that have been checked one by one, but not whether they are the right ones, and keeps them without their lengths.
+/// Reads elements from a valid listpack whose stream structure is not yet validated, and copies
+/// them to `buf` without backlens.
 struct Check<'a> {
     bytes: &'a [u8],
     at: usize,
@@ -593,7 +603,7 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// A number of elements that are to follow.
+    /// Reads a field count and checks that it is plausible.
     fn count(&mut self) -> Result<usize, &'static str> {
         usize::try_from(self.int()?)
             .ok()
@@ -603,7 +613,6 @@ impl<'a> Check<'a> {
 }
 
 impl<'a> Entry<'a> {
-    /// Whether it has been deleted.
     #[inline]
     pub fn is_deleted(&self) -> bool {
         self.flags & DELETED != 0
@@ -613,7 +622,7 @@ impl<'a> Entry<'a> {
         self.fields
     }
 
-    /// Whether there are no fields. Valkey makes no such entries.
+    /// Returns `true` if the entry has no fields. Valkey never creates such entries.
     pub fn is_empty(&self) -> bool {
         self.fields == 0
     }
@@ -622,12 +631,12 @@ impl<'a> Entry<'a> {
         self.at
     }
 
-    /// Where the next one begins.
+    /// Returns the offset of the next entry.
     pub(super) fn end(&self) -> usize {
         self.fields().end()
     }
 
-    /// Its fields and values.
+    /// Iterates over the fields and values.
     #[inline]
     pub fn fields(&self) -> Fields<'a> {
         let buf = &self.node.buf;
@@ -642,7 +651,7 @@ impl<'a> Entry<'a> {
 }
 
 impl Fields<'_> {
-    /// Where the next entry begins.
+    /// Returns the offset of the next entry.
     #[inline]
     pub(super) fn end(&self) -> usize {
         let each = if self.names_at.is_some() { 1 } else { 2 };

@@ -1,4 +1,4 @@
-//! `XREAD` and `XREADGROUP`: entries of several streams, waiting for them if need be.
+//! `XREAD` and `XREADGROUP`, which read from several streams and can block.
 
 use super::StreamValue;
 use super::stream_entries::StreamEntries;
@@ -70,8 +70,8 @@ pub const COMMANDS: &[Command] = &[
     ),
 ];
 
-/// The keys of `XREADGROUP`, as [`Read::parse`] finds them. A group or a consumer may be called
-/// `STREAMS`: what follows that name is not what is read.
+/// Finds the keys of `XREADGROUP` the same way as [`Read::parse`]. A plain keyword search is not
+/// enough, because a group or consumer may be named `STREAMS`.
 fn keys_in_group(argv: &[&[u8]], found: &mut dyn FnMut(usize, Key)) {
     let mut i = 1;
     while let Some(word) = argv.get(i) {
@@ -90,20 +90,20 @@ fn keys_in_group(argv: &[&[u8]], found: &mut dyn FnMut(usize, Key)) {
         .for_each(|key| found(key, Key::RO.and(Key::ACCESS)));
 }
 
-/// The arguments of both commands.
+/// Parsed arguments of `XREAD` and `XREADGROUP`.
 struct Read<'a> {
-    /// `Some(None)`: wait for ever.
+    /// The `BLOCK` timeout. `Some(None)` blocks indefinitely.
     block: Option<Option<Duration>>,
     count: usize,
     no_ack: bool,
-    /// Group and consumer; of `XREADGROUP` only.
+    /// Group and consumer names. Set only for `XREADGROUP`.
     group: Option<(&'a [u8], &'a [u8])>,
     keys: &'a [&'a [u8]],
     ids: &'a [&'a [u8]],
     ids_at: usize,
 }
 
-/// `BLOCK`'s time in milliseconds; 0 is for ever.
+/// Parses the `BLOCK` timeout in milliseconds. Returns `None` for 0, which means no timeout.
 fn block_time(call: &Call<'_>, index: usize) -> Result<Option<Duration>, CmdError> {
     let ms = call
         .int_arg(index)
@@ -177,7 +177,7 @@ impl<'a> Read<'a> {
         Ok(read)
     }
 
-    /// Most entries of a stream.
+    /// Returns the maximum number of entries to return per stream.
     fn most(&self) -> usize {
         match self.count {
             0 => usize::MAX,
@@ -185,7 +185,7 @@ impl<'a> Read<'a> {
         }
     }
 
-    /// Waits if that is asked for, and otherwise answers that there is nothing.
+    /// Blocks the client if requested and allowed, otherwise replies with a null array.
     fn wait(
         &self,
         call: &mut Call<'_>,
@@ -218,7 +218,8 @@ fn xread(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         after.push(match *id {
             b"$" => {
                 let last = entries.map_or(StreamId::MIN, |e| e.last_id);
-                // When executed anew it is still what comes behind the entries of now that is asked for.
+                // Pin `$` to the current last ID, so that a blocked command keeps its meaning when
+                // it is re-executed.
                 replaced.push((read.ids_at + i, Box::from(last.text().as_ref())));
                 last
             }
@@ -237,7 +238,7 @@ fn xread(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
             id => parse_strict(id)?,
         });
     }
-    // As in Valkey each is looked up once for its type and once to be read, and counts for both.
+    // As in Valkey, each key counts as two accesses: one for the type check and one for the read.
     for key in read.keys {
         engine.touch_key(call, key);
     }
@@ -268,17 +269,17 @@ fn xread(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// The streams in a reply: how many there are is known at its end.
+/// Builds the list of streams in a reply, whose length is known only at the end.
 struct Served {
-    /// Where the reply begins.
+    /// Offset of the reply in the output buffer.
     start: usize,
-    /// How many its header says.
+    /// The count provisionally written to the header.
     said: usize,
     count: usize,
 }
 
 impl Served {
-    /// No stream yet, of so many at most.
+    /// Starts an empty reply for at most `most` streams.
     fn none(call: &Call<'_>, most: usize) -> Served {
         Served {
             start: call.reply.len(),
@@ -294,7 +295,7 @@ impl Served {
         }
     }
 
-    /// What stands before a stream's entries.
+    /// Writes the prefix that precedes a stream's entries.
     fn next(&mut self, call: &mut Call<'_>, key: &[u8]) {
         if self.count == 0 {
             Served::header(call, self.said);
@@ -306,7 +307,7 @@ impl Served {
         call.reply_bulk(key);
     }
 
-    /// Puts the number of streams that really had something into the header.
+    /// Corrects the header to the number of streams actually served.
     fn finish(self, call: &mut Call<'_>) {
         if self.said != self.count {
             let behind = call.reply.len();
@@ -320,12 +321,12 @@ impl Served {
     }
 }
 
-/// What `XREADGROUP` is asked for of one stream.
+/// What `XREADGROUP` should read from one stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Wanted {
-    /// What nobody in the group has got yet.
+    /// Entries not yet delivered to any consumer of the group.
     New,
-    /// What this consumer has got and not acknowledged, behind this id.
+    /// This consumer's pending entries after the given ID.
     History(StreamId),
 }
 
@@ -353,7 +354,7 @@ fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     for key in read.keys {
         engine.touch_key(call, key);
     }
-    // What is done is propagated in parts of its own.
+    // Do not replicate the command itself. Each state change is replicated as its own effect.
     call.rewrite_as_nothing();
     let mut served = Served::none(call, read.keys.len());
     for (key, wanted) in read.keys.iter().zip(wanted) {
@@ -388,7 +389,7 @@ fn xreadgroup(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         match wanted {
             Wanted::New => deliver(call, (key, name), entries, group, reader, &read),
             Wanted::History(after) => {
-                // Nothing is behind the greatest id.
+                // The maximum ID has no successor.
                 let from = after.next().unwrap_or(StreamId::MAX);
                 history(call, entries, group, reader, from, read.most());
             }
@@ -459,7 +460,7 @@ fn deliver(
     }
 }
 
-/// Delivers once more what a consumer has not acknowledged. As in Valkey, nothing of this is propagated.
+/// Redelivers a consumer's pending entries. As in Valkey, this is not replicated.
 fn history(
     call: &mut Call<'_>,
     entries: &StreamEntries,

@@ -1,16 +1,17 @@
-//! Parts of replies that the commands of streams share.
+//! Reply helpers shared by the stream commands.
 
 use super::stream_id::StreamId;
 use super::stream_node::{Entry, Fields};
 use holdfast_resp::write;
 
-/// An id as a string.
+/// Writes an ID as a bulk string.
 #[inline]
 pub(super) fn id(out: &mut Vec<u8>, id: StreamId) {
     write::bulk(out, id.text().as_ref());
 }
 
-/// An entry: its id, and its fields and values. Returns where reading its fields has ended.
+/// Writes an entry as its ID and its fields and values. Returns the exhausted field iterator, which
+/// marks the end of the entry.
 #[inline]
 pub(super) fn entry<'a>(out: &mut Vec<u8>, entry: &Entry<'a>) -> Fields<'a> {
     let mut fields = entry.fields();
@@ -24,8 +25,8 @@ pub(super) fn entry<'a>(out: &mut Vec<u8>, entry: &Entry<'a>) -> Fields<'a> {
     fields
 }
 
-/// An array whose length is known only behind it: `body` writes the elements and returns their number. A good `guess` spares
-/// moving them.
+/// Writes an array whose length is not known in advance. `body` writes the elements and returns
+/// their number. If `guess` is right, the elements do not have to be moved.
 pub(super) fn counted(out: &mut Vec<u8>, guess: usize, body: impl FnOnce(&mut Vec<u8>) -> usize) {
     let start = out.len();
     write::array(out, guess);
@@ -37,7 +38,7 @@ pub(super) fn counted(out: &mut Vec<u8>, guess: usize, body: impl FnOnce(&mut Ve
     }
 }
 
-/// Puts the header of an array before elements that have been written already, from `at` on.
+/// Inserts an array header at offset `at`, before elements that are already written.
 pub(super) fn insert_array(out: &mut Vec<u8>, at: usize, len: usize) {
     let mut header = Vec::new();
     write::array(&mut header, len);

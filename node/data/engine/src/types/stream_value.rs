@@ -1,18 +1,18 @@
-//! A stream's value: its entries, and its consumer groups.
+//! The value of a stream key: its entries and consumer groups.
 
 use super::content::Content;
 use super::stream_entries::StreamEntries;
 use super::stream_group::StreamGroup;
 use crate::digest::ValueDigest;
 
-/// The value of a stream key. Unlike other collections it may be empty.
+/// The value of a stream key. Unlike other collections, a stream may be empty.
 #[derive(Clone, Debug, Default)]
 pub struct StreamValue {
     pub entries: StreamEntries,
     pub groups: StreamGroups,
 }
 
-/// The consumer groups of a stream, by name.
+/// The consumer groups of a stream, sorted by name.
 #[derive(Clone, Debug, Default)]
 pub struct StreamGroups(Vec<(Box<[u8]>, Box<StreamGroup>)>);
 
@@ -21,12 +21,11 @@ impl StreamGroups {
         self.0.len()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The groups with their names.
+    /// Iterates over the groups in name order.
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &StreamGroup)> {
         self.0.iter().map(|(name, group)| (&name[..], &**group))
     }
@@ -35,19 +34,17 @@ impl StreamGroups {
         self.0.binary_search_by(|(other, _)| (**other).cmp(name))
     }
 
-    /// The group of that name.
     pub fn get(&self, name: &[u8]) -> Option<&StreamGroup> {
         let at = self.position(name).ok()?;
         self.0.get(at).map(|(_, group)| &**group)
     }
 
-    /// The group of that name, to change.
     pub fn get_mut(&mut self, name: &[u8]) -> Option<&mut StreamGroup> {
         let at = self.position(name).ok()?;
         self.0.get_mut(at).map(|(_, group)| &mut **group)
     }
 
-    /// Adds a group; whether the name was free.
+    /// Adds a group. Returns `false` if the name is already taken.
     pub fn insert(&mut self, name: &[u8], group: StreamGroup) -> bool {
         match self.position(name) {
             Ok(_) => false,
@@ -58,16 +55,16 @@ impl StreamGroups {
         }
     }
 
-    /// Adds a group as it comes from a file, behind the others. [`StreamGroups::end_load`] puts
-    /// them in order: to find the place of each would take ever longer.
+    /// Appends a loaded group. [`StreamGroups::end_load`] sorts the groups, because sorted
+    /// insertion would be quadratic.
     pub fn load(&mut self, name: &[u8], group: StreamGroup) {
         self.0.push((name.into(), Box::new(group)));
     }
 
-    /// All groups have come from a file.
+    /// Finishes loading the groups.
     ///
     /// # Errors
-    /// When there are two of one name.
+    /// Fails if two groups have the same name.
     pub fn end_load(&mut self) -> Result<(), &'static str> {
         self.0.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
         match self.0.is_sorted_by(|(a, _), (b, _)| a < b) {
@@ -76,7 +73,7 @@ impl StreamGroups {
         }
     }
 
-    /// Takes a group out.
+    /// Removes and returns a group.
     pub fn remove(&mut self, name: &[u8]) -> Option<Box<StreamGroup>> {
         let at = self.position(name).ok()?;
         Some(self.0.remove(at).1)
@@ -84,12 +81,11 @@ impl StreamGroups {
 }
 
 impl StreamValue {
-    /// A stream without entries or groups.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A stream that has nothing but a group: how a group that is not needed any more is freed in steps.
+    /// Wraps a destroyed group in an otherwise empty stream, so that it can be freed incrementally.
     pub fn of_group(group: Box<StreamGroup>) -> Self {
         StreamValue {
             entries: StreamEntries::default(),
@@ -97,13 +93,13 @@ impl StreamValue {
         }
     }
 
-    /// About how many allocations there are to free.
+    /// Estimates the number of allocations to free.
     pub fn weight(&self) -> usize {
         let groups = self.groups.0.iter().map(|(_, g)| g.weight());
         self.entries.nodes_len() + groups.sum::<usize>()
     }
 
-    /// Bytes of memory, roughly.
+    /// Returns the approximate memory usage in bytes.
     pub fn memory(&self) -> usize {
         let groups = self.groups.0.iter();
         size_of::<Self>()
@@ -134,13 +130,13 @@ impl Content for StreamValue {
                 return true;
             }
             self.groups.0.pop();
-            // How much there was in a small group is not told.
+            // `discard` does not report how much it freed, so charge a fixed amount per group.
             left = left.saturating_sub(16);
         }
         self.entries.discard(left.max(1))
     }
 
-    /// As in Valkey, groups do not count.
+    /// As in Valkey, consumer groups are not part of the digest.
     fn digest(&self, digest: &mut ValueDigest) {
         let (mut name_digits, mut value_digits) = (None, None);
         for entry in self.entries.all() {

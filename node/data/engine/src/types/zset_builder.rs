@@ -1,27 +1,27 @@
-//! Makes a large sorted set of members that come one after the other, as files and other nodes bring
-//! them. It takes least if they are in order, ascending or descending.
+//! Builds a large sorted set from a sequence of members, such as those read from a file or another
+//! node. It is most efficient if the members arrive in ascending or descending order.
 
 use super::ZsetValue;
 use super::packed::PackedBox;
 use super::zset_members::Appended;
 use super::zset_value::{Ordered, kept};
 
-/// So many members are looked for at once.
+/// Number of members checked for duplicates in one batch.
 const BATCH: usize = 32;
 
 const DUPLICATE: &str = "Duplicate zset fields detected";
 
-/// See the module's documentation.
+/// Bulk loader for a sorted set in the large encoding.
 #[derive(Debug, Default)]
 pub struct ZsetBuilder {
     set: Ordered,
-    /// Members that have yet to be compared with the others.
+    /// Members not yet checked for duplicates.
     new: Vec<Appended>,
     expected: usize,
 }
 
 impl ZsetBuilder {
-    /// Begins a sorted set of about so many members. The number may be wrong.
+    /// Creates a builder. `expected` is an untrusted hint for the number of members.
     pub fn new(expected: usize) -> Self {
         ZsetBuilder {
             set: Ordered::default(),
@@ -33,10 +33,10 @@ impl ZsetBuilder {
     /// Adds a member.
     ///
     /// # Errors
-    /// It or one before it has come already, or there is no room for it.
+    /// Fails if this or an earlier member is a duplicate, or if the set is too large.
     ///
     /// # Panics
-    /// When the score is NaN.
+    /// Panics if the score is NaN.
     pub fn push(&mut self, member: &[u8], score: f64) -> Result<(), &'static str> {
         assert!(!score.is_nan(), "scores are numbers");
         if self.set.members.bytes() > ZsetValue::BYTES_MAX {
@@ -57,10 +57,10 @@ impl ZsetBuilder {
         is_new.then_some(()).ok_or(DUPLICATE)
     }
 
-    /// The sorted set, in the large form.
+    /// Returns the sorted set, in the large encoding.
     ///
     /// # Errors
-    /// A member has come twice.
+    /// Fails if a member is duplicated.
     pub fn finish(mut self) -> Result<ZsetValue, &'static str> {
         self.link_new()?;
         Ok(ZsetValue::Ordered(PackedBox::new(self.set)))
@@ -71,7 +71,7 @@ impl ZsetBuilder {
 mod tests {
     use super::*;
 
-    /// Members with equal scores among them, in no order.
+    /// Generates `n` members in scrambled order, with many equal scores.
     fn members(n: usize) -> Vec<(f64, Vec<u8>)> {
         let member = |i: usize| format!("{:06}", i * 7_919 % 1_000_003).into_bytes();
         (0..n).map(|i| ((i % 97) as f64, member(i))).collect()
@@ -101,7 +101,7 @@ mod tests {
                     assert_eq!(zset.score(member), Some(*score));
                 }
             }
-            // In order they leave little room unused.
+            // Sorted input leaves little unused capacity.
             for members in [sorted, reversed] {
                 let memory = build(&members, n).expect("unique").memory();
                 assert!(n < 30_000 || memory < n * 44, "{}", memory / n);

@@ -1,5 +1,5 @@
-//! The commands of sorted sets on single members and on either end. Ranges are in `zset_range_commands`, unions and their
-//! kin in `zset_store_commands`.
+//! Sorted set commands that operate on single members or pop from either end. See
+//! `zset_range_commands` for ranges and `zset_store_commands` for set operations.
 
 use super::ZsetValue;
 use super::zset_value::Inserted;
@@ -385,7 +385,7 @@ fn add(engine: &mut Engine, call: &mut Call<'_>, mut options: AddOptions) -> Cmd
     let longest = members.clone().map(|m| m.len()).max().unwrap_or(0);
     let limits = engine.limits();
     let bytes_max = engine.zset_bytes_max(call);
-    // What members take that may be new.
+    // Upper bound on the bytes added, assuming that all members are new.
     let bytes: usize = match o.present_only {
         true => 0,
         false => members.clone().map(|m| ZsetValue::bytes_of(m)).sum(),
@@ -401,7 +401,7 @@ fn add(engine: &mut Engine, call: &mut Call<'_>, mut options: AddOptions) -> Cmd
     };
     let (mut added, mut updated, mut result) = (0u64, 0u64, None);
     if let Some(zset) = zset {
-        // Never so with a key that has just been made.
+        // This cannot be true for a newly created key, so an error leaves no empty set behind.
         if bytes > 0 && zset.bytes() + bytes > bytes_max {
             let absent = members.clone().filter(|m| zset.score(m).is_none());
             let bytes: usize = absent.map(|m| ZsetValue::bytes_of(m)).sum();
@@ -420,7 +420,7 @@ fn add(engine: &mut Engine, call: &mut Call<'_>, mut options: AddOptions) -> Cmd
                     if o.increment {
                         score += old;
                         if score.is_nan() {
-                            // Only one pair comes with an increment, so nothing has changed yet.
+                            // `INCR` allows only one pair, so nothing has been modified yet.
                             return Err(CmdError::Static(
                                 "ERR resulting score is not a number (NaN)",
                             ));
@@ -529,7 +529,7 @@ fn rank(engine: &mut Engine, call: &mut Call<'_>, name: &str, reverse: bool) -> 
     DONE
 }
 
-/// Which end of the order is popped.
+/// The end of the sorted set to pop from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Where {
     Min,
@@ -548,7 +548,8 @@ impl Where {
 /// A member and its score.
 type Scored = (Box<[u8]>, f64);
 
-/// Pops up to `n` members of a sorted set that is there; the key goes with its last member.
+/// Pops up to `n` members from an existing sorted set, and deletes the key if the set becomes
+/// empty.
 fn take(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -620,7 +621,7 @@ fn reply_pairs(call: &mut Call<'_>, pairs: &[Scored], nested: bool) {
     }
 }
 
-/// The first of the keys that holds a sorted set. One of another type before it is an error.
+/// Returns the first key that holds a sorted set. Fails if an earlier key holds another type.
 fn first_zset<'k>(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -737,7 +738,7 @@ fn zrandmember(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
         call.reply_array(0);
         return DONE;
     };
-    // A negative count draws with repetition, in random order.
+    // A negative count samples with replacement, in random order.
     let picks = if repeat {
         None
     } else {
@@ -776,7 +777,7 @@ fn zscan(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     let small = zset.scans_at_once();
     scan.run(call, cursor, |cursor, report| {
         zset.scan(cursor, |member, score| {
-            // Valkey prints the scores of the two forms differently.
+            // Valkey formats scores differently for the two encodings.
             let score = if small {
                 format_double(score)
             } else {
@@ -788,7 +789,7 @@ fn zscan(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     DONE
 }
 
-/// A double with 17 significant digits, as C's `%.17g` prints it.
+/// Formats a double with 17 significant digits, like C's `%.17g`.
 fn format_17_digits(value: f64) -> String {
     if !value.is_finite() {
         return format_double(value);

@@ -1,75 +1,80 @@
-//! The members of a large sorted set: records in an arena, found by hash.
+//! Member storage for a large sorted set: records in an arena, indexed by a chained hash table.
 //!
 //! ```text
 //! heads:   bucket → id of its first record, 0 for none
-//! chunks:  record …                                      an id is where its record lies, in units of four bytes
+//! chunks:  record …                   an id is the record's location, in 4-byte units
 //!
-//! record:  | next in bucket: u32 LE | score: f64 LE | head: varint of member length << 1 | hole | member |
-//!          | …                                      | head with a length of INLINE_MAX + 1      | index into `large`: u32 LE |
+//! inline:  | next in bucket: u32 LE | score: f64 LE | head: varint(length << 1 | hole) | member |
+//! large:   | next in bucket: u32 LE | score: f64 LE | head with length INLINE_MAX + 1  | index into `large`: u32 LE |
 //! ```
 //!
-//! A removed record leaves a hole, which the next record of its size takes. When holes are a quarter of the arena, the records that
-//! remain move to new chunks, a few with each change ([`Members::next_move`]): ids change then, and the caller is told.
+//! Removing a record leaves a hole, which is reused by the next record of the same size. When holes
+//! make up a quarter of the arena, it is compacted incrementally: each change moves a few records
+//! to new chunks. Moving changes a record's id, which [`Members::next_move`] reports to the caller.
 //!
-//! Resizing the table is incremental as well: a second array of heads is filled by a few buckets with each change.
-//! [`Members::scan`] walks the buckets by reverse-binary cursor: a member that is there during the whole scan is reported at least
-//! once, across any resizing (the scheme is that of Pieter Noordhuis's `dictScan` in Redis). Hashing has a fixed seed.
+//! Rehashing is incremental too: each change moves a few buckets to a second array of heads.
+//! [`Members::scan`] uses a reverse-binary cursor, as in Pieter Noordhuis's `dictScan` in Redis, so
+//! a member that is present throughout a scan is reported at least once despite resizing. The hash
+//! seed is fixed for the lifetime of the process.
 
 use super::chunked::Chunked;
 use super::record_segment::record_hash;
 use crate::keyspace::slabs;
 
-/// Bytes of a unit, and of a chunk.
+/// Size of an allocation unit in bytes. `CHUNK` is the size of a chunk.
 const UNIT: usize = 4;
 const CHUNK: usize = UNIT << UNIT_BITS;
-/// Low bits of an id that name the unit within its chunk. The others are the chunk's number, from 1.
+/// Number of low id bits that select the unit within a chunk. The remaining bits are the 1-based
+/// chunk number.
 const UNIT_BITS: u32 = 12;
 const CHUNKS_MAX: usize = (1 << (32 - UNIT_BITS)) - 1;
-/// The most bytes of records that there is room for, with what is left over at the chunks' ends.
+/// Maximum total size of all records, allowing for unused space at the end of each chunk.
 pub const BYTES_MAX: usize = CHUNKS_MAX / 32 * 31 * CHUNK;
-/// Longer members lie in allocations of their own.
+/// Maximum length of an inline member. Longer members get their own allocation.
 const INLINE_MAX: usize = 512;
 const NEXT: usize = 0;
 const SCORE: usize = 4;
 const HEAD: usize = 12;
-/// Units of holes that are always allowed.
+/// Extra units of holes tolerated before compaction starts.
 const DEAD_SLACK: usize = 512;
-/// Holes that one call of [`Members::next_move`] goes past at most.
+/// Maximum number of holes skipped by one call to [`Members::next_move`].
 const STEP_HOLES: usize = 64;
 
-/// Buckets of the smallest table.
+/// Minimum number of buckets.
 const BUCKETS_MIN: usize = 8;
-/// Buckets moved with each change while resizing.
+/// Number of buckets moved per change while resizing.
 const STEP_BUCKETS: usize = 8;
-/// Empty buckets looked at with each change while resizing.
+/// Maximum number of empty buckets skipped per change while resizing.
 const STEP_EMPTY: usize = 64;
 
-/// See the module's documentation.
+/// The members and scores of a large sorted set. See the module documentation.
 #[derive(Debug, Clone)]
 pub struct Members {
-    /// Each grows to `CHUNK` bytes at most.
+    /// The arena. Each chunk grows to at most `CHUNK` bytes.
     chunks: Vec<Vec<u8>>,
-    /// Numbers of empty chunks that are not being filled.
+    /// Numbers of the empty chunks available for reuse.
     free_chunks: Vec<u32>,
-    /// Number of the chunk that records are appended to; 0 for none.
+    /// Number of the chunk that new records are appended to, or 0 for none.
     filling: usize,
-    /// By size in units: the first hole, 0 for none. Holes of a size are chained by `next`.
+    /// Free list heads, indexed by record size in units (0 if empty). Holes are linked through
+    /// their `next` field.
     holes: Vec<u32>,
-    /// Units of all chunks, and of holes.
+    /// Units occupied in all chunks. `dead` is the part of them taken by holes.
     used: usize,
     dead: usize,
-    /// The chunks with indices from `moving.start` to `moving.end` are being emptied; of the first, what is below `moved_to` is done.
+    /// Indexes of the chunks being evacuated by compaction. The first one is done up to unit
+    /// `moved_to`.
     moving: std::ops::Range<usize>,
     moved_to: usize,
     large: Chunked<Box<[u8]>>,
     free_large: Vec<u32>,
     large_bytes: usize,
     len: usize,
-    /// The table, or the old one while resizing.
+    /// The bucket array, or the old one while resizing.
     heads: Vec<u32>,
-    /// The table being filled while resizing; else empty.
+    /// The new bucket array while resizing, otherwise empty.
     new_heads: Vec<u32>,
-    /// While resizing: buckets of `heads` below this are moved.
+    /// While resizing, the number of buckets in `heads` that have been moved.
     rehashed: usize,
 }
 
@@ -79,11 +84,11 @@ impl Default for Members {
     }
 }
 
-/// A record that is in no bucket yet: its member's hash, and its id.
+/// The hash and id of a record that is stored but not yet linked into a bucket.
 pub(super) type Appended = (usize, u32);
 
 impl Members {
-    /// None yet, and a table for so many.
+    /// Creates an empty collection with buckets for `members` members.
     pub fn with_capacity(members: usize) -> Self {
         Members {
             chunks: Vec::new(),
@@ -110,7 +115,7 @@ fn hash(member: &[u8]) -> usize {
     record_hash(member) as usize
 }
 
-/// The length that a record's head names, and where its payload begins.
+/// Decodes a record's head into the member length and the payload offset.
 #[inline]
 fn payload(record: &[u8]) -> (usize, usize) {
     let first = usize::from(record[HEAD]);
@@ -122,14 +127,14 @@ fn payload(record: &[u8]) -> (usize, usize) {
     }
 }
 
-/// Units that a record takes.
+/// Returns the size of a record in units.
 #[inline]
 fn units(len: usize, from: usize) -> usize {
     let payload = if len > INLINE_MAX { 4 } else { len };
     (from + payload).div_ceil(UNIT)
 }
 
-/// Bytes that the record of a member takes.
+/// Returns the size of the record for `member`, in bytes.
 pub fn record_bytes(member: &[u8]) -> usize {
     let len = member.len().min(INLINE_MAX + 1);
     units(len, if len < 64 { HEAD + 1 } else { HEAD + 2 }) * UNIT
@@ -145,17 +150,17 @@ impl Members {
         self.len
     }
 
-    /// Whether there is no member.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Bytes of all records, without holes. While records move, some KiB more.
+    /// Returns the total size of all records, excluding holes. May be a few KiB too high during
+    /// compaction.
     pub fn bytes(&self) -> usize {
         (self.used - self.dead) * UNIT
     }
 
-    /// What `DEBUG HTSTATS-KEY` says of the table.
+    /// Formats the statistics for `DEBUG HTSTATS-KEY`.
     pub fn describe(&self) -> String {
         let mut text = format!(
             "Hash table 0 stats (main hash table):\n table size: {}\n number of entries: {}\n rehashing index: {}\n",
@@ -197,7 +202,6 @@ impl Members {
         self.record_mut(id)[NEXT..NEXT + 4].copy_from_slice(&to.to_le_bytes());
     }
 
-    /// The member with this id.
     #[inline]
     pub fn member(&self, id: u32) -> &[u8] {
         let record = self.record(id);
@@ -209,13 +213,11 @@ impl Members {
         }
     }
 
-    /// The score of the member with this id.
     #[inline]
     pub fn score(&self, id: u32) -> f64 {
         f64::from_le_bytes(*self.record(id)[SCORE..].first_chunk().expect("eight bytes"))
     }
 
-    /// Changes the score of the member with this id.
     pub fn set_score(&mut self, id: u32, score: f64) {
         self.record_mut(id)[SCORE..SCORE + 8].copy_from_slice(&score.to_le_bytes());
     }
@@ -234,7 +236,7 @@ impl Members {
         None
     }
 
-    /// The id of a member.
+    /// Returns the id of `member`.
     pub fn find(&self, member: &[u8]) -> Option<u32> {
         self.find_hashed(hash(member), member)
     }
@@ -249,19 +251,20 @@ impl Members {
         self.find_from(self.heads[hash & (self.heads.len() - 1)], member)
     }
 
-    /// Adds a member that is known to be absent; its id.
+    /// Adds a member that must not be present, and returns its id.
     ///
     /// # Panics
-    /// With 16 GiB of records and holes. Commands refuse members long before.
+    /// Panics if records and holes reach 16 GiB. Commands reject new members well before that.
     pub fn add(&mut self, member: &[u8], score: f64) -> u32 {
         let appended = self.append(member, score);
         self.link(appended);
         appended.1
     }
 
-    /// Stores a member that [`link_new`](Self::link_new) will add. Until then nothing may be removed.
+    /// Stores a record to be linked later by [`link_new`](Self::link_new). Nothing may be removed
+    /// in between.
     pub(super) fn append(&mut self, member: &[u8], score: f64) -> Appended {
-        // Long enough for the longest record's head and payload.
+        // Large enough for the longest record.
         let mut bytes = [0u8; HEAD + 2 + INLINE_MAX + UNIT];
         bytes[SCORE..SCORE + 8].copy_from_slice(&score.to_le_bytes());
         let len = member.len().min(INLINE_MAX + 1);
@@ -298,15 +301,14 @@ impl Members {
         self.len += 1;
     }
 
-    /// Adds stored members, up to one that is there already. Returns whether none is. `expected`:
-    /// how many there will be in the end, if that is known.
+    /// Links appended records into the hash table. Stops at the first duplicate and returns
+    /// `false`. `expected` is a hint for the final number of members.
     ///
-    /// Where each belongs is far from where the last one did. So the memory for all of them is
-    /// fetched at once.
+    /// The buckets are scattered in memory, so they are prefetched for the whole batch.
     pub(super) fn link_new(&mut self, new: &[Appended], expected: usize) -> bool {
         let known = self.len + new.len();
         if known > self.heads.len() && !self.resizing() {
-            // How many are expected is not to be trusted, but what has come is there.
+            // The hint is untrusted, so limit it to a multiple of the members actually received.
             let all = expected.clamp(known, known * 8);
             self.begin_resize(all.next_power_of_two());
         }
@@ -338,7 +340,7 @@ impl Members {
         u32::try_from(self.large.len() - 1).expect("fewer than 2^32 members")
     }
 
-    /// Finds a place for a record; its id.
+    /// Allocates space for a record, copies it there and returns its id.
     fn place(&mut self, record: &[u8]) -> u32 {
         let size = record.len() / UNIT;
         if let Some(&hole) = self.holes.get(size)
@@ -362,7 +364,7 @@ impl Members {
         let chunk = &mut self.chunks[self.filling - 1];
         let at = chunk.len();
         if chunk.capacity() < at + record.len() {
-            // Little by little, so that small sets leave little unused.
+            // Grow in small steps, so that small sets waste little memory.
             let room = (at / 4).max(256).max(record.len()).min(CHUNK - at);
             chunk.reserve_exact(room);
         }
@@ -371,7 +373,7 @@ impl Members {
         (self.filling as u32) << UNIT_BITS | (at / UNIT) as u32
     }
 
-    /// The link (a bucket's head or a record's `next`) that names `id`, set to `to`.
+    /// Redirects the link to `id`, either a bucket head or a record's `next`, to `to`.
     fn relink(&mut self, hash: usize, id: u32, to: u32) {
         for old in [false, true] {
             let heads = if old {
@@ -400,7 +402,6 @@ impl Members {
         unreachable!("a record hangs in its bucket");
     }
 
-    /// Removes the member with this id.
     pub fn remove(&mut self, id: u32) {
         self.relink(hash(self.member(id)), id, self.next(id));
         let record = self.record_mut(id);
@@ -429,14 +430,15 @@ impl Members {
         if self.moving.is_empty() && self.dead * 4 > self.used + DEAD_SLACK {
             self.moving = 0..self.chunks.len();
             self.moved_to = 0;
-            // Nothing is placed where records move away from.
+            // Do not allocate in chunks that are being evacuated.
             self.filling = 0;
             self.holes = Vec::new();
             self.free_chunks = Vec::new();
         }
     }
 
-    /// While the arena is being tidied: moves one record, and tells its old and new id. The old one can be read until the next call.
+    /// Moves one record if compaction is in progress, and returns its old and new id. The old id
+    /// stays readable until the next call.
     pub fn next_move(&mut self) -> Option<(u32, u32)> {
         for _ in 0..STEP_HOLES {
             if self.moving.is_empty() {
@@ -475,7 +477,7 @@ impl Members {
         self.rehashed = 0;
     }
 
-    /// Moves a few buckets of a running resize.
+    /// Moves a few buckets if a resize is in progress.
     fn rehash_step(&mut self) {
         if !self.resizing() {
             return;
@@ -503,7 +505,7 @@ impl Members {
         }
     }
 
-    /// Reports the ids of the cursor's bucket and returns the next cursor, 0 at the end.
+    /// Reports the ids in the cursor's bucket. Returns the next cursor, or 0 when done.
     pub fn scan(&self, cursor: u64, mut report: impl FnMut(u32)) -> u64 {
         let mut emit = |mut id: u32| {
             while id != 0 {
@@ -533,7 +535,8 @@ impl Members {
         }
     }
 
-    /// Frees up to `n` allocations. What is left is then fit for nothing but more of this, and to be dropped. Whether there is more.
+    /// Frees up to `n` allocations. Returns `true` if more remain. Afterwards `self` may only be
+    /// discarded further or dropped.
     pub fn discard(&mut self, n: usize) -> bool {
         if !self.large.is_empty() {
             self.large.truncate(self.large.len().saturating_sub(n));
@@ -543,7 +546,7 @@ impl Members {
         !self.chunks.is_empty()
     }
 
-    /// Bytes that the members take.
+    /// Returns the approximate memory usage in bytes.
     pub fn memory(&self) -> usize {
         let chunks: usize = self.chunks.iter().map(|c| c.capacity() + 24).sum();
         let tables = self.heads.len() + self.new_heads.len() + self.holes.len();
@@ -561,7 +564,7 @@ mod tests {
     use crate::rng::Rng;
     use std::collections::{BTreeMap, BTreeSet};
 
-    /// What the chunks hold, and that the counts are right.
+    /// Checks the chunk contents and counters against the model.
     fn check(members: &Members, model: &BTreeMap<Vec<u8>, (u32, f64)>) {
         assert_eq!(members.len(), model.len());
         let (mut seen, mut live, mut dead) = (BTreeSet::new(), 0, 0);
@@ -613,7 +616,7 @@ mod tests {
             let mut moves = 0;
             for round in 0..rounds {
                 let n = rng.index(keys);
-                // Lengths differ, and not all the time the same.
+                // Member lengths vary, and shift over time.
                 let mut member = format!("{n}").into_bytes();
                 member.resize(member.len() + (n * 7 + round / 30_000) % long, b'x');
                 let score = rng.index(100) as f64;
@@ -682,7 +685,7 @@ mod tests {
                 if cursor == 0 {
                     break;
                 }
-                // Change the size while the scan is under way; 0..10 stay.
+                // Resize during the scan. Members 0..10 are never removed.
                 for _ in 0..40 {
                     if members.len() < after as usize {
                         members.add(&next.to_le_bytes(), 0.0);

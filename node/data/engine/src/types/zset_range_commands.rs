@@ -1,4 +1,4 @@
-//! The commands of sorted sets on ranges: by rank, by score, by member.
+//! Sorted set commands that operate on rank, score or lexicographic ranges.
 
 use super::ZsetValue;
 use crate::args;
@@ -207,7 +207,7 @@ pub const COMMANDS: &[Command] = &[
     ),
 ];
 
-/// Scores from a minimum to a maximum, each in or out.
+/// A range of scores whose bounds are each inclusive or exclusive.
 struct ScoreRange {
     min: f64,
     max: f64,
@@ -244,12 +244,12 @@ impl ScoreRange {
     }
 }
 
-/// One end of a range of members.
+/// One bound of a lexicographic range.
 #[derive(Clone, Copy)]
 enum LexBound<'a> {
-    /// `-`: before all members.
+    /// `-`: less than all members.
     Min,
-    /// `+`: behind all members.
+    /// `+`: greater than all members.
     Max,
     /// `[member`
     Included(&'a [u8]),
@@ -270,7 +270,7 @@ impl<'a> LexBound<'a> {
         }
     }
 
-    /// Whether the member is before the bound, as the lower end of a range.
+    /// Returns `true` if this bound, used as the lower bound, excludes `member`.
     fn is_above(self, member: &[u8]) -> bool {
         match self {
             LexBound::Min => false,
@@ -280,7 +280,7 @@ impl<'a> LexBound<'a> {
         }
     }
 
-    /// Whether the member is within the bound, as the upper end of a range.
+    /// Returns `true` if this bound, used as the upper bound, includes `member`.
     fn admits(self, member: &[u8]) -> bool {
         match self {
             LexBound::Min => false,
@@ -291,10 +291,11 @@ impl<'a> LexBound<'a> {
     }
 }
 
-/// Members from a minimum to a maximum, among members of one score.
+/// A lexicographic range, intended for sets in which all scores are equal.
 ///
-/// Among members of several scores Valkey leaves open what is in the range. Here it must be the same on every copy, whatever
-/// the shape of its tree: from the first member that is not below the range to the next one that is above it.
+/// If scores differ, Valkey leaves the result unspecified. Here it must be the same on every
+/// replica regardless of tree shape, so the range runs from the first member that is not below the
+/// minimum up to the next member that is above the maximum.
 struct LexRange<'a> {
     min: LexBound<'a>,
     max: LexBound<'a>,
@@ -315,7 +316,7 @@ impl<'a> LexRange<'a> {
             let end = zset.partition_by_member(|m| self.max.admits(m));
             return start..end.max(start);
         }
-        // Not in the order of the members: only a walk gives the same everywhere.
+        // The members are not in lexicographic order, so only a linear scan is deterministic.
         let mut members = zset.iter().map(|(member, _)| member).peekable();
         let mut start = 0;
         while members
@@ -331,7 +332,7 @@ impl<'a> LexRange<'a> {
     }
 }
 
-/// What a range is made of.
+/// The kind of range.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum By {
     Rank,
@@ -339,7 +340,7 @@ enum By {
     Lex,
 }
 
-/// A range as its arguments say it.
+/// A parsed range argument.
 enum Wanted<'a> {
     Rank(i64, i64),
     Score(ScoreRange),
@@ -355,7 +356,7 @@ impl<'a> Wanted<'a> {
         })
     }
 
-    /// The ranks in the range. A range by rank counts from the end if `reverse`.
+    /// Resolves the range to ranks. A rank range counts from the end if `reverse` is set.
     fn ranks(&self, zset: &ZsetValue, reverse: bool) -> Range<usize> {
         match self {
             Wanted::Rank(start, stop) => {
@@ -454,8 +455,9 @@ fn zrevrangebylex(engine: &mut Engine, call: &mut Call<'_>) -> CmdResult {
     range(engine, call, Some(By::Lex), Some(true), false)
 }
 
-/// All forms of `ZRANGE`. What `by` and `reverse` leave open, `BYSCORE`, `BYLEX` and `REV` say. To `store`, the result
-/// goes to argument 1 and the key is argument 2.
+/// Implements all `ZRANGE` variants. If `by` or `reverse` is `None`, it is taken from the
+/// `BYSCORE`, `BYLEX` and `REV` options. With `store`, argument 1 is the destination and argument 2
+/// the source.
 fn range(
     engine: &mut Engine,
     call: &mut Call<'_>,
@@ -496,7 +498,7 @@ fn range(
             "ERR syntax error, WITHSCORES not supported in combination with BYLEX",
         ));
     }
-    // In reverse, ranges by score and by member name the maximum first.
+    // Reversed score and lexicographic ranges give the maximum first.
     let (min_at, max_at) = match reverse && by != By::Rank {
         true => (key_at + 2, key_at + 1),
         false => (key_at + 1, key_at + 2),
@@ -539,7 +541,8 @@ fn range(
     DONE
 }
 
-/// What `LIMIT offset count` leaves of a range; a negative count means all, a negative offset nothing.
+/// Applies `LIMIT offset count` to a range. A negative count means no limit, and a negative offset
+/// gives an empty range.
 fn cut(ranks: Range<usize>, offset: i64, limit: i64, reverse: bool) -> Range<usize> {
     let Ok(offset) = usize::try_from(offset) else {
         return 0..0;
@@ -557,7 +560,8 @@ fn cut(ranks: Range<usize>, offset: i64, limit: i64, reverse: bool) -> Range<usi
     }
 }
 
-/// Stores a result under argument 1, or deletes that key when there is none, and answers its size.
+/// Stores `result` at the key in argument 1, or deletes that key if the result is empty. Replies
+/// with the result's size.
 pub(super) fn store_result(
     engine: &mut Engine,
     call: &mut Call<'_>,

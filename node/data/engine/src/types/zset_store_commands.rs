@@ -1,4 +1,4 @@
-//! Unions, intersections and differences of sorted sets (and sets).
+//! Union, intersection and difference of sorted sets. Plain sets are accepted as inputs too.
 
 use super::listpack::Elem;
 use super::zset_range_commands::store_result;
@@ -188,7 +188,7 @@ pub const COMMANDS: &[Command] = &[
     ),
 ];
 
-/// A key to combine: sorted sets, and sets, whose members count with a score of 1.
+/// An input of a set operation. Members of a plain set have a score of 1.
 #[derive(Clone, Copy)]
 enum Source<'a> {
     Zset(&'a ZsetValue),
@@ -226,7 +226,7 @@ impl<'a> Source<'a> {
     }
 }
 
-/// How the scores of a member in several keys make one.
+/// How a member's scores from several inputs are combined.
 #[derive(Clone, Copy)]
 enum Aggregate {
     Sum,
@@ -237,7 +237,7 @@ enum Aggregate {
 impl Aggregate {
     fn join(self, a: f64, b: f64) -> f64 {
         match self {
-            // Opposite infinities make 0, by convention.
+            // By convention, the sum of opposite infinities is 0.
             Aggregate::Sum => not_nan(a + b),
             Aggregate::Min if b < a => b,
             Aggregate::Max if b > a => b,
@@ -257,7 +257,7 @@ enum Operation {
     Diff,
 }
 
-/// The arguments from `numkeys` on.
+/// The parsed arguments, starting at `numkeys`.
 struct Combine<'a> {
     keys: &'a [&'a [u8]],
     weights: Vec<f64>,
@@ -266,7 +266,7 @@ struct Combine<'a> {
 }
 
 impl<'a> Combine<'a> {
-    /// Reads the number of keys at `at`, the keys, and the options behind them.
+    /// Parses `numkeys` at index `at`, the keys, and the options that follow.
     fn parse(
         engine: &mut Engine,
         call: &mut Call<'a>,
@@ -309,7 +309,7 @@ impl<'a> Combine<'a> {
         Ok(combine)
     }
 
-    /// The result, in the large form.
+    /// Computes the result, in the large encoding.
     fn run(
         &self,
         engine: &Engine,
@@ -338,7 +338,7 @@ impl<'a> Combine<'a> {
             Operation::Inter | Operation::Diff => 0,
         });
         if operation != Operation::Diff {
-            // The order in which scores are summed shows in the last digits: from the smallest set on, as Valkey does.
+            // Summation order affects rounding, so start with the smallest set, as Valkey does.
             sources.sort_by_key(|(s, _)| s.map_or(0, Source::len));
         }
         let Some(((first, weight), others)) = sources.split_first() else {
@@ -392,7 +392,8 @@ impl<'a> Combine<'a> {
     }
 }
 
-/// The keys behind the number at `at`. A wrong type is reported before a wrong option.
+/// Parses `numkeys` at index `at` and the keys after it. Checks their types here, because
+/// `WRONGTYPE` takes precedence over option errors.
 fn keys_of<'a>(
     engine: &mut Engine,
     call: &mut Call<'a>,

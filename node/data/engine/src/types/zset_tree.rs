@@ -1,24 +1,25 @@
-//! The order of a large sorted set: a B+ tree with counts.
+//! A counted B+ tree that orders the members of a large sorted set.
 //!
-//! Entries are `(score, id)`; what an id stands for is the caller's affair, who brings the comparison with
-//! each call. Each inner node knows, for each child, its least entry and how many entries it holds, so that
-//! rank → entry and "how many entries are before …" both take O(log n).
+//! Entries are `(score, id)` pairs. Ids are opaque to the tree, so the caller passes a comparison
+//! with each call. An inner node stores the minimum entry and the entry count of each child, which
+//! makes both lookup by rank and rank computation O(log n).
 
-/// Most entries of a leaf.
+/// Maximum number of entries in a leaf.
 const LEAF_MAX: usize = 64;
-/// Most children of an inner node.
+/// Maximum number of children of an inner node.
 const INNER_MAX: usize = 32;
-/// Nodes grow by so many entries at a time, so that few are unused.
+/// Capacity increment of a node. Small steps limit unused capacity.
 const LEAF_STEP: usize = 8;
 const INNER_STEP: usize = 4;
 
-/// One entry of the order: 12 bytes, so that a leaf holds a third more of them than it would aligned.
+/// A tree entry. Packed to 12 bytes, so that a third more fit in the same memory than with natural
+/// alignment.
 #[derive(Debug, Clone, Copy, PartialEq)]
 #[repr(C, packed(4))]
 pub struct Key {
-    /// The score; never NaN.
+    /// The score. Never NaN.
     pub score: f64,
-    /// The member, as the owner of the tree counts them.
+    /// The member's id, assigned by the tree's owner.
     pub id: u32,
 }
 
@@ -35,7 +36,7 @@ struct Child {
     node: Node,
 }
 
-/// See the module's documentation.
+/// A counted B+ tree. See the module documentation.
 #[derive(Debug, Clone)]
 pub struct Tree {
     root: Node,
@@ -51,7 +52,7 @@ impl Default for Tree {
     }
 }
 
-/// Inserts into a node that grows in steps.
+/// Inserts into a node, growing its capacity by `step` if it is full.
 fn insert_at<T>(node: &mut Vec<T>, at: usize, item: T, step: usize) {
     if node.len() == node.capacity() {
         node.reserve_exact(step);
@@ -59,7 +60,7 @@ fn insert_at<T>(node: &mut Vec<T>, at: usize, item: T, step: usize) {
     node.insert(at, item);
 }
 
-/// Cuts a node in two; the right half.
+/// Splits a node at `cut` and returns the right half.
 fn split_off<T>(node: &mut Vec<T>, cut: usize, step: usize) -> Vec<T> {
     let mut right = Vec::with_capacity((node.len() - cut).next_multiple_of(step));
     right.extend(node.drain(cut..));
@@ -67,8 +68,7 @@ fn split_off<T>(node: &mut Vec<T>, cut: usize, step: usize) -> Vec<T> {
     right
 }
 
-/// How many items come first for which `before` holds. Most sorted sets grow at one end: there it
-/// is asked first.
+/// Like `partition_point`, but checks both ends first, because most sorted sets grow at one end.
 #[inline]
 fn point<T>(items: &[T], before: impl Fn(&T) -> bool) -> usize {
     match items {
@@ -78,8 +78,9 @@ fn point<T>(items: &[T], before: impl Fn(&T) -> bool) -> usize {
     }
 }
 
-/// Where a node of `max` items is cut in two that was full before one came to `at`. If its items come
-/// in order, the half that no more of them come to stays nearly full.
+/// Chooses the split point for a node of `max` items that overflowed on an insert at `at`. For
+/// inserts at either end the split is uneven, so that sequential inserts leave nearly full nodes
+/// behind.
 fn cut(at: usize, max: usize) -> usize {
     match at {
         0 => max / 8,
@@ -88,7 +89,7 @@ fn cut(at: usize, max: usize) -> usize {
     }
 }
 
-/// Removes from a node that shrinks in steps.
+/// Removes from a node, shrinking its capacity in multiples of `step`.
 fn remove_at<T>(node: &mut Vec<T>, at: usize, step: usize) -> T {
     let item = node.remove(at);
     if node.capacity() >= node.len() + 2 * step {
@@ -127,7 +128,7 @@ impl Node {
         }
     }
 
-    /// Inserts below; the right half when the node had to be split.
+    /// Inserts into this subtree. Returns the new right sibling if this node was split.
     fn insert(&mut self, key: Key, before: &impl Fn(&Key) -> bool) -> Option<Node> {
         match self {
             Node::Leaf(keys) => {
@@ -151,7 +152,7 @@ impl Node {
                 if children.len() <= INNER_MAX {
                     return None;
                 }
-                // A first child was split for items that came in front of all others.
+                // Treat a split of the first child as an insert at the front.
                 let at = if i == 0 { 0 } else { i + 1 };
                 let right = split_off(children, cut(at, INNER_MAX), INNER_STEP);
                 Some(Node::Inner(right))
@@ -172,7 +173,7 @@ impl Node {
         }
     }
 
-    /// Frees up to `left` leaves, the last ones first. Whether this node is empty.
+    /// Frees up to `left` leaves, starting from the end. Returns `true` if this node is now empty.
     fn discard(&mut self, left: &mut usize) -> bool {
         let Node::Inner(children) = self else {
             *left = left.saturating_sub(1);
@@ -248,7 +249,7 @@ impl Child {
     }
 }
 
-/// The child that holds the entry of this rank, and the rank within it.
+/// Returns the index of the child that contains `rank`, and the rank within that child.
 fn locate(children: &[Child], mut rank: u32) -> (usize, u32) {
     for (i, c) in children.iter().enumerate() {
         if rank < c.count {
@@ -264,12 +265,11 @@ impl Tree {
         self.len as usize
     }
 
-    /// Whether there is no entry.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Inserts `key`; `before` says whether an entry of the tree is ordered before it.
+    /// Inserts `key`. `before` must return `true` for the entries that sort before it.
     pub fn insert(&mut self, key: Key, before: impl Fn(&Key) -> bool) {
         if let Some(right) = self.root.insert(key, &before) {
             let left = std::mem::replace(&mut self.root, Node::Leaf(Vec::new()));
@@ -278,10 +278,10 @@ impl Tree {
         self.len += 1;
     }
 
-    /// Removes the entry of this rank.
+    /// Removes and returns the entry at `rank`.
     ///
     /// # Panics
-    /// When `rank` is not below [`Tree::len`].
+    /// Panics if `rank` is not less than [`Tree::len`].
     pub fn remove(&mut self, rank: usize) -> Key {
         assert!(rank < self.len());
         let key = self.root.remove(rank as u32);
@@ -296,27 +296,29 @@ impl Tree {
         key
     }
 
-    /// Gives the entry of this rank another id, which must not change its place.
+    /// Changes the id of the entry at `rank`. The new id must not affect the order.
     ///
     /// # Panics
-    /// When `rank` is not below [`Tree::len`].
+    /// Panics if `rank` is not less than [`Tree::len`].
     pub fn set_id(&mut self, rank: usize, id: u32) {
         assert!(rank < self.len());
         self.root.set_id(rank as u32, id);
     }
 
-    /// Frees up to `n` leaves. The tree is then fit for nothing but more of this, and to be dropped. Whether there is more.
+    /// Frees up to `n` leaves. Returns `true` if more remain. Afterwards the tree may only be
+    /// discarded further or dropped.
     pub fn discard(&mut self, n: usize) -> bool {
         let mut left = n.max(1);
         !self.root.discard(&mut left)
     }
 
-    /// Bytes that the nodes take.
+    /// Returns the memory used by the nodes, in bytes.
     pub fn memory(&self) -> usize {
         self.root.memory()
     }
 
-    /// How many entries `pred` holds for; it must hold for a prefix of the order.
+    /// Returns the number of entries that satisfy `pred`. These entries must form a prefix of the
+    /// order.
     pub fn partition_point(&self, pred: impl Fn(&Key) -> bool) -> usize {
         let (mut node, mut rank) = (&self.root, 0);
         loop {
@@ -337,7 +339,7 @@ impl Tree {
         }
     }
 
-    /// The leaf that holds the entry of this rank, and the entry's index in it.
+    /// Returns the leaf that contains `rank`, and the entry's index in that leaf.
     fn leaf(&self, rank: usize) -> (&[Key], usize) {
         let (mut node, mut rank) = (&self.root, rank as u32);
         loop {
@@ -352,7 +354,7 @@ impl Tree {
         }
     }
 
-    /// The entry of this rank.
+    /// Returns the entry at `rank`.
     pub fn get(&self, rank: usize) -> Option<Key> {
         if rank >= self.len() {
             return None;
@@ -361,7 +363,7 @@ impl Tree {
         Some(keys[i])
     }
 
-    /// The entries with ranks in `range`, in order or in reverse.
+    /// Iterates over the entries with ranks in `range`, optionally in reverse.
     pub fn range(&self, range: std::ops::Range<usize>, reverse: bool) -> Range<'_> {
         Range {
             tree: self,
@@ -382,7 +384,7 @@ pub struct Range<'a> {
     end: usize,
     reverse: bool,
     leaf: &'a [Key],
-    /// Forward: index of the next entry in `leaf`. Reverse: that index + 1.
+    /// Index of the next entry in `leaf`, plus one when iterating in reverse.
     at: usize,
 }
 

@@ -1,9 +1,9 @@
-//! A sorted set's value: a listpack of member, score, member, score … in order while small; members in an arena
-//! and a counted tree when large.
+//! The value of a sorted set key: a sorted listpack of alternating members and scores while small,
+//! a member arena with a counted B+ tree when large.
 //!
-//! The order is by score, then by member bytes. Everything that commands ask for by score, by member or by
-//! rank comes down to ranks: [`ZsetValue::partition_by_score`] turns a bound into a rank,
-//! [`ZsetValue::range`] walks ranks.
+//! Members are ordered by score, then by their bytes. All range queries are reduced to ranks:
+//! [`ZsetValue::partition_by_score`] converts a bound to a rank, and [`ZsetValue::range`] iterates
+//! over ranks.
 
 use super::limits::TypeLimits;
 use super::listpack::{Elem, Listpack, MAX_BYTES};
@@ -13,10 +13,10 @@ use super::zset_members::{self, Members};
 use super::zset_tree::{Key, Tree};
 use holdfast_resp::format_double;
 
-/// Records moved with each change while the members are being tidied.
+/// Number of records moved per change while the member arena is being compacted.
 const STEP_MOVES: usize = 2;
 
-/// The large form: members found by hash and by order.
+/// The large encoding, with a hash index by member and a tree by score.
 #[derive(Debug, Clone, Default)]
 pub struct Ordered {
     pub(super) members: Members,
@@ -30,18 +30,18 @@ pub enum ZsetValue {
     Ordered(PackedBox<Ordered>),
 }
 
-/// What [`ZsetValue::insert`] did.
+/// The outcome of [`ZsetValue::insert`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Inserted {
     /// The member is new.
     Added,
-    /// The member had another score.
+    /// The member's score changed.
     Updated,
-    /// The member had this score already.
+    /// The member already had this score.
     Same,
 }
 
-/// The score that a listpack element stands for; `None` if it is not a number.
+/// Parses a listpack element as a score. Returns `None` if it is not a number.
 fn score_of(e: Elem<'_>) -> Option<f64> {
     match e {
         Elem::Int(v) => Some(v as f64),
@@ -54,39 +54,40 @@ fn score_of(e: Elem<'_>) -> Option<f64> {
     }
 }
 
-/// The score as it is kept: -0 is 0. Valkey does so in its small form only; here, copies of a set that have different
-/// forms must hold the same.
+/// Normalizes -0 to 0. Valkey does this only in the listpack encoding, but here replicas must hold
+/// the same scores even if their encodings differ.
 pub(super) fn kept(score: f64) -> f64 {
     if score == 0.0 { 0.0 } else { score }
 }
 
-/// Whether an entry of the order is before a score and member. The member is read only if the scores are equal.
+/// Returns `true` if `key` sorts before `(score, member)`. Reads the key's member only if the
+/// scores are equal.
 fn is_before(members: &Members, key: &Key, score: f64, member: &[u8]) -> bool {
     let here = key.score;
     here < score || (here == score && members.member(key.id) < member)
 }
 
 impl Ordered {
-    /// What `DEBUG HTSTATS-KEY` says of the index by member.
+    /// Formats the member index statistics for `DEBUG HTSTATS-KEY`.
     pub fn describe_table(&self) -> String {
         self.members.describe()
     }
 
-    /// How many members come before the one with this id.
+    /// Returns the rank of the member with this id.
     fn rank(&self, id: u32) -> usize {
         let (score, member) = (self.members.score(id), self.members.member(id));
         self.by_score
             .partition_point(|k| is_before(&self.members, k, score, member))
     }
 
-    /// Gives a member its place in the order.
+    /// Inserts a stored member into the score tree.
     pub(super) fn link(&mut self, id: u32) {
         let Ordered { members, by_score } = self;
         let (score, member) = (members.score(id), members.member(id));
         by_score.insert(Key { score, id }, |k| is_before(members, k, score, member));
     }
 
-    /// Adds a member known to be absent.
+    /// Adds a member that must not be present.
     fn add(&mut self, member: &[u8], score: f64) {
         let id = self.members.add(member, score);
         self.link(id);
@@ -117,7 +118,7 @@ impl Ordered {
         self.tidy();
     }
 
-    /// Goes on with tidying the members, if that is under way.
+    /// Advances compaction of the member arena, if it is in progress.
     fn tidy(&mut self) {
         for _ in 0..STEP_MOVES {
             let Some((old, new)) = self.members.next_move() else {
@@ -136,23 +137,24 @@ impl Default for ZsetValue {
 }
 
 impl ZsetValue {
-    /// Frees about `n` allocations of a sorted set that will not be used again. Whether there is more.
+    /// Frees about `n` allocations of a deleted sorted set. Returns `true` if more remain.
     pub fn discard(&mut self, n: usize) -> bool {
         match self {
             ZsetValue::Pack(_) => false,
             ZsetValue::Ordered(set) => {
-                // The order lies in leaves of some dozen members.
+                // Each tree leaf is one allocation and holds a few dozen members.
                 set.members.discard(n) || set.by_score.discard(n)
             }
         }
     }
 
-    /// An empty sorted set in the small form.
+    /// Creates an empty sorted set in the listpack encoding.
     pub fn new() -> Self {
         ZsetValue::Pack(Listpack::new())
     }
 
-    /// An empty sorted set in the form that suits `members` members of up to `longest` bytes.
+    /// Creates an empty sorted set in the encoding suited to `members` members of up to `longest`
+    /// bytes.
     pub fn new_for(members: usize, longest: usize, limits: &TypeLimits) -> Self {
         if members <= limits.zset_entries && longest <= limits.zset_value {
             Self::new()
@@ -161,7 +163,7 @@ impl ZsetValue {
         }
     }
 
-    /// An empty sorted set in the large form, with a table for so many members.
+    /// Creates an empty sorted set in the large encoding, with buckets for `members` members.
     pub fn large(members: usize) -> Self {
         ZsetValue::Ordered(PackedBox::new(Ordered {
             members: Members::with_capacity(members),
@@ -169,10 +171,10 @@ impl ZsetValue {
         }))
     }
 
-    /// A sorted set from a listpack of members and scores that came from outside.
+    /// Creates a sorted set from an untrusted listpack of members and scores.
     ///
     /// # Errors
-    /// When the count is odd, a score is not a number, or a member appears twice.
+    /// Fails if the number of elements is odd, a score is not a number, or a member is duplicated.
     pub fn from_listpack(lp: Listpack, limits: &TypeLimits) -> Result<Self, &'static str> {
         let len = lp.len();
         if !len.is_multiple_of(2) {
@@ -201,7 +203,7 @@ impl ZsetValue {
         Ok(zset)
     }
 
-    /// Name of the form, as `OBJECT ENCODING` reports it.
+    /// Returns the name reported by `OBJECT ENCODING`.
     pub fn encoding(&self) -> &'static str {
         match self {
             ZsetValue::Pack(_) => "listpack",
@@ -216,22 +218,21 @@ impl ZsetValue {
         }
     }
 
-    /// Whether there is no member.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The most bytes of members that there is room for: see [`bytes`](Self::bytes).
+    /// Upper limit for [`bytes`](Self::bytes).
     pub const BYTES_MAX: usize = zset_members::BYTES_MAX;
 
-    /// Bytes that a member takes in the large form. What is longer than 512 bytes lies elsewhere,
-    /// and takes 20.
+    /// Returns the arena space that `member` takes in the large encoding. A member longer than 512
+    /// bytes is stored separately and takes 20.
     pub fn bytes_of(member: &[u8]) -> usize {
         zset_members::record_bytes(member)
     }
 
-    /// Bytes that the members of the large form take. They are the same on all nodes, but for some
-    /// KiB. The small form has no more than some GiB, and counts as nothing.
+    /// Returns the arena space used by all members, which is the same on every node to within a few
+    /// KiB. Returns 0 for a listpack, whose size is limited separately.
     pub fn bytes(&self) -> usize {
         match self {
             ZsetValue::Pack(_) => 0,
@@ -244,7 +245,6 @@ impl ZsetValue {
         score_of(lp.get(at)).expect("scores of a sorted set are numbers")
     }
 
-    /// The score of `member`.
     pub fn score(&self, member: &[u8]) -> Option<f64> {
         match self {
             ZsetValue::Pack(lp) => Some(Self::pack_score(lp, lp.find(member, lp.first(), 2)?)),
@@ -262,7 +262,8 @@ impl ZsetValue {
         }
     }
 
-    /// Takes the large form now if about `members` members are to come.
+    /// Converts to the large encoding ahead of time if `members` members of up to `longest` bytes
+    /// would exceed the listpack limits.
     pub fn prepare(&mut self, members: usize, longest: usize, limits: &TypeLimits) {
         if members > limits.zset_entries || longest > limits.zset_value {
             self.make_ordered();
@@ -282,10 +283,10 @@ impl ZsetValue {
         lp.insert_pair(at, member, format_double(score).as_bytes());
     }
 
-    /// Gives `member` this score, adding it if it is absent.
+    /// Sets the score of `member`, adding the member if necessary.
     ///
     /// # Panics
-    /// When the score is NaN.
+    /// Panics if the score is NaN.
     pub fn insert(&mut self, member: &[u8], score: f64, limits: &TypeLimits) -> Inserted {
         assert!(!score.is_nan(), "scores are numbers");
         let score = kept(score);
@@ -323,7 +324,7 @@ impl ZsetValue {
         }
     }
 
-    /// Removes `member`; whether it was there.
+    /// Removes `member`. Returns `true` if it was present.
     pub fn remove(&mut self, member: &[u8]) -> bool {
         match self {
             ZsetValue::Pack(lp) => match lp.find(member, lp.first(), 2) {
@@ -337,7 +338,7 @@ impl ZsetValue {
         }
     }
 
-    /// Removes the members with ranks in `range`, which ends at or below [`ZsetValue::len`].
+    /// Removes the members with ranks in `range`, which must not extend past [`ZsetValue::len`].
     pub fn remove_range(&mut self, range: std::ops::Range<usize>) {
         match self {
             ZsetValue::Pack(lp) => lp.remove_at(range.start * 2, range.len() * 2),
@@ -349,7 +350,7 @@ impl ZsetValue {
         }
     }
 
-    /// How many members come before `member`, which has this `score`.
+    /// Returns the zero-based rank of `member`.
     pub fn rank(&self, member: &[u8]) -> Option<usize> {
         match self {
             ZsetValue::Pack(lp) => {
@@ -369,7 +370,8 @@ impl ZsetValue {
         }
     }
 
-    /// How many members have a score that `pred` holds for; it must hold for a prefix of the order. No member is read.
+    /// Returns the number of members whose score satisfies `pred`. These members must form a prefix
+    /// of the order. Only scores are compared.
     pub fn partition_by_score(&self, pred: impl Fn(f64) -> bool) -> usize {
         match self {
             ZsetValue::Pack(_) => self.iter().take_while(|(_, s)| pred(*s)).count(),
@@ -377,7 +379,8 @@ impl ZsetValue {
         }
     }
 
-    /// How many members `pred` holds for; it must hold for a prefix of the order.
+    /// Returns the number of members that satisfy `pred`. These members must form a prefix of the
+    /// order.
     pub fn partition_by_member(&self, pred: impl Fn(&[u8]) -> bool) -> usize {
         match self {
             ZsetValue::Pack(_) => self
@@ -388,12 +391,12 @@ impl ZsetValue {
         }
     }
 
-    /// The member and score at `rank`.
+    /// Returns the member and score at `rank`.
     pub fn at_rank(&self, rank: usize) -> Option<(Elem<'_>, f64)> {
         self.range(rank..rank.checked_add(1)?, false).next()
     }
 
-    /// The members with ranks in `range`, in order or in reverse.
+    /// Iterates over the members with ranks in `range`, optionally in reverse.
     pub fn range(&self, range: std::ops::Range<usize>, reverse: bool) -> Range<'_> {
         let end = range.end.min(self.len());
         let range = range.start.min(end)..end;
@@ -419,12 +422,13 @@ impl ZsetValue {
         }
     }
 
-    /// All members in order.
+    /// Iterates over all members in order.
     pub fn iter(&self) -> Range<'_> {
         self.range(0..self.len(), false)
     }
 
-    /// One step of a scan: reports members, returns the next cursor (0: done).
+    /// Runs one scan step, calling `report` for each member. Returns the next cursor, or 0 when
+    /// done.
     pub fn scan(&self, cursor: u64, mut report: impl FnMut(Elem<'_>, f64)) -> u64 {
         match self {
             ZsetValue::Pack(_) => {
@@ -437,12 +441,12 @@ impl ZsetValue {
         }
     }
 
-    /// Whether a scan reports everything in one step.
+    /// Returns `true` if a scan returns all members in one step.
     pub fn scans_at_once(&self) -> bool {
         matches!(self, ZsetValue::Pack(_))
     }
 
-    /// Takes the small form if the limits allow it; for results just built.
+    /// Converts a newly built result to a listpack if it is within the limits.
     pub fn fit(&mut self, limits: &TypeLimits) {
         let ZsetValue::Ordered(_) = self else {
             return;
@@ -460,7 +464,7 @@ impl ZsetValue {
         *self = ZsetValue::Pack(lp);
     }
 
-    /// Bytes of memory that the value takes, roughly.
+    /// Returns the approximate memory usage in bytes.
     pub fn memory(&self) -> usize {
         match self {
             ZsetValue::Pack(lp) => lp.memory(),
@@ -472,7 +476,7 @@ impl ZsetValue {
 /// Iterator over a range of ranks.
 #[derive(Clone)]
 pub enum Range<'a> {
-    /// Over the small form.
+    /// Listpack encoding.
     Pack {
         lp: &'a Listpack,
         /// Position of the next member.
@@ -480,7 +484,7 @@ pub enum Range<'a> {
         left: usize,
         reverse: bool,
     },
-    /// Over the large form.
+    /// Large encoding.
     Ordered(&'a Ordered, super::zset_tree::Range<'a>),
 }
 
@@ -603,7 +607,7 @@ mod tests {
         for n in [200u32, 1_000, 10_000, 70_000] {
             let mut zset = ZsetValue::new();
             for i in 0..n {
-                // All over the order, not one behind the other.
+                // Scatter the scores, so that the inserts are not sequential.
                 let score = f64::from(i.wrapping_mul(2_654_435_761) >> 8);
                 zset.insert(format!("m:{i:010}").as_bytes(), score, &limits);
             }
@@ -617,7 +621,7 @@ mod tests {
         let limits = TypeLimits::default();
         let (mut zset, mut model) = (ZsetValue::new(), BTreeMap::new());
         for i in 0..9_000u32 {
-            // Equal scores: only the members tell the order.
+            // Many scores are equal, so the order depends on the member bytes.
             let member = format!("{:08}", i.wrapping_mul(2_654_435_761) % 99_999_989).into_bytes();
             zset.insert(&member, f64::from(i % 3), &limits);
             model.insert(member, f64::from(i % 3));
@@ -652,7 +656,7 @@ mod tests {
         while zset.discard(10) {
             steps += 1;
         }
-        // The long members, the chunks, the leaves.
+        // The steps free the long members, then the chunks, then the leaves.
         assert!((255..280).contains(&steps), "{steps}");
     }
 

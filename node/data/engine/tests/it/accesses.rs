@@ -1,4 +1,4 @@
-//! What counts as an access to a key, and so keeps it from being evicted: the rules are Valkey's.
+//! Tests which commands count as an access to a key for eviction purposes. The rules are Valkey's.
 
 use holdfast_engine::{AccessNote, Engine, EngineConfig, Eviction};
 use holdfast_fixtures::Node;
@@ -29,7 +29,7 @@ const KEYS: [&str; 14] = [
     "s", "w", "e", "l", "l2", "t", "t2", "z", "z2", "h", "q", "p", "p2", "x",
 ];
 
-/// Every command that names keys, in the ways in which it looks at them or changes them.
+/// Every command that takes keys, in each variant that reads or writes them differently.
 const CALLS: &str = "
     get s
     get w
@@ -290,7 +290,7 @@ const CALLS: &str = "
     dump w
 ";
 
-/// They only look whether there is a key and what kind of thing it is, or for how long.
+/// Commands that inspect only a key's existence, type or TTL, and do not count as an access.
 const QUIET: [&str; 7] = [
     "exists",
     "type",
@@ -301,14 +301,15 @@ const QUIET: [&str; 7] = [
     "object",
 ];
 
-/// They put a new key in place of another. It has a note of its own, whoever asks for it.
+/// Commands that replace the destination key. The new key gets fresh access metadata, even in
+/// no-touch mode.
 const RENEWS: [&str; 2] = ["copy", "rename"];
 
 fn lines(text: &'static str) -> impl Iterator<Item = &'static str> {
     text.lines().map(str::trim).filter(|line| !line.is_empty())
 }
 
-/// The keys that a command names.
+/// Returns the keys in a command's arguments.
 fn named(argv: &[&[u8]]) -> BTreeSet<Vec<u8>> {
     let mut named = BTreeSet::new();
     let command = Engine::command(argv[0]).expect("a command");
@@ -320,7 +321,8 @@ fn named(argv: &[&[u8]]) -> BTreeSet<Vec<u8>> {
     named
 }
 
-/// Runs each command when all keys were used long ago, or seldom, and asserts which have been used since.
+/// Runs each command on keys whose access metadata is set to `old`, and checks which keys were
+/// marked as accessed.
 fn check(policy: &str, old: AccessNote, no_touch: bool) {
     let mut wrong = Vec::new();
     for line in lines(CALLS) {
@@ -374,13 +376,13 @@ fn clients_can_leave_no_trace() {
     check("allkeys-lfu", AccessNote::Frequency(3), true);
 }
 
-/// A command that is not in the list would not be noticed.
+/// Guards against a new command being left out of `CALLS`.
 #[test]
 fn all_commands_with_keys_are_called() {
     let called: BTreeSet<&str> = lines(CALLS)
         .filter_map(|line| line.split(' ').next())
         .collect();
-    // They say themselves how the key was used, or are for the server's own tests.
+    // `RESTORE` sets the access metadata explicitly, and `PFDEBUG` is only for testing.
     let others = ["restore", "restore-asking", "pfdebug"];
     let missing: Vec<&str> = Engine::commands()
         .iter()

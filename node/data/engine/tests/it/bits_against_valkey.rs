@@ -1,7 +1,7 @@
-//! Bitmaps, bit fields, HyperLogLogs and places beside a real `valkey-server`: the same commands must give the same replies,
-//! encodings and digest.
+//! Differential tests of bitmaps, bit fields, HyperLogLogs and geo commands against a real
+//! `valkey-server`. The same commands must produce the same replies, encodings and digest.
 //!
-//! Skipped, with a message, where there is no `valkey-server` of 9.1.
+//! Skipped with a message if `valkey-server` 9.1 or later is not available.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -13,7 +13,7 @@ fn pick<'a>(rng: &mut Rng, words: &[&'a str]) -> &'a str {
     words[rng.index(words.len())]
 }
 
-/// A number as clients write it, now and then a bad one.
+/// Returns a random numeric argument, which is occasionally invalid.
 fn number(rng: &mut Rng, max: i64) -> String {
     match rng.index(30) {
         0 => pick(
@@ -136,7 +136,7 @@ fn hll_command(rng: &mut Rng) -> String {
         ),
         10 => format!("GET {a}"),
         11 => format!("DEL {a}"),
-        // Only the header is spoilt: broken runs are an error here sooner than in Valkey.
+        // Corrupt only the header: this engine detects corrupt runs earlier than Valkey does.
         12 if rng.index(4) == 0 => format!(
             "SETRANGE {a} {} {}",
             rng.below(16),

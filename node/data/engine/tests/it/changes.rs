@@ -1,4 +1,4 @@
-//! The change feed names each key that has changed, whatever the cause.
+//! Tests that the change feed reports every changed key, regardless of the cause.
 
 use holdfast_engine::{
     EngineConfig, Eviction, Listening, LoadBatch, LoadHead, LoadMode, Rng, StrValue, Value,
@@ -10,7 +10,7 @@ use holdfast_fixtures::held::held;
 use holdfast_ids::SlotSet;
 use std::collections::BTreeMap;
 
-/// A node with a key `k` that expires, of which all changes are listed.
+/// Returns a node with an expiring key `k`, listening to all changes.
 fn listening() -> Node {
     let mut node = Node::new(true, 1);
     node.run("SET k 1 PX 100");
@@ -43,7 +43,7 @@ fn expire(node: &mut Node) {
     node.engine.active_expire_step(now_ms, 100, fx);
 }
 
-/// A cause, and whether it concerns all keys.
+/// A cause of change: its name, whether it affects all keys, and a function that triggers it.
 type Cause = (&'static str, bool, fn(&mut Node));
 
 const CAUSES: [Cause; 13] = [
@@ -129,7 +129,7 @@ fn only_what_somebody_listens_to_is_listed() {
     }
 }
 
-/// A client that watches a key is not to be told of a command that has changed nothing.
+/// A command that changes nothing must not invalidate a `WATCH`.
 #[test]
 fn what_stays_as_it_is_is_not_listed() {
     let mut node = Node::new(false, 1);
@@ -151,10 +151,10 @@ fn what_stays_as_it_is_is_not_listed() {
     }
 }
 
-/// Digests and expiry times of keys.
+/// Digest and expiry time by database and key.
 type Content = BTreeMap<(u16, Vec<u8>), ([u8; 20], Option<u64>)>;
 
-/// What all keys of these names are, as far as a digest tells.
+/// Returns the digests and expiry times of the named keys in all databases.
 fn content(node: &Node, names: &[Vec<u8>]) -> Content {
     let mut content = BTreeMap::new();
     for db in 0..DATABASES {
@@ -169,7 +169,7 @@ fn content(node: &Node, names: &[Vec<u8>]) -> Content {
 
 const DATABASES: u16 = 3;
 
-/// Random commands, and what else changes keys, in any order.
+/// Interleaves random commands with the other causes of change.
 #[test]
 fn no_key_changes_without_being_listed() {
     for seed in 0..6 {

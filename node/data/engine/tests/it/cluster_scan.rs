@@ -1,10 +1,11 @@
-//! `CLUSTERSCAN` goes through the keys of a whole cluster: each is found, whoever has its slot by then.
+//! Tests that `CLUSTERSCAN` finds every key in a cluster, even if slots change owner during the
+//! scan.
 
 use holdfast_engine::key_slot;
 use holdfast_fixtures::Node;
 use std::collections::BTreeSet;
 
-/// Scans to the end. Returns the keys, and how many times the cursor came back.
+/// Runs a complete scan. Returns the keys and the number of calls.
 fn scan(node: &mut Node, options: &str) -> (BTreeSet<String>, usize) {
     let (mut cursor, mut found) = ("0".to_string(), BTreeSet::new());
     for steps in 1..20_000 {
@@ -34,7 +35,7 @@ fn each_key_is_found_and_each_run_of_slots_is_begun() {
     assert_eq!(scan(&mut node, " COUNT 7").0, keys);
     let (found, steps) = scan(&mut node, " COUNT 100000");
     assert_eq!((found, steps), (keys.clone(), 2));
-    // Other nodes have the slots in between.
+    // Split the slots into three ranges, as if they belonged to different nodes.
     node.engine.set_slot_run_ends(vec![99, 8000, 16383]);
     let (found, steps) = scan(&mut node, " COUNT 100000");
     assert_eq!((found, steps), (keys, 4));
@@ -60,7 +61,7 @@ fn one_slot_can_be_scanned_alone() {
     assert!(refused.contains("Cursor slot mismatch"), "{refused}");
 }
 
-/// The slot may have gone to another process, where the place in the table means nothing.
+/// A slot may move to another process, where the cursor's table position is meaningless.
 #[test]
 fn another_process_begins_the_slot_anew() {
     let ([mut one, mut other], all) = {

@@ -1,10 +1,10 @@
-//! Same commands, times and random numbers: same replies, effects and digest. And whoever only applies the effects ends
-//! up with the same data.
+//! Tests that the same commands, times and random numbers produce the same replies, effects and
+//! digest, and that a replica applying only the effects ends up with the same data.
 
 use holdfast_engine::Rng;
 use holdfast_fixtures::Node;
 
-/// A random command of any type; not all of them succeed.
+/// Returns a random command for any data type. It may fail.
 fn command(rng: &mut Rng) -> String {
     let k = |rng: &mut Rng| format!("{{t}}{}", rng.below(30));
     let (a, b, c) = (k(rng), k(rng), k(rng));
@@ -108,8 +108,8 @@ fn same_input_same_everything_and_effects_are_enough() {
     for seed in 0..12 {
         let cluster = seed % 2 == 0;
         let mut rng = Rng::new(seed);
-        // The twins have the same hash seed, since the order of SCAN and the draw of RANDOMKEY may depend on it. The copy
-        // has another: what it applies must not.
+        // `one` and `two` share a hash seed, because `SCAN` and `RANDOMKEY` may depend on it. The
+        // replica has a different seed, because applying effects must not.
         let (mut one, mut two) = (Node::new(cluster, seed), Node::new(cluster, seed));
         let mut copy = Node::new(cluster, seed + 1000);
         for step in 0..4000 {
@@ -118,7 +118,7 @@ fn same_input_same_everything_and_effects_are_enough() {
                     let by = rng.below(30);
                     one.now_ms += by;
                     two.now_ms += by;
-                    // The copy's clock is its own.
+                    // The replica's clock is independent.
                     copy.now_ms += rng.below(100);
                 }
                 1 => {
@@ -163,7 +163,7 @@ fn same_input_same_everything_and_effects_are_enough() {
     }
 }
 
-/// Each copy has the members of a set in an order of its own.
+/// The iteration order of a set's members differs between replicas.
 #[test]
 fn what_is_stored_does_not_depend_on_the_order_of_members() {
     for count in [20, 400, 2_000] {
@@ -173,7 +173,7 @@ fn what_is_stored_does_not_depend_on_the_order_of_members() {
                 node.run(&format!("SADD s m{n}"));
                 node.run(&format!("SADD t m{}", n * 2));
                 node.run(&format!("ZADD z 0.{n} m{n}"));
-                // Many have the same weight.
+                // Many members have equal weights.
                 node.run(&format!("SET w_m{n} {}", n % 3));
             }
         }

@@ -1,4 +1,4 @@
-//! Which keys go when memory is full.
+//! Tests which keys each eviction policy evicts.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +38,7 @@ fn an_eviction_says_how_much_memory_it_has_freed() {
     }
 }
 
-/// The numbers of the keys `k…` that are still there, without an access to them.
+/// Returns the numbers of the remaining `k…` keys, without counting as an access.
 fn left(node: &mut Node) -> BTreeSet<usize> {
     let keys = node.run("KEYS k*");
     keys.split(|c: char| !c.is_ascii_digit())
@@ -57,7 +57,7 @@ fn lru_takes_what_was_not_used_for_long() {
             node.now_ms += 1000;
             node.run(&format!("SET k{n} value"));
         }
-        // The first 500 are used again: now the oldest are 500 to 999.
+        // Access the first 500 again, so that keys 500 to 999 are the least recently used.
         for n in 0..500 {
             node.now_ms += 1000;
             node.run(&format!("GET k{n}"));
@@ -68,7 +68,7 @@ fn lru_takes_what_was_not_used_for_long() {
         old_gone += (500..1000).filter(|n| !left.contains(n)).count();
         fresh_gone += (0..500).filter(|n| !left.contains(n)).count();
     }
-    // Valkey's own test of its sampling asks for as much.
+    // Valkey's own test of LRU sampling requires the same accuracy.
     assert!(
         old_gone > 350 * ROUNDS && fresh_gone < 5 * ROUNDS,
         "{old_gone} {fresh_gone}"
@@ -126,7 +126,7 @@ fn volatile_policies_take_nothing_else() {
     }
 }
 
-/// Until then they were the best victims, which are kept from one eviction to the next.
+/// The keys are already in the candidate pool, which persists between evictions.
 #[test]
 fn keys_that_no_longer_expire_stay() {
     for policy in ["volatile-lru", "volatile-lfu", "volatile-ttl"] {
@@ -160,10 +160,10 @@ fn every_key_of_every_database_may_go_and_goes_as_an_effect() {
     assert_eq!(evict(&mut node("noeviction"), 1), 0);
 }
 
-/// Keys that a migration brings are neither drawn nor evicted, however many there are.
+/// Keys being imported by a slot migration are never sampled or evicted, however many there are.
 #[test]
 fn keys_of_hidden_slots_stay() {
-    // The first and the last slot.
+    // These tags hash to the first and the last slot.
     for [hidden, shown] in [["{06S}", "{6ZJ}"], ["{6ZJ}", "{06S}"]] {
         for policy in ["allkeys-lru", "volatile-random", "volatile-ttl"] {
             let mut node = Node::new(true, 3);
@@ -184,7 +184,8 @@ fn keys_of_hidden_slots_stay() {
     }
 }
 
-/// The best victims are kept from one eviction to the next. Their slot may have been put aside since.
+/// The candidate pool persists between evictions, so a candidate's slot may have been hidden since
+/// it was sampled.
 #[test]
 fn keys_that_were_about_to_go_stay_once_their_slot_is_hidden() {
     let (hidden, shown) = ("{06S}", "{6ZJ}");

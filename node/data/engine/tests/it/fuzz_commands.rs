@@ -1,4 +1,5 @@
-//! Any words to any command: no panic, one whole reply, and a copy that applies the effects stays equal.
+//! Fuzzes all commands with random arguments. A command must not panic, must write exactly one
+//! complete reply, and must produce effects that keep a replica identical.
 
 use std::collections::VecDeque;
 
@@ -10,9 +11,9 @@ use holdfast_fixtures::{Node, RelaxedCodec};
 use holdfast_resp::reply::{self, Reply};
 use holdfast_resp::{Proto, write};
 
-/// Commands of one seed.
+/// Number of commands per seed.
 const STEPS: usize = 12_000;
-/// Of earlier commands on the same keys, so many are shown with one that went wrong.
+/// Number of earlier commands on the same keys to print with a failure.
 const SHOWN: usize = 15;
 
 #[test]
@@ -23,7 +24,7 @@ fn no_words_make_a_command_panic() {
     }));
 }
 
-/// A test of its own, for the other processor.
+/// A separate test, so that it can run in parallel with the standalone one.
 #[test]
 fn no_words_make_a_command_panic_in_a_cluster() {
     report([0, 2, 4].map(|seed| {
@@ -32,13 +33,14 @@ fn no_words_make_a_command_panic_in_a_cluster() {
     }));
 }
 
-/// What one node's settings allow is in the log for all: nobody else's settings refuse it.
+/// Effects allowed by the primary's configuration are in the shared log, so no replica's
+/// configuration may reject them.
 #[test]
 fn effects_apply_whatever_the_configuration_of_the_copy_is() {
     report([0, 1, 2].map(|seed| {
         let mut node = Node::with(EngineConfig {
             databases: 12,
-            // Below what the copy has, and above it.
+            // Limits both below and above the replica's.
             hll_sparse_bytes_max: [0, 30, 9000][seed as usize],
             lazyfree_lazy_server_del: false,
             limits: TypeLimits {
@@ -65,8 +67,8 @@ fn effects_apply_whatever_the_configuration_of_the_copy_is() {
     }));
 }
 
-/// What random words rarely say: texts that are called like options, options that come twice,
-/// counters that run over.
+/// Cases that the fuzzer rarely generates: values that look like options, repeated options, and
+/// counter overflow.
 #[test]
 fn a_copy_takes_the_effects_of_odd_commands() {
     let (mut node, mut copy) = (Node::new(false, 1), Node::new(true, 2));
@@ -84,7 +86,7 @@ fn a_copy_takes_the_effects_of_odd_commands() {
         "XADD s 3-1 f v",
         "XGROUP CREATE s h 0",
         "XREADGROUP GROUP h c STREAMS s >",
-        // The copy has slots, and the patterns' keys are in others.
+        // The replica is in cluster mode, and the keys that the patterns match are in other slots.
         "RPUSH l 1 2",
         "MSET weight_1 5 weight_2 4",
         "SORT l BY weight_* GET weight_* STORE sorted",
@@ -100,7 +102,7 @@ fn a_copy_takes_the_effects_of_odd_commands() {
     }
 }
 
-/// Valkey's count goes on below zero. Its copies do not follow it there.
+/// In Valkey the delivery count overflows to a negative number, and its replicas then diverge.
 #[test]
 fn copies_count_deliveries_alike() {
     let (mut node, mut copy) = (Node::new(false, 1), Node::new(false, 2));
@@ -120,7 +122,8 @@ fn copies_count_deliveries_alike() {
     assert_eq!(copy.run("XPENDING s g - + 10"), pending);
 }
 
-/// Clients cannot select what another node has made. A key must not get lost there.
+/// Effects from another node can create databases that local clients cannot select. Clients must
+/// not be able to move keys there.
 #[test]
 fn databases_beyond_those_of_a_node_are_out_of_reach() {
     let mut node = Node::with(EngineConfig {
@@ -139,7 +142,7 @@ fn databases_beyond_those_of_a_node_are_out_of_reach() {
     );
 }
 
-/// The form depends on the configuration. Other commands see the bytes of the string.
+/// The encoding depends on the configuration, and is visible to string commands.
 #[test]
 fn a_hyperloglog_has_the_same_bytes_everywhere() {
     for hll_sparse_bytes_max in [0, 100, 3000, 12_000] {
@@ -167,26 +170,27 @@ fn a_hyperloglog_has_the_same_bytes_everywhere() {
         apply(&mut node, "PFMERGE both small large");
         apply(&mut node, "PFMERGE small small");
         apply(&mut node, "PFCOUNT small");
-        // Damages a sparse one, but not a dense one.
+        // This corrupts the sparse encoding but not the dense one.
         apply(&mut node, "SETRANGE small 16 UUUUUUUU");
         apply(&mut node, "PFADD small d e f");
     }
 }
 
-/// Fails with all that was found, so that one run shows what there is.
+/// Panics with the failures of all seeds, so that one run shows them all.
 fn report(seeds: [Result<(), String>; 3]) {
     let wrong: Vec<String> = seeds.into_iter().filter_map(Result::err).collect();
     assert!(wrong.is_empty(), "\n{}", wrong.join("\n\n"));
 }
 
-/// Executes random commands on `node`, in so many databases, and their effects on `copy`.
+/// Executes random commands on `node`, spread over `databases` databases, and applies their effects
+/// to `copy`.
 ///
 /// # Errors
-/// Something was wrong after a command. It is shown, with what came before it.
+/// Describes the first failed check, with the command and the earlier commands on the same keys.
 fn check_effects(seed: u64, mut node: Node, mut copy: Node, databases: u64) -> Result<(), String> {
     let mut rng = Rng::new(seed);
     let mut calls = Calls::new();
-    // What a client could really make the node allocate is bounded here, not by the machine.
+    // Limit the allocations that a command can cause, so that the test does not exhaust memory.
     node.engine.config_mut().bulk_bytes_max = 1 << 16;
     node.engine.config_mut().reply_bytes_max = 1 << 16;
     let mut before: VecDeque<String> = VecDeque::new();
@@ -231,7 +235,7 @@ fn check_effects(seed: u64, mut node: Node, mut copy: Node, databases: u64) -> R
     Ok(())
 }
 
-/// A command as text, behind the time and the database.
+/// Formats a command, prefixed with the time and the database.
 fn shown(node: &Node, argv: &[&[u8]]) -> String {
     let mut line = format!("{}/{}", node.now_ms, node.db);
     for word in argv {
@@ -244,12 +248,12 @@ fn shown(node: &Node, argv: &[&[u8]]) -> String {
     line
 }
 
-/// Executes a command and has `copy` apply its effects. Then both must have the same.
+/// Executes a command, applies its effects to `copy`, and checks that both nodes agree.
 fn execute(node: &mut Node, copy: &mut Node, argv: &[&[u8]]) -> Result<Reply, String> {
     let raw = node.raw(argv);
     let reply = match reply::parse(&raw) {
         Ok(Some((reply, used))) if used == raw.len() => reply,
-        // It waits.
+        // The command blocked.
         Ok(None) if raw.is_empty() => Reply::Null,
         other => return Err(format!("{other:?} in the reply {}", raw.escape_ascii())),
     };

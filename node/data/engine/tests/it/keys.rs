@@ -1,9 +1,9 @@
-//! Which keys a command touches, and how.
+//! Tests which keys a command reports, and with which access flags.
 
 use holdfast_engine::Engine;
 use holdfast_engine::spec::Key;
 
-/// Permissions go by it. Of these commands the options decide.
+/// ACL checks rely on these flags. For these commands they depend on the options.
 #[test]
 fn options_say_what_is_done_to_which_keys() {
     let read = "k:RO,access";
@@ -40,7 +40,7 @@ fn options_say_what_is_done_to_which_keys() {
     }
 }
 
-/// Whoever looks at them would look behind the end of the command.
+/// Otherwise callers would index past the end of the arguments.
 #[test]
 fn no_more_keys_are_found_than_there_are() {
     for line in ["zunion 2 a", "zunionstore d 3 a b", "sintercard 9 a"] {
@@ -51,7 +51,7 @@ fn no_more_keys_are_found_than_there_are() {
     }
 }
 
-/// Users may be kept out of some.
+/// ACLs can deny a user access to some databases.
 #[test]
 fn all_databases_are_found_that_a_command_names() {
     for (line, expect) in [

@@ -1,4 +1,4 @@
-//! Keys that are put in many at a time are what the same keys put in one by one are.
+//! Tests that loading keys in batches is equivalent to loading them one at a time.
 
 use holdfast_engine::types::list_value::End;
 use holdfast_engine::types::{HashValue, ListValue};
@@ -90,7 +90,7 @@ fn batches_and_single_keys_come_to_the_same() {
         assert_eq!(many.dbsize(3), one.dbsize(3));
         assert_eq!(many.expiries_len(3), one.expiries_len(3));
         assert_eq!(many.digest(), one.digest());
-        // They expire as others do.
+        // Keys loaded in batches expire like any others.
         let fx = &mut holdfast_engine::Effects::new();
         while many.active_expire_step(NOW_MS + 500, 100, fx) {}
         while one.active_expire_step(NOW_MS + 500, 100, fx) {}
@@ -99,7 +99,8 @@ fn batches_and_single_keys_come_to_the_same() {
     }
 }
 
-/// The primary says when a key goes, and how many databases there are.
+/// Expired keys and databases beyond the local limit are reported too, because the primary decides
+/// both.
 #[test]
 fn what_others_are_to_have_is_shown_whole() {
     let mut engine = engine(true);
@@ -166,7 +167,7 @@ fn what_is_there_already_is_an_error_or_replaced() {
     };
     assert_eq!(engine.load(&mut batch, merge).map(|c| c.loaded), Ok(1));
     assert_eq!(engine.dbsize(0), 3);
-    // The node that has written the file may have more databases than this one.
+    // The node that wrote the file may have more databases than this one.
     for (db, result) in [(16, Ok(1)), (1 << 16, Err(LoadError::Database(1 << 16)))] {
         let head = LoadHead { db, ..head(b"x") };
         batch.push_str(&head, b"");
@@ -176,7 +177,8 @@ fn what_is_there_already_is_an_error_or_replaced() {
     assert_eq!(engine.dbsize(16), 1);
 }
 
-/// Others that go on where this node has stopped still have that, and are told what goes.
+/// Replicas that resume from this node's offset still have the expired data and must be sent
+/// deletions for it.
 #[test]
 fn what_has_expired_is_named_and_left_out() {
     let mut engine = engine(true);
@@ -214,7 +216,8 @@ fn what_has_expired_is_named_and_left_out() {
     assert_eq!((counts, engine.dbsize(3)), ((2, 1, 1), 2));
 }
 
-/// Takes names of keys, separated by spaces. All have the same value, and have expired.
+/// A codec that decodes space-separated key names. All keys get the same value and are already
+/// expired.
 struct NamesCodec;
 
 impl ValueCodec for NamesCodec {
@@ -240,7 +243,7 @@ impl ValueCodec for NamesCodec {
     }
 }
 
-/// The node that a slot comes from says which keys it has, and when they go.
+/// The source node of a slot decides which keys exist and when they expire.
 #[test]
 fn keys_of_another_node_are_put_in_if_all_are_of_slots_that_come() {
     let config = EngineConfig {

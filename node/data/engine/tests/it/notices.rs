@@ -1,11 +1,12 @@
-//! What commands count and tell beside their replies: hits and misses, changes, keyspace events, broken watches.
+//! Tests the side effects of commands: hit and miss counters, dirty count, keyspace events and
+//! `WATCH` invalidation.
 
 use std::collections::BTreeMap;
 
 use holdfast_engine::{EventClass, Type};
 use holdfast_fixtures::Node;
 
-/// Written down from a real server; its first lines say what is in it.
+/// Expectations recorded from a real Valkey server. The file's header describes its format.
 const VALKEYS: &str = include_str!("../data/notices.txt");
 
 const KEYS: [&str; 3] = ["k", "j", "d"];
@@ -14,7 +15,7 @@ fn is_there(node: &Node, key: &str) -> Option<Type> {
     node.engine.key_type(0, key.as_bytes(), node.now_ms)
 }
 
-/// What a command does, as the lines say it.
+/// Runs a command and describes its side effects in the format of the data file.
 fn notices(node: &mut Node, command: &str) -> String {
     let before = KEYS.map(|key| is_there(node, key));
     node.fx.clear_touched();
@@ -24,7 +25,7 @@ fn notices(node: &mut Node, command: &str) -> String {
     node.run(command);
     let stats = node.engine.stats();
     let touched: Vec<Vec<u8>> = node.fx.touched().iter().map(|(_, k)| k.to_vec()).collect();
-    // A key that was absent before and is absent now is the same.
+    // A key that is absent both before and after counts as unchanged.
     let broken = KEYS.iter().zip(before).any(|(key, before)| {
         let known = before.is_some() || is_there(node, key).is_some();
         known && touched.iter().any(|k| k == key.as_bytes())

@@ -1,4 +1,4 @@
-//! Nodes with the same hash seed: a scan that one of them has begun can go on at the other.
+//! Tests that a scan started on one node can continue on another node with the same hash seed.
 
 use holdfast_engine::EngineConfig;
 use holdfast_fixtures::Node;
@@ -14,7 +14,7 @@ fn node(cluster: bool) -> Node {
     })
 }
 
-/// What a scan finds whose steps are taken by both in turn.
+/// Runs a complete scan, alternating between the two nodes, and returns what it found.
 fn scan(
     nodes: &mut [Node; 2],
     mut turn: usize,
@@ -51,7 +51,7 @@ fn all_found(found: &BTreeSet<Vec<u8>>, count: usize) -> bool {
 fn a_scan_of_all_keys_goes_on_at_another_node() {
     for cluster in [false, true] {
         let mut nodes = [node(cluster), node(cluster)];
-        // One of them has a past, and more keys.
+        // Give one node a different history and additional keys.
         for n in 0..9_000 {
             nodes[1].run(&format!("SET gone{n} x"));
         }
@@ -70,7 +70,8 @@ fn a_scan_of_all_keys_goes_on_at_another_node() {
     }
 }
 
-/// The smaller ones have the small form at one node, and the large form at the other.
+/// With 10 members, the value has the compact encoding on one node and the large encoding on the
+/// other.
 #[test]
 fn a_scan_of_one_key_goes_on_at_another_node() {
     for (add, remove, name) in [

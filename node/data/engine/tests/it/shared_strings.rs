@@ -1,12 +1,13 @@
-//! Strings that are stored and sent without a copy, beside an engine that copies them: replies, effects and keyspace are the same, and nothing changes
-//! on its way to a client.
+//! Compares an engine that stores and sends strings without copying against one that copies them.
+//! Replies, effects and keyspace must be identical, and a reply must not change while it is being
+//! sent.
 
 use std::sync::Arc;
 
 use holdfast_engine::Rng;
 use holdfast_fixtures::{Node, Sending};
 
-/// Executes a command whose arguments are offered.
+/// Executes a command, offering its argument buffers to the engine for zero-copy storage.
 fn raw_offered(node: &mut Node, argv: &[Arc<Vec<u8>>]) -> Vec<u8> {
     node.engine.offer(argv.iter().cloned());
     let argv: Vec<&[u8]> = argv.iter().map(|a| &a[..]).collect();
@@ -19,7 +20,7 @@ fn word(rng: &mut Rng, words: &[&str]) -> Vec<u8> {
     words[rng.index(words.len())].as_bytes().to_vec()
 }
 
-/// A command about one of a few keys with long strings.
+/// Returns a random command on one of a few keys that hold long strings.
 fn command(rng: &mut Rng) -> Vec<Vec<u8>> {
     let keys = ["a", "b", "c"];
     let (key, other) = (word(rng, &keys), word(rng, &keys));
@@ -93,7 +94,8 @@ fn nothing_else_is_different() {
     }
 }
 
-/// What is offered is the value, whichever command stores it, and nobody else has it afterwards.
+/// Every command that stores a string keeps the offered buffer itself, and the engine holds no
+/// other reference to it.
 #[test]
 fn what_is_offered_is_not_copied() {
     let mut node = Node::new(false, 1);
@@ -125,13 +127,13 @@ fn what_is_offered_is_not_copied() {
         assert_eq!(address, Some(text.as_ptr()), "{words:?}");
         node.sending.clear();
         assert_eq!(Arc::strong_count(&text), 2, "{words:?}");
-        // What is changed is another one.
+        // Modifying the value copies it first.
         if i == 1 {
             node.raw(&[b"APPEND", b"k", b"x"]);
             assert_eq!((text.len(), Arc::strong_count(&text)), (40_000, 1));
         }
     }
-    // A part of what is offered is copied, as is what is not offered any more.
+    // The engine copies slices of an offered buffer, and buffers whose offer was withdrawn.
     let text = Arc::new(vec![b'x'; 80_000]);
     node.engine.offer([text.clone()].into_iter());
     node.raw(&[b"SET", b"k", &text[..40_000]]);
@@ -140,7 +142,7 @@ fn what_is_offered_is_not_copied() {
     assert_eq!(Arc::strong_count(&text), 1);
 }
 
-/// The value goes from the key to the reply.
+/// `GETDEL` moves the buffer from the key into the reply.
 #[test]
 fn what_is_got_and_deleted_is_not_copied() {
     let mut node = Node::new(false, 1);
@@ -153,7 +155,7 @@ fn what_is_got_and_deleted_is_not_copied() {
     });
     assert!(got.is_some() && got == deleted);
     assert_eq!(node.run("EXISTS k"), "0");
-    // An error takes a reply back, with what belongs into it.
+    // An error discards the partial reply together with its shared strings.
     node.raw(&[b"SET", b"k", &text]);
     node.sending.clear();
     node.raw(&[b"LPUSH", b"list", b"x"]);

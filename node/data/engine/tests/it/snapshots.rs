@@ -1,4 +1,5 @@
-//! Snapshots are of one instant, and each key comes once, whatever happens between the steps.
+//! Tests that a snapshot is point-in-time and contains each key exactly once, whatever happens
+//! between its steps.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -13,7 +14,7 @@ use holdfast_resp::reply::{self, Reply};
 
 type Content = BTreeMap<(u16, Vec<u8>), (Option<u64>, [u8; 20])>;
 
-/// As [`Engine::digest_value`](holdfast_engine::Engine::digest_value) has it.
+/// Computes the same digest as [`Engine::digest_value`](holdfast_engine::Engine::digest_value).
 fn value_digest(value: ValueRef<'_>, expires: bool) -> [u8; 20] {
     let mut digest = ValueDigest::new();
     digest.mix(&value.ty().number().to_be_bytes());
@@ -29,7 +30,7 @@ struct Gather {
     content: Content,
     cluster: bool,
     is_among_effects: bool,
-    /// Bytes that wait, and those of them that wait for the rest of a key.
+    /// Total pending bytes, and the part of them that is waiting for the rest of a key.
     pending: (usize, usize),
 }
 
@@ -86,7 +87,8 @@ fn finish(node: &mut Node, id: SnapshotId) -> Content {
         .content
 }
 
-/// What is there now, as the engine itself shows it. Keys whose time has passed are there until they are deleted.
+/// Returns the current contents as seen through commands, including expired keys that are not yet
+/// deleted.
 fn content(node: &mut Node, filter: &SlotFilter) -> Content {
     let before = (node.db, node.mode);
     node.mode = Mode::Apply;
@@ -104,7 +106,7 @@ fn content(node: &mut Node, filter: &SlotFilter) -> Content {
                 continue;
             }
             let at = node.raw(&[b"PEXPIRETIME", &key]);
-            // `:-1` for none.
+            // The reply is `:-1` if there is no expiry.
             let at = std::str::from_utf8(&at[1..]).ok();
             let at = at.and_then(|at| at.trim_end().parse().ok());
             let digest = node.engine.digest_value(db, &key);
@@ -115,7 +117,7 @@ fn content(node: &mut Node, filter: &SlotFilter) -> Content {
     content
 }
 
-/// A snapshot taken in one go.
+/// Takes a snapshot without interleaving any commands.
 fn taken(node: &mut Node, cluster: bool, filter: &SlotFilter) -> Content {
     let id = node.engine.snapshot_begin(filter.clone(), gather(cluster));
     while node.engine.snapshot_step(id, 1_000_000) == SnapshotProgress::More {}
@@ -135,7 +137,7 @@ fn check(seed: u64, found: &Content, expect: &Content) {
     );
 }
 
-/// A random command over few keys, so that they meet often.
+/// Returns a random command over a small set of keys, so that commands often collide.
 fn command(rng: &mut Rng, keys: u64) -> String {
     let k = |rng: &mut Rng| format!("{{t{}}}k{}", rng.below(5), rng.below(keys));
     let (a, b) = (k(rng), k(rng));
@@ -189,7 +191,8 @@ fn a_snapshot_is_of_one_instant() {
                     }
                     _ => SlotFilter::All,
                 };
-                // Begun before another one is taken in one go, so that the one is seen beside the other, too.
+                // Start this snapshot before taking the complete one, to test overlapping snapshots
+                // too.
                 let id = node.engine.snapshot_begin(filter.clone(), gather(cluster));
                 let expect = content(&mut node, &filter);
                 check(seed, &taken(&mut node, cluster, &filter), &expect);
@@ -250,14 +253,14 @@ fn a_snapshot_is_of_one_instant() {
     );
 }
 
-/// The id of a snapshot that has ended.
+/// Returns the ID of a snapshot that has ended.
 fn ended_id(node: &mut Node) -> SnapshotId {
     let id = node.engine.snapshot_begin(SlotFilter::All, gather(false));
     node.engine.snapshot_abort(id);
     id
 }
 
-/// Whoever copies a shard's data may not know yet that they were replaced.
+/// The owner of a snapshot ID may not know yet that the shard's engine was replaced.
 #[test]
 fn no_snapshot_is_taken_for_that_of_another_engine() {
     let [mut before, mut after] = [1, 2].map(|seed| Node::new(false, seed));
@@ -270,7 +273,7 @@ fn no_snapshot_is_taken_for_that_of_another_engine() {
     assert!(after.engine.snapshot_sink(new).is_some());
 }
 
-/// Nobody would be served while it is given as a whole.
+/// Serializing a huge value in one step would block all clients.
 #[test]
 fn a_huge_value_can_be_given_before_it_changes() {
     let mut node = Node::new(false, 1);
@@ -289,7 +292,7 @@ fn a_huge_value_can_be_given_before_it_changes() {
     check(1, &finish(&mut node, id), &expect);
 }
 
-/// Takes lists, so many elements at a time.
+/// A sink that receives lists in chunks of `ELEMENTS` elements.
 #[derive(Default)]
 struct Lists(BTreeMap<Vec<u8>, Vec<Vec<u8>>>);
 
@@ -331,7 +334,7 @@ impl SnapshotSink for Lists {
     }
 }
 
-/// A list that is given in many pieces.
+/// Returns a node with a list that takes many chunks, and the list's concatenated elements.
 fn with_long_list() -> (Node, Vec<u8>) {
     let mut node = Node::new(false, 1);
     let elements: Vec<String> = (0..1000).map(|n| format!("{n}.")).collect();
@@ -339,7 +342,7 @@ fn with_long_list() -> (Node, Vec<u8>) {
     (node, elements.concat().into_bytes())
 }
 
-/// Begins a snapshot, and goes on with it for so many steps.
+/// Starts a snapshot and runs `steps` steps of it.
 fn begin_lists(node: &mut Node, steps: usize) -> SnapshotId {
     let sink = Box::new(Lists::default());
     let id = node.engine.snapshot_begin(SlotFilter::All, sink);
@@ -350,7 +353,7 @@ fn begin_lists(node: &mut Node, steps: usize) -> SnapshotId {
     id
 }
 
-/// Names of lists, and their elements together.
+/// Finishes a snapshot and returns each list's name and concatenated elements.
 fn finish_lists(node: &mut Node, id: SnapshotId) -> Vec<(Vec<u8>, Vec<u8>)> {
     while node.engine.snapshot_step(id, 1) == SnapshotProgress::More {}
     let sink = node.engine.snapshot_finish(id).expect("running");
@@ -359,7 +362,7 @@ fn finish_lists(node: &mut Node, id: SnapshotId) -> Vec<(Vec<u8>, Vec<u8>)> {
     lists.map(|(key, given)| (key, given.concat())).collect()
 }
 
-/// The rest of its pieces must be those of the same value.
+/// The remaining chunks must come from the value as it was when the snapshot started.
 #[test]
 fn a_large_value_that_changes_half_way_comes_as_it_was() {
     for change in [
@@ -380,10 +383,10 @@ fn a_large_value_that_changes_half_way_comes_as_it_was() {
     }
 }
 
-/// It would be there again after a restart.
+/// Otherwise the value would reappear after a restart.
 #[test]
 fn a_large_value_that_was_flushed_is_in_no_later_snapshot() {
-    // It was met, and then begun.
+    // After 1 step the snapshot has found the list; after 4 it has emitted part of it.
     for steps in [1, 4] {
         let (mut node, text) = with_long_list();
         let before = begin_lists(&mut node, steps);
@@ -395,8 +398,8 @@ fn a_large_value_that_was_flushed_is_in_no_later_snapshot() {
     }
 }
 
-/// Each step gives keys to all of them. The rest of a key comes with the next steps, which must not
-/// wait for it.
+/// Each step emits keys to all snapshots. Bytes that wait for the rest of a key must not cause
+/// backpressure, because only further steps can complete that key.
 #[test]
 fn the_snapshot_with_most_to_take_away_is_waited_for() {
     let mut node = Node::new(false, 1);
@@ -412,7 +415,7 @@ fn the_snapshot_with_most_to_take_away_is_waited_for() {
     assert_eq!(node.engine.snapshot_file_bytes(), 150);
 }
 
-/// Whoever copies the data executes `SUNIONSTORE`, too, with the sets that have come by then.
+/// The receiver of the snapshot re-executes `SUNIONSTORE`, so it must already have the source sets.
 #[test]
 fn what_a_command_reads_comes_before_its_effects() {
     let mut node = Node::new(false, 1);
@@ -451,7 +454,8 @@ fn steps_are_small_also_over_empty_slots() {
     assert_eq!(finish(&mut node, id).len(), 2000);
 }
 
-/// Entries know only 16 bits of the snapshot that has them: they must not be taken for given when so many have come and gone.
+/// Entries store only 16 bits of the snapshot version. After the counter wraps, they must not be
+/// mistaken for already emitted.
 #[test]
 fn versions_survive_more_snapshots_than_they_count() {
     for maintained in [false, true] {
@@ -466,7 +470,7 @@ fn versions_survive_more_snapshots_than_they_count() {
                 node.engine.free_step(50);
             }
         }
-        // In here the stamps of what was never given were equal again.
+        // During this loop the version wraps around to that of entries that were never emitted.
         for _ in 0..5 {
             let ids: Vec<_> = (0..97)
                 .map(|_| node.engine.snapshot_begin(SlotFilter::All, gather(false)))
@@ -479,7 +483,7 @@ fn versions_survive_more_snapshots_than_they_count() {
     }
 }
 
-/// A snapshot speaks of databases by the numbers that they had when it began.
+/// A snapshot uses the database numbers from the time that it started.
 #[test]
 fn databases_may_be_swapped_meanwhile() {
     let mut node = Node::new(false, 1);
@@ -498,7 +502,7 @@ fn databases_may_be_swapped_meanwhile() {
     assert_eq!(found, [(0, b"second".to_vec()), (1, b"first".to_vec())]);
 }
 
-/// Moving what lies apart changes nothing but where it lies, whatever else is under way.
+/// Defragmentation only relocates data, regardless of concurrent activity.
 #[test]
 fn defragmentation_changes_no_key() {
     for seed in 0..2 {
@@ -523,7 +527,7 @@ fn defragmentation_changes_no_key() {
         while node.engine.defrag_step() {
             steps += 1;
             let n = rng.below(30_000);
-            // A snapshot on the way must not mind, nor keys that come and go.
+            // Interleave a running snapshot, and keys being created and deleted.
             match running {
                 None => {
                     let before = content(&mut node, &SlotFilter::All);

@@ -1,6 +1,7 @@
-//! Strings and keys beside a real `valkey-server`: the same commands must give the same replies and the same digest.
+//! Differential tests of string and generic key commands against a real `valkey-server`. The same
+//! commands must produce the same replies and digest.
 //!
-//! Skipped, with a message, where there is no `valkey-server` of 9.1.
+//! Skipped with a message if `valkey-server` 9.1 or later is not available.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -11,7 +12,7 @@ use holdfast_resp::{Proto, write};
 use holdfast_testkit::notation::show;
 use holdfast_testkit::valkey::Valkey;
 
-/// A random command whose reply does not depend on how much time has passed since the last one.
+/// Returns a random command whose reply does not depend on timing.
 fn command(rng: &mut Rng, now_ms: u64) -> String {
     let k = |rng: &mut Rng| format!("k{}", rng.below(12));
     let (a, b, c) = (k(rng), k(rng), k(rng));
@@ -187,7 +188,8 @@ fn same_replies_and_digest_as_valkey() {
     }
 }
 
-/// What the rows say is what Valkey says, apart from texts, as far as the version beside us knows the command.
+/// `COMMAND INFO` and `COMMAND DOCS` match Valkey's for all non-module commands, except for
+/// descriptive text.
 #[test]
 fn command_info_is_valkeys() {
     let Some(mut valkey) = Valkey::start(&[]) else {
@@ -219,7 +221,7 @@ fn command_info_is_valkeys() {
     }
 }
 
-/// Without what is written for people.
+/// Removes the human-readable fields from a reply.
 fn without_texts(reply: Reply) -> Reply {
     const TEXTS: [&[u8]; 4] = [b"summary", b"complexity", b"history", b"notes"];
     let Reply::Array(parts) = reply else {
@@ -237,7 +239,7 @@ fn without_texts(reply: Reply) -> Reply {
     Reply::Array(kept)
 }
 
-/// With subcommands in one order.
+/// Sorts the subcommands, so that their order does not matter.
 fn normal(info: &str) -> String {
     let mut text = info.replace(" \"subcommands\" [", "]] [\"");
     text = text.replace("]] \"", "]] [\"");

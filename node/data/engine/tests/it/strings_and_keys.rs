@@ -1,4 +1,4 @@
-//! String and key commands: replies, errors and effects as Valkey gives them.
+//! Tests that string and generic key commands have Valkey's replies, errors and effects.
 
 use holdfast_engine::Mode;
 use holdfast_fixtures::Node;
@@ -10,7 +10,8 @@ fn check(script: &str) {
     }
 }
 
-/// Runs commands and compares what they propagate (without the first SELECT).
+/// Runs `setup`, then `command`, and checks the command's effects. The initial `SELECT` is
+/// excluded.
 fn effects(setup: &[&str], command: &str, expect: &[&str]) {
     let mut node = Node::new(false, 5);
     node.run("SET warm up");
@@ -297,7 +298,7 @@ fn a_replica_hides_expired_keys_and_keeps_them() {
     assert!(node.effects().is_empty());
 }
 
-/// Otherwise each `PFCOUNT` at a replica goes through all registers.
+/// Without the cached estimate, every `PFCOUNT` on a replica would scan all registers.
 #[test]
 fn a_replica_keeps_an_estimate_only_if_nobody_is_told() {
     for tells in [false, true] {
@@ -350,11 +351,11 @@ fn expire_all(node: &mut Node) {
     {}
 }
 
-/// They are on their way to this node. The one that has them may still give them more time.
+/// Hidden slots are being imported, and the source node may still extend the TTL of their keys.
 #[test]
 fn what_is_in_hidden_slots_does_not_expire_by_itself() {
     let mut node = Node::new(true, 3);
-    // The first and the last slot.
+    // These tags hash to the first and the last slot.
     for tag in ["{06S}", "{6ZJ}"] {
         node.run(&format!("SET {tag}k v PX 100"));
         node.run(&format!("HSET {tag}h f 1 g 2"));
@@ -371,16 +372,16 @@ fn what_is_in_hidden_slots_does_not_expire_by_itself() {
     assert_eq!(expired(&node), (1, 1));
     assert_eq!(node.engine.slot_len_in(0, 0), 2);
     assert_eq!(node.engine.digest_value(0, b"{06S}h"), before);
-    // Nobody may see them: `CLUSTER COUNTKEYSINSLOT` and `GETKEYSINSLOT`.
+    // The keys are invisible to `CLUSTER COUNTKEYSINSLOT` and `CLUSTER GETKEYSINSLOT`.
     assert_eq!(node.engine.slot_count_in(0, 0), 0);
     assert!(node.engine.slot_keys(0, 0, 10).is_empty());
-    // Now they are this node's.
+    // The import completes, and this node now owns the keys.
     node.engine.set_hidden_slots(SlotSet::new());
     expire_all(&mut node);
     assert_eq!(expired(&node), (2, 2));
 }
 
-/// Nobody looks before that.
+/// Active expiry does not run before the reported time.
 #[test]
 fn it_is_known_when_the_next_key_or_field_expires() {
     for cluster in [false, true] {
@@ -423,7 +424,7 @@ fn fields_expire_wherever_their_hash_is_by_then() {
     }
 }
 
-/// It had the field that was due first.
+/// The flushed slot contained the field that was due first.
 #[test]
 fn fields_expire_although_another_slot_has_gone() {
     let mut node = Node::new(true, 1);
@@ -438,7 +439,8 @@ fn fields_expire_although_another_slot_has_gone() {
     assert_eq!(node.engine.stats().expired_fields, 1);
 }
 
-/// A client is told that they are gone. The clock of the node that serves it next may be behind.
+/// Once a client has seen a field as expired, it must be deleted: the next node to serve the client
+/// may have a slower clock.
 #[test]
 fn fields_can_be_deleted_as_soon_as_their_time_has_passed() {
     let mut node = Node::new(false, 1);
@@ -572,7 +574,7 @@ fn effects_are_what_valkey_replicates() {
     effects(&["SET k a"], "GET k", &[]);
 }
 
-/// Valkey leaves some options in.
+/// Options are resolved before replication. Valkey replicates some of them unchanged.
 #[test]
 fn effects_say_what_came_of_options() {
     effects(&["SET k a"], "SET k v get XX", &["SET k v"]);
@@ -616,7 +618,7 @@ fn effects_say_what_came_of_options() {
     effects(&hash, "HPERSIST h FIELDS 1 f", &[]);
 }
 
-/// Valkey before 8.0 refuses patterns of `SORT` in a cluster.
+/// The result is replicated because Valkey before 8.0 rejects `SORT` patterns in cluster mode.
 #[test]
 fn copies_get_what_was_sorted() {
     let setup = ["RPUSH l 1 2", "SET w_1 7", "SET w_2 3", "SET d x"];
@@ -627,7 +629,8 @@ fn copies_get_what_was_sorted() {
     effects(&setup, "SORT none STORE e", &[]);
 }
 
-/// Valkey refuses them, also as a replica. Earlier versions of this server have logged them.
+/// Valkey rejects floats that underflow to zero, even as a replica. Earlier Holdfast versions
+/// logged them, so they must still apply.
 #[test]
 fn clients_give_no_number_that_vanishes() {
     let mut node = Node::new(false, 5);
@@ -716,7 +719,7 @@ fn slots() {
     while node.engine.free_step(3) {}
 }
 
-/// As `INFO keyspace` shows it.
+/// This is the `avg_ttl` of `INFO keyspace`.
 #[test]
 fn the_average_time_to_live_is_known() {
     for cluster in [false, true] {
@@ -732,7 +735,7 @@ fn the_average_time_to_live_is_known() {
         assert_eq!(average(&node), 3500);
         node.run("PERSIST b");
         assert_eq!(average(&node), 4500);
-        // It has not been deleted yet.
+        // The key has expired but is not yet deleted.
         node.now_ms += 10_000;
         assert_eq!(average(&node), 0);
         node.run("FLUSHALL");
@@ -741,11 +744,11 @@ fn the_average_time_to_live_is_known() {
     }
 }
 
-/// One table has all keys there.
+/// Outside cluster mode, all slots share one table.
 #[test]
 fn without_a_cluster_only_the_keys_of_a_slot_go_with_it() {
     let mut node = Node::new(false, 1);
-    // Slots 3300 and 0.
+    // These tags hash to slots 3300 and 0.
     node.run("SET {b}1 v");
     node.run("SET {3560}1 v EX 100");
     node.run("HSET {3560}2 f v");
@@ -762,7 +765,7 @@ fn large_values_are_freed_in_steps() {
     type Element = fn(u32) -> String;
     let fill: [(&str, Element); 4] = [
         ("RPUSH", |i| format!("element-{i}-{}", "x".repeat(100))),
-        // Members, and values of fields, that have allocations of their own.
+        // Use members and field values large enough to get their own allocations.
         ("SADD", |i| format!("m{i}{}", "x".repeat(1100))),
         ("HSET", |i| format!("f{i} {}", "v".repeat(1100))),
         ("ZADD", |i| format!("{i} m{i}{}", "x".repeat(1100))),
@@ -818,7 +821,8 @@ fn draws_do_not_fill_the_memory() {
     assert_eq!(node.run(&stored), "100000");
 }
 
-/// Lengths of keys have 32 bits. Nobody touches the memory of these arguments.
+/// Key lengths are stored in 32 bits. The huge argument is never read, so its pages are not faulted
+/// in.
 #[test]
 fn a_key_above_4_gib_is_refused() {
     let zeros = vec![0; holdfast_engine::STR_BYTES_MAX + 1];
@@ -831,7 +835,7 @@ fn a_key_above_4_gib_is_refused() {
         &[b"RENAME", b"k", long],
         &[b"SORT", b"none", b"STORE", long],
         &[b"RESTORE", long, b"0", b"payload"],
-        // A field has no more room.
+        // Fields and elements have the same limit.
         &[b"HSET", b"h", long, b"v"],
         &[b"SADD", b"s", b"m", long],
         &[b"RPUSH", b"l", long],
@@ -846,12 +850,12 @@ fn a_key_above_4_gib_is_refused() {
     assert_eq!(node.run("DBSIZE"), "1");
 }
 
-/// Beyond a size there would be no room for another member. Copies take what their primary has
-/// taken.
+/// The size limit keeps the member arena from overflowing. Replicas accept whatever their primary
+/// accepted.
 #[test]
 fn sorted_sets_have_a_largest_size() {
     let (mut node, mut copy) = (Node::new(false, 1), Node::new(false, 2));
-    // 200 members of 5 bytes, which take 20 each.
+    // Capacity for 200 members of 5 bytes, at 20 bytes each.
     node.engine.config_mut().zset_bytes_max = 4000;
     copy.engine.config_mut().zset_bytes_max = 1;
     let pairs = |numbers: std::ops::Range<u32>| -> String {
@@ -897,7 +901,8 @@ fn sorted_sets_have_a_largest_size() {
     assert!(node.engine.digest() == copy.engine.digest());
 }
 
-/// What is fetched ahead may be of any kind, absent, or in no database: nothing changes. (Run it with `cargo +nightly asan`.)
+/// Prefetching has no effect on keys of any type, missing keys, or nonexistent databases. Also run
+/// this with `cargo +nightly asan`.
 #[test]
 fn fetching_keys_ahead_changes_nothing() {
     for cluster in [false, true] {
@@ -934,7 +939,7 @@ fn fetching_keys_ahead_changes_nothing() {
         }
         assert_eq!(node.engine.digest(), before);
 
-        // What has changed between the steps does no harm, even if nothing is left.
+        // Changes between the prefetch stages are harmless, even if they delete everything.
         let names: Vec<String> = (0..64).map(|n| format!("list{n}")).collect();
         let mut fetched = node
             .engine
@@ -951,7 +956,8 @@ fn fetching_keys_ahead_changes_nothing() {
     }
 }
 
-/// Above all those of streams, and errors. Random commands are not compared with those of a Valkey there.
+/// Covers mainly stream commands and errors, which the random differential tests do not compare
+/// with Valkey.
 #[test]
 fn replies_are_those_of_a_valkey() {
     for keys in include_str!("../data/replies.txt").split("\n\n") {

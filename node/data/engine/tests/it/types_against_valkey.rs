@@ -1,7 +1,8 @@
-//! Hashes, lists, sets and sorted sets beside a real `valkey-server`: the same commands must give the same replies, encodings
-//! and digests, and our effects must lead a copy to the same state.
+//! Differential tests of hashes, lists, sets and sorted sets against a real `valkey-server`. The
+//! same commands must produce the same replies, encodings and digests, and the effects must bring a
+//! replica to the same state.
 //!
-//! Skipped, with a message, where there is no `valkey-server`.
+//! Skipped with a message if `valkey-server` is not available.
 
 use holdfast_engine::effects::Effects;
 use holdfast_engine::{
@@ -40,7 +41,7 @@ fn limits() -> TypeLimits {
     }
 }
 
-/// A server with our limits.
+/// Starts a Valkey server with the encoding limits from `limits`.
 fn start() -> Option<Valkey> {
     let l = limits();
     let options = [
@@ -56,7 +57,7 @@ fn start() -> Option<Valkey> {
     Valkey::start(&options.each_ref().map(|(name, value)| (*name, &**value)))
 }
 
-/// Executes within a transaction, where nothing blocks.
+/// Executes a command inside `MULTI`, so that it cannot block.
 fn call_unblocked(valkey: &mut Valkey, argv: &[Vec<u8>]) -> Reply {
     valkey.call(&["MULTI"]);
     let queued = valkey.call(argv);
@@ -100,7 +101,7 @@ impl Ours {
         }
     }
 
-    /// Prints what both hold of a key if it differs, for a test that fails.
+    /// Prints both servers' values for a key if they differ, to help diagnose a failure.
     fn dump(&mut self, key: &str, valkey: &mut Valkey) {
         let kind = valkey.call(&["TYPE", key]);
         let line: &[&str] = match kind.as_bytes() {
@@ -122,7 +123,8 @@ impl Ours {
         }
     }
 
-    /// Executes, applies the effects to the copy, and gives the reply and the effects.
+    /// Executes a command and applies its effects to the replica. Returns the reply and the
+    /// effects.
     fn call(&mut self, argv: &[Vec<u8>]) -> (Reply, Vec<u8>) {
         let args: Vec<&[u8]> = argv.iter().map(|a| &a[..]).collect();
         let mut reply = Vec::new();
@@ -168,7 +170,7 @@ impl Draw {
     }
 
     fn key(&mut self, kind: &str) -> String {
-        // Now and then a key of another type, or one that is never there.
+        // Occasionally use a key of another type, or one that never exists.
         match self.below(40) {
             0 => self.pick(&["h1", "l1", "s1", "z1"]).into(),
             1 => "absent".into(),
@@ -233,7 +235,8 @@ impl Draw {
         }
     }
 
-    /// The arguments for a template: each word is taken as it is, or stands for something drawn.
+    /// Expands a template into arguments. Each word is either a literal or a placeholder for a
+    /// random value.
     fn line(&mut self, template: &str) -> Vec<Vec<u8>> {
         let mut out = Vec::new();
         for word in template.split(' ') {
@@ -245,14 +248,16 @@ impl Draw {
                 "Y" => format!("y{}", 1 + self.below(2)),
                 "e" => self.element(),
                 "i" => self.int(),
-                // Valkey cuts the index of LSET to 32 bits, which we do not follow.
+                // Use small indexes: Valkey truncates the `LSET` index to 32 bits, and Holdfast
+                // does not.
                 "j" => (self.below(16) as i64 - 7).to_string(),
                 "n" => self.count(),
-                // What a negative offset means depends on the encoding in Valkey.
+                // Avoid negative offsets, whose meaning in Valkey depends on the encoding.
                 "u" => self.below(4).to_string(),
                 "f" => self.score(),
                 "fb" => self.score_bound(),
-                // Nothing that makes -0, which Valkey keeps or not by the encoding.
+                // Avoid weights that produce -0, which Valkey preserves or not depending on the
+                // encoding.
                 "w" => self.pick(&["0.5", "1", "2.5", "inf", "x", "3"]).into(),
                 "lb" => self.lex_bound(),
                 "end" => self.pick(&["LEFT", "RIGHT", "left", "up"]).into(),
@@ -410,7 +415,7 @@ const TEMPLATES: &[&str] = &[
     "ZREVRANGEBYSCORE Z fb fb LIMIT u n",
     "ZRANGESTORE Z Z i i ?REV",
     "ZRANGESTORE Z Z fb fb BYSCORE ?REV LIMIT u n",
-    // Ranges by member are defined among members of one score only.
+    // Lexicographic ranges are defined only when all scores are equal.
     "ZADD Y 0 e",
     "ZADD Y 0 e",
     "ZADD Y 0 e 0 e 0 e",
@@ -460,7 +465,7 @@ fn sort_reply(reply: &mut Reply) {
     }
 }
 
-/// A flat list of pairs as a list of lists, so that it can be sorted.
+/// Groups a flat list into pairs, so that it can be sorted.
 fn pair_up(reply: &mut Reply) {
     if let Reply::Array(all) = reply {
         let pairs = all.chunks(2).map(|p| Reply::Array(p.to_vec())).collect();
@@ -501,7 +506,7 @@ fn compare(seed: u64, rounds: usize, proto: Proto) {
         let name = template.split(' ').next().unwrap();
         let (mut got, effects) = ours.call(&argv);
         if name == "SPOP" && !effects.is_empty() {
-            // What we drew, it removes.
+            // Send our effects to Valkey, so that it removes the same random members.
             let rest = &effects[..];
             let rest = rest
                 .strip_prefix(b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n")

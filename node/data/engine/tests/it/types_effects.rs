@@ -1,4 +1,4 @@
-//! What hashes, lists, sets and sorted sets send to their copies, when they block, and how they scan.
+//! Tests the replication effects, blocking and scanning of hashes, lists, sets and sorted sets.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,7 +41,7 @@ impl Node {
             rng: Rng::new(7),
             may_block: true,
         };
-        // Selects the database, so that later effects stand alone.
+        // This emits the initial `SELECT`, so that later effects do not include it.
         node.run("SADD first 1");
         node
     }
@@ -74,7 +74,7 @@ impl Node {
         reply::parse(&reply).unwrap().unwrap().0
     }
 
-    /// The effects since the last call, as lines.
+    /// Returns the effects since the last call, one string per command.
     fn effects(&mut self) -> Vec<String> {
         let bytes = self.fx.take_bytes();
         let mut at = 0;
@@ -144,7 +144,7 @@ fn what_is_replicated() {
     check(&["ZADD z inf a"], "ZINCRBY z -inf a", &[]);
 }
 
-/// The distances that a copy computes may differ in their last digits.
+/// A replica could compute distances that differ in the last digits.
 #[test]
 fn a_search_for_places_is_not_repeated_by_copies() {
     let near = "GEOSEARCHSTORE d g FROMMEMBER a BYRADIUS 1 m STOREDIST";
@@ -155,7 +155,7 @@ fn a_search_for_places_is_not_repeated_by_copies() {
     check(&["GEOADD g 10 50 a"], none, &[]);
 }
 
-/// More members than fit one effect are several, applied as one.
+/// Members that do not fit in one effect are split into several, wrapped in a transaction.
 #[test]
 fn a_large_spop_is_one_unit() {
     let mut node = Node::new();
@@ -191,7 +191,7 @@ fn blocking() {
         assert_eq!(outcome, Outcome::Block(Box::new(want)), "{line}");
         assert!(reply.is_empty());
         assert!(node.effects().is_empty());
-        // A transaction does not wait.
+        // Inside a transaction, the command does not block.
         node.may_block = false;
         let (outcome, reply) = node.run(line);
         assert_eq!(outcome, Outcome::Done);
@@ -246,7 +246,8 @@ fn pushing_reports_readiness() {
     }
 }
 
-/// A scan reports whatever is there from its begin to its end, with other elements coming and going.
+/// A scan reports every element that is present throughout, while other elements are added and
+/// removed.
 #[test]
 fn scans_miss_nothing_that_stays() {
     for (add, remove, scan) in [
@@ -299,7 +300,7 @@ fn scans_miss_nothing_that_stays() {
     );
 }
 
-/// Each member comes about equally often, from all forms.
+/// Every member is picked about equally often, in both the listpack and the table encoding.
 #[test]
 fn random_picks_are_even() {
     for n in [5usize, 300] {
@@ -324,7 +325,8 @@ fn random_picks_are_even() {
     }
 }
 
-/// What is left open elsewhere must still be the same on every copy, whatever the form of its values.
+/// Behaviour that Valkey leaves unspecified must still be identical on all replicas, whatever their
+/// encodings.
 #[test]
 fn forms_do_not_show_in_the_data() {
     let mut large = Node::new();
